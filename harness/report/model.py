@@ -115,15 +115,14 @@ class Section(Struct, frozen=True):
 
 
 class Missing(Struct, frozen=True):
-    """A section that a page lacks, or a part of the result that it cannot show. The JSON of
-    `emucoll report` lists these.
-    """
+    """A section that a report could not show."""
 
     what: str
-    """The name that the section would have."""
+    """The name of the section."""
     why: str
+    """The reason why it is missing."""
     next: str
-    """What the user can do to get data for it."""
+    """How to get the data for it."""
 
     @classmethod
     def after_failure(cls, section: str, why: str, command: str) -> Self:

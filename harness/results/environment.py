@@ -19,29 +19,33 @@ from emucoll import __version__
 
 
 class Environment(msgspec.Struct, frozen=True, kw_only=True):
-    """The software and machine of a run. A value that the system does not reveal is None."""
+    """The software and the machine that produced a result. A value that the system does not reveal
+    is None.
+    """
 
     version: str
     """The release of emucoll."""
     python: str
+    """The version of Python."""
     kernel: str
+    """The name and release of the operating system's kernel."""
     cores: int
-    """The number of cores that this process may run on (its affinity), not the machine's count."""
-    memory_bytes: int | None
-    """The physical memory, in bytes."""
-    nofile: int | None
-    """The largest number of open files that a process may allow itself (the hard limit of
-    RLIMIT_NOFILE).
+    """The number of cores that emucoll was allowed to use. With `--launcher`, it is the sum over
+    all hosts.
     """
+    memory_bytes: int | None
+    """The physical memory of the machine."""
+    nofile: int | None
+    """The hard limit on open files for one process."""
     loop: str
-    """The event loop of the workers: uvloop or asyncio."""
+    """The event loop of the workers, which is `uvloop` or `asyncio`."""
     cpu_model: str | None = None
     load_average: float | None = None
-    """The mean number of runnable processes in the minute before the run. It shows whether other
-    programs used the cores.
+    """The machine's load average over the minute before the run. It shows whether other programs
+    were using the cores.
     """
     command: str | None = None
-    """The command line; None if emucoll was called from Python."""
+    """The command line. It is None if emucoll was called from Python."""
 
 
 _COMPARED_FIELDS = ("cpu_model", "cores", "kernel", "python", "loop")

@@ -6,27 +6,34 @@ import msgspec
 
 
 class ProgramCall(msgspec.Struct, frozen=True, kw_only=True):
-    """One operation at one line of the program or of a library that it uses, summed over ranks."""
+    """One operation at one line of your program, or of a Python package that it uses. The numbers
+    are summed over all ranks.
+    """
 
     file: str
     line: int
     function: str
     operation: str
-    """A method of the store or of a stream, or `sleep`, `lock`, `connect` or `socket`."""
+    """The name of a store method or a stream method, or one of `sleep`, `lock`, `connect` and
+    `socket`.
+    """
     code: str | None = None
     """The text of the line."""
     calls: int = 0
+    """The number of times that the line made this call."""
     requests: int = 0
-    """Requests to the store."""
+    """The number of requests that these calls sent to the store."""
     connections: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
     wait_s: float = 0.0
-    """The time until the calls returned."""
+    """The time spent waiting for these calls to return."""
     is_background: bool = False
-    """Whether the calls are made by other threads than a rank's main one."""
+    """True if the calls were made outside the main thread of a rank."""
     retries: int = 0
-    """Calls that came too early or lost a race, so that their number depends on timing."""
+    """The number of calls that came too early or lost a race. Examples are a failed `check`, a
+    `compare_set` that did not write, and a timeout.
+    """
 
     @property
     def location(self) -> str:
@@ -35,15 +42,23 @@ class ProgramCall(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProgramResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The run of a program by all ranks."""
+    """What your program did on all ranks. In such a run, `work` counts only the program's own
+    traffic.
+    """
 
     name: str
+    """The program, as `module:function`."""
     kind: Literal["store", "asyncio"]
+    """Whether the program uses PyTorch's store or asyncio."""
     cpu_s: float
-    """The CPU time of the program's own code in all ranks. It is measured also in virtual time."""
+    """The CPU time of the program's own code in all ranks together. It is measured even in virtual
+    time.
+    """
     median_cpu_s: float = 0.0
+    """The CPU time of the program's own code in the median rank."""
     max_cpu_s: float = 0.0
+    """The CPU time of the program's own code in the busiest rank."""
     busiest_rank: int = 0
-    """That time in the median rank, the most in one rank, and which that is."""
+    """The rank that used the most CPU time."""
     calls: list[ProgramCall] = []
-    """The most frequent first."""
+    """The operations of the program, the most frequent first."""

@@ -78,14 +78,23 @@ class LineChange(msgspec.Struct, frozen=True, kw_only=True):
     """One quantity of one operation within one function, in two runs."""
 
     quantity: str
+    """What is compared, such as `requests` or `bytes sent`."""
     unit: str = ""
+    """The unit of the values. It is `s` for a time, and empty otherwise."""
     operation: str
+    """The call that the line makes, such as `get`."""
     function: str
+    """The function that contains the line."""
     base: float
+    """The value in the base."""
     candidate: float
+    """The value in the candidate."""
     location: str
-    """`file:line` of the line that has changed most: the candidate's, unless it has none."""
+    """The line that changed most, as `file:line`. It refers to the base only if the candidate has
+    no such line.
+    """
     code: str | None = None
+    """The text of the line."""
 
     def describe(self, base_at: str = "", candidate_at: str = "") -> str:
         """Return a sentence. `base_at` and `candidate_at` follow the two values."""

@@ -22,124 +22,180 @@ Kind: TypeAlias = Literal["measured", "charged", "simulated", "projected"]
 
 
 class RunWarning(msgspec.Struct, frozen=True, kw_only=True):
-    """A fact that a reader must know before relying on the numbers. `code` is for programs and does
-    not change between releases.
-    """
+    """Something that you should know before you rely on the result."""
 
     code: str
+    """A short name for scripts to check. It stays the same in later releases."""
     text: str
+    """The warning in words."""
 
 
 class Waiting(msgspec.Struct, frozen=True, kw_only=True):
-    """A rank that was waiting when the run ended.
-
-    `for_` is the rank or server ("root", "store") that it waited for, or None if that is not known.
-    """
+    """A rank that was still waiting when the run ended."""
 
     rank: int
     phase: str | None = None
+    """The phase in which the rank was waiting."""
     for_: int | str | None = msgspec.field(name="for", default=None)
+    """What the rank was waiting for: another rank, `root` or `store`. It is None if this is not
+    known.
+    """
 
 
 class RunError(msgspec.Struct, frozen=True, kw_only=True):
-    """The reason why a run failed: what happened, the evidence, the likely cause, and what to do
-    next.
-    """
+    """The reason why a command failed."""
 
     what: str
+    """What happened."""
     evidence: str | None = None
+    """The observations that show it."""
     cause: str | None = None
+    """The likely cause."""
     next: str | None = None
+    """What to do next."""
     rank: int | None = None
+    """The rank that failed, or that kept the other ranks waiting."""
     phase: str | None = None
+    """The phase in which the failure happened."""
     peer: int | str | None = None
-    """The other side of the failed exchange: a rank, a server or an address."""
+    """The other side of the failed exchange. It is a rank, an address, `root`, `store` or `all
+    ranks`.
+    """
     worker: int | None = None
+    """The number of the worker process that is involved."""
     waiting: list[Waiting] = []
+    """Up to 1,000 ranks that were still waiting. The ranks that waited for `rank` come first."""
     ranks: list[int] = []
-    """All ranks that are to blame, if there are several; `rank` is the first of them."""
+    """All ranks that caused the failure, if there are several. `rank` is the first of them."""
     host: str | None = None
-    """With several hosts, the one that was lost, or that of the worker or server."""
+    """In a run on several hosts, the host on which the failure happened."""
     stacks: Stacks | None = None
-    """Where the unfinished ranks were, if the run hung."""
+    """Where the unfinished ranks were, if the run hung or a program timed out."""
     traceback: list[str] = []
-    """The lines of the traceback, if the user's own code has raised an exception."""
+    """The lines of the traceback, if your own code raised an exception. emucoll's own frames are
+    left out.
+    """
 
 
 class Document(msgspec.Struct, kw_only=True, tag_field="schema"):
-    """The base of every command's JSON result, with the fields that they all have."""
+    """Every document that a command prints has these keys, and so does a baseline."""
 
     schema: ClassVar[str]
-    """The type of the result and the version of its format, such as "emucoll.run/1"."""
+    """The type of the document and the version of its format, such as `emucoll.run/1`."""
 
     kind: Literal["measured", "simulated", "projected"] | None = None
+    """How the times in the document were obtained. It is None if no single label applies, or if the
+    command failed before anything ran.
+    """
     spec: Spec | None = None
+    """The options of the command, with defaults filled in. It is None if the command line was not
+    understood, and for commands that only list or read files.
+    """
     environment: Environment | None = None
+    """The software and the machine that produced the result."""
     seed: int | None = None
+    """The seed of the random choices, such as the content of records."""
     ok: bool
+    """True if the command succeeded."""
     warnings: list[RunWarning] = []
     error: RunError | None = None
+    """The reason for the failure. It is None if the command succeeded."""
 
 
 class Formation(msgspec.Struct, frozen=True, kw_only=True):
-    """The formation of the ring by all ranks, from the start barrier to the last rank formed."""
+    """How the ranks formed the ring."""
 
     name: str
+    """The name of the formation."""
     seconds: float | None = None
+    """The time from the start of the ranks until the last rank had joined the ring."""
     ranks_per_s: float | None = None
+    """`nranks` divided by `seconds`."""
     roots: int | None = None
-    """The number of roots; None if there were none."""
+    """The number of roots. It is None if the formation uses a store."""
     compiled_requests: int | None = None
-    """How many of the store's requests its compiled loop has handled; None without a store."""
+    """The number of requests that the store handled in compiled code rather than in Python. It is
+    None without a store.
+    """
 
 
 class AllGather(msgspec.Struct, frozen=True, kw_only=True):
-    """One AllGather over all ranks.
-
-    `transfers` is the number of blocks delivered; `wrong` is None if no block was verified.
-    """
+    """One AllGather over all ranks."""
 
     name: str
+    """The name of the algorithm."""
     record_bytes: int
+    """The size of the record that each rank contributes."""
     phase: str | None = None
+    """The phase in which the AllGather ran."""
     seconds: float | None = None
+    """The time from when the first rank began until the last rank finished. There is no barrier
+    between two AllGathers, so their times can overlap.
+    """
     steps: int | None = None
+    """The number of steps that ran."""
     of_steps: int | None = None
+    """The number of steps in the whole AllGather."""
     transfers: int | None = None
+    """The number of blocks that all ranks together received."""
     transfers_per_s: float | None = None
+    """`transfers` divided by `seconds`."""
     algbw: float | None = None
+    """The size of one rank's result divided by `seconds`. The unit is 10⁹ bytes per second, as in
+    nccl-tests.
+    """
     busbw: float | None = None
+    """Like `algbw`, but without the rank's own record. For a whole AllGather it equals `algbw` × (n
+    − 1) / n.
+    """
     wrong: int | None = None
+    """The number of blocks that arrived with wrong content. It is None if no block was verified."""
     flow: Literal["lockstep", "cut-through"] | None = None
+    """With `lockstep`, ranks exchange blocks one step at a time. With `cut-through`, a rank
+    forwards blocks as soon as they arrive.
+    """
     frames: Literal["sized", "bare"] | None = None
+    """With `sized`, each block is preceded by its size in 4 bytes. With `bare`, blocks have no
+    header.
+    """
     reads: int | None = None
+    """The number of socket reads in all ranks, including reads that found no data. It is counted
+    only if this AllGather is the only work after the formation.
+    """
     writes: int | None = None
+    """The number of socket writes in all ranks. It is counted under the same condition as
+    `reads`.
+    """
     blocks_per_read: float | None = None
+    """`transfers` divided by `reads`."""
     note: str | None = None
-    """A sentence about what this AllGather does not show."""
+    """A caveat about what this AllGather cannot show."""
     driver: Literal["compiled", "python", "both"] | None = None
-    """The loop that ran the ranks' steps; None in virtual time."""
+    """Whether compiled code or Python ran the steps. It is None in virtual time."""
     compiled_ranks: int | None = None
-    """The number of ranks that never needed the Python driver."""
+    """The number of ranks that ran all their steps in compiled code."""
 
 
 class WrongBlock(msgspec.Struct, frozen=True, kw_only=True):
-    """A block with wrong content. `rank` received it from `peer` in round `step` of the AllGather
-    of `phase`; it should hold the record of rank `block`.
-    """
+    """A block that arrived with wrong content."""
 
     rank: int
+    """The rank that received the block."""
     block: int | None
+    """The rank whose record the block should have contained."""
     what: str
+    """How the block was wrong."""
     peer: int | None = None
+    """The rank that sent the block."""
     step: int | None = None
+    """The step of the AllGather in which the block arrived."""
     phase: str | None = None
+    """The phase of that AllGather."""
 
 
 class Phase(msgspec.Struct, frozen=True, kw_only=True):
-    """The times of one phase over all ranks.
-
-    The means of the phases with `within` None add up to the run's `mean_total_s`.
+    """The time that the ranks spent in one phase. The mean, the median, the 99th percentile and the
+    maximum are taken over all ranks except external ranks.
     """
 
     name: str
@@ -148,213 +204,308 @@ class Phase(msgspec.Struct, frozen=True, kw_only=True):
     p99_s: float | None = None
     max_s: float | None = None
     cpu_s: float | None = None
+    """The CPU time of all ranks together, including the phases inside this phase. Charged time
+    counts as CPU time here.
+    """
     kind: Kind = "measured"
+    """How the time was obtained. It is `charged` if the phase contains any charged work. In virtual
+    time it is always `simulated`.
+    """
     within: str | None = None
+    """The phase that contains this phase. It is None for a top-level phase, and `run` for time
+    outside a rank's own total. The means of the top-level phases add up to `mean_total_s`.
+    """
 
 
 class WorkByRole(msgspec.Struct, frozen=True, kw_only=True):
-    """The work of each role; None if the run had no such role."""
+    """The work of a run, broken down by role. A role that the run did not have is None."""
 
     ranks: Work | None = None
+    """All ranks together."""
     root: Work | None = None
+    """All roots together."""
     store: Work | None = None
     controller: Work | None = None
 
 
 class FullQueue(msgspec.Struct, frozen=True, kw_only=True):
-    """The accept queue of a listener that was full when a peer asked for a connection."""
+    """A listening socket whose accept queue was full when a client tried to connect."""
 
     who: str
-    """The listener's process: `store`, `root 0`, `rank 7`; `root or store` if the kernel's counters
-    do not distinguish them.
+    """The owner of the socket, such as `store`, `root 0` or `rank 7`. It is `root or store` if the
+    kernel's counters cannot tell the two apart.
     """
     backlog: int
-    """The number of connections that the queue holds."""
+    """The number of connections that fit in the queue."""
     dropped_syns: int
-    """The number of connection requests that got no answer, including those that were sent again.
-    """
+    """The number of connection requests that were dropped, including retransmissions."""
 
 
 class HotKey(msgspec.Struct, frozen=True, kw_only=True):
-    """A key of the built-in store that was requested more than once. GET and ADD are counted, and
-    MULTI_GET for the first key of its list.
-    """
+    """A key that was requested from the built-in store more than once."""
 
     key: str
     requests: int
+    """The number of GET and ADD requests for the key. A MULTI_GET counts for the first key in its
+    list.
+    """
 
 
 class Memory(msgspec.Struct, frozen=True, kw_only=True):
-    """Memory of the run in bytes: the workers' peak per rank, the sum of the peaks of all
-    processes, and the growth of the kernel's socket buffers and TCP slabs.
-    """
+    """The memory that a run used."""
 
     rss_bytes_per_rank: float | None = None
+    """The peak resident memory of all workers, divided by the number of ranks. It includes the
+    Python interpreters.
+    """
     peak_rss_bytes: int | None = None
+    """The sum of the peak resident memory of all processes. A shared page counts once for each
+    process.
+    """
     kernel_socket_bytes: int | None = None
+    """How much the kernel's memory for TCP grew on the whole machine. It is None unless emucoll
+    runs as the root user.
+    """
 
 
 class Descriptors(msgspec.Struct, frozen=True, kw_only=True):
-    """Open files: the number that one rank holds once it has formed, and the most that a worker
-    had.
-    """
+    """The file descriptors that a run used."""
 
     held_per_rank: float | None = None
+    """The number of sockets that were open in the workers at the end, divided by the number of
+    ranks.
+    """
     peak_per_worker: int | None = None
+    """The most descriptors that any worker had open. In virtual time, it is the most that any rank
+    had open.
+    """
 
 
 class Group(msgspec.Struct, frozen=True, kw_only=True):
-    """One kind of process group, as given with `--groups`."""
+    """The initialization of one kind of process group, such as all tensor-parallel groups."""
 
     kind: str
+    """The name of the kind, such as `tp`."""
     count: int
+    """The number of groups of this kind."""
     size: int
+    """The number of ranks in the largest group."""
     seconds: float | None = None
+    """The time from when the first rank began until the last rank finished."""
     connections: int | None = None
+    """The number of connections that the members opened."""
     requests: int | None = None
+    """The number of requests that were sent to the store."""
     wrong: int | None = None
+    """The number of blocks that arrived with wrong content. It is None if virtual time calculated
+    the AllGathers without sending their blocks.
+    """
     descriptors: int | None = None
-    """The file descriptors that all members together keep open for these groups."""
+    """The number of file descriptors that all members together keep open for these groups."""
 
 
 class BringUp(msgspec.Struct, frozen=True, kw_only=True):
-    """One bring-up of all ranks, of several with `--restarts`."""
+    """One of the initializations in a run with `--restarts`. The times and `wrong` mean the same as
+    in the run's own keys.
+    """
 
     total_s: float
     formation_s: float | None
+    """The time that the ring took to form."""
     mean_total_s: float
     connections: int | None
+    """The number of connections that the ranks tried to open."""
     retries: int | None
+    """The number of times that a rank had to repeat a connection attempt or a handshake."""
     wrong: int
 
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
-    """One of the hosts over which a run was spread. Ranks and workers are numbered through the
-    hosts in their order.
+    """One of the real hosts of a run with `--launcher`. Ranks and workers are numbered
+    consecutively, host after host.
     """
 
     name: str
     addresses: list[str]
     ranks: int
+    """The number of ranks on this host."""
     workers: int
+    """The number of workers on this host."""
     start_window: int | None
+    """The number of ranks in each of these workers that could form the ring at the same time."""
     has_servers: bool
+    """True if the root or the store ran on this host."""
     clock_uncertainty_s: float
-    """How far its times may be off on the controller's clock."""
+    """How far this host's times may be off, relative to the controller's clock."""
 
 
 class Repeat(msgspec.Struct, frozen=True, kw_only=True):
-    """The times of one of the runs that `--repeat` asks for, in seconds."""
+    """The times of one of the runs that `--repeat` asks for."""
 
     total_s: float
+    """The time until the last rank had finished."""
     formation_s: float | None
+    """The time that the ring took to form."""
     library_cpu_s: float | None = None
+    """With `--library`, the mean CPU time of a real rank."""
 
 
 class Simulation(msgspec.Struct, frozen=True, kw_only=True):
-    """The time and memory that a run in virtual time took on this machine. These numbers are
-    measured, unlike all others in its result.
+    """What a run in virtual time cost on this machine. These numbers are measured, not
+    simulated.
     """
 
     seconds: float
+    """The wall time that the simulation took."""
     cpu_s: float
     peak_rss_bytes: int
     events: int
+    """The number of events that the simulator processed."""
 
 
 class LibraryAllGather(msgspec.Struct, frozen=True, kw_only=True):
-    """An AllGather that a real library was seen to run over its bootstrap ring."""
+    """An AllGather that the real NCCL ran over its bootstrap ring."""
 
     record_bytes: int
+    """The size of the record that each rank contributes."""
     two_way: bool
+    """True if blocks travelled around the ring in both directions."""
 
 
 class Library(msgspec.Struct, frozen=True, kw_only=True):
-    """What a real NCCL did to initialize the communicator of all ranks, with `--library`."""
+    """What a real NCCL did to initialize the communicator of all ranks. In such a run, `phases`
+    contains NCCL's timers, and `total_s` is the wall time including process groups. `work.ranks`
+    covers only the real ranks. It counts their bootstrap messages, and all their TCP bytes and
+    connections except those of NCCL's RAS subsystem.
+    """
 
     version: str
+    """The release of NCCL."""
     digest: str
-    """The SHA-256 of the user's file."""
+    """The SHA-256 of the library file."""
     real_ranks: int
+    """The number of ranks that ran the real library. The other keys describe these ranks."""
     channels: int | None
+    """The number of channels that NCCL chose for collectives."""
     timers: dict[str, float]
-    """The seconds of NCCL's line `Init timings` under its own names, as the real ranks' mean."""
+    """The seconds in NCCL's `Init timings` log line, by timer. Each value is the mean over the real
+    ranks.
+    """
     clock: Literal["cpu", "wall"]
-    """What the timers measure: with one real rank, the CPU time of its initializing thread."""
+    """What the timers measure. With `--real one`, they measure the CPU time of the initializing
+    thread.
+    """
     timings_line: str | None
-    """That line, as the first real rank has logged it."""
+    """The `Init timings` line, as the first real rank logged it."""
     cpu_s: float
-    """The CPU time of all threads of a real rank, in the mean."""
+    """The mean CPU time of a real rank, including all its threads."""
     peak_rss_bytes: int
-    """The most resident memory of any real rank."""
+    """The highest resident memory of any real rank."""
     device_bytes: int
-    """All GPU memory that the first real rank has allocated, including what it has freed."""
+    """All GPU memory that the first real rank allocated, including memory that it freed again."""
     allgathers: list[LibraryAllGather]
+    """The AllGathers over the bootstrap ring, in order."""
     largest_direct_bytes: int
-    """The largest message that the first real rank has sent outside the ring. In NCCL's releases
-    this is the record of the AllGather of topologies within a host.
+    """The largest message that the first real rank sent outside the ring. In released versions of
+    NCCL, this is the topology that a rank sends to the other ranks on its host.
     """
     gpu_calls: dict[str, int]
-    """The first real rank's calls of CUDA and NVML by function, the most frequent first."""
+    """How often the first real rank called each function of CUDA and NVML."""
     variables: dict[str, str]
-    """The user's NCCL_* variables and LD_PRELOAD."""
+    """The values of your `NCCL_*` variables and of `LD_PRELOAD`."""
     left_out: list[str]
-    """What the run cannot see: `network`, `root`, `GPU`."""
+    """The parts of a real job that this run cannot observe. The possible entries are `network`,
+    `root` and `GPU`.
+    """
 
 
 class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
-    """The result of a run that ended or failed. `exit_code` is the exit code of the command."""
+    """The result of one run. If the run did not finish, the measurements are None or empty. A run
+    that finished with wrong data has all its measurements, and also an `error`.
+    """
 
     schema: ClassVar[str] = "emucoll.run/1"
 
     exit_code: int
+    """The exit code of the command."""
     nranks: int | None = None
+    """The number of ranks."""
     workers: int | None = None
+    """The number of worker processes."""
     servers: dict[str, str] = {}
-    """The server that was used for each role: "built-in", or the real program and its version."""
+    """Which server acted as the `root` or the `store`. A value is `built-in`, a real program such
+    as `NCCL 2.32.3`, or `at HOST:PORT`.
+    """
     start_window: int | None = None
+    """The number of ranks in each worker that could form the ring at the same time. It is None if
+    all ranks started together.
+    """
     total_s: float | None = None
+    """The time from the start of the ranks until the last rank had finished. Starting the processes
+    is not included.
+    """
     mean_total_s: float | None = None
+    """The mean time that a rank took from its own start to its own end. It includes
+    charged time.
+    """
     charged_s: float | None = None
-    """The part of each rank's total that was charged, in seconds: work that the ranks did not run,
-    but whose time was measured beforehand or calculated.
+    """The part of each rank's time that was charged instead of run. It is None if nothing was
+    charged.
     """
     plan_revision: int | None = None
-    """The revision of emucoll's plans that ran. Results of the first one do not have it."""
+    """The revision of the built-in plans that ran. It is None if no built-in plan ran, and in
+    stored results of revision 1.
+    """
     formation: Formation | None = None
+    """How the ring formed. It is None in a run with `--program`."""
     allgathers: list[AllGather] = []
+    """The AllGathers, in the order in which they ran."""
     wrong: int | None = None
+    """The number of blocks that arrived with wrong content or a wrong size. It is None if nothing
+    was verified.
+    """
     wrong_blocks: list[WrongBlock] = []
-    """The first few wrong blocks."""
+    """Up to 16 wrong blocks. The blocks that were closest to the source of the error come first."""
     phases: list[Phase] = []
+    """The time spent in each phase."""
     work: WorkByRole = WorkByRole()
+    """The messages, connections, CPU time and memory of the ranks and the servers."""
     hot_keys: list[HotKey] = []
-    """The keys that were requested from the store most often, the most frequent first."""
+    """The three keys that were requested most often from the built-in store."""
     full_queues: list[FullQueue] = []
-    """The accept queues that turned away the most connections, the worst first."""
+    """Up to 16 accept queues that overflowed, the worst first."""
     memory: Memory = Memory()
     descriptors: Descriptors = Descriptors()
     restarts: list[BringUp] = []
-    """Every bring-up in order, with `--restarts`. All other fields describe the last bring-up,
-    except the servers' work and `wrong`, which cover all of them.
+    """With `--restarts`, every initialization in order. `wrong` and the work of the servers then
+    cover all initializations, and the other keys describe the last one.
     """
     groups: list[Group] = []
+    """With `--groups`, one entry for each kind of process group."""
     saturated: bool | None = None
+    """True if this machine's CPU limited the run. Either emucoll used over 85 % of all cores, or a
+    built-in server used over 85 % of one core while the ring formed.
+    """
     trace_hash: str | None = None
+    """In virtual time, a hash of the ranks' phase times and of what they sent. Repeating a run with
+    the same seed gives the same hash.
+    """
     simulation: Simulation | None = None
-    """The time and memory that the simulation itself took, with `--world virtual`."""
+    """In virtual time, what the simulation itself cost."""
     hosts: list[Host] = []
-    """The hosts, with `--launcher`."""
+    """With `--launcher`, the hosts in the order of their ranks."""
     resolution_s: float | None = None
-    """With `--launcher`, the step to which wall times are rounded for the clocks' uncertainty."""
+    """With `--launcher`, wall times are rounded to this step, because the clocks of the hosts
+    differ. Rates are calculated before the rounding.
+    """
     repeats: list[Repeat] = []
-    """Every run in order, with `--repeat`, and without those of `--warmup`. All other fields
-    describe the last run.
+    """With `--repeat` or `--warmup`, every run that was not a warm-up. The other keys describe the
+    last run.
     """
     library: Library | None = None
-    """With `--library`, unless the run has failed."""
+    """With `--library`, what the real NCCL did. It is None if the run failed."""
     program: ProgramResult | None = None
-    """With `--program`, unless the run has failed."""
+    """With `--program`, what your program did. It is None if the run failed."""
 
 
 class RunFailed(Exception):
@@ -367,75 +518,85 @@ class RunFailed(Exception):
 
 
 class Limit(msgspec.Struct, frozen=True, kw_only=True):
-    """One limit of the machine, compared with what a run needs.
-
-    `have` is None if the machine does not reveal the limit or has none; then `fits` is None as
-    well.
-    """
+    """One limit of the machine, compared with what the run needs."""
 
     name: str
     have: int | float | str | None = None
+    """What the machine allows. It is None if there is no limit, or if emucoll cannot read it."""
     need: int | float | str | None = None
+    """What the run needs."""
     because: str
+    """How the need was calculated."""
     remedy: str | None = None
+    """How to raise the limit or reduce the need."""
     fits: bool | None = None
+    """True if the limit is high enough. It is None if `have` is None."""
     severity: Literal["refuse", "warn", "info"] | None = None
-    """The consequence if the limit does not suffice: the run is rejected, its result has a warning,
-    or `emucoll doctor` only mentions it.
+    """What happens if the limit is too low. With `refuse` the run does not start, and with `warn`
+    it runs with a warning. With `info`, only `emucoll doctor` mentions the limit.
     """
 
 
 class Estimate(msgspec.Struct, frozen=True, kw_only=True):
-    """The time, memory and traffic that a run is expected to take: calculated, never measured.
-    `because` shows the arithmetic.
-    """
+    """What the run is expected to cost. These numbers are calculated, not measured."""
 
     workers: int | None = None
+    """The number of worker processes that emucoll would start."""
     start_window: int | None = None
+    """The number of ranks in each worker that could form the ring at the same time."""
     transfers: int | None = None
+    """The number of blocks that all ranks would receive."""
     bytes: int | None = None
+    """The amount of data that would be sent."""
     seconds: float | None = None
+    """The expected duration. Its likely range is from `low_s` to `high_s`."""
     low_s: float | None = None
     high_s: float | None = None
     memory_bytes: int | None = None
     because: str | None = None
+    """How the duration was calculated."""
 
 
 class DoctorResult(Document, kw_only=True, tag="emucoll.doctor/1"):
-    """The answer of `emucoll doctor`: whether a run fits this machine, limit by limit."""
+    """Whether a run fits this machine, limit by limit."""
 
     schema: ClassVar[str] = "emucoll.doctor/1"
 
     fits: bool | None = None
+    """False if emucoll would refuse the run. A limit that only causes a warning does not make it
+    False.
+    """
     limits: list[Limit] = []
     estimate: Estimate | None = None
 
 
 class Name(msgspec.Struct, frozen=True, kw_only=True):
-    """A name that the command line accepts, and what it stands for."""
+    """One name that the command line accepts."""
 
     name: str
     text: str
+    """A short description."""
     does: list[str] = []
-    """The steps of a plan, in order; empty for all else."""
+    """For a plan, its steps in order. For other names the list is empty."""
 
 
 class NamesResult(Document, kw_only=True, tag="emucoll.names/1"):
-    """The formations, AllGathers, plans or clusters that exist."""
+    """A list of the formations, AllGathers, plans or clusters that come with emucoll."""
 
     schema: ClassVar[str] = "emucoll.names/1"
 
     names: list[Name] = []
     template: str | None = None
-    """With `clusters NAME`, the text of a file that extends that cluster."""
+    """With `emucoll clusters NAME`, the text of a cluster file that extends that cluster."""
 
 
 class StacksResult(Document, kw_only=True, tag="emucoll.stacks/1"):
-    """The stacks of the ranks of a running command, whose process id is `pid`."""
+    """Where the ranks of a running command are at this moment."""
 
     schema: ClassVar[str] = "emucoll.stacks/1"
 
     pid: int | None = None
+    """The process id of the running command."""
     stacks: Stacks | None = None
 
 
@@ -444,36 +605,46 @@ class ExportedRank(msgspec.Struct, frozen=True, kw_only=True):
 
     rank: int
     name: str
-    """The rank with the reason why it was exported: `rank 57 (slowest)`."""
+    """The label of the rank, with the reason why it was chosen, such as `rank 57 (slowest)`."""
     spans: int
+    """The number of spans that were exported for this rank."""
 
 
 class ExportedServer(msgspec.Struct, frozen=True, kw_only=True):
-    """A root or store in an exported trace."""
+    """A root or a store in an exported trace."""
 
     name: str
     spans: int
+    """The number of spans that were exported for this server."""
 
 
 class ExportResult(Document, kw_only=True, tag="emucoll.export/1"):
-    """A description of the file that was written for another program. For a schedule it has the
-    number of messages and their bytes in all; for a run it has the exported ranks and their number
-    of spans.
+    """A description of what was exported, which is either a run's trace or an AllGather's schedule.
+    For a trace, `kind`, `spec`, `environment` and `seed` are copied from the run.
     """
 
     schema: ClassVar[str] = "emucoll.export/1"
 
     file: str | None = None
+    """The file that was written."""
     form: Literal["goal", "perfetto"] | None = None
+    """The format, which is `perfetto` for a trace and `goal` for a schedule."""
     nranks: int | None = None
+    """The number of ranks in the run or the schedule."""
     allgather: str | None = None
+    """For a schedule, the name of the AllGather."""
     steps: int | None = None
+    """For a schedule, the number of steps that were exported."""
     messages: int | None = None
+    """For a schedule, the number of messages that all ranks together send."""
     bytes: int | None = None
+    """For a schedule, the total size of these messages."""
     ranks: list[ExportedRank] = []
+    """For a trace, the ranks that it shows."""
     servers: list[ExportedServer] = []
+    """For a trace, the servers that it shows."""
     counters: dict[str, list[str]] = {}
-    """The names of the exported curves, by process."""
+    """For a trace, the names of the counters that it shows for each process."""
 
 
 def bandwidth(

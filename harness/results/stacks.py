@@ -4,8 +4,8 @@ import msgspec
 
 
 class Place(msgspec.Struct, kw_only=True):
-    """A line of code, and the ranks that wait in it. Ranks that have not started have a phase and
-    no line.
+    """A line of code, and the ranks that are waiting there. For ranks that have not started, only
+    the phase is given.
     """
 
     phase: str
@@ -16,16 +16,16 @@ class Place(msgspec.Struct, kw_only=True):
     code: str | None = None
     """The text of the line."""
     call: str | None = None
-    """The function that the line waits for, such as `Channel.recv`."""
+    """The function that the line is waiting for, such as `Channel.recv`."""
     callers: tuple[str, ...] = ()
-    """The lines of the user's code that led here, the innermost first."""
+    """The lines of your own code that led here, the innermost first."""
     variables: dict[str, str] = {}
-    """The local variables of the first rank that are whole numbers, in the user's code."""
+    """The local integer variables in your own code, for the first of these ranks."""
     is_users: bool = False
-    """True if the line is in the user's own code."""
+    """True if the line is in your own code."""
     blocks_worker: bool = False
-    """True if the rank computes or sleeps here without `await`, so that no other rank of its worker
-    can run.
+    """True if the rank computes or sleeps here without `await`. No other rank in its worker can run
+    meanwhile.
     """
 
 
@@ -33,14 +33,16 @@ class Stacks(msgspec.Struct, frozen=True, kw_only=True):
     """Where all unfinished ranks of a run are at one moment."""
 
     places: list[Place] = []
-    """The user's code first, and among equals the place with the fewest ranks."""
+    """Lines of your own code come first, starting with the line that has the fewest ranks."""
     cycle: list[int] = []
-    """Ranks in the user's code of which each waits for the next, and the last for the first."""
+    """The ranks of a deadlock in your own code. Each rank waits for the next one in the list, and
+    the last waits for the first.
+    """
     cycle_is_guessed: bool = False
-    """True if the cycle rests on taking the last number in a store's key for the rank that sets
-    it.
+    """True if emucoll had to guess which rank sets a store key. It assumes that the last number in
+    the key is that rank.
     """
     variables: dict[int, dict[str, str]] = {}
-    """The local variables of the cycle's first ranks, as in `Place`."""
+    """The local integer variables of the first ranks in `cycle`, by rank."""
     silent: list[str] = []
-    """The workers that did not answer."""
+    """The workers that did not report their stacks."""

@@ -68,37 +68,46 @@ _REPORT_FILES = (
 
 
 class Pids(msgspec.Struct, frozen=True, kw_only=True):
-    """The process ids of a run. The worker with index i is `workers[i]`."""
+    """The process ids of a run. `emucoll run --out DIR` writes this file as soon as all processes
+    have started.
+    """
 
     controller: int | None = None
     root: int | None = None
     store: int | None = None
     workers: list[int] = []
+    """The process ids of the workers, in order."""
     ranks: dict[int, int] = {}
-    """With a real library, the process of each rank that is one."""
+    """With `--library`, the process id of each real rank, by rank."""
 
 
 class Rendezvous(msgspec.Struct, frozen=True, kw_only=True):
-    """The data that an external rank needs to join the other ranks."""
+    """What an external rank needs to join a run. `emucoll run --external-ranks LIST --out DIR`
+    writes this file, and removes it when the run ends.
+    """
 
     nranks: int
+    """The number of ranks, including the external ones."""
     external_ranks: list[int]
+    """The ranks that are left to other programs."""
     magic: str
     """The magic number that begins every connection between ranks, in hexadecimal."""
     comm: str
-    """The name of the communicator, which is part of its keys in a store."""
+    """The name of the communicator, which is part of its keys in the store."""
     roots: list[str]
     """The address of each root, as HOST:PORT."""
     unique_ids: list[str]
-    """The unique id of each root, 128 bytes in hexadecimal."""
+    """The NCCL unique id of each root, as 128 bytes in hexadecimal."""
     check_in_bytes: int | None
-    """The size of a check-in that the roots accept: 64, 172 or 176 bytes; null without a root."""
+    """The size of the check-in message that the roots expect, which is 64, 172 or 176 bytes. It is
+    None without a root.
+    """
     store: str | None
-    """The address of the store, as HOST:PORT; null without one."""
+    """The address of the store, as HOST:PORT. It is None without a store."""
     environment: list[dict[str, str]]
-    """For each external rank the environment variables that launchers set: RANK, WORLD_SIZE,
-    LOCAL_RANK, LOCAL_WORLD_SIZE, and MASTER_ADDR and MASTER_PORT with the address of the store or,
-    without one, of the first root.
+    """For each external rank, the variables that torchrun would set: `RANK`, `WORLD_SIZE`,
+    `LOCAL_RANK`, `LOCAL_WORLD_SIZE`, `MASTER_ADDR` and `MASTER_PORT`. The last two point to the
+    store, or to the first root if there is no store.
     """
 
 

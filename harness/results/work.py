@@ -8,19 +8,32 @@ import msgspec
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
-    """The work that one role did, summed over its processes. None means: not counted."""
+    """The work of one role, summed over all its processes. A key is None if it was not counted, for
+    example inside a real server.
+    """
 
     messages: int | None = None
+    """The number of messages that were sent."""
     bytes: int | None = None
+    """The size of these messages, without TCP and IP headers."""
     connections: int | None = None
+    """Ranks count the connections that they tried to open, and a store counts those that it
+    accepted. A root counts both.
+    """
     retries: int | None = None
+    """The number of times that a connection attempt or a handshake had to be repeated."""
     requests: int | None = None
+    """The number of store requests that the ranks sent, or that the store handled."""
     syscalls: int | None = None
+    """The number of system calls on sockets and epoll."""
     cpu_s: float | None = None
+    """The user and system CPU time. Charged time is not included."""
     peak_rss_bytes: int | None = None
-    """The largest resident memory, in bytes."""
+    """The sum of the peak resident memory of the processes. A shared page counts once for each
+    process.
+    """
     idle_rss_bytes: int | None = None
-    """The part of `peak_rss_bytes` that was resident before the first rank started."""
+    """For ranks, the part of `peak_rss_bytes` that was in use before the first rank started."""
 
 
 def sum_work(works: Iterable[Work]) -> Work:

@@ -23,7 +23,7 @@ REGIMES: tuple[Regime, ...] = (EMULATION, LATENCY_BOUND)
 
 
 class ValidateSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The parts of the model to check."""
+    """The parts of the model that `emucoll validate` checks."""
 
     regime: tuple[str, ...] = REGIMES
     formation: tuple[str, ...] = ()
@@ -63,105 +63,129 @@ chosen, and `predicted` otherwise. Only a predicted figure can validate the mode
 
 
 class ValidatedPoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The predicted and the measured time of one quantity in one kind of run, in seconds.
-
-    `formation` is the formation that is checked, and `allgather` the AllGather. The other one is
-    None.
+    """One time as the model predicted it, and as it was measured. Each entry checks either a
+    formation or an AllGather.
     """
 
     regime: Regime
+    """The conditions of the runs. In `emulation`, many ranks keep this machine's cores busy. In
+    `latency-bound`, a few ranks mostly wait for delayed messages.
+    """
     formation: str | None = None
     allgather: str | None = None
     n: int
     """The number of ranks."""
     phase: str
-    """The quantity: the name of a phase, `formation` or `step`, or in the regime `emulation` `cpu`
-    for CPU seconds and `wall` for the duration.
+    """What was timed. In `emulation`, it is `cpu` for the CPU time or `wall` for the duration. In
+    `latency-bound`, it is `formation`, a phase of the formation, or `step` for one step of the
+    AllGather.
     """
     predicted_s: float
     measured_s: float
-    """The median of the repeats."""
+    """The median over the repeats."""
     spread: float
-    """The difference between the largest and the smallest repeat, divided by the median."""
+    """The difference between the slowest and the fastest repeat, divided by the median."""
     error: float
-    """The predicted minus the measured time, divided by the measured time."""
+    """The relative error, (predicted − measured) / measured."""
     repeats: int
     """The number of runs."""
     cores_busy: float | None = None
-    """The share of the cores' time that the run used."""
+    """The fraction of the cores' time that the run used."""
 
 
 class RatioPoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The time of a step of `allgather` divided by that of `base`, predicted and measured."""
+    """The time of one step of `allgather`, divided by the time of one step of the
+    AllGather `base`.
+    """
 
     n: int
+    """The number of ranks."""
     allgather: str
     base: str
     predicted: float
     measured: float
     error: float
-    """The predicted minus the measured ratio, divided by the measured ratio."""
+    """The relative error, (predicted − measured) / measured."""
 
 
 class PublishedRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A published total time beside the model's, whose one free number, the knob, was fitted at the
-    smallest size.
+    """A published initialization time, compared with the model's projection. One parameter of the
+    model was fitted to the smallest published size.
     """
 
     system: str
+    """The system whose time was published."""
     plan: str
-    """The plan that resembles the system."""
+    """The plan that represents the system."""
     n: int
+    """The number of ranks."""
     published_s: float
     projected_s: float
     low_s: float
+    """The lower end of the projection's 90 % interval."""
     high_s: float
+    """The upper end of that interval."""
     residual: float
-    """The projected minus the published time, divided by the published time."""
+    """The relative error, (projected − published) / published."""
     inside: bool
     """True if the published time lies within the interval."""
     knob: str
-    """The name of the fitted number."""
+    """The name of the fitted parameter."""
     knob_value_s: float
-    """The value of the fitted number, in seconds."""
+    """The value of the fitted parameter."""
     fitted: bool
-    """True if the knob was fitted at this size."""
+    """True if the parameter was fitted at this size."""
     basis: Basis | None = None
-    """None in results that were stored without it."""
+    """A figure is `reconstructed` if the published time was known when the model's inputs were
+    chosen. Only a `predicted` figure can validate the model.
+    """
     based_on: str | None = None
-    """The inputs from which the figure was predicted or reconstructed, in words."""
+    """The inputs of the projection, in words."""
 
 
 class PublishedRatio(msgspec.Struct, frozen=True, kw_only=True):
-    """The time of `base` divided by that of `system`, published and projected."""
+    """The time of the system `base` divided by the time of `system`, both as published and as
+    projected.
+    """
 
     system: str
     base: str
     n: int
+    """The number of ranks."""
     published: float
     projected: float
     low: float
-    """The 5 % quantile over the samples of the uncertain values."""
+    """The lower end of the projected ratio's 90 % interval."""
     high: float
-    """The 95 % quantile."""
+    """The upper end of that interval."""
     basis: Basis | None = None
+    """See `basis` in `published`."""
     based_on: str | None = None
+    """The inputs of the projection, in words."""
 
 
 class PublishedPhase(msgspec.Struct, frozen=True, kw_only=True):
-    """One phase of a real job's timing line beside the model's. Nothing is fitted."""
+    """One phase from the published timing line of a real job, compared with the model's projection.
+    No parameter was fitted.
+    """
 
     source: str
+    """Where the line was published."""
     plan: str
     n: int
+    """The number of ranks."""
     phase: str
-    """NCCL's name of the phase, `total`, or `other` for the total less the named phases."""
+    """NCCL's name for the phase, or `total`. `other` is the total minus the phases that
+    are listed.
+    """
     published_s: float
     projected_s: float
     ratio: float
-    """The projected divided by the published time."""
+    """`projected_s` divided by `published_s`."""
     basis: Basis
+    """See `basis` in `published`."""
     based_on: str
+    """The inputs of the projection, in words."""
 
 
 Verdict: TypeAlias = Literal["ok", "miss", "left-out", "unresolved"]
@@ -171,64 +195,83 @@ projection does not contradict.
 
 
 class ScoredFigure(msgspec.Struct, frozen=True, kw_only=True):
-    """One real time beside the model's."""
+    """One real time, compared with the model's projection."""
 
     phase: str
     real_s: float
     bound: Literal["below", "above"] | None = None
-    """Set if the real time is only known to be below or above `real_s`."""
+    """This key is set if the real time is only known to be below or above `real_s`."""
     projected_s: float | None
+    """The projected time. It is None if the plan lacks this phase."""
     ratio: float | None
-    """The projected divided by the real time. None for a bound, and for what is left out."""
+    """`projected_s` divided by `real_s`. It is None if `real_s` is only a bound."""
     verdict: Verdict
+    """`ok` means that the projection is within a factor of 1.5, and `miss` that it is not.
+    `left-out` means that the plan lacks this phase. `unresolved` means that the real time is only a
+    bound, which the projection does not contradict.
+    """
     basis: Basis
+    """See `basis` in `published`."""
     based_on: str
+    """The inputs of the projection, in words."""
 
 
 class ScoredJob(msgspec.Struct, frozen=True, kw_only=True):
-    """A real job or measurement, what stands for it in the model, and its figures."""
+    """A real job or measurement, and how emucoll modelled it."""
 
     name: str
     group: str
-    """The kind of measurement. Medians are taken within a group."""
+    """The category of the measurement. `scoreboard_summary` summarizes each category."""
     source: str
+    """Where the times were published."""
     n: int
+    """The number of ranks."""
     plan: str | None
-    """None if a pattern of requests to a store stands for the job."""
+    """The plan that represents the job. It is None if the job was modelled as a pattern of store
+    requests.
+    """
     cluster: str
     ranks_per_host: int | None
     guess: str
-    """What the source leaves open, and was assumed."""
+    """What had to be assumed, because the source does not state it."""
     resolution_s: float | None = None
-    """The step in which the source gives times, if it is coarse."""
+    """The precision of the source's times, if they are coarse."""
     figures: list[ScoredFigure]
 
 
 class ScoreSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """All figures of one phase in one group of jobs."""
+    """A summary of one phase over all jobs in one category of the scoreboard."""
 
     group: str
     phase: str
     figures: int
+    """The number of real times."""
     predicted: int
-    """The number of figures that have a projection, and whose basis is `predicted`."""
+    """The number of real times that have a projection with the basis `predicted`."""
     misses: int
+    """The number of real times with the verdict `miss`."""
     left_out: int
+    """The number of real times with the verdict `left-out`."""
     median: float | None
-    """This and the next two are of the figures' ratios. None if no figure has one."""
+    """The median ratio of projected to real time."""
     lowest: float | None
+    """The lowest ratio."""
     highest: float | None
+    """The highest ratio."""
 
 
 class ValidateResult(Document, kw_only=True, tag="emucoll.validate/1"):
-    """The comparison of the model with runs that it had not seen, or with published times."""
+    """A comparison of emucoll's model with runs on this machine, or with published times. With
+    `--published`, the keys from `published` to `scoreboard_summary` are filled instead of `points`
+    and `ratios`.
+    """
 
     schema: ClassVar[str] = "emucoll.validate/1"
 
     spec: ValidateSpec | None = None  # type: ignore[assignment]  # of many runs
     calibration: str | None = None
-    """The name or file of the calibration that was used. None: the machine was calibrated between
-    the runs.
+    """The name or file of the calibration that was used. It is None if the command calibrated the
+    machine itself, between the runs.
     """
     points: list[ValidatedPoint] = msgspec.field(default_factory=list)
     ratios: list[RatioPoint] = msgspec.field(default_factory=list)
@@ -236,6 +279,7 @@ class ValidateResult(Document, kw_only=True, tag="emucoll.validate/1"):
     published_ratios: list[PublishedRatio] = msgspec.field(default_factory=list)
     published_phases: list[PublishedPhase] = msgspec.field(default_factory=list)
     scoreboard: list[ScoredJob] = msgspec.field(default_factory=list)
+    """Every real job whose times are included with emucoll."""
     scoreboard_summary: list[ScoreSummary] = msgspec.field(default_factory=list)
     decided: bool | None = None
     """False if the machine was too busy to judge the model."""

@@ -122,13 +122,16 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="target"):
 
 
 class RankFault(Fault, frozen=True, kw_only=True, tag="rank"):
-    """A fault of one rank."""
+    """A fault that is injected into one rank."""
 
     rank: int
     what: Literal["never-start", "raise", "slow", "corrupt", "crash"]
     factor: float | None = None
+    """For `slow`, how many times longer the rank's work takes."""
     at_s: float | None = None
+    """For `crash`, when the rank crashes."""
     where: Literal["header", "first", "last", "forwarded"] | None = None
+    """For `corrupt`, the part of the data in which a byte is flipped."""
 
     excludes_other_faults: ClassVar[bool] = False
     """True if the rank ends so early that no other fault of it could happen."""
@@ -231,7 +234,7 @@ class RankCrash(RankFault, frozen=True, kw_only=True):
 
 
 class ServerKill(Fault, frozen=True, kw_only=True, tag="server"):
-    """SIGKILL to the root or the store, sent when half of the ranks have checked in."""
+    """The root or the store is killed when half of the ranks have checked in."""
 
     server: Literal["root", "store"]
 
@@ -245,7 +248,7 @@ class ServerKill(Fault, frozen=True, kw_only=True, tag="server"):
 
 
 class WorkerKill(Fault, frozen=True, kw_only=True, tag="worker"):
-    """SIGKILL to the worker with this index, sent when its first block arrives."""
+    """One worker is killed when its first block arrives."""
 
     worker: int
 
@@ -265,12 +268,14 @@ class WorkerKill(Fault, frozen=True, kw_only=True, tag="worker"):
 
 
 class HostFault(Fault, frozen=True, kw_only=True, tag="host"):
-    """A fault of one host of a modelled cluster."""
+    """A fault that is injected into one host of a simulated cluster."""
 
     host: int
     what: Literal["slow", "dead"]
     factor: float | None = None
+    """For `slow`, how many times longer the host's work takes."""
     at_s: float | None = None
+    """For `dead`, when the host stops answering."""
 
     worlds = ("virtual",)
 
@@ -331,14 +336,22 @@ class HostDead(HostFault, frozen=True, kw_only=True):
 
 
 class LinkFault(Fault, frozen=True, kw_only=True, tag="link"):
-    """A fault between any of `hosts` and any of `others`, in both directions."""
+    """A fault of the network between two ranges of hosts. It applies in both directions."""
 
     hosts: HostRange
+    """The first and the last host on one side."""
     others: HostRange
+    """The first and the last host on the other side. On either side, -1 means the host of the
+    store.
+    """
     delay_s: float = 0.0
+    """The delay that is added to each message."""
     loss: float = 0.0
+    """The probability that a packet is lost."""
     cut_from_s: float | None = None
+    """When the link is cut."""
     cut_to_s: float | None = None
+    """When the link works again."""
 
     worlds = ("virtual",)
 

@@ -43,15 +43,16 @@ class Membership(NamedTuple):
 
 
 class Grid(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="grid"):
-    """Groups along one dimension of a grid of ranks. The ranks of a group have the same coordinates
-    in all other dimensions.
+    """Process groups along one dimension of a grid of ranks.
+
+    The ranks of a group have the same coordinates in all other dimensions.
     """
 
     name: str
     size: int
     """The number of ranks in each group."""
     stride: int
-    """The difference between successive ranks of a group."""
+    """The difference between consecutive ranks of a group."""
     count: int
     """The number of groups."""
     backend: ClassVar[Backend] = "nccl"
@@ -87,10 +88,14 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="gri
 
 
 class Listed(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="listed"):
-    """Groups that a file lists. A rank that is in no group takes no part."""
+    """Process groups that a file lists rank by rank.
+
+    A rank that is in no group takes no part.
+    """
 
     name: str
     groups: tuple[tuple[int, ...], ...]
+    """The ranks of each group."""
     backend: ClassVar[Backend] = "nccl"
 
     @property
@@ -132,15 +137,20 @@ class Axis(NamedTuple):
 class Mesh(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="form", tag="mesh"
 ):
-    """Groups along any number of a grid's dimensions. Of several axes the first varies fastest."""
+    """Process groups along several dimensions of a grid of ranks. In a list of dimensions, the
+    first one varies fastest.
+    """
 
     name: str
     within: tuple[Axis, ...]
-    """The axes along which a group's ranks lie."""
+    """The dimensions along which the ranks of one group lie."""
     across: tuple[Axis, ...]
-    """The axes along which the groups' first ranks lie."""
+    """The dimensions along which the first ranks of the groups lie."""
     backend: Backend = "nccl"
-    """A gloo kind directly follows its twin, the NCCL kind with the same groups."""
+    """PyTorch's backend for these groups. The key is absent for `nccl`.
+
+    A gloo kind directly follows its twin, the NCCL kind with the same groups.
+    """
 
     @property
     def size(self) -> int:

@@ -26,21 +26,26 @@ OPTIONS = (
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
-    """How the workers of a run get onto other hosts, and how they reach each other."""
+    """How the workers of a run are started on other hosts, and how they reach each other."""
 
     launcher: str
-    """`slurm`, `ray`, `attach:N`, or a command with `{host}` and `{command}` in it."""
+    """Either `slurm`, `ray`, `attach:N`, or a command that contains `{host}` and `{command}`."""
     hosts: tuple[str, ...] = ()
-    """The hosts to use; empty for all that Slurm or Ray have."""
+    """The hosts to use. If the list is empty, all hosts of Slurm or Ray are used."""
     network: str | None = None
-    """The network of the ranks' addresses; None for that over which hosts reach the controller."""
+    """The network that the ranks use. If it is None, they use the network over which the hosts
+    reach the controller.
+    """
     servers_on: str | None = None
-    """The host of the root and the store; None for the first."""
+    """The host that runs the root and the store. If it is None, the first host runs them."""
     remote_python: str | None = None
-    """The interpreter on the hosts; None for the path of the controller's own."""
+    """The Python interpreter on the hosts. If it is None, the hosts use the same path as the
+    controller.
+    """
     control_port: int = 0
-    """The controller's port; 0 for any."""
+    """The controller's port. The value 0 means any free port."""
     timeout_s: float = TIMEOUT_S
+    """The value of `--launch-timeout`."""
 
     @property
     def kind(self) -> Literal["slurm", "ray", "attach", "command"]:

@@ -21,17 +21,25 @@ _WILDCARD_SIZE = re.compile(r"([\w-]{1,32})\s*=\s*(?:\*|-1\b)")
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
-    """Process groups, given by the degrees of parallelism and not by their ranks."""
+    """Process groups that are described by their degrees of parallelism, so that they fit any
+    number of ranks.
+    """
 
     framework: str
-    """A name in FRAMEWORKS, or GRID."""
+    """The framework whose groups are made, such as `megatron`.
+
+    It is a name in FRAMEWORKS, or GRID.
+    """
     sizes: dict[str, int]
+    """The degree of each kind of parallelism."""
     growing: str = "dp"
     """The dimension that grows with the number of ranks."""
     is_open: bool = True
-    """Whether that dimension takes the ranks that the others leave, whatever `sizes` says."""
+    """True if the growing dimension takes all remaining ranks, regardless of its entry in
+    `sizes`.
+    """
     gloo: bool | UnsetType = UNSET
-    """Whether the gloo groups are made. It is set only where it differs from the framework's."""
+    """Whether gloo groups are made. The key is absent if the framework's default applies."""
 
     def __str__(self) -> str:
         # The dimension that grows with the number of ranks is written as in `tp=8,dp=*`.

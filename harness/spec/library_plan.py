@@ -19,7 +19,9 @@ MAX_REACH = 8
 
 
 class Curve(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The CPU time of one rank among n: constant_s + linear_s × n + quadratic_s × n²."""
+    """The CPU time of one rank in a job of n ranks. It equals `constant_s` + `linear_s` × n +
+    `quadratic_s` × n².
+    """
 
     constant_s: _Seconds = 0.0
     linear_s: _Seconds = 0.0
@@ -31,19 +33,23 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Timer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The CPU time under one of the timers of NCCL's `Init timings`, in two parts."""
+    """The CPU time under one timer of NCCL's `Init timings` line, in two parts."""
 
     name: Annotated[str, msgspec.Meta(pattern=r"\A[a-z][a-z0-9_]{0,63}\Z")]
     local: Curve
-    """The rank's own work, which emulated ranks are charged."""
+    """The rank's own computation. Emulated ranks are charged this time."""
     sockets: Curve = Curve()
-    """Its socket calls in AllGathers. This part only documents the measurement: emulated ranks
-    make these calls themselves, and a simulation takes their cost from the cluster.
+    """The time in the socket calls of AllGathers. It is not charged, because emulated ranks make
+    these calls themselves.
+
+    A simulation takes their cost from the cluster.
     """
 
 
 class RingAllGather(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An AllGather over the bootstrap ring."""
+    """An AllGather over the bootstrap ring. `two_way` is True if blocks travel in both
+    directions.
+    """
 
     phase: str
     record_bytes: _Bytes
@@ -51,23 +57,27 @@ class RingAllGather(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class LibraryPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a library did to initialize a communicator."""
+    """The content of a plan file, which records how a real NCCL initialized a communicator."""
 
     format: Literal["emucoll.plan/1"]
     version: str
+    """The release of NCCL."""
     digest: str
-    """The SHA-256 of the library's file."""
+    """The SHA-256 of the library file."""
     based_on: str
-    """The built-in plan that supplies what one real rank cannot show: the ring's formation, the
-    listeners and the barrier.
+    """The built-in plan that supplies the formation, the listening sockets and the barrier.
+
+    One real rank cannot show these.
     """
     channels: _Count
     ranks_per_host: _Count
     host_record_bytes: _Bytes
-    """The size of a record in the AllGather within a host; 0 if there is none."""
+    """The size of a record in the AllGather within a host. It is 0 if there is no such
+    AllGather.
+    """
     cpu_model: str
     sizes: Annotated[tuple[_Count, ...], msgspec.Meta(min_length=1)]
-    """The numbers of ranks with which the CPU was measured."""
+    """The numbers of ranks at which the CPU time was measured."""
     allgathers: tuple[RingAllGather, ...]
     timers: tuple[Timer, ...]
 

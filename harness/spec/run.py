@@ -64,7 +64,9 @@ AnyFault = TypeVar("AnyFault", bound=Fault)
 
 
 class Spec(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that is needed to repeat a run, and nothing about the machine.
+    """Everything that is needed to repeat a run, and nothing about the machine. With a plan,
+    `formation` names the plan's formation. With `--library` or `--program`, `formation` is the word
+    `library` or `program`. In these three cases, `allgather` and `record_bytes` are None.
 
     The fields follow the options of `emucoll run`, with times in seconds and sizes in bytes. If
     `workers` or `start_window` is None, the harness chooses. If `steps` is None, all steps run. A
@@ -112,7 +114,10 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 1
     deadline_s: float = 600.0
     handshake_s: float = 10.0
-    """Seconds that an accepted peer may take over its hello before it is dropped."""
+    """The value of `--handshake-timeout`.
+
+    An accepted peer that takes longer over its hello is dropped.
+    """
     external_ranks: tuple[int, ...] = ()
     """Ranks that are other programs, in ascending order."""
     inject: tuple[Injection, ...] = ()
@@ -126,8 +131,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     hop_delay_s: float = 0.0
     """Seconds by which every message is delayed."""
     intra_host_delay_s: float | None = None
-    """Seconds by which messages between ring neighbours on one emulated host are delayed; None:
-    `hop_delay_s`.
+    """The `intra-host` part of `--hop-delay`. If it is None, `hop_delay_s` also applies within a
+    host.
     """
     start_skew: StartSkew | None = None
     """The distribution of the ranks' start times; None: all start together."""
@@ -139,7 +144,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     record: bool = True
     """True if every span of every rank is kept in `out`, too."""
     launch: Launch | None = None
-    """The hosts over which the ranks are spread; None for this machine alone."""
+    """The options for running on several hosts. It is None for a run on this machine alone."""
     driver: Literal["compiled", "python"] = "compiled"
     """The driver of ring AllGathers and store requests over TCP. Python does whatever the compiled
     engine cannot.
@@ -155,7 +160,9 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     used_groups: tuple[str, ...] | None = None
     """The kinds of groups that are ever used; None: all."""
     group_layout: str | None = None
-    """The layout from which `groups` follow for this number of ranks, if there is one."""
+    """The framework layout that `--groups` named, if any. `groups` contains the groups that follow
+    from it.
+    """
     leave: str | None = None
     """The folder for the logs and dumps that a real job would leave behind."""
     library: str | None = None
@@ -165,7 +172,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     real: Literal["all", "one"] | None = None
     """With a library, whether all ranks run it, or one among impersonated ranks."""
     plan_file: LibraryPlan | None = None
-    """If `plan` is a file, its content when the spec was made. That is what runs."""
+    """If `plan` is a file, the content that the file had when the run started."""
     plan_revision: int | None = None
     """The revision of emucoll's plans that runs; None: the current one."""
     program: str | None = None

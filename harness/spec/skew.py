@@ -10,22 +10,23 @@ import msgspec
 
 
 class UniformSkew(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="uniform"):
-    """A skew in which each rank starts up to `high_s` seconds late, evenly distributed."""
+    """Each rank starts late by a random time between 0 and `high_s`."""
 
     high_s: float
 
 
 class NormalSkew(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="normal"):
-    """A skew with a normal distribution. A rank that would start before 0 starts at 0."""
+    """Each rank starts late by a normally distributed time. A negative time counts as 0."""
 
     mean_s: float
     deviation_s: float
 
 
 class LateRanks(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="ranks"):
-    """A skew of certain ranks, with their seconds. All other ranks start at once."""
+    """Only certain ranks start late. In a fault-tolerant job, the numbers refer to replicas."""
 
     late_s: dict[int, float]
+    """The delay of each late rank, by rank."""
 
     def __hash__(self) -> int:
         """Hash the ranks and their seconds: specs are keys of dictionaries, and a dict has no

@@ -10,20 +10,21 @@ from emucoll.harness.scaling.profile.schema import PathSegment
 
 
 class ReportResult(Document, kw_only=True, tag="emucoll.report/1"):
-    """The result of `emucoll report`. `kind` and `spec` are null, because nothing was run."""
+    """A description of the HTML report that was written."""
 
     schema: ClassVar[str] = "emucoll.report/1"
 
     of: str | None = None
-    """The schema of the result that the report is about."""
+    """The schema of the result that the report shows."""
     file: str | None = None
+    """The path of the report."""
     bytes: int | None = None
+    """The size of the report."""
     sections: list[str] = msgspec.field(default_factory=list)
-    """The names of the sections that are shown, in the page's order."""
+    """The names of the report's sections, in order."""
     missing: list[Missing] = msgspec.field(default_factory=list)
+    """The sections that the report could not show."""
     beside: list[str] = msgspec.field(default_factory=list)
-    """The files written beside the report: a flame graph and a speedscope file for each role."""
+    """The other files that were written, which are flame graphs and speedscope files."""
     critical_path: list[PathSegment] = msgspec.field(default_factory=list)
-    """The chain of ranks and servers that all others waited for, in a run or at a profile's
-    target.
-    """
+    """The critical path of the run. For a profile, it is the critical path at the target size."""

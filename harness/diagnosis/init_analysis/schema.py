@@ -6,56 +6,66 @@ import msgspec
 
 
 class LogFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The numbers of lines that one log file held, by kind."""
+    """One log file, and how many lines of each kind it contains."""
 
     name: str
     lines: int = 0
+    """All lines."""
     nccl_lines: int = 0
+    """Lines that NCCL wrote."""
     init_lines: int = 0
+    """NCCL's `Init START` and `Init COMPLETE` lines."""
     init_timings: int = 0
+    """NCCL's `Init timings` lines."""
     bootstrap_timings: int = 0
+    """NCCL's `Bootstrap timings` lines."""
     torn: int = 0
-    """Lines that were cut off, for example by another process that wrote in between."""
+    """Lines that were cut off, for example because another process wrote at the same time."""
     rejoined: int = 0
-    """Torn lines whose end was found and joined to them."""
+    """Lines that were cut off, but that emucoll could put together again."""
     damaged: int = 0
-    """Lines with timings that were left out because their numbers are in doubt."""
+    """Timing lines that were ignored because their numbers may be corrupt."""
     folded: int = 0
-    """Lines that Ray left out because they resemble others."""
+    """Lines that Ray removed from the log as duplicates."""
 
 
 class LogPhase(msgspec.Struct, frozen=True, kw_only=True):
-    """The times of one of NCCL's own timers, over the ranks in the logs.
-
-    Shares are relative to Init's total, or to Bootstrap's total for phases within bootstrap.
-    `share` is the share of the mean times; `share_min` and `share_max` are the lowest and highest
-    share of a single rank.
+    """One of NCCL's timers. The mean, the median, the 99th percentile and the maximum are taken
+    over the ranks in the logs.
     """
 
     name: str
+    """The name of the timer. `total` and `bootstrap.total` are the totals that NCCL logs.
+    `bootstrap.unexplained` is the part of the bootstrap that no timer covers.
+    """
     within: str | None = None
-    """The name of the phase that this one is part of; None for phases of Init itself."""
+    """The phase that contains this phase. It is None for a top-level phase."""
     ranks: int
-    """The number of ranks that have a time for this phase."""
+    """The number of ranks that logged this timer."""
     mean_s: float
     p50_s: float
     p99_s: float
     max_s: float
     max_rank: int | None
-    """The rank with the longest time; None if no line says which ranks these are."""
+    """The rank with the longest time. It is None if the logs do not identify the ranks."""
     share: float | None = None
+    """The mean time as a fraction of the whole initialization. For a phase inside the bootstrap, it
+    is a fraction of the bootstrap.
+    """
     share_min: float | None = None
+    """The lowest share in any single rank."""
     share_max: float | None = None
+    """The highest share in any single rank."""
 
 
 class LateRank(msgspec.Struct, frozen=True, kw_only=True):
-    """A rank that others had to wait for."""
+    """A rank that other ranks had to wait for."""
 
     rank: int
     seen: bool
-    """False if the logs hold no line of this rank."""
+    """False if the logs contain no line from this rank."""
     late_s: float
-    """The delay in seconds."""
+    """How long after the first rank this rank arrived."""
     text: str
     """The evidence for the delay."""
 
@@ -69,33 +79,38 @@ costs time or does no harm.
 
 
 class LateGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """Ranks that came late at about the same time, for example because their host was late."""
+    """Ranks that were late by about the same time, for example because their host started late."""
 
     ranks: list[list[int]]
-    """The ranks as ranges, each as [first, last]."""
+    """The ranks, as ranges of the form [first, last]."""
     unseen_ranks: list[list[int]] = []
-    """The ranks of this group that have no line in the logs, as ranges."""
+    """The ranges of these ranks that have no line in the logs."""
     late_s: float
-    """The delay of the latest rank in seconds."""
+    """The delay of the latest of these ranks."""
     cause: str | None = None
-    """Which of NCCL's own phases took these ranks longer, if that explains the delay."""
+    """The phase of NCCL that took longer in these ranks, if that explains the delay."""
     text: str
-    """A sentence that says which ranks were late, by how much, and why."""
+    """A sentence that describes which ranks were late, by how much, and why."""
     evidence: str
-    """The times in the logs that show it."""
+    """The times in the logs that show the delay."""
 
 
 class Trouble(msgspec.Struct, frozen=True, kw_only=True):
-    """A problem of a job as its logs show it: what is wrong, where, and what to do about it."""
+    """A problem that the logs show in the initialization of a job."""
 
     kind: TroubleKind
+    """The type of problem. `rank-twice` means that several processes claim the same rank.
+    `sizes-differ` means that processes disagree on the number of ranks. `stranger` means that an
+    unexpected client connected to one of NCCL's sockets.
+    """
     communicator: int | None = None
-    """The index of the communicator that has the problem."""
+    """The affected communicator, as an index into `communicators`."""
     ranks: list[list[int]] = []
-    """The ranks to look at, as ranges ([first, last]); at most 1,000 ranges."""
+    """The ranks to look at, as up to 1,000 ranges of the form [first, last]."""
     processes: list[str] = []
-    """The processes to look at, as HOST:PID; at most 1,000."""
+    """Up to 1,000 processes to look at, as HOST:PID."""
     what: str
+    """The problem in words."""
     next: str
     """What to do about it."""
 
@@ -104,41 +119,49 @@ class LogCommunicator(msgspec.Struct, frozen=True, kw_only=True):
     """One communicator, as far as the logs show it."""
 
     index: int
+    """The position of this entry in `communicators`."""
     comm_id: str | None = None
+    """The `commId` that NCCL logged."""
     function: str | None = None
+    """The NCCL function that created the communicator."""
     nranks: int | None
-    """The number of ranks; None if no line says it."""
+    """The number of ranks. It is None if the logs do not state it."""
     parent: int | None = None
-    """The index of the communicator that this one was split from."""
+    """The index of the communicator from which this one was derived."""
     is_split: bool = False
+    """True if the communicator was made by splitting, shrinking or growing another one."""
     color: int | None = None
+    """The color that was passed to the split."""
     child_count: int | None = None
-    """NCCL's number for this split among those of its parent."""
+    """NCCL's sequence number for this split among the splits of its parent."""
     generation: int = 0
-    """0 for the first attempt, and one more for each time the job was restarted with the same
-    id.
+    """A counter that starts at 0. It increases each time that the job was restarted with the same
+    `commId`.
     """
     named: bool = True
-    """False if no line says which communicator this is; its ranks were then grouped by their number
-    of ranks.
+    """False if no line identifies the communicator. Lines are then grouped by the communicator size
+    that they mention.
     """
     seen: int
     """The number of ranks that have lines in the logs."""
     unseen: int | None
-    """The number of ranks that have none."""
+    """The number of ranks that have no line in the logs."""
     unseen_ranks: list[list[int]] = []
-    """The unseen ranks as ranges ([first, last]); at most 1,000."""
+    """The ranks without a line, as up to 1,000 ranges of the form [first, last]."""
     incomplete: int = 0
-    """The number of ranks that started, but have no line that says they completed."""
+    """The number of ranks that logged the start of the initialization, but not its completion."""
     incomplete_ranks: list[list[int]] = []
-    """These ranks as ranges."""
+    """The incomplete ranks, as ranges of the form [first, last]."""
     nodes: int | None = None
-    """The number of nodes that NCCL counts."""
+    """The `nNodes` that NCCL logged."""
     host_names: int = 0
     """The number of different host names in the logs."""
     phases: list[LogPhase] = []
     slowest_rank: int | None = None
+    """The rank whose initialization took longest."""
     late: list[LateRank] = []
+    """The late ranks, the latest first."""
     late_groups: list[LateGroup] = []
-    """The late ranks, grouped by when they came."""
+    """The late ranks, grouped by when they arrived."""
     findings: list[str] = []
+    """Observations about this communicator, in words."""

@@ -10,21 +10,20 @@ SCRIPTED_SETS = ("whole", "damaged", "healthy")
 ALL_FILES = "all"
 """The name of the view in which a detector gets every file of a job."""
 Outcome: TypeAlias = Literal["right", "partly", "unsure", "wrong", "failed"]
-"""right: exactly the ranks, or no hang in a healthy job. wrong: another rank was named as certain,
-or a hang in a healthy job. partly: some of the ranks, as certain. unsure: none as certain.
-"""
 
 
 class LabSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """Which jobs to make, and who is to judge them."""
+    """Which jobs `emucoll lab` makes, and which detectors it scores on them."""
 
     seeds: int = 100
     """The number of jobs in each set."""
     seed: int = 1
     """The seed of the first job."""
     n: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048, 4096)
+    """The numbers of ranks, from `-np`."""
     sets: tuple[str, ...] = SCRIPTED_SETS
     detectors: tuple[str, ...] = ("emucoll",)
+    """The values of `--detector`."""
     library: str | None = None
     """The NCCL that runs the jobs of the sets `nccl` and `nccl-healthy`."""
     timeout_s: float = 300.0
@@ -34,38 +33,54 @@ class LabSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
-    """One detector on one job."""
+    """The result of one detector on one job."""
 
     detector: str
     set: str
+    """The set that the job belongs to, such as `damaged`."""
     view: str = ALL_FILES
-    """Which of the job's files the detector got."""
+    """Which of the job's files the detector was given: `all`, `stderr` or `logs`."""
     seed: int
+    """The seed of the job."""
     nranks: int
     kind: str
+    """The fault that was put into the job."""
     outcome: Outcome
+    """`right` means that the detector named exactly the faulty ranks, or found no hang in a healthy
+    job. `partly` means that it was certain about only some of the faulty ranks. `unsure` means that
+    it was certain about no rank. `wrong` means that it was certain about an innocent rank, or
+    reported a hang in a healthy job. `failed` means that the detector itself failed.
+    """
     includes: bool
-    """Whether all right ranks of a hang were among those named."""
+    """True if the job hung and all faulty ranks were among the ranks that the detector named."""
     expected: str
+    """The faulty ranks."""
     named: str
-    """Ranges of ranks, or why the detector failed."""
+    """The ranks that the detector named, or the reason why it failed."""
 
 
 class Score(msgspec.Struct, frozen=True, kw_only=True):
-    """The numbers of a detector's outcomes on one view of one set."""
+    """The score of one detector on one set of jobs."""
 
     detector: str
     set: str
     view: str = ALL_FILES
+    """Which of each job's files the detector was given: `all`, `stderr` or `logs`."""
     kind: Literal["measured", "simulated"] = "simulated"
-    """Whether real programs ran the jobs, or emucoll's scripts."""
+    """It is `measured` if real programs ran the jobs, and `simulated` if the jobs were scripted."""
     jobs: int
+    """The number of jobs."""
     outcomes: dict[str, int]
+    """The number of trials with each `outcome`."""
     includes: int
+    """The number of trials in which `includes` is True."""
 
 
 class LabResult(Document, kw_only=True, tag="emucoll.lab/1"):
-    """The scores of detectors. `kind` is that of all scores, or None if they are of both kinds."""
+    """How well detectors find the faulty ranks in jobs whose fault is known. A detector is a
+    program that reads a job's files and names ranks. The document's `kind` is None if there are
+    both real and scripted jobs.
+    """
 
     schema: ClassVar[str] = "emucoll.lab/1"
 

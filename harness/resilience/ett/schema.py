@@ -14,76 +14,80 @@ from emucoll.harness.spec.profiles.inputs import Input
 
 
 class EttParts(msgspec.Struct, frozen=True, kw_only=True):
-    """The shares of a job's time by what the time is spent on; they add up to 1."""
+    """How the job's time is spent. The values are fractions that add up to 1."""
 
     productive: float
-    """Training steps that count."""
+    """Training steps whose results are kept. This equals `ett`."""
     checkpoint: float
     """Writing checkpoints that were completed."""
     rework: float
-    """Work and checkpoint writes that a failure made void."""
+    """Training and checkpoint writes that were lost in a failure."""
     detection: float
-    """Time from a failure until it is noticed."""
+    """Waiting until a failure is noticed."""
     restart: float
-    """Starting the processes again."""
+    """Restarting the processes."""
     init: float
-    """Initializing the collectives again."""
+    """Initializing the communicators again."""
     stall: float
-    """All replicas waiting until a failed one is taken out."""
+    """Waiting until a failed replica has been removed from the job."""
     degraded: float
-    """Capacity that is missing while a replica is out and the others go on."""
+    """Capacity that is missing while the job trains without a replica."""
 
 
 class CheckpointPeriods(msgspec.Struct, frozen=True, kw_only=True):
-    """The best periods between checkpoints, write time included, as different authors calculate
-    them. None where there are no failures, or where the formula has no optimum.
+    """The best time between two checkpoints according to several formulas, including the time of
+    the write. A value is None if there are no failures, or if the formula has no optimum.
     """
 
     young_s: float | None = None
-    """Young's approximation, in seconds."""
+    """Young's approximation."""
     daly_s: float | None = None
-    """Daly's approximation, in seconds."""
+    """Daly's approximation."""
     refined_s: float | None = None
-    """The first-order formula that includes detection and restart (RFO of Aupy et al.), in seconds.
-    """
+    """The refined first-order formula of Aupy et al., which includes detection and restart."""
     best_s: float | None = None
-    """The optimum of the exact formula, in seconds."""
+    """The optimum of the exact formula."""
 
 
 class ChangeGain(msgspec.Struct, frozen=True, kw_only=True):
-    """What a single change to the job would gain at this size, with everything else unchanged."""
+    """What one change to the job would gain, if nothing else changes."""
 
     change: str
-    """The change's name for programs, such as `init-half`."""
+    """A name for scripts to check. It is `interval-best`, `isolation`, `no-isolation`, or a name
+    such as `init-half` or `init-none`. In place of `init`, such a name can have `write`,
+    `detection`, `restart` or `stall`.
+    """
     text: str
     """The change in words."""
     ett: float
     """The effective training time with this change."""
     gpu_hours_saved: float
-    """GPU-hours that a job of `job_length_s` seconds saves when it does the same work with this
-    change. Negative if the change costs GPU-hours.
+    """The GPU-hours that the change saves on the work of a job of length `job_length_s`. The value
+    is negative if the change costs GPU-hours.
     """
 
 
 class MonteCarloResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of the Monte Carlo run that checks the closed formula."""
+    """The result of a Monte Carlo simulation that checks the exact formula."""
 
     failures: int
     """The number of simulated failures."""
     ett: float
+    """The effective training time in the simulation."""
     error: float
     """The standard error of `ett`."""
     causes: dict[str, int] = {}
-    """The number of simulated failures by cause, sampled in the proportions of the profile."""
+    """The number of simulated failures for each cause."""
 
 
 class WithoutIsolation(msgspec.Struct, frozen=True, kw_only=True):
-    """The results for the same job without isolation, where every failure stops all replicas."""
+    """The results for the same job if every failure stopped all replicas. The keys mean the same as
+    in `points`.
+    """
 
     ett: float
     first_order: float
     checkpoint_interval_s: float | None
-    """Seconds of work between two checkpoint writes; None if none is ever written."""
 
 
 class Curve(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,59 +102,69 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EttPoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The results for one number of GPUs. `ett` is calculated by the exact formula. 90 % of jobs of
-    the given length lie between `low` and `high`; the spread comes from chance and from the ranges
-    that the profile gives.
-    """
+    """The results for one plan at one number of GPUs."""
 
     n: int
     """The number of GPUs."""
     plan: str | None = None
+    """The plan whose projection gives the initialization time, if there is one."""
     isolation: int | None = None
-    """The number of replicas if failures are isolated to one replica; None if every failure stops
-    the whole job.
+    """The number of replicas, if a failure stops only one replica. It is None if every failure
+    stops the whole job.
     """
     replicas: int | None = None
-    """The number of replicas with which isolation is calculated, also where it is only among
-    `worth`. None in results of older releases.
+    """The number of replicas that is assumed for isolation. It is also set if isolation only
+    appears as a change in `worth`.
     """
     ett: float
+    """The effective training time according to the exact formula."""
     low: float
+    """The lower end of the range in which 90 % of such jobs end up. The range reflects both chance
+    and uncertain inputs.
+    """
     high: float
+    """The upper end of that range."""
     first_order: float
-    """The effective training time by the first-order approximation."""
+    """The effective training time according to the usual first-order approximation. It can be
+    negative if failures are very frequent.
+    """
     checkpoint_interval_s: float | None
-    """Seconds of work between two checkpoint writes. None: without failures no checkpoint is ever
-    written.
+    """The training time between two checkpoint writes. It is None if no checkpoint is
+    ever written.
     """
     parts: EttParts
     nodes: int
+    """The number of nodes."""
     mtbf_s: float | None
-    """The mean time between failures of the whole job, in seconds; None if there are no failures.
-    """
+    """The mean time between failures in the whole job. It is None if there are no failures."""
     checkpoint_write_s: float
+    """How long writing a checkpoint interrupts the training."""
     init_s: float
+    """How long one initialization takes."""
     job_length_s: float
+    """The duration of the job."""
     failures: float
-    """The number of failures to expect in a job of `job_length_s` seconds."""
+    """The expected number of failures during the job."""
     intervals: CheckpointPeriods = CheckpointPeriods()
     without_isolation: WithoutIsolation | None = None
+    """The same job without isolation. It is None unless the job has isolation."""
     worth: list[ChangeGain] = []
+    """Possible changes to the job, the most valuable first."""
     monte_carlo: MonteCarloResult | None = None
 
 
 class EttResult(Document, kw_only=True, tag="emucoll.ett/1"):
-    """The result of `emucoll ett`: effective training time at each size. `kind` is always
-    `projected`, since nothing is measured.
+    """The effective training time of a job, which is the fraction of its time that ends up as
+    progress.
     """
 
     schema: ClassVar[str] = "emucoll.ett/1"
 
     spec: EttSpec | None = None  # type: ignore[assignment]  # nothing is run: another spec
     profile: str | None = None
-    """The profile's own description of itself."""
+    """The description of the failure profile, if one was used."""
     inputs: list[Input] = msgspec.field(default_factory=list)
-    """The numbers that went into the calculation, each with its origin."""
+    """The values that went into the calculation."""
     causes: dict[str, int] = msgspec.field(default_factory=dict)
-    """The numbers of failures by cause, as the profile gives them."""
+    """The number of failures for each cause, as the failure profile states them."""
     points: list[EttPoint] = msgspec.field(default_factory=list)

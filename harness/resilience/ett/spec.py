@@ -37,22 +37,27 @@ _RUN_DEFAULTS = Spec(nranks=1)
 
 
 class EttSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """What `emucoll ett` is to calculate. Times are in seconds and sizes in bytes."""
+    """The options of `emucoll ett`. A value that comes from the failure profile is None here, and
+    appears in `inputs`.
+    """
 
     n: tuple[int, ...] = ()
-    """The numbers of GPUs; empty to use the profile's."""
+    """The numbers of GPUs, from `-np`. If the list is empty, the size in the failure profile is
+    used.
+    """
     profile: str | None = None
     """The name of a profile, or the path of a file."""
     failures_per_1000_node_days: float | None = None
     gpus_per_node: int | None = None
     checkpoint_write_s: float | None = None
     checkpoint_size_bytes: int | None = None
+    """The value of `--checkpoint-size`."""
     storage_bandwidth: int | None = None
     """The sustained bandwidth of the storage, in bytes per second."""
     checkpoint_interval_s: float | None = None
     """Work between two checkpoint writes; None to use the profile's, or else the best interval."""
     best_interval: bool = False
-    """True if the interval `auto` was asked for: the best one, whatever the profile says."""
+    """True if `--checkpoint-interval auto` was given."""
     detection_s: float | None = None
     restart_s: float | None = None
     init_s: float | None = None

@@ -14,22 +14,20 @@ from emucoll.harness.results.work import Work
 
 
 class StallParts(msgspec.Struct, frozen=True):
-    """Seconds in which the job made no progress, by cause."""
+    """The seconds in which the job made no progress, broken down by cause."""
 
     detect: float = 0.0
-    """Waiting until a lost replica counted as dead, or answered again."""
+    """Waiting until a lost replica was declared dead, or answered again."""
     view: float = 0.0
-    """Waiting for the coordinator's next view, and for its members to be ready."""
+    """Waiting for the coordinator's next view, and for the members of that view to be ready."""
     reconfigure: float = 0.0
     """Connecting the rings of a new view."""
     heal: float = 0.0
-    """Waiting for a replica that is behind to be ready and to receive the state."""
+    """Waiting for a returning replica to catch up and receive the model state."""
     repeat: float = 0.0
-    """Work on steps that were not committed, or that were lost with every replica that had the
-    state.
-    """
+    """Working on steps that had to be done again."""
     restart: float = 0.0
-    """Waiting while no replica was running that the job could continue with."""
+    """Waiting while no usable replica was running."""
 
     @property
     def total(self) -> float:
@@ -46,86 +44,84 @@ class ReplicaFailure(msgspec.Struct, frozen=True, kw_only=True):
 
     replica: int
     at_s: float
-    """The time of the loss, counted from the start of the first step."""
+    """When the replica was lost."""
     back_s: float | None = None
-    """The time at which the replica was started again, or resumed. None: it did not return."""
+    """When the replica was restarted or resumed. It is None if the replica did not return."""
     out_s: float | None = None
-    """Seconds from the loss until the replica's gradients counted again. None: they never did."""
+    """The time from the loss until the replica's gradients were used again. It is None if that
+    never happened.
+    """
     stall_s: float
-    """Seconds without progress that are attributed to this loss."""
+    """The time without progress that this loss caused."""
     parts: StallParts
-    """The seconds in `stall_s`, by cause."""
+    """`stall_s`, broken down by cause."""
     degraded_s: float | None = None
-    """The part of `JobParts.degraded` that is attributed to this loss. None: the result was written
-    by emucoll 0.2.0.
+    """The part of the job's `parts.degraded` that this loss caused. It is None in results of
+    emucoll 0.2.0.
     """
 
 
 class JobParts(msgspec.Struct, frozen=True, kw_only=True):
-    """The job's time by what it was used for. The parts add up to `wall_s`."""
+    """How the job's time was spent. The values are seconds that add up to `wall_s`."""
 
     productive: float
-    """Time in committed steps, multiplied by the share of the replicas that contributed."""
+    """The time in committed steps, multiplied by the fraction of the replicas that contributed."""
     degraded: float
-    """The rest of the time in committed steps: capacity that was missing."""
+    """The rest of the time in committed steps, which was lost because replicas were missing."""
     stall: float
-    """Time in which no step was under way that was committed later."""
+    """The time without progress."""
 
 
 class ViewMembers(msgspec.Struct, frozen=True, kw_only=True):
-    """A view whose epoch differs from that of the view before it."""
+    """The first view of an epoch."""
 
     epoch: int
     at_s: float
-    """The time at which it was issued, counted from the start of the first step."""
+    """When the coordinator issued the view."""
     replicas: list[int]
-    """The numbers of its members."""
+    """The members of the view."""
     incarnations: list[int] = msgspec.field(default_factory=list)
-    """For each member, the number of times that the replica had been started before. Empty in
-    results of emucoll 0.2.0.
+    """For each member, the number of times that it had been restarted. The list is empty in results
+    of emucoll 0.2.0.
     """
 
 
 class Evictions(msgspec.Struct, frozen=True, kw_only=True):
-    """How often committed steps left out replicas that were healthy."""
+    """How often healthy replicas were left out of committed steps."""
 
     steps: int
     """The number of committed steps that left out a healthy replica."""
     most: int
-    """The most replicas that one step left out."""
+    """The largest number of healthy replicas that one step left out."""
     lasting_from_step: int | None = None
-    """The step from which on every step left some out, until the job ended. None: the job
-    recovered.
+    """From this step until the end of the job, every step left out healthy replicas. It is None if
+    the job recovered.
     """
     lasting_replicas: int | None = None
-    """The median number of replicas that each of those steps left out."""
+    """The median number of replicas that were left out of each step during that time."""
 
 
 Activity: TypeAlias = Literal[
     "train", "repeat", "detect", "view", "reconfigure", "wait", "heal", "start", "lost"
 ]
-"""The activities of a replica.
-
-train: it works on a step that is committed. repeat: its work does not count, since the step has to
-be done again or the replica has yet to heal. detect: it waits for a lost replica to count as dead.
-view: it waits for the coordinator. reconfigure: it connects new rings. wait: it waits for members
-of its view that heal or are not ready. heal: it receives the state from another replica. start: its
-processes start. lost: it is dead, or cut off from the others.
-"""
+"""The activities of a replica, explained at `ActivityPeriod.what`."""
 
 
 class ActivityPeriod(msgspec.Struct, frozen=True, kw_only=True):
     """A period in which a replica did one thing."""
 
     what: Activity
+    """`train` is work on a committed step, and `repeat` is work that was discarded. In `detect` the
+    replica waits for a lost replica, in `view` it waits for the coordinator, and in `wait` it waits
+    for another member. In `reconfigure` it connects new rings, and in `heal` it receives the model
+    state. In `start` its processes are starting, and in `lost` it is dead or cut off.
+    """
     from_s: float
     until_s: float
     first_step: int | None = None
-    """The first of the steps that the replica worked on in this period. None: it worked on
-    no step.
-    """
+    """The first step that the replica worked on in this period, if any."""
     last_step: int | None = None
-    """The last of these steps."""
+    """The last step that the replica worked on in this period, if any."""
 
 
 class ReplicaTimeline(msgspec.Struct, frozen=True, kw_only=True):
@@ -133,62 +129,68 @@ class ReplicaTimeline(msgspec.Struct, frozen=True, kw_only=True):
 
     replica: int
     seconds: dict[Activity, float]
-    """The total time of each activity, including periods too short for `stretches`."""
+    """The total time of each activity, including periods that are too short to appear in
+    `stretches`.
+    """
     stretches: list[ActivityPeriod]
-    """Consecutive periods without gaps, from the start of the first step."""
+    """The periods in order, without gaps."""
 
 
 class Timeline(msgspec.Struct, frozen=True, kw_only=True):
-    """The activities of all replicas during the job. If there are many replicas, only
-    those are shown that were lost, those that trained least, and the one that trained most.
+    """What the replicas did during the job. In a large job, only some replicas are listed. These
+    are the replicas that were lost, those that trained least, and the one that trained most.
     """
 
     until_s: float
-    """The time at which the job ended, counted from the start of the first step."""
+    """When the job ended."""
     merged_below_s: float
-    """Periods shorter than this were merged with the next one. A merged period is named after its
-    longest activity.
+    """A period shorter than this was merged with the next period. A merged period is named after
+    its longest activity.
     """
     seconds: dict[Activity, float]
-    """The total time of each activity over all replicas, including those that are not shown."""
+    """The total time of each activity in all replicas, including those that are not listed."""
     left_out: int
-    """The number of replicas that are not shown."""
+    """The number of replicas that are not listed."""
     replicas: list[ReplicaTimeline]
 
 
 class Divergence(msgspec.Struct, frozen=True, kw_only=True):
-    """A silent error: replicas with different states trained together."""
+    """A silent error, in which replicas with different model states trained together."""
 
     epoch: int
-    """The first view in which they did."""
+    """The first epoch in which this happened."""
     step: int
-    """The number of steps after which their states differed."""
+    """The number of steps after which the states differed."""
     replicas: list[list[int]]
-    """The replicas, grouped by equal state."""
+    """The replicas, in groups that have the same state."""
     disjoint_epoch: int | None = None
-    """The first view that shares no member with the view before it. None: there is no such view."""
+    """The first epoch whose view shares no member with the view before it, if there is one."""
 
 
 class Restore(msgspec.Struct, frozen=True, kw_only=True):
-    """A return to a checkpoint, after no replica had the job's state any more."""
+    """A return to a checkpoint, after all replicas that had the model state were lost."""
 
     at_s: float
+    """When the job returned to the checkpoint."""
     to_step: int
-    """The number of steps that the checkpoint holds."""
+    """The number of steps that had been committed when the checkpoint was written."""
     lost_steps: int
     """The number of steps that had to be done again."""
 
 
 class JobWork(msgspec.Struct, frozen=True, kw_only=True):
-    """Messages, bytes and connections, by role."""
+    """The work of a job, broken down by role."""
 
     ranks: Work | None = None
-    """The work of the replicas that were present at the end."""
+    """The ranks of the replicas that were present at the end."""
     coordinator: Work | None = None
 
 
 class FtResult(Document, kw_only=True, tag="emucoll.ft/1"):
-    """The result of a fault-tolerant job."""
+    """The result of one fault-tolerant job. In such a job, a coordinator issues views, which list
+    the replicas that train the next step together. A step is committed when its result is kept.
+    Points in time are counted from the start of the first step.
+    """
 
     schema: ClassVar[str] = "emucoll.ft/1"
 
@@ -196,68 +198,69 @@ class FtResult(Document, kw_only=True, tag="emucoll.ft/1"):
     steps: int | None = None
     """The number of committed steps."""
     wall_s: float | None = None
-    """Seconds from the start of the first step to the end of the last one, or to the end of a job
-    that did not complete.
-    """
+    """The time until the last step ended, or until the job failed."""
     ett: float | None = None
-    """Effective training time: the productive share of `wall_s`."""
+    """The effective training time, which is `parts.productive` divided by `wall_s`."""
     epochs: int | None = None
-    """The number of different epochs. The coordinator begins a new one when the members change, or
-    after a failed step.
+    """The number of epochs. The coordinator begins a new epoch when the members of the view change,
+    and after a failed step.
     """
     states_equal: bool | None = None
-    """True if replicas that trained together always had equal states. None: no step was
-    committed.
+    """True if replicas that trained together always had the same model state. It is None if no step
+    was committed.
     """
     wrong: int | None = None
-    """The number of reductions that did not yield the sum of the gradients."""
+    """The number of reductions whose result was not the sum of the gradients."""
     broken: list[str] = msgspec.field(default_factory=list)
-    """The invariants of every job that this one violates, in words."""
+    """The correctness rules that the job violated, in words."""
     parts: JobParts | None = None
     stall: StallParts | None = None
-    """The time without progress, by cause, summed over all failures."""
+    """The time without progress, summed over all failures."""
     failures: list[ReplicaFailure] = msgspec.field(default_factory=list)
     """The losses of replicas, in order of time."""
     views: list[ViewMembers] = msgspec.field(default_factory=list)
     evictions: Evictions | None = None
-    """None: no committed step left out a healthy replica."""
+    """How often healthy replicas were left out. It is None if that never happened."""
     timeline: Timeline | None = None
     divergence: Divergence | None = None
+    """How the model states diverged. It is None if they never did."""
     restores: list[Restore] = msgspec.field(default_factory=list)
     work: JobWork = JobWork()
 
 
 class Violation(msgspec.Struct, frozen=True, kw_only=True):
-    """An invariant that was violated in a job with random faults."""
+    """A correctness rule that was violated in a job with random faults."""
 
     what: str
-    """The violated invariant, in words."""
+    """The rule, in words."""
     seed: int
     """The seed from which the faults were sampled."""
     faults: int
-    """The number of faults left after all that are not needed for the violation were removed."""
+    """The number of faults that remain after the unnecessary ones were removed."""
     command: str
-    """The command line that reproduces the violation."""
+    """The command that reproduces the violation."""
 
 
 class FuzzResult(Document, kw_only=True, tag="emucoll.ft-fuzz/1"):
-    """The result of many jobs with random faults."""
+    """The result of simulating many fault-tolerant jobs with random faults. `spec` describes the
+    job without any faults.
+    """
 
     schema: ClassVar[str] = "emucoll.ft-fuzz/1"
 
     spec: FtSpec | None = None  # type: ignore[assignment]  # of the job without faults
     schedules: int | None = None
-    """The number of jobs, each with faults of its own."""
+    """The number of jobs that were simulated."""
     violations: list[Violation] = msgspec.field(default_factory=list)
     """One example of each kind of violation. The most frequent kind comes first."""
     violated: int | None = None
-    """The number of jobs in which an invariant was violated."""
+    """The number of jobs that violated a correctness rule."""
     seconds: float | None = None
     """How long the simulation of all jobs took."""
 
 
 class GridRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One choice of replicas, spares and timeouts, and its cost."""
+    """One combination of replicas, spares and timeouts, and what failures cost with it."""
 
     replicas: int
     spares: int
@@ -265,55 +268,58 @@ class GridRow(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_timeout_s: float
     collective_timeout_s: float
     quorum_timeout_s: float | None = None
-    """None: replicas wait for a view without a limit."""
+    """How long a replica waits for a view. It is None if there is no limit."""
     stall_s: float | None = None
-    """Seconds without progress per failure. None: no replica failed, or no step was committed."""
+    """The time without progress for each failure. It is None if no replica failed, or if no step
+    was committed.
+    """
     largest: str | None = None
-    """The name of the longest part of the stall."""
+    """The cause that contributes most to the stall, such as `detect`."""
     thrown_out: int = 0
     """The number of times that a view left out a healthy replica."""
     states_equal: bool | None = None
-    """True if replicas that trained together always had equal states. None: no step was
-    committed.
+    """True if replicas that trained together always had the same model state. It is None if no step
+    was committed.
     """
     ett: float | None = None
-    """Effective training time of the GPUs that train, as a share, at the failure rate of
-    `GridResult`.
-    """
+    """The effective training time at the given failure rate. Spares are not counted."""
     gpu_hours: float | None = None
-    """GPU-hours, those of spares included, that it takes to do the work of `job_length_s` without
-    failures.
-    """
+    """The GPU-hours that the whole job needs at the given failure rate, including the spares."""
     error: str | None = None
-    """The reason why the job failed or has no cost to compare. None: neither is the case."""
+    """The reason why the job failed, or why its cost could not be calculated."""
 
 
 class TimeoutBound(msgspec.Struct, frozen=True, kw_only=True):
-    """A lower bound for a timeout: the longest healthy wait that was observed, which must not
-    trigger it.
+    """A lower bound for one timeout. It is the longest wait that was observed in healthy
+    replicas.
     """
 
     timeout: str
     """The option that sets the timeout."""
     exceed_s: float
-    """The seconds that the timeout must exceed."""
+    """The timeout must be longer than this."""
     because: str
     """An explanation in words."""
 
 
 class GridResult(Document, kw_only=True, tag="emucoll.ft-grid/1"):
-    """A comparison of several choices that meet the same failures."""
+    """A comparison of several configurations of a fault-tolerant job under the same failures.
+    `emucoll ft run` prints it instead of `emucoll.ft/1` when options have lists of values. `spec`
+    describes the first configuration.
+    """
 
     schema: ClassVar[str] = "emucoll.ft-grid/1"
 
     spec: FtSpec | None = None  # type: ignore[assignment]  # the first choice's
     failures_per_1000_node_days: float | None = None
+    """The failure rate for which the costs are calculated."""
     gpus_per_node: int | None = None
     job_length_s: float | None = None
-    """How long the compared job would take without failures."""
+    """How long the whole job would take without failures."""
     rows: list[GridRow] = msgspec.field(default_factory=list)
     best: int | None = None
-    """The index of the row with the fewest GPU-hours among those whose job completed with equal
-    states. A job that had not recovered by its end comes after all others. None: there is none.
+    """The index of the recommended row, if there is one. It has the fewest GPU-hours among the jobs
+    that completed with equal states. A job that keeps dropping healthy replicas ranks last.
     """
     musts: list[TimeoutBound] = msgspec.field(default_factory=list)
+    """The lower bounds for the timeouts."""

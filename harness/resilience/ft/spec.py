@@ -36,27 +36,27 @@ FAULT_KINDS: tuple[FaultKind, ...] = get_args(FaultKind)
 
 
 class ReplicaFault(msgspec.Struct, frozen=True, kw_only=True):
-    """A fault that takes one replica away, and perhaps its return."""
+    """A fault that takes one replica out of the job."""
 
     replica: int
     """The number of the replica."""
     what: FaultKind
-    """kill: the replica's processes end. pause: they stand still, and no other process is notified;
-    their kernel still acknowledges what is sent to them.
-    Two more exist in virtual time: deaf, nothing reaches the replica; mute, nothing that it sends
-    arrives.
+    """`kill` ends the replica's processes. `pause` stops them, while their kernel still
+    acknowledges data. In virtual time, `deaf` drops all packets to the replica, and `mute` drops
+    all packets from it.
     """
     at_s: float | None = None
-    """Seconds from the start of the first step until the fault happens. None: it happens at
-    `at_step`.
+    """When the fault happens, counted from the start of the first step. It is None if `at_step` is
+    set.
     """
     at_step: int | None = None
-    """The number of committed steps after which the replica is killed, when all of its ranks are
-    ready for the next one.
+    """The number of committed steps after which the replica is killed.
+
+    That happens when all of its ranks are ready for the next step.
     """
     back_s: float | None = None
-    """Seconds from the fault until the replica is started again, or resumes. None: it never
-    returns.
+    """The time from the fault until the replica is restarted or resumed. It is None if the replica
+    never returns.
     """
 
 
@@ -100,7 +100,7 @@ def format_fault(fault: ReplicaFault) -> str:
 
 
 class FtSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A fault-tolerant job. Times are in seconds."""
+    """The options of a fault-tolerant job."""
 
     replicas: int
     ranks_per_replica: int

@@ -73,14 +73,21 @@ class Process:
 
 
 class Answer(msgspec.Struct, kw_only=True, tag_field="schema", tag="emucoll.answer/1"):
-    """What a detector should find."""
+    """The correct diagnosis of a job whose fault is known. `emucoll lab --out DIR` stores it with
+    each job as `answer.json`. `emucoll run` and `emucoll ft run` write the same file with `--leave
+    DIR`.
+    """
 
     schema: ClassVar[str] = "emucoll.answer/1"
 
     verdict: Literal["hang", "late", "healthy"]
+    """What happened to the job. A crash counts as `hang`."""
     what: str
+    """The name or a description of the fault."""
     ranks: list[int]
+    """The faulty ranks."""
     nranks: int
+    """The number of ranks in the job."""
 
 
 class Placement(NamedTuple):

@@ -19,7 +19,7 @@ _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,99}", re.ASCII)
 
 
 class CalibrateSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of a calibration."""
+    """The options of `emucoll calibrate`."""
 
     name: str = DEFAULT_HOST
     repeat: int = 5
@@ -43,38 +43,45 @@ class CalibrateSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CalibratedValue(msgspec.Struct, frozen=True, kw_only=True):
-    """One cost of this machine. `value` is the median of the repeats, `low` the smallest and `high`
-    the largest. From logs it is a value of a cluster, with its range.
+    """One measured cost of this machine. With `--from-logs`, it is one value of the
+    cluster file.
     """
 
     name: str
+    """The key under which the value was written."""
     value: float
+    """The median over the repeats, or the value that the logs give."""
     low: float
+    """The lower end of the value's range. For a cost of this machine, it is the lowest repeat."""
     high: float
+    """The upper end of the value's range. For a cost of this machine, it is the highest repeat."""
     unit: str
-    """The unit: `s/…` is seconds of CPU time per thing, `share` a share of the cores' time. From
-    logs it is `s`, `count`, `factor` or `text`.
+    """A unit such as `s/message` means seconds of CPU time for each message. `share` is a fraction
+    of the cores' time. With `--from-logs`, the unit is `s`, `count`, `factor` or `text`.
     """
     source: str
-    """A description of how the cost was measured."""
+    """How the value was measured."""
     text: str | None = None
-    """The value if it consists of words; the numbers are 0 then."""
+    """The value itself, if the unit is `text`. The three numbers are then 0."""
 
 
 class Unresolved(msgspec.Struct, frozen=True, kw_only=True):
-    """A key or a section of a cluster file that a job's logs do not resolve."""
+    """A key or a section of the cluster file that could not be determined from the logs."""
 
     name: str
     why: str
 
 
 class CalibrateResult(Document, kw_only=True, tag="emucoll.calibrate/1"):
-    """The costs of emulation on this machine, and the file that they were written to."""
+    """The values that were measured on this machine, or taken from a job's logs. If the command
+    failed, nothing was written.
+    """
 
     schema: ClassVar[str] = "emucoll.calibrate/1"
 
     spec: CalibrateSpec | None = None  # type: ignore[assignment]
     file: str | None = None
+    """The file to which the values were written."""
     values: list[CalibratedValue] = msgspec.field(default_factory=list)
     unresolved: list[Unresolved] = msgspec.field(default_factory=list)
 

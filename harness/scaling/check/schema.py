@@ -19,95 +19,119 @@ COMPARISON_GATE = "something is compared with the base"
 
 
 class GateResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of one gate for one metric, over runs that differ only in their number of
+    """The result of one gate for one metric. It covers runs that differ only in their number of
     ranks.
     """
 
     name: str
-    """The metric and the runs, such as `ranks.messages of tcpstore ring`."""
+    """The metric and the name of the runs, such as `ranks.messages of tcpstore ring`."""
     kind: GateKind
     verdict: CheckVerdict
+    """A gate is `inconclusive` if there is too much noise, or nothing to compare with."""
     metric: str
     of: str
     """The name of the runs."""
     nranks: int | None = None
     """The number of ranks at which the verdict was decided."""
     base: float | None = None
+    """The value in the base."""
     candidate: float | None = None
+    """The value in the candidate."""
     bound: float | str | None = None
-    """The highest value that was allowed; for a law gate, the fastest complexity class."""
+    """The highest value that the gate allows. For a `law` gate, it is the fastest growth that is
+    allowed.
+    """
     unit: str = ""
+    """The unit of the values, such as `s` or `B`. It is empty for counts."""
     ratio: float | None = None
-    """The candidate's value divided by the base's."""
+    """`candidate` divided by `base`."""
     low: float | None = None
-    """The lower end of the ratio's 99 % confidence interval; for measured values only."""
+    """For measured values, the lower end of the 99 % confidence interval of `ratio`."""
     high: float | None = None
-    """The upper end of this interval."""
+    """The upper end of that interval."""
     pairs: int | None = None
-    """The number of measured runs of the candidate, each with one of the base if there is a base.
+    """The number of times that the candidate was measured. If there is a base, it was measured
+    equally often.
     """
     note: str | None = None
+    """An explanation of the verdict."""
     output: str | None = None
-    """The last lines that a failed `build` command has printed."""
+    """If a `build` command failed, the last lines that it printed."""
     location: str | None = None
-    """If the gate fails for a program, `file:line` of the line that has added most."""
+    """If the gate failed for a program, the line that added most to the metric, as `file:line`."""
 
 
 class LoadedFiles(msgspec.Struct, frozen=True, kw_only=True):
-    """The repository's modules and libraries that each side has run, relative to its top folder."""
+    """The modules and libraries that each side loaded from your repository. The paths are relative
+    to the top directory of the repository.
+    """
 
     base: list[str] | None
-    """None if no revision was run as the base."""
+    """The files of the base. It is None if no revision was run as the base."""
     candidate: list[str]
 
 
 class CheckResult(Document, kw_only=True, tag="emucoll.check/1"):
-    """The result of a check. `ok` is true if the check could be made; `verdict` is whether the
-    gates passed.
+    """The result of checking the gates of a check file. The candidate is your working tree, and the
+    base is what it is compared with.
     """
 
     schema: ClassVar[str] = "emucoll.check/1"
 
     spec: CheckSpec | None = None  # type: ignore[assignment]
     verdict: CheckVerdict | None = None
+    """The worst verdict of any gate. `--inconclusive` does not change this key, but it changes `ok`
+    and the exit code.
+    """
     gates: list[GateResult] = msgspec.field(default_factory=list)
     """The results of the gates, the failed ones first."""
     left_out: int | None = None
-    """The number of comparisons that were left out because the base lacks their metric. The
-    warnings name them.
+    """The number of comparisons that were skipped because the base lacks their metric. The warnings
+    name them.
     """
     base: str | None = None
-    """What the candidate was compared with: a revision, or a stored baseline."""
+    """A description of the base, which is a revision or a stored baseline."""
     candidate: str | None = None
+    """A description of the candidate."""
     loaded: LoadedFiles | None = None
     seconds: float | None = None
+    """How long the check took."""
 
 
 class BaselineRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The metrics of one run, with one value for each time it was made."""
+    """The stored metrics of one run."""
 
     words: tuple[str, ...]
-    """The run's options on the command line of `emucoll run`."""
+    """The arguments of `emucoll run`."""
     metrics: dict[str, list[Metric]]
+    """For each metric, one entry for each time that the run was made. The `kind` in an entry is
+    `exact`, `cpu`, `memory` or `time`.
+    """
     calls: list[list[ProgramCall]] = []
-    """A program's calls by line, for each time it was run."""
+    """The calls of a program, with one list for each time that the run was made. This key can be
+    absent.
+    """
 
 
 class Baseline(Document, kw_only=True, tag="emucoll.baseline/1"):
-    """The results that `emucoll check --update` stores for later checks that name no base."""
+    """The results that `emucoll check --update` stores. Later checks compare with this baseline
+    unless you give `--base`.
+    """
 
     schema: ClassVar[str] = "emucoll.baseline/1"
 
     revision: str | None = None
     """The commit that was checked out when the baseline was made."""
     plan_revision: int = FIRST_REVISION
-    """The revision of emucoll's plans at that time, with which later checks run them too."""
+    """The revision of the built-in plans at that time. Later checks run the same revision."""
     compared: list[str] = msgspec.field(default_factory=list)
-    """The patterns of the metrics that the baseline was made for. If none of its metrics matches
-    one of these patterns, the code did not have such a metric at that time.
+    """The names or patterns of the metrics that the gates compared at that time.
+
+    If none of the baseline's metrics matches one of these patterns, the code did not have such a
+    metric at that time.
     """
     runs: list[BaselineRun] = msgspec.field(default_factory=list)
     libraries: dict[str, str] = msgspec.field(default_factory=dict)
     """The SHA-256 of each real library that was run, by its path in the check file."""
     variables: dict[str, str] = msgspec.field(default_factory=dict)
-    """The NCCL_* variables and LD_PRELOAD with which these were run."""
+    """The values of the `NCCL_*` variables and of `LD_PRELOAD` with which the libraries ran."""

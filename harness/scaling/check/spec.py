@@ -14,17 +14,19 @@ DEFAULT_REPEAT = 15
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """One run, which both versions of the code make."""
+    """One run of a check file, which both the base and the candidate make."""
 
     words: tuple[str, ...]
-    """The arguments of `emucoll run`. The command line is the only interface that two versions of
-    the code are sure to share.
+    """The arguments of `emucoll run`.
+
+    The command line is the only interface that two versions of the code are sure to share.
     """
     spec: Spec
+    """The same arguments, parsed."""
     name: str | None = None
     """The name by which gates refer to this run."""
     build: str | None = None
-    """The user's shell command that makes the run's library, in each side's own tree."""
+    """Your shell command that builds the library. Each side runs it in its own working tree."""
 
     @property
     def arguments(self) -> tuple[str, ...]:
@@ -41,7 +43,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Gate(msgspec.Struct, frozen=True, kw_only=True):
-    """A bound on one or more metrics, each of which is judged by itself.
+    """One gate of a check file. It puts a bound on one or more metrics.
 
     exact: counts of the protocol's own work. Without a bound they must not exceed the base's.
 
@@ -56,15 +58,16 @@ class Gate(msgspec.Struct, frozen=True, kw_only=True):
     kind: GateKind
     metrics: tuple[str, ...]
     of: str | None = None
-    """The name of the runs that the gate applies to; None for all runs."""
+    """The name of the runs that the gate applies to. It is None if the gate applies to all runs."""
     at_most: float | None = None
-    """The highest value that is allowed, in the metric's own unit: seconds, bytes or a count."""
+    """The highest value that is allowed, in the metric's own unit."""
     grows: str | None = None
-    """The fastest growth that a law gate allows."""
+    """The fastest growth that a `law` gate allows."""
     per_rank: bool = False
-    """True to divide the metric by the number of ranks."""
+    """True if the metric is divided by the number of ranks."""
     above_base: float | None = None
-    """How far the candidate may exceed the base, as a share of the base's value: 0.01 is 1 % more.
+    """How far the candidate may exceed the base, as a fraction. For example, 0.01 allows
+    1 % more.
     """
 
     @property
@@ -77,10 +80,13 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The content of a check file."""
 
     file: str
+    """The path of the check file."""
     runs: tuple[Run, ...]
+    """The runs, with lists of values expanded into one run for each combination."""
     gates: tuple[Gate, ...]
+    """The gates."""
     repeat: int = DEFAULT_REPEAT
-    """The highest number of paired runs that are made until a time gate's verdict is clear."""
+    """The most times that a run is repeated to decide a `time` gate."""
 
     @property
     def needs_base(self) -> bool:

@@ -15,71 +15,90 @@ Verdict: TypeAlias = Literal["same", "better", "worse", "noise"]
 
 
 class Operand(msgspec.Struct, frozen=True, kw_only=True):
-    """One of the two things that are compared, and what its content shows that it is."""
+    """One side of the comparison."""
 
     role: Literal["base", "candidate"]
     kind: Literal["run", "sweep", "revision", "nccl-log"]
+    """What emucoll recognized this side to be."""
     names: list[str] = []
-    """The paths or revisions as the user gave them."""
+    """The paths or revisions, as you gave them."""
     text: str
-    """A description in a sentence."""
+    """A short description."""
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
-    """One metric of both sides. In a comparison with logs, the values are means over the ranks in
-    seconds; in one of runs, they are medians over the repeats.
-
-    `ratio` is the candidate's value divided by the base's. A value is None if that side does not
-    have the metric; `note` says why.
+    """One metric on both sides. For logs, a value is the mean time over the ranks. For runs, it is
+    the median over the repeats.
     """
 
     metric: str
+    """The name of the metric or the phase."""
     base: float | None = None
+    """The value in the base. It is None if the base lacks this metric."""
     candidate: float | None = None
+    """The value in the candidate. It is None if the candidate lacks this metric."""
     ratio: float | None = None
+    """`candidate` divided by `base`."""
     verdict: Verdict | None = None
+    """How the candidate compares with the base, where less is better. `noise` means that the data
+    cannot decide.
+    """
     base_share: float | None = None
-    """The base's share of the whole that the phase is part of; only in comparisons with logs."""
+    """When a run is compared with logs, the phase's fraction of the base's total time. For a phase
+    inside the bootstrap, it is a fraction of the bootstrap.
+    """
     candidate_share: float | None = None
-    """The same share for the candidate."""
+    """The corresponding fraction in the candidate."""
     base_kind: Kind | None = None
+    """How the time of the base was obtained."""
     communicator: int | None = None
-    """The index of the logs' communicator; None for rows that do not belong to one."""
+    """The communicator that the row describes, as an index into `communicators`."""
     note: str | None = None
+    """A remark, such as the reason why a value is missing."""
     of: str | None = None
-    """What was run; only in comparisons of runs."""
+    """When runs are compared, the name of what the ranks ran."""
     nranks: int | None = None
-    """The number of ranks; only in comparisons of runs."""
+    """When runs are compared, the number of ranks."""
     unit: str = ""
+    """The unit of the values, such as `s` or `B`. It is empty for counts, and when a run is
+    compared with logs.
+    """
     low: float | None = None
-    """The lower end of the ratio's 95 % confidence interval."""
+    """The lower end of the 95 % confidence interval of `ratio`."""
     high: float | None = None
-    """The upper end of this interval."""
+    """The upper end of that interval."""
     odds: float | None = None
-    """The probability of a difference at least this large by chance alone (p-value)."""
+    """The p-value, which is the probability that chance alone causes a difference at least this
+    large.
+    """
 
 
 class LineRow(LineChange, frozen=True, kw_only=True):
-    """A difference between the lines of two programs, at the largest size that both have run."""
+    """A line whose traffic differs between two programs, at the largest size that both have run."""
 
     of: str
+    """The name of the runs."""
     nranks: int
 
 
 class RankRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One rank of two real jobs: the seconds of all its initializations."""
+    """One rank in two real jobs."""
 
     rank: int
     base_s: float | None
+    """The time that the rank spent in all its initializations in the first job."""
     candidate_s: float | None
+    """The time that the rank spent in all its initializations in the second job."""
     phase: str | None
-    """The phase that differs most."""
+    """The phase that differs most between the jobs."""
     note: str | None
-    """Why a time is missing."""
+    """The reason why a time is missing."""
 
 
 class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
-    """What `emucoll diagnose` finds in the same files. The keys mean the same as there."""
+    """What `emucoll diagnose` finds in the same files. The keys mean the same as in
+    `emucoll.diagnose/1`.
+    """
 
     outcome: Outcome
     culprits: list[Culprit]
@@ -89,36 +108,39 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CompareResult(Document, kw_only=True, tag="emucoll.compare/1"):
-    """The result of a comparison: of a run with the logs of real jobs, or of runs with other runs.
-
-    `spec`, `environment`, `seed` and `kind` are those of the run. When runs are compared, they are
-    those of the candidate.
+    """A comparison of a base with a candidate, or an analysis of one job's logs. When a run is
+    compared with logs, the run is the base. `kind`, `spec`, `environment` and `seed` are copied
+    from the run, or from the candidate if both sides are runs. `ok` is False if nothing could be
+    compared.
     """
 
     schema: ClassVar[str] = "emucoll.compare/1"
 
     operands: list[Operand] = msgspec.field(default_factory=list)
+    """What was compared."""
     summary: str | None = None
-    """A sentence that says what is wrong in the logs, or that nothing is. None when runs are
-    compared.
-    """
+    """One sentence on what the logs show. It is None when runs are compared."""
     diagnosis: Diagnosis | None = None
-    """None unless the files are those of one job."""
+    """The diagnosis of the job. It is None unless the files belong to a single job."""
     troubles: list[Trouble] = msgspec.field(default_factory=list)
     """The problems that the logs show, the worst first."""
     rows: list[Row] = msgspec.field(default_factory=list)
+    """The metrics that were compared."""
     lines: list[LineRow] = msgspec.field(default_factory=list)
-    """Where two programs differ in requests, bytes and connections, the largest rise first."""
+    """When two programs are compared, the lines whose requests, bytes or connections differ. The
+    largest increase comes first.
+    """
     ranks: list[RankRow] = msgspec.field(default_factory=list)
-    """Each rank, if the logs of two jobs are compared. The first is then the base of `rows`."""
+    """When the logs of two jobs are compared, one entry for each rank."""
     saturated: bool | None = None
-    """True if the emulation's own CPU time limited the run."""
+    """True if this machine's CPU limited the run."""
     files: list[LogFile] = msgspec.field(default_factory=list)
-    """The log files; at most 1,000."""
+    """The first 1,000 log files."""
     file_count: int = 0
-    """The number of all log files."""
+    """The number of log files that were read."""
     versions: dict[str, int] = msgspec.field(default_factory=dict)
-    """The number of processes that wrote each NCCL version."""
+    """The number of processes that logged each version of NCCL."""
     communicators: list[LogCommunicator] = msgspec.field(default_factory=list)
+    """The communicators that appear in the logs."""
     findings: list[str] = msgspec.field(default_factory=list)
-    """Sentences about the logs as a whole: NCCL's warnings."""
+    """Each distinct `WARN` line of NCCL in the logs, with an explanation."""

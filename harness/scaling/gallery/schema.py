@@ -11,12 +11,12 @@ from emucoll.harness.scaling.validate_schema import Basis
 
 
 class GallerySpec(msgspec.Struct, frozen=True, kw_only=True):
-    """Which stories to replay, and how."""
+    """The options of `emucoll gallery`."""
 
     name: str | None = None
-    """A story, or `all`. None lists the stories."""
+    """The name of a story, or `all`. It is None if the stories are only listed."""
     n: tuple[int, ...] = ()
-    """The sizes; none for the published ones."""
+    """The numbers of ranks, from `-np`. If the list is empty, the published sizes are used."""
     cluster: str = "h100-roce-98k"
     draws: int = 20
     seed: int = 1
@@ -24,49 +24,58 @@ class GallerySpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Point(msgspec.Struct, frozen=True):
-    """The times at one size, before and after the change that a story is about."""
+    """The times at one size, before and after the fix that the story describes."""
 
     n: int
+    """The number of ranks."""
     before_s: float
     after_s: float | None = None
 
 
 class ReplayedPoint(Point, frozen=True, kw_only=True):
-    """emucoll's times, with the interval that holds 90 % of the samples or repeats."""
+    """emucoll's times at one size. The keys with `low` and `high` in their names give the 90 %
+    interval of each time.
+    """
 
     before_low_s: float | None = None
     before_high_s: float | None = None
     after_low_s: float | None = None
     after_high_s: float | None = None
     misses: list[str] = []
-    """Those of `before`, `after` and `ratio` that are far from what was published."""
+    """The figures that differ from the published ones by more than a factor of 1.5. The possible
+    entries are `before`, `after` and `ratio`.
+    """
 
 
 class StoryResult(msgspec.Struct, frozen=True, kw_only=True):
-    """A story with its published times. `own` has emucoll's times, if it was replayed."""
+    """One story, with its published times and emucoll's times."""
 
     name: str
     title: str
     source: str
+    """Where the story was published."""
     mechanism: str
+    """Why the initialization was slow."""
     replay: str
-    """What stands for the published setting, and what is left out."""
+    """How emucoll reproduces the story, and what it leaves out."""
     command: str
-    """A command with which to vary it."""
+    """A command with which you can vary the story."""
     kind: Literal["measured", "projected"] = "projected"
-    """Whether emucoll's times were measured on this machine or projected."""
+    """How emucoll's times were obtained."""
     basis: Basis | None = None
-    """Whether the times were predicted or reconstructed. None in results that were stored without
-    it.
+    """A story is `reconstructed` if its published times were known when the model's inputs were
+    chosen.
     """
     based_on: str | None = None
-    """The inputs from which they were predicted or reconstructed, in words."""
+    """The inputs of emucoll's times, in words."""
     published: list[Point]
+    """The published times."""
     own: list[ReplayedPoint] = []
+    """emucoll's times. The list is empty if the stories are only listed."""
 
 
 class GalleryResult(Document, kw_only=True, tag="emucoll.gallery/1"):
-    """Published stories beside their replays."""
+    """Published stories of slow initializations, and how closely emucoll reproduces them."""
 
     schema: ClassVar[str] = "emucoll.gallery/1"
 

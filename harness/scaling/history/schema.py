@@ -9,8 +9,8 @@ from emucoll.harness.scaling.sweep.schema import Commit
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
-    """The metric at one commit. With uncommitted changes or without a commit it is that of a single
-    `emucoll run`, since two of those may have had different code.
+    """The value of the metric at one commit. A run that has no commit, or that had uncommitted
+    changes, gets an entry of its own.
     """
 
     commit: Commit | None
@@ -19,29 +19,34 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     value: float
     """The median over the runs and their repeats."""
     low: float
+    """The lowest value."""
     high: float
+    """The highest value."""
 
 
 class Series(msgspec.Struct, frozen=True, kw_only=True):
-    """Runs of one spec and one repository on one kind of machine, the oldest commit first."""
+    """The runs that share their options, their repository and their type of machine."""
 
     name: str
+    """The name of what the ranks ran."""
     nranks: int
     kind: str | None
-    """`measured` or `simulated`."""
+    """How the times were obtained, which is `measured` or `simulated`."""
     repository: str | None
     machine: str | None
     points: list[Point]
+    """The oldest commit comes first."""
 
 
 class HistoryResult(Document, kw_only=True, tag="emucoll.history/1"):
-    """The result of `emucoll history`."""
+    """How one metric of your past runs changed from commit to commit."""
 
     schema: ClassVar[str] = "emucoll.history/1"
 
     metric: str | None = None
     unit: str = ""
+    """The unit of the metric, such as `s` or `B`. It is empty for counts."""
     series: list[Series] = msgspec.field(default_factory=list)
-    """The series that was run last comes last."""
+    """The series with the most recent run comes last."""
     file: str | None = None
-    """The page that was written with `--out`."""
+    """The HTML page that `--out` wrote."""

@@ -14,42 +14,44 @@ from emucoll.harness.results.storage import SAMPLES_FILE, save_file
 
 
 class RoleSamples(msgspec.Struct, frozen=True, kw_only=True):
-    """The samples of one role at one size."""
+    """The CPU samples of one role at one size."""
 
     role: str
-    """`rank` (all workers together), `root`, `store` or `controller`."""
+    """The role, which is `rank` for all workers together, or `root`, `store` or `controller`."""
     n: int
     """The number of ranks."""
     roots: int = 1
     """The number of roots that the sampled process serves."""
     real_ranks: int | None = None
-    """With a real library, the number of ranks that were sampled. Otherwise all were."""
+    """With `--library`, the number of ranks that were sampled. Otherwise all ranks were sampled."""
     bring_ups: int
-    """How often the ranks were brought up while they were sampled."""
+    """The number of initializations that ran during the sampling."""
     steps: float = 1.0
-    """The AllGathers' steps divided by those that were run."""
+    """The number of steps in the whole AllGathers, divided by the number of steps that ran."""
     every_s: float
-    """The CPU seconds that one sample stands for: the CPU used, divided by the number of
-    samples.
-    """
+    """The CPU time that one sample represents."""
     stacks: list[list[str]]
-    """Each from the outermost function to the innermost, as `function (file:line)`. See
-    `folding` for what is left out.
+    """The sampled stacks. Each stack lists its frames as `function (file:line)`, the outermost
+    first.
+
+    See `folding` for what is left out.
     """
     counts: list[int]
-    """How often each of `stacks` was seen."""
+    """How often each entry of `stacks` was sampled."""
     allgather_counts: list[int] | None = None
-    """How many of each count were taken in an AllGather, which a folded stack may not show. None
-    where the stacks are whole.
+    """For each entry of `stacks`, how many of its samples were taken inside an AllGather. It is
+    None if the stacks are complete.
     """
     by_line: bool = False
-    """Whether the stacks begin at the user's code, and their frames have the running lines."""
+    """True if the stacks begin at your own code, and each frame names the line that was running."""
     lines: dict[str, int] = {}
-    """The samples in which a line of the user's code was computing, by `file:line`."""
+    """The number of samples in which each line of your own code was computing, by `file:line`."""
 
 
 class Samples(msgspec.Struct, kw_only=True, tag_field="schema", tag="emucoll.samples/1"):
-    """All samples of a profile."""
+    """The CPU samples behind a profile's flame graphs. `emucoll profile --out DIR` stores them as
+    `samples.json`.
+    """
 
     schema: ClassVar[str] = "emucoll.samples/1"
 

@@ -21,78 +21,105 @@ ScarceResource: TypeAlias = Literal["cpu", "wait", "memory", "connections", "byt
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """A phase's use of a resource that matters at the target, and how it grows."""
+    """One use of a resource that matters at the target size, and how it grows."""
 
     entity: str
-    """`rank` (each of them), `root` or `store`; or a single rank, as in `rank 7`."""
+    """Who uses the resource. It is `rank` for every rank, `root`, `store`, or a single rank such as
+    `rank 7`.
+    """
     phase: str
+    """The phase in which the resource is used. With `--library`, the phases are NCCL's timers."""
     resource: ScarceResource
     function: str | None = None
-    """With a library, the C++ function whose CPU this is. `phase` is then empty."""
+    """With `--library`, the C++ function that uses the CPU time. `phase` is then empty."""
     law: str
-    """The complexity, such as `n log n`, or `none fits`. Where several fit equally well, the first
-    of them.
-    """
+    """The growth that fits best, such as `n log n`. It is `none fits` if no law fits."""
     laws: list[str] = []
-    """All complexities that fit equally well."""
+    """All laws that fit about equally well."""
     exponent: float | None = None
+    """The exponent p in the best fit of the form a + b × nᵖ."""
     low: float | None = None
+    """The lower end of the exponent's range."""
     high: float | None = None
+    """The upper end of the exponent's range."""
     share_at_target: float | None = None
-    """The share of the time until the last rank is done. Null for memory, and for counts except
-    the costliest one of a program's line.
+    """The fraction of `whole_at_target_s` that this finding accounts for. It is None for memory. It
+    is also None for counts, except for the costliest count at each line of your program.
     """
     share: float | None = None
-    """The same share at the largest size that was run."""
+    """The corresponding fraction at the largest size that was run."""
     shares_by_law: dict[str, float] = {}
-    """The share at the target by complexity, where several fit equally well."""
+    """If several laws fit, the `share_at_target` that follows from each of them."""
     at_target: float
-    """The amount at the target, in seconds, bytes or as a number."""
-    per_rank_at_target: float | None = None
-    """The amount per rank."""
-    in_total_at_target: float | None = None
-    """The amount of all ranks together. Seconds count for every rank, because all ranks wait."""
-    at_target_low: float | None = None
-    at_target_high: float | None = None
-    """The upper end of the range that holds 90 % of the likely amounts, from `at_target_low` on.
-    Both are null where nothing was extrapolated from measurements.
+    """The amount at the target size. A time is for one rank or one server. Other amounts are for
+    all ranks together, or for one server.
     """
+    per_rank_at_target: float | None = None
+    """The amount for one rank."""
+    in_total_at_target: float | None = None
+    """The amount for all ranks together. A time is multiplied by the number of ranks, because all
+    ranks wait for it.
+    """
+    at_target_low: float | None = None
+    """The lower end of the 90 % interval of `at_target`. It is None if the amount was not
+    extrapolated from measurements.
+    """
+    at_target_high: float | None = None
+    """The upper end of that interval."""
     location: str | None = None
+    """The code that is responsible. With `--library`, it is the name of the function."""
     kind: Literal["measured", "simulated"]
-    """Whether the growth was fitted to measured or to simulated amounts."""
+    """Whether the law was fitted to measured or to simulated amounts."""
     known_fix: str | None = None
+    """A known way to avoid this bottleneck."""
     text: str
+    """The finding in words."""
 
 
 class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
-    """A figure at each size, and what it would be at the target."""
+    """One quantity at each size, and its expected value at the target size."""
 
     entity: str
+    """Who uses the resource, as in `findings`."""
     phase: str
     resource: str
+    """What is used, such as `cpu` or `requests`. The `memory` of ranks is what they add to idle
+    workers. With `--library`, `memory` is a rank's peak, and there are also `gpu-memory` and
+    `gpu-calls`.
+    """
     function: str | None = None
-    """A function, as `function (file:line)`, whose own CPU in one rank or server this is, according
-    to samples. `phase` is then empty. A library's function has just its name, and includes what it
-    calls outside the library.
+    """The function whose sampled CPU time this entry describes. `phase` is then empty. For a
+    library's function, the time includes the calls that it makes outside the library.
     """
     location: str | None = None
-    """The line of a program, as `file:line`, whose count this is."""
+    """The line of your program whose count this entry describes, as `file:line`."""
     kind: Literal["measured", "simulated"]
     unit: str
+    """The unit of the values, which is `s` or `B`. It is empty for counts."""
     sizes: list[int]
+    """The numbers of ranks."""
     values: list[float]
-    """The median over the repeats at each size."""
+    """The median over the repeats, for each entry of `sizes`. A time is for one rank or one server.
+    Other amounts are for all ranks together, or for one server.
+    """
     law: str
+    """The growth that fits best. With `--library`, it is the fastest-growing term of the fit, and
+    can be `n³`.
+    """
     laws: list[str] = []
-    """All complexities that fit equally well."""
+    """All laws that fit about equally well."""
     exponent: float | None = None
+    """The exponent p in the best fit of the form a + b × nᵖ. Its range is from `low` to `high`."""
     low: float | None = None
     high: float | None = None
     at_target: float | None = None
+    """The value at the target size. Its 90 % interval is from `at_target_low` to
+    `at_target_high`.
+    """
     at_target_low: float | None = None
     at_target_high: float | None = None
     simulated_at_target: bool = False
-    """Whether the value at the target was simulated there instead of extrapolated."""
+    """True if the value at the target size was simulated instead of extrapolated."""
 
     def at(self, n: int) -> float | None:
         """Return the value at `n` ranks; None where there is none."""
@@ -100,54 +127,71 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PathSegment(msgspec.Struct, frozen=True, kw_only=True):
-    """A segment of the critical path, in which one process is in one phase."""
+    """One segment of the critical path, during which one process is in one phase."""
 
     who: str
-    """The process: `rank 7`, `root 0` or `store`."""
+    """The process, such as `rank 7`, `root 0` or `store`."""
     phase: str
     what: str
-    """The activity that took most of the time, such as `cpu` or `syn-retry`."""
+    """The activity that took most of the time, such as `cpu`, `sleep` or `latency`."""
     from_s: float
     until_s: float
 
 
 class Prediction(msgspec.Struct, frozen=True, kw_only=True):
-    """The CPU time that a real rank is predicted to take among `n` ranks."""
+    """The predicted CPU time of one real rank in a job of `n` ranks."""
 
     n: int
     cpu_s: float
+    """The prediction. Its range is from `low_s` to `high_s`."""
     low_s: float
     high_s: float
     sum_of: Literal["functions", "timers", "whole"]
-    """What was extrapolated: each sampled function, each of NCCL's timers, or only the whole."""
+    """What was extrapolated: each sampled function, each of NCCL's timers, or only the total."""
     measured_s: float | None = None
-    """The median of the runs at `n` ranks, if there were any."""
+    """The median of the runs with `n` ranks, if that size was run."""
 
 
 class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
-    """The result of `emucoll profile`: what will dominate at the target."""
+    """What will dominate the initialization at the target size, and the evidence for it. With
+    `--library`, all numbers describe one real rank, and nothing is simulated.
+    """
 
     schema: ClassVar[str] = "emucoll.profile/1"
 
     spec: ProfileSpec | None = None  # type: ignore[assignment]
 
     verdict: Finding | None = None
+    """The main bottleneck. It is None if the runs did not reveal one."""
     fastest_growing: Finding | None = None
-    """The finding that grows fastest, unless that is the verdict."""
+    """The finding that will overtake the verdict at some larger size, if there is one."""
     findings: list[Finding] = msgspec.field(default_factory=list)
+    """The findings, starting with the worst at the target size. With `--library`, the C++ functions
+    come first and NCCL's timers follow. The functions and the timers are two breakdowns of the same
+    CPU time.
+    """
     figures: list[GrowthFigure] = msgspec.field(default_factory=list)
+    """Every quantity that was measured or simulated."""
     critical_path: list[PathSegment] = msgspec.field(default_factory=list)
+    """The critical path at the target size."""
     total_at_target_s: float | None = None
+    """The time until the last rank finishes at the target size, according to virtual time. It is
+    None if your code cannot run in virtual time.
+    """
     whole_at_target_s: float | None = None
-    """The time of which findings are shares: `total_at_target_s`, plus CPU that was measured to be
-    more than what the simulation has.
+    """`total_at_target_s`, plus any measured CPU time that the simulation underestimates. With
+    `--library`, it equals `prediction.cpu_s`.
     """
     cluster: str | None = None
+    """The description of the simulated cluster."""
     inputs: list[Input] = msgspec.field(default_factory=list)
+    """The values that the simulation used."""
 
     library: Library | None = None
-    """With `--library`, what it did in the last run of the largest size."""
+    """With `--library`, what NCCL did in the last run of the largest size."""
     prediction: Prediction | None = None
-    """With `--library`, a rank's CPU at the target."""
+    """With `--library`, the CPU time of a rank at the target size."""
     held_out: Prediction | None = None
-    """The same method's prediction for the largest size that was run, from the others alone."""
+    """With `--library`, a test of the method. It predicts the largest size that was run from the
+    smaller sizes alone.
+    """

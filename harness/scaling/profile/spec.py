@@ -35,10 +35,10 @@ in a few reads, however many steps they came by, so a part of the steps cannot b
 
 
 class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The input of `emucoll profile`."""
+    """The options of `emucoll profile`."""
 
     n: tuple[int, ...]
-    """The sizes that are run on this machine."""
+    """The numbers of ranks that are run, from `-np`."""
     target: int
     """The size that the profile is about."""
     plan: str | None = None
@@ -64,7 +64,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether each size is run once more to sample which functions use the CPU."""
     out: str | None = None
     launch: Launch | None = None
-    """The hosts over which the measured runs are spread; None for this machine."""
+    """The options for running on several hosts. It is None for a run on this machine alone."""
     driver: Literal["compiled", "python"] = "compiled"
     """What steps the AllGathers and the store in the runs on this machine."""
     library: str | None = None

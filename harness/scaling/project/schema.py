@@ -17,83 +17,94 @@ FAILS_WARNING = "fails"
 
 
 class ProjectedPhase(msgspec.Struct, frozen=True, kw_only=True):
-    """The mean time that ranks spend in a phase. The phases whose `within` is null add up to the
-    whole.
-    """
+    """The projected time of one phase."""
 
     name: str
     seconds: float
+    """The mean time over the ranks."""
     low_s: float | None = None
-    """The 5 % quantile over the samples of the cluster's uncertain values. None without samples."""
+    """The lower end of the 90 % interval. It is None with `--draws 0`."""
     high_s: float | None = None
-    """The 95 % quantile."""
+    """The upper end of that interval."""
     law: str
-    """The complexity of the phase in the number of ranks, as a sum of terms. The term that is
-    largest at the largest size comes first.
+    """How the phase grows, as a sum of terms such as `n² + n`. The largest term comes first. It can
+    also be `0`, `none fits` or `not enough sizes`.
     """
     within: str | None = None
-    """The name of the phase that contains this one."""
+    """The phase that contains this phase. It is None for a top-level phase."""
 
 
 class ProjectedGroups(msgspec.Struct, frozen=True, kw_only=True):
-    """One kind of process groups. Counts are those of all ranks together."""
+    """The projection for one kind of process group. Connections, store requests and file
+    descriptors are counted for all ranks together.
+    """
 
     kind: str
+    """The name of the kind, such as `tp`."""
     count: int
+    """The number of groups of this kind."""
     size: int
+    """The number of ranks in a group."""
     seconds: float
-    """The mean over all ranks, as of the phase `groups.KIND`."""
+    """The mean time that a rank spends on these groups."""
     connections: int
     requests: int
     descriptors: int
     laws: dict[str, str]
-    """The complexity of each of these four figures, by its name, as data parallelism grows."""
+    """How `seconds`, `connections`, `requests` and `descriptors` grow when data parallelism is
+    increased.
+    """
 
 
 class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """The prediction for one plan at one size."""
+    """The projection for one plan at one size."""
 
     name: str
+    """The name of the plan. A formation with an AllGather has a name such as `tcpstore ring`."""
     n: int
     """The number of ranks."""
     total_s: float
-    """Seconds from the start until the last rank has finished."""
+    """The time until the last rank has finished."""
     low_s: float | None = None
-    """The 5 % quantile over the samples of the cluster's uncertain values. None without samples."""
+    """The lower end of the 90 % interval of `total_s`. It is None with `--draws 0`."""
     high_s: float | None = None
-    """The 95 % quantile."""
+    """The upper end of that interval."""
     held_out_error: float | None = None
-    """The median relative error of the model in latency-bound runs that it had not seen, for the
-    part of the plan where it is largest. None: unknown.
+    """The model's median relative error in validation runs, for the part of the plan with the
+    largest error. It is None if the error is not known.
     """
     largest_phase: str
-    """The longest of the phases that contain no others."""
+    """The longest phase, among the phases that contain no other phase."""
     phases: list[ProjectedPhase]
     groups: list[ProjectedGroups] = []
+    """With `--groups`, one entry for each kind of process group."""
     group_init: str | None = None
+    """How the groups are initialized, as in `--group-init`."""
     dominant_kind: str | None = None
-    """The kind of groups that takes longest."""
+    """The kind of process group that takes longest."""
     left_out: list[str] = []
-    """The phases of a real initialization that the plan lacks, by NCCL's names for them."""
+    """The phases of a real NCCL initialization that this plan lacks."""
 
 
 class SpeedUp(msgspec.Struct, frozen=True, kw_only=True):
-    """A comparison of two plans at one size."""
+    """How much faster `plan` is than the plan `base`, at one size."""
 
     plan: str
     base: str
     n: int
     """The number of ranks."""
     ratio: float
-    """The time of `base` divided by that of `plan`."""
+    """The time of `base` divided by the time of `plan`."""
     low: float | None = None
+    """The lower end of the ratio's 90 % interval."""
     high: float | None = None
+    """The upper end of that interval."""
     published: float | None = None
-    """The same ratio in the published totals of the two systems. None: there are no such totals."""
+    """The ratio of the published times, if both systems have one."""
 
 
 class Sensitivity(msgspec.Struct, frozen=True, kw_only=True):
-    """The influence of one of the cluster's values on a plan's total time."""
+    """How strongly one value of the cluster affects the total time of a plan."""
 
     plan: str
     n: int
@@ -101,18 +112,18 @@ class Sensitivity(msgspec.Struct, frozen=True, kw_only=True):
     value: str
     """The name of the value."""
     elasticity: float
-    """The change of the total in percent when the value changes by 1 %."""
+    """The percentage by which the total changes when the value changes by 1 %."""
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """The evidence for the model of one part of the plans: runs in which it was checked."""
+    """The validation runs in which the model of one formation or AllGather was checked."""
 
     part: str
-    """The name of a formation or of an AllGather."""
+    """The name of the formation or the AllGather."""
     points: int
-    """The number of checks."""
+    """The number of times that a prediction was compared with a measurement."""
     largest_n: int
-    """The largest number of ranks in them."""
+    """The largest number of ranks in these runs."""
     error: float
     """The median relative error of the model."""
     worst: float
@@ -123,81 +134,101 @@ class PublishedPoint(msgspec.Struct, frozen=True, kw_only=True):
     """An initialization time that others have published."""
 
     system: str
+    """The system whose time was published."""
     plan: str
-    """The plan that resembles the system."""
+    """The plan that represents the system."""
     n: int
     """The number of ranks."""
     seconds: float
     source: str
+    """Where the time was published."""
 
 
 class Advice(msgspec.Struct, frozen=True, kw_only=True):
-    """A change that a user can make, and what it alone would save."""
+    """A change to your job, and the time that it would save."""
 
     change: str
-    """What to change, in a few words, such as `raise the accept queue to 65535`."""
+    """The change in a few words, such as `raise the accept queue to 65535`."""
     saves_s: float
+    """The time that is saved if nothing else changes."""
     setting: str
     """How to make the change in the real job, such as `sysctl net.core.somaxconn=65535`."""
     command: str
-    """The command that projects the job with this change."""
+    """The `emucoll project` command for the changed job."""
     check: str | None = None
-    """The command that simulates the changed job in full. None: `emucoll run` cannot."""
+    """The `emucoll run` command that simulates the changed job in full. It is None if no such run
+    is possible.
+    """
     plan: str
     n: int
+    """The number of ranks."""
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
-    """A way in which the job fails, rather than slows, from some size on."""
+    """A way in which the job fails once it reaches a certain size."""
 
     what: str
+    """What fails."""
     from_n: int
-    """The fewest ranks with which it fails."""
+    """The smallest number of ranks at which the job fails."""
     setting: str
-    """The setting that moves this size, with its present value."""
+    """The setting that determines this size, with its current value."""
     plan: str
     key: str = ""
-    """The cluster's key for that setting."""
+    """The key for that setting in a cluster file."""
     exact: bool = False
-    """True if `from_n` is counted, or simulated together with the size below it."""
+    """True if `from_n` is exact, and False if it is an estimate."""
     basis: str = ""
-    """What `from_n` rests on."""
+    """How `from_n` was found."""
     command: str | None = None
-    """The run in virtual time that shows the failure. None: there is no such run."""
+    """The `emucoll run` command that shows the failure in virtual time. It is None if no such run
+    is possible.
+    """
 
 
 class CarriedPhase(msgspec.Struct, frozen=True, kw_only=True):
-    """A phase that was measured in the logs of a small job, and how it was carried to this size."""
+    """A time that was measured in the logs of a smaller job, and is added to the projection."""
 
     name: str
+    """The name of one of NCCL's timers. It can also be `start-skew` for the delay of the last rank,
+    or `groups` for the cost of each further communicator.
+    """
     measured_s: float
+    """The time in the logged job."""
     measured_n: int
-    """The ranks of the logged job; 0 if the cluster's file does not say."""
+    """The number of ranks in the logged job. It is 0 if the cluster file does not state it."""
     how: str
+    """How the time was scaled to the largest projected size."""
 
 
 class ProjectResult(Document, kw_only=True, tag="emucoll.project/1"):
-    """Predictions for plans on a modelled cluster on which they did not run."""
+    """How long initializations would take on a cluster."""
 
     schema: ClassVar[str] = "emucoll.project/1"
 
     spec: ProjectSpec | None = None  # type: ignore[assignment]
 
     cluster: str | None = None
-    """A description of the cluster."""
+    """The description of the cluster."""
     inputs: list[Input] = msgspec.field(default_factory=list)
-    """The cluster's values."""
+    """The values of the cluster."""
     plans: list[ProjectedPlan] = msgspec.field(default_factory=list)
+    """One entry for each plan at each size."""
     left_out: list[str] = msgspec.field(default_factory=list)
-    """The phases of a real initialization that at least one of the plans lacks."""
+    """The phases of a real NCCL initialization that at least one of the plans lacks."""
     carried: list[CarriedPhase] = msgspec.field(default_factory=list)
+    """The times that a cluster file from `emucoll calibrate --from-logs` adds to the first plan."""
     advice: list[Advice] = msgspec.field(default_factory=list)
-    """For the first plan at the largest size, the largest saving first."""
+    """Changes that would speed up the first plan at the largest size. The largest saving comes
+    first.
+    """
     advice_together: Advice | None = None
-    """The best changes that go together. None unless they save more than any one."""
+    """The best combination of changes. It is None unless it saves more than any single change."""
     fails: list[Failure] = msgspec.field(default_factory=list)
-    """For the first plan, the smallest size first."""
+    """The sizes at which the first plan fails, the smallest first."""
     speed_ups: list[SpeedUp] = msgspec.field(default_factory=list)
     sensitivities: list[Sensitivity] = msgspec.field(default_factory=list)
     grounds: list[Evidence] = msgspec.field(default_factory=list)
+    """How well the model has been validated for the parts of these plans."""
     published: list[PublishedPoint] = msgspec.field(default_factory=list)
+    """Published times for systems that correspond to these plans."""

@@ -31,7 +31,7 @@ _RUN_DEFAULTS = Spec(nranks=1)
 
 
 class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The plans, sizes and cluster to project."""
+    """The options of `emucoll project`."""
 
     plan: tuple[str, ...] = ()
     formation: tuple[str, ...] = ()
@@ -42,7 +42,7 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     record_bytes: int | None = None
     """The bytes that a rank contributes to these AllGathers. None: as in a run."""
     n: tuple[int, ...]
-    """The numbers of ranks."""
+    """The numbers of ranks, from `-np`."""
     cluster: str
     """The name of a modelled cluster, or the path to its file."""
     rank_order: str = "host"
@@ -68,7 +68,7 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     group_barrier: StoreBarrier = "off"
     used_groups: tuple[str, ...] | None = None
     groups_text: str | None = None
-    """`--groups` as it was typed, which may be the name of a file."""
+    """The value of `--groups` as you typed it."""
     roots: int | None = None
     """This and the next two are as in a run's spec."""
     uid_stagger_rate: float = _RUN_DEFAULTS.uid_stagger_rate

@@ -11,90 +11,105 @@ from emucoll.harness.scaling.sweep.spec import SweepSpec
 
 
 class Law(msgspec.Struct, frozen=True, kw_only=True):
-    """The growth of one metric with the number of ranks, over runs that are otherwise the same."""
+    """How one metric grows with the number of ranks, in runs that are otherwise the same."""
 
     of: str
-    """The name of the series of runs."""
+    """The name of these runs, such as `tcpstore ring`."""
     metric: str
+    """The name of the metric, such as `total_s` or `store.requests`."""
     law: str
-    """The complexity class that fits best, such as `n log n`, or the reason why there is none."""
-    laws: list[str] = []
-    """All complexity classes that fit the values about equally well."""
-    exponent: float | None = None
-    """The exponent p of the best fit of `constant + factor nᵖ`; every p from `low` to `high` fits
-    nearly as well.
+    """The growth that fits best, such as `n log n`. If there is no fit, it is `none fits` or `not
+    enough evidence`. It is `nothing` if all values are 0.
     """
+    laws: list[str] = []
+    """All laws that fit about equally well."""
+    exponent: float | None = None
+    """The exponent p in the best fit of the form a + b × nᵖ."""
     low: float | None = None
+    """The lower end of the exponent's 95 % confidence interval."""
     high: float | None = None
+    """The upper end of that interval."""
     unit: str = ""
+    """The unit of the values, such as `s` or `B`. It is empty for counts."""
     sizes: list[int]
-    """The numbers of ranks, ascending."""
+    """The numbers of ranks, in ascending order."""
     values: list[float]
-    """The metric's median over the repeats, for each of `sizes`."""
+    """The median over the repeats, for each entry of `sizes`."""
 
 
 class LineLaw(Law, frozen=True, kw_only=True):
-    """The growth of the requests, bytes or connections of one line of a program."""
+    """How the requests, bytes or connections of one line of a program grow."""
 
     location: str
-    """`file:line`."""
+    """The line, as `file:line`."""
     function: str
+    """The function that contains the line."""
     operation: str
+    """The call that the line makes, such as `get`."""
     code: str | None = None
+    """The text of the line."""
 
 
 class SweepResult(Document, kw_only=True, tag="emucoll.sweep/1"):
-    """The result of a sweep."""
+    """The runs of a sweep, and how their metrics grow."""
 
     schema: ClassVar[str] = "emucoll.sweep/1"
 
     spec: SweepSpec | None = None  # type: ignore[assignment]
 
     points: list[RunResult] = msgspec.field(default_factory=list)
-    """All runs, including failed ones: those of the first repeat in the order of the spec, then
-    those of the second, and so on.
+    """All runs, including the failed ones. The first repeat comes first, in the order of
+    `spec.runs`, and the other repeats follow.
     """
     laws: list[Law] = msgspec.field(default_factory=list)
+    """The growth of each metric."""
     lines: list[LineLaw] = msgspec.field(default_factory=list)
-    """The busiest lines of each program, those that grow fastest first."""
+    """The busiest lines of each program, starting with the line that grows fastest."""
 
 
 class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
-    """One stored run, as the index has it."""
+    """A summary of one stored run."""
 
     id: str
+    """The id to pass to `emucoll show`."""
     finished_at: float
-    """The time at which the run ended, in seconds since 1970."""
+    """When the run ended, in seconds since 1970."""
     ok: bool
     nranks: int
     repeat: int
+    """Which repeat of its sweep the run was, counted from 1."""
     plan: str | None = None
     formation: str
     allgather: str | None = None
     record_bytes: int | None = None
     total_s: float | None = None
+    """The time until the last rank had finished."""
     formation_s: float | None = None
+    """The time that the ring took to form."""
     cpu_s: float | None = None
-    """The CPU time of all ranks together, in seconds."""
+    """The CPU time of all ranks together."""
     wrong: int | None = None
+    """The number of blocks that arrived with wrong content."""
     library: str | None = None
-    """The path of the real library that was run, if one was."""
+    """The value of `--library`."""
     real: str | None = None
-    """With a library, `all` or `one`."""
+    """The value of `--real`."""
     program: str | None = None
+    """The value of `--program`."""
 
 
 class Commit(msgspec.Struct, frozen=True, kw_only=True):
-    """The commit that was checked out when a run began."""
+    """The git commit that was checked out when a run began."""
 
     repository: str
-    """The top folder of the working tree."""
+    """The top directory of the working tree."""
     hash: str
     committed_at: int
-    """The time of the commit, in seconds since 1970."""
+    """When the commit was made, in seconds since 1970."""
     subject: str
+    """The first line of the commit message."""
     is_dirty: bool
-    """True if there were, or may have been, uncommitted changes."""
+    """True if there were uncommitted changes, or if emucoll could not rule them out."""
 
     @property
     def label(self) -> str:
@@ -107,7 +122,7 @@ class PastRun(StoredRun, frozen=True, kw_only=True):
 
     commit: Commit | None = None
     kind: str | None = None
-    """`measured` or `simulated`."""
+    """How the times were obtained, which is `measured` or `simulated`."""
 
 
 class RunsResult(Document, kw_only=True, tag="emucoll.runs/1"):
@@ -116,8 +131,12 @@ class RunsResult(Document, kw_only=True, tag="emucoll.runs/1"):
     schema: ClassVar[str] = "emucoll.runs/1"
 
     directory: str | None = None
+    """The directory of the sweep."""
     runs: list[StoredRun] = msgspec.field(default_factory=list)
+    """The runs of the sweep that match your filters."""
     of: int | None = None
-    """The number of stored runs, including those that the filter leaves out."""
+    """The number of runs in the sweep before filtering. It is None if there is no sweep."""
     history: list[PastRun] = msgspec.field(default_factory=list)
-    """The runs that `emucoll run` has kept, the oldest first; none with `--in`."""
+    """The runs that `emucoll run` has kept in the history, the oldest first. The list is empty with
+    `--in`.
+    """

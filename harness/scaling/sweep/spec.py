@@ -30,9 +30,10 @@ order in Spec: stored sweeps would no longer resume.
 
 
 class SweepSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The runs of a sweep, each of which is made `repeat` times."""
+    """The runs of a sweep. Each of them is made `repeat` times."""
 
     runs: tuple[Spec, ...]
+    """The options of each run."""
     repeat: int = 1
     seed: int = 1
     """The seed of the random order in which the runs are made."""

@@ -9,16 +9,18 @@ Origin: TypeAlias = Literal["flag", "profile", "default", "calculated", "measure
 
 
 class Input(msgspec.Struct, frozen=True, kw_only=True):
-    """One input of a calculation, and its origin."""
+    """One input of a calculation, and where its value came from."""
 
     name: str
     value: float
     low: float | None = None
+    """The lower end of the value's range. It is None if the value has no range."""
     high: float | None = None
-    """The range of the value according to the profile; None if it gives no range."""
+    """The upper end of the value's range."""
     unit: str | None = None
     origin: Origin
-    because: str
-    """The reason for the value: the flag, the profile's source or assumption, the calculation, or
-    what was measured.
+    """Where the value came from. `flag` means an option, and `profile` means a cluster file or a
+    failure profile.
     """
+    because: str
+    """The source, the assumption or the calculation behind the value."""

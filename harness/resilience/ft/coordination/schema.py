@@ -11,91 +11,94 @@ from emucoll.harness.results.schema import Document
 from emucoll.harness.scaling.sweep.schema import Law
 
 Limit: TypeAlias = Literal["view", "heartbeat", "time", "process"]
-"""The reason why a size fails.
-
-view: the lighthouse's answer is larger than managers accept. heartbeat: heartbeats are answered too
-late. time: no view came in time. process: a process failed.
-"""
+"""The reason why a size fails, explained at `Point.limit`."""
 
 
 class Round(msgspec.Struct, frozen=True, kw_only=True):
-    """The measurement of one round: all replicas get a view, and the ranks with real
-    managers vote.
+    """The measurements of one round. In a round, all replicas ask for a view, and the ranks that
+    have a real manager vote.
     """
 
     round_s: float
-    """Seconds from the first request to the last answer."""
+    """The time from the first request to the last answer."""
     lighthouse_cpu_s: float
-    """CPU seconds of the lighthouse."""
+    """The CPU time of the lighthouse."""
     manager_cpu_s: float | None = None
-    """Mean CPU seconds of a real manager. None: there is none."""
+    """The mean CPU time of a real manager. It is None if no manager is real."""
     heartbeat_s: float
-    """The longest time that the lighthouse took to answer a heartbeat during the round."""
+    """The longest time that the lighthouse took to answer a heartbeat."""
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
-    """The result for one size. Measured values are medians over its rounds, unless stated
-    otherwise.
-    """
+    """The result for one size. Times are medians over the rounds, except for `heartbeat_s`."""
 
     replicas: int
+    """The number of replicas."""
     ranks: int
     """The number of ranks in each replica."""
     managers: int
-    """The number of replicas with a real manager. The others are emulated."""
+    """The number of replicas that have a real manager. The other managers are emulated."""
     ok: bool
-    """True if there was a view."""
+    """True if the lighthouse issued a view."""
     round_s: float | None = None
-    """Seconds from the first request to the last answer of a round."""
+    """The time from the first request to the last answer of a round."""
     cpu_s: float | None = None
-    """CPU seconds of the lighthouse and all real managers per round."""
+    """The CPU time of the lighthouse and all real managers in a round."""
     lighthouse_cpu_s: float | None = None
-    """CPU seconds of the lighthouse per round."""
+    """The CPU time of the lighthouse in a round."""
     manager_cpu_s: float | None = None
-    """Mean CPU seconds of a real manager per round."""
+    """The mean CPU time of a real manager in a round."""
     heartbeat_s: float | None = None
-    """The slowest answer to a heartbeat in any round, in seconds."""
+    """The slowest answer to a heartbeat in any round."""
     view_bytes: int
     """The calculated size of the lighthouse's answer to one manager."""
     bytes: int
-    """The calculated size of its answers to all managers in one round."""
+    """The calculated size of the lighthouse's answers to all managers in one round."""
     rounds: list[Round] = []
     limit: Limit | None = None
-    """The limit that this size reached. None: it reached none."""
+    """The limit that this size reached, if any. `view` means that the lighthouse's answer is larger
+    than managers accept. `heartbeat` means that a heartbeat was answered after more than 5 s.
+    `time` means that no view arrived in time, and `process` that a process failed.
+    """
     error: str | None = None
-    """The reason why there was no view. None: there was one."""
+    """The reason why no view was issued."""
     cause: str | None = None
-    """An explanation of the error, if there is one."""
+    """The likely cause of the error."""
 
 
 class MetricGrowth(Law, frozen=True, kw_only=True):
-    """How one metric grows with the replicas, or with the ranks of each replica, while
-    the other number stays the same.
+    """How one metric grows with the number of replicas, or with the number of ranks in each
+    replica.
     """
 
     by: Literal["replicas", "ranks"]
-    """The number that varies."""
+    """Which of the two numbers varies. `sizes` contains the values of that number."""
     last_exponent: float | None = None
-    """The exponent of growth between the two largest sizes alone. It is known even where no curve
-    fits, or where there are too few sizes for one. None: one of the two values was 0.
+    """The exponent of the growth between the two largest sizes. It is available even if no law
+    fits, unless one of the two values is 0.
     """
 
 
 class BreakingPoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The limit that is reached first as a job grows."""
+    """The first limit that a growing job reaches."""
 
     what: Limit
+    """The limit, with the same meanings as `limit` in `points`."""
     replicas: int
+    """The number of replicas at which the limit is reached."""
     ranks: int
     """The number of ranks in each replica."""
     seen: bool
-    """True if it was observed. False: it was calculated for a size that was not tried."""
+    """True if the limit was observed. False if it was calculated for a size that did not run."""
     text: str
     """An explanation in words."""
 
 
 class CoordinationResult(Document, kw_only=True, tag="emucoll.ft-coordinator/1"):
-    """The results for all sizes."""
+    """How torchft's own servers cope with each size. The lighthouse is torchft's coordinator, and
+    each replica has a manager that talks to it. The lighthouse issues views, which list the
+    replicas that train the next step together.
+    """
 
     schema: ClassVar[str] = "emucoll.ft-coordinator/1"
 
@@ -105,4 +108,4 @@ class CoordinationResult(Document, kw_only=True, tag="emucoll.ft-coordinator/1")
     points: list[Point] = msgspec.field(default_factory=list)
     laws: list[MetricGrowth] = msgspec.field(default_factory=list)
     breaks: BreakingPoint | None = None
-    """The first limit. None: these sizes show none."""
+    """The first limit. It is None if these sizes reveal no limit."""

@@ -31,12 +31,10 @@ _VIEW_COPIES = 2
 
 
 class CoordinationSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The sizes to measure. Times are in seconds."""
+    """The options of `emucoll ft torchft`. `managers` is None if all managers are real."""
 
     torchft: str
-    """The path to torchft: a wheel, its extension module, or the folder in which it is
-    installed.
-    """
+    """The path to torchft, which is a wheel, an extension module or an installation directory."""
     replicas: tuple[int, ...]
     ranks_per_replica: tuple[int, ...]
     managers: int | None = 1
