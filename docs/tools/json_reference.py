@@ -155,7 +155,7 @@ class _Reference:
             rows.append(("`schema`", "string", _meaning(cls, "schema")))
         elif struct.tag_field is not None and base is None:
             rows.append((f"`{struct.tag_field}`", f'`"{struct.tag}"`', ""))
-        options = []
+        options: list[tuple[str, str, str]] = []
         for field in fields:
             row = f"`{field.encode_name}`", self._in_words(field.type), _meaning(cls, field.name)
             is_option = cls in self._command_of_spec and _has_option(
