@@ -11,32 +11,65 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.calibrate.schema import DEFAULT_BASE, CalibrateResult, CalibrateSpec
 from emucoll.harness.spec.options.option import COUNT, Option
 
-_OPTIONS = [
-    Option("--name NAME", "Name for this machine's costs [local]."),
-    Option("--repeat K", "How often everything is measured [5].", COUNT),
-    Option("--out FILE", "File to write to [profiles/hosts/NAME.toml; none with --from-logs]."),
-    Option(
-        "--from-logs PATH",
-        "Write a cluster file from a real job's NCCL logs instead: files, folders or archives; "
-        "further paths may follow [none].",
-        multiple=True,
-    ),
-    Option(
-        "--extends CLUSTER", f"Cluster whose values stay where the logs have none [{DEFAULT_BASE}]."
-    ),
-    Option("--hosts N", "Number of hosts of your cluster [that of --extends].", COUNT),
-    Option("--plan P", "Plan that the logged job ran [that of the release in the logs]."),
-]
+_OPTIONS = {
+    "Derive a cluster file from logs": [
+        Option(
+            "--from-logs PATH",
+            "File, directory or archive with the NCCL logs of a real job. More paths can follow.",
+            multiple=True,
+        ),
+        Option(
+            "--extends CLUSTER",
+            "Cluster that provides the values which the logs do not show. "
+            f"Default: `{DEFAULT_BASE}`.",
+        ),
+        Option(
+            "--hosts N",
+            "Number of hosts in your whole cluster. Default: the number in the cluster of "
+            "--extends.",
+            COUNT,
+        ),
+        Option(
+            "--plan P",
+            "Plan that matches the logged job. Give it if the logs do not name a release, as with "
+            "NCCLX. Default: the plan of the NCCL release in the logs.",
+        ),
+    ],
+    "Measure this machine": [
+        Option("--name NAME", "Name under which the costs are saved. Default: `local`."),
+        Option("--repeat K", "Measure each cost K times, and use the median. Default: 5.", COUNT),
+    ],
+    "Output": [
+        Option(
+            "--out FILE",
+            "File to write, which --from-logs requires. Without --from-logs, the default is "
+            "`profiles/hosts/NAME.toml`.",
+        ),
+    ],
+}
 
 
 @command(CalibrateResult, _OPTIONS, spec_type=CalibrateSpec, with_quiet=True)
 @click.argument("paths", nargs=-1, metavar="[PATH…]")
 def calibrate(invocation: Invocation, paths: tuple[str, ...], **options: Any) -> Output:
-    """Measure what connections, messages, bytes, ranks, servers and local loops cost on this
-    machine, with at most 1,024 ranks, and write it to a file. Takes one to two minutes.
+    """Derive a cluster file from NCCL logs, or measure this machine.
 
-    With --from-logs, read the logs of a small real job instead, and write a cluster file for
-    project: the phases that no plan has, start skew, latency, release and channels.
+    With --from-logs, the command reads the logs of a small real job and writes a cluster file for
+    `emucoll project`. The file records the latency, the spread of the ranks' start times, the NCCL
+    release, the channels, and the time of the phases that emucoll cannot run. Run the job on at
+    least two hosts, with `NCCL_DEBUG=INFO` and `NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV`.
+
+        emucoll calibrate --from-logs nccl-logs/ --out measured.toml
+        emucoll project -np 16384 --cluster measured.toml
+
+    Without --from-logs, the command measures the CPU time that connections, messages and requests
+    cost on this machine, for `emucoll validate`. This uses up to 1,024 ranks and takes one to two
+    minutes.
+
+    The exit code is 2 if the logs cannot be used, or if 1,024 ranks do not fit this machine. It is
+    3 if a run failed.
+
+    For a guide, see docs/guides/predict-your-start-up.md.
     """
     logs = tuple(options.pop("from_logs", None) or ())
     if paths and not logs:

@@ -8,7 +8,7 @@ from typing import Any, Literal
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.decorator import QUIET, Invocation, Output, command, json_option
+from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.exit_codes import INTERRUPTED, OK, UNDECIDED, WRONG
 from emucoll.harness.results.schema import RunError, RunResult, failure_result
 from emucoll.harness.results.storage import check_file_writable, save_file
@@ -23,25 +23,40 @@ from emucoll.harness.scaling.check.report import (
 from emucoll.harness.scaling.check.schema import COMPARISON_GATE, CheckResult
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.options.option import Option
-from emucoll.harness.spec.options.run import RUN_OPTIONS, SEVERAL_HOSTS
+from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, SEVERAL_HOSTS
 
 _EXIT_CODE_BY_VERDICT = {"pass": OK, "fail": WRONG, "inconclusive": UNDECIDED}
-_OPTIONS = [
-    Option("--base REF", "Revision to compare with [the stored baseline]."),
-    Option("--update", "Replace the baseline by a new one of the working tree."),
-    Option(
-        "--inconclusive",
-        "Result to report where noise, or a base without the runs, leaves it open [exit code 4].",
-        click.Choice(["pass", "fail"]),
-    ),
-    Option("--force", "Compare also with what another machine has measured."),
-    Option("--all", "List also the gates that pass.", dest="list_passing"),
-    Option("--junit FILE", "Write the result to this file as JUnit XML."),
-    Option("--markdown FILE", "Write a table for a pull request to this file."),
-    json_option(CheckResult),
-    QUIET,
-    *RUN_OPTIONS[SEVERAL_HOSTS],
-]
+_OPTIONS = {
+    "What to compare with": [
+        Option(
+            "--base REF",
+            "Git revision to compare with, such as `origin/main`. By default, the check compares "
+            "with the stored baseline.",
+        ),
+        Option(
+            "--update",
+            "Run the working tree and store its results as the new baseline. The baseline of "
+            "`checks/NAME.toml` is `baselines/NAME.json`.",
+        ),
+        Option(
+            "--force",
+            "Also compare measured times and memory with the stored baseline. They are normally "
+            "skipped, because the speed of a machine changes from day to day.",
+            rare=True,
+        ),
+    ],
+    OUTPUT: [
+        Option(
+            "--inconclusive",
+            "Let an inconclusive check pass or fail, instead of exiting with code 4.",
+            click.Choice(["pass", "fail"]),
+        ),
+        Option("--all", "Also list the gates that pass.", dest="list_passing"),
+        Option("--junit FILE", "Write the result to this file as JUnit XML, for a CI server."),
+        Option("--markdown FILE", "Write the result to this file as a table for a pull request."),
+    ],
+    SEVERAL_HOSTS: RUN_OPTIONS[SEVERAL_HOSTS],
+}
 
 
 @command(CheckResult, _OPTIONS, with_quiet=True)
@@ -58,12 +73,23 @@ def check(
     markdown: str | None,
     **hosts: Any,
 ) -> Output:
-    """Compare the working tree with a revision, or with a stored baseline: run what FILE asks for
-    in both, and check its gates on work, growth, projected and measured time. Runs of a real NCCL
-    take each side's own `library`, which their `build` command makes.
+    """Test whether a change scales worse than the code before it.
 
-    Exit codes: 0 ok, 1 a gate or the candidate's build fails, 2 usage, 3 the harness failed, 4
-    noise leaves it open or nothing could be compared, 130 interrupted.
+    FILE is a check file, which lists runs and gates. The command does these runs with your working
+    tree, and compares the results with those of a git revision or with a stored baseline. Gates can
+    limit counts, growth, simulated time and measured time. For a change to NCCL, the check file
+    also gives the command that builds the library.
+
+        # Compare the working tree with the branch main.
+        emucoll check checks/premerge.toml --base main
+        # Store a baseline for later checks without --base.
+        emucoll check checks/premerge.toml --update
+
+    The exit code is 1 if a gate fails, a run fails, or the working tree does not build. It is 2 if
+    the base does not build, or if either version cannot load its own code. It is 4 if the check is
+    inconclusive, because the measurements were too noisy or there was nothing to compare.
+
+    For a guide, see docs/guides/gate-pull-requests.md.
     """
     from emucoll.harness.results.codec import to_diffable_json
     from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check

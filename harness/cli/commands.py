@@ -14,6 +14,7 @@ from emucoll.code_cache import WARNING_CODE, describe_ignored_files
 from emucoll.errors import EmucollError
 from emucoll.harness.cli.decorator import Command, failure_document
 from emucoll.harness.cli.forkserver import UnwindAfterFork
+from emucoll.harness.cli.help import DocumentedGroup, Entry
 from emucoll.harness.cli.output import finish, is_stdout_broken, write_stderr
 from emucoll.harness.exit_codes import USAGE, exit_code_for_error
 from emucoll.harness.report.failure import render_failure
@@ -21,13 +22,51 @@ from emucoll.harness.results.schema import Document, RunResult, failure_result
 from emucoll.harness.runtime.processes.helper import defer_signals
 from emucoll.harness.spec.options.remarks import remark
 
-COMMANDS = (
-    *("run", "doctor", "compare", "calibrate", "validate", "project", "profile", "report", "ett"),
-    *("ft", "export", "sweep", "runs", "check", "stacks", "attach", "gallery", "diagnose", "lab"),
-    *("show", "history", "formations", "allgathers", "plans", "clusters"),
-)
-"""All commands, in the order of the help. Each is the function of that name in the module of that
-name, unless _SHARED_MODULES names another module.
+SUMMARIES_BY_JOB = {
+    "Main commands": {
+        "run": "Run an initialization on many ranks, and measure it.",
+        "profile": "Find the bottleneck of a large job from small runs.",
+        "check": "Test whether a change scales worse than the code before it.",
+        "project": "Predict how long initialization takes on a cluster.",
+        "diagnose": "Find the rank that made a real job crash or hang.",
+        "report": "Write an HTML page about a saved result.",
+    },
+    "Prepare, repeat and watch runs": {
+        "doctor": "Check whether a run fits this machine, without starting it.",
+        "sweep": "Run many sizes and algorithms, and show how their cost grows.",
+        "stacks": "Show where the ranks of a running command are waiting.",
+        "attach": "Add this host to a run that is waiting for hosts.",
+    },
+    "Work with results": {
+        "compare": "Compare two results, two git revisions, or logs of real jobs.",
+        "runs": "List the saved runs.",
+        "show": "Print the result of a saved run.",
+        "history": "Show how a metric has changed from commit to commit.",
+        "export": "Export a run to Perfetto, or an AllGather to LogGOPSim.",
+    },
+    "Study failures": {
+        "ft": "Emulate fault-tolerant training, in which replicas fail.",
+        "ett": "Calculate how much training time a job loses to failures.",
+        "lab": "Test how well a tool finds the cause of a failed job.",
+    },
+    "Calibrate and check the predictions": {
+        "calibrate": "Derive a cluster file from NCCL logs, or measure this machine.",
+        "validate": "Compare emucoll's predictions with measured times.",
+        "gallery": "Reproduce published cases of slow initialization.",
+    },
+    "List what is built in": {
+        "plans": "List the built-in plans and their steps.",
+        "formations": "List the built-in algorithms that form the ring.",
+        "allgathers": "List the built-in AllGather algorithms.",
+        "clusters": "List the built-in clusters, or print a template for your own.",
+    },
+}
+"""All commands, as the help lists them. Each summary repeats the first line of the command's
+docstring, so that the help need not import any command.
+"""
+COMMANDS = tuple(name for summaries in SUMMARIES_BY_JOB.values() for name in summaries)
+"""The names of all commands. Each is the function of that name in the module of that name, unless
+_SHARED_MODULES names another module.
 """
 _SHARED_MODULES = {
     **dict.fromkeys(("show", "history"), "runs"),
@@ -35,7 +74,7 @@ _SHARED_MODULES = {
 }
 
 
-class _Commands(click.Group):
+class _Commands(DocumentedGroup):
     """A group that imports only the command that is called: importing all takes half a second."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -46,6 +85,13 @@ class _Commands(click.Group):
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all commands, in the order of the help."""
         return list(COMMANDS)
+
+    def command_entries(self, ctx: click.Context) -> dict[str, list[Entry]]:
+        """Return the commands with their summaries, by job."""
+        return {
+            job: [Entry(name, summary) for name, summary in summaries.items()]
+            for job, summaries in SUMMARIES_BY_JOB.items()
+        }
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import a command and return it; None for an unknown name."""
@@ -59,13 +105,27 @@ class _Commands(click.Group):
         return command
 
 
+_EPILOG = """
+`emucoll COMMAND --help` describes a command and its options.
+
+If you are new to emucoll, start with docs/guides/first-steps.md in its repository. The terms that
+this help uses are defined in docs/concepts.md.
+"""
+
+
 @click.group(
     cls=_Commands,
+    epilog=_EPILOG,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 @click.version_option(__version__, prog_name="emucoll")
 def commands() -> None:
-    """Emulate the initialization of 100,000-rank collectives on CPUs, over real sockets."""
+    """Emulate how a training job with up to 100,000 ranks initializes its communicators, on CPUs.
+
+    For example, this runs the initialization of NCCL 2.27.7 on 256 ranks:
+
+        emucoll run -np 256 --plan nccl-2.27.7
+    """
     # This runs before every command. It warns if cached compiled code is ignored as untrusted.
     if (warning := describe_ignored_files()) is not None:
         remark(warning, WARNING_CODE)

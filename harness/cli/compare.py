@@ -14,10 +14,19 @@ from emucoll.harness.spec.options.option import COUNT, Option
 MAX_REPEATS = 1000
 """The highest value of --repeat."""
 _OPTIONS = [
-    Option("--runs FILE", "Check or sweep file that says what to run in two revisions."),
-    Option("--repeat K", "How often each revision runs it [8].", COUNT, default=8),
-    Option("--force", "Compare times also between two machines."),
-    Option("--markdown FILE", "Write the comparison of two results to this file as well."),
+    Option("--runs FILE", "Check file or sweep file that lists the runs for two revisions."),
+    Option(
+        "--repeat K",
+        f"Do each run K times with each revision. K can be at most {MAX_REPEATS}. Default: 8.",
+        COUNT,
+        default=8,
+    ),
+    Option(
+        "--markdown FILE",
+        "Write the differences between two results or revisions to this file, as a table for a "
+        "pull request.",
+    ),
+    Option("--force", "Compare times even if the results come from different machines.", rare=True),
 ]
 
 
@@ -33,16 +42,26 @@ def compare(
     force: bool,
     markdown: str | None,
 ) -> Output:
-    """Tell whether one run, sweep or git revision costs more than another, metric by metric; or
-    compare logs of real jobs (NCCL_DEBUG=INFO) with a run, phase by phase.
+    """Compare two results, two git revisions, or logs of real jobs.
 
-    RESULT is what `run` or `sweep` kept with --out: the directory, or the JSON document. Two
-    revisions both run what --runs asks for, side by side. A LOG is a file, or a directory of files.
-    The content decides which of these an argument is. The logs of one job get the finding of
-    `emucoll diagnose`, and two arguments with the logs of two jobs are laid beside each other.
+    A RESULT is a directory that `emucoll run` or `emucoll sweep` wrote with --out, or the JSON
+    document of such a command. A LOG is a file, directory or archive with the output of
+    `NCCL_DEBUG=INFO`, or `-` for stdin. emucoll recognizes each argument by its content.
 
-    Exit codes: 0 ok, 2 usage, 4 nothing to compare: no run in common, no timings in the logs, or
-    none of this n.
+        # Which metrics got worse or better?
+        emucoll compare out/before out/after
+        emucoll compare main HEAD --runs checks/premerge.toml
+        # Where did a real job spend its initialization time?
+        emucoll compare logs/
+        # How does it differ from another job, or from a run of the same size?
+        emucoll compare logs/ other-logs/
+        emucoll compare out/before logs/
+
+    The exit code is 2 if the logs contain nothing that emucoll recognizes. It is 4 if there is
+    nothing to compare. This happens if two results have no run in common, or if the logs have no
+    timings for the run's number of ranks.
+
+    For details, see docs/topics/results.md and docs/topics/job-logs.md.
     """
     # These take long to import, and --help does not need them.
     from emucoll.harness.results.storage import save_file

@@ -13,6 +13,7 @@ import click
 import msgspec
 
 from emucoll.errors import HarnessError, Undecided, UsageError
+from emucoll.harness.cli.help import DocumentedCommand
 from emucoll.harness.cli.output import finish, write_stderr
 from emucoll.harness.exit_codes import OK
 from emucoll.harness.report.failure import render_failure
@@ -25,15 +26,21 @@ from emucoll.harness.results.schema import (
 )
 from emucoll.harness.spec.options.option import Option, OptionGroups, SpecType
 
-QUIET = Option("--quiet", "Show no progress on stderr.")
-VERBOSE = Option("-v, --verbose", "Print all tables on a terminal, too, as into a pipe.")
+QUIET = Option("--quiet", "Do not show progress on stderr.")
+VERBOSE = Option(
+    "-v, --verbose",
+    "Print all tables instead of the short answer. Output to a pipe or a file always contains all "
+    "tables.",
+)
+RARE = "Rarely needed"
+"""The last heading of a command's help."""
 _INVOCATION_OPTIONS = ("as_json", "quiet", "verbose", "live", "live_port")
 """The options whose values go to the Invocation, and not to the command's function."""
 
 
 def json_option(document: type[Document]) -> Option:
     """Return `--json` for a command that prints this type of document."""
-    text = f"Print one JSON document to stdout (schema {document.schema})."
+    text = f"Print the result as one JSON document, with the schema {document.schema}."
     return Option("--json", text, dest="as_json")
 
 
@@ -85,25 +92,10 @@ class Invocation:
             self._progress.close()
 
 
-class Command(click.Command):
-    """A command that knows the type of its JSON document, and may group its options in the help."""
+class Command(DocumentedCommand):
+    """A command that knows the type of its JSON document."""
 
     document: type[Document]
-    groups: Mapping[str, list[click.Option]]
-    """The options by heading. `--help` is added to the group that has `--json`."""
-
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the options to the help, group by group."""
-        help_option = self.get_help_option(ctx)
-        for heading, options in self.groups.items():
-            # --help is in no group of its own, and is listed with --json.
-            has_json_option = any(option.name == "as_json" for option in options)
-            if help_option is not None and has_json_option:
-                options = [*options, help_option]
-            # A hidden option has no help record.
-            rows = [row for option in options if (row := option.get_help_record(ctx)) is not None]
-            with formatter.section(heading):
-                formatter.write_dl(rows)
 
 
 def command(
@@ -115,7 +107,7 @@ def command(
 ) -> Callable[[Callable[..., Output]], Command]:
     """Return a decorator that makes a command of the function's name, with its docstring as help.
 
-        @command(LabResult, [Option("--seeds K", "Jobs to run [100].", COUNT)], spec_type=LabSpec)
+        @command(LabResult, [Option("--seeds K", "Number of jobs.", COUNT)], spec_type=LabSpec)
         def lab(invocation: Invocation, **options: Any) -> Output:
             result = run_lab(LabSpec(**options))
             return Output(result, render_lab(result))
@@ -123,7 +115,8 @@ def command(
     `document` is the type of what `--json` prints, also after a failure. `options` are a list, or
     lists by their heading in the help, of which one must be "Output". Options take their defaults
     from the fields of `spec_type`. `--json`, and with `with_quiet` also `--quiet`, are appended to
-    the one list or to "Output", unless the command declares them there itself.
+    the one list or to "Output", unless the command declares them there itself. The help shows the
+    options that are declared as `rare` in a last group.
     """
     if isinstance(options, Mapping):
         groups, output_heading = dict(options), "Output"
@@ -134,10 +127,11 @@ def command(
     declared_names = {option.name for option in declared}
     missing = [option for option in standard if option.name not in declared_names]
     groups[output_heading] = declared + missing
-    click_groups = {
-        heading: [option.to_click(spec_type) for option in group]
-        for heading, group in groups.items()
-    }
+    click_groups: dict[str, list[click.Option]] = {heading: [] for heading in (*groups, RARE)}
+    for heading, group in groups.items():
+        for option in group:
+            click_groups[RARE if option.rare else heading].append(option.to_click(spec_type))
+    click_groups = {heading: group for heading, group in click_groups.items() if group}
 
     def decorate(function: Callable[..., Output]) -> Command:
         @functools.wraps(function)

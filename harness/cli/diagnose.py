@@ -9,13 +9,13 @@ from emucoll.harness.report.failure import render_failure
 from emucoll.harness.spec.options.option import Option
 
 _OPTIONS = [
+    Option("--markdown FILE", "Write the diagnosis to this file as Markdown."),
+    Option("--html FILE", "Write the diagnosis to this file as an HTML page with a timeline."),
     Option(
         "--signatures FILE",
-        "TOML file with further error messages and their meaning (repeatable).",
+        "TOML file that describes your own error messages, so that emucoll recognizes them.",
         multiple=True,
     ),
-    Option("--markdown FILE", "Write the diagnosis to this file as Markdown."),
-    Option("--html FILE", "Write the diagnosis to this file as a page."),
 ]
 
 
@@ -28,13 +28,19 @@ def diagnose(
     markdown: str | None,
     html: str | None,
 ) -> Output:
-    """Name the first cause of a job's crash or hang, its rank and host, and what to do.
+    """Find the rank that made a real job crash or hang.
 
-    A PATH is a file, folder or archive with the job's stderr, dmesg, NCCL's or RCCL's logs,
-    PyTorch's flight-recorder dumps, or the output of ncclras; - is stdin. Nothing in a pickle is
-    run.
+    The command names the first cause, its rank and host, and what to do next. Each PATH is a file,
+    a directory, an archive, or `-` for stdin. Give it all files from one attempt of the job, though
+    stderr alone is often enough. It also reads the output of `dmesg` and `ncclras`, the logs of
+    NCCL and RCCL, and PyTorch's flight-recorder dumps. It never executes code from a pickled dump.
 
-    Exit codes: 0 a verdict, also of a hang; 2 usage, or nothing of a job; 4 it can't be told.
+        emucoll diagnose slurm-1234.out nccl-logs/
+
+    The exit code is 0 if there is a diagnosis, even if the job crashed or hung. It is 2 if the
+    files contain no output of a job. It is 4 if the files do not show what happened.
+
+    For a guide, see docs/guides/diagnose-a-failed-job.md.
     """
     from emucoll.harness.diagnosis.diagnose.loader import refuse_to_overwrite
     from emucoll.harness.diagnosis.diagnose.report import render_diagnosis, render_markdown

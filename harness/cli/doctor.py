@@ -16,14 +16,23 @@ from emucoll.harness.runtime.preflight.limits import Limit as PreflightLimit
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.tcp.layout import deadline_warning, lay_out
 from emucoll.harness.runtime.validation import check_killed_workers, validate_run
-from emucoll.harness.spec.options.run import SHARED_OPTIONS, make_spec
+from emucoll.harness.spec.options.run import SHARED_OPTIONS, common_groups_first, make_spec
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
 
 
-@command(DoctorResult, SHARED_OPTIONS, spec_type=Spec)
+@command(DoctorResult, common_groups_first(SHARED_OPTIONS), spec_type=Spec)
 def doctor(invocation: Invocation, **options: Any) -> Output:
-    """Check this machine's limits for a run, without running it. Takes the options of `run`."""
+    """Check whether a run fits this machine, without starting it.
+
+    Give the options that you would give to `emucoll run`. The command compares the run's needs with
+    limits such as open files, ports and memory, and explains how to raise a limit that is too low.
+    It also estimates the time and the memory of the run.
+
+        emucoll doctor -np 98304
+
+    The exit code is 0 if the run fits, even with warnings. It is 2 if the run does not fit.
+    """
     spec = make_spec(options)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     if spec.library is not None:

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
+from emucoll.harness.cli.decorator import RARE, VERBOSE, Invocation, Output, command
 from emucoll.harness.cli.output import add_remarks, try_save_with_chart
 from emucoll.harness.exit_codes import OK, USAGE
 from emucoll.harness.resilience.ett.schema import EttResult
@@ -24,119 +24,154 @@ from emucoll.loading import look_in_working_folder
 
 _OPTIONS = {
     "Job": [
-        Option("-n, -np, --nranks N,…", "Numbers of GPUs [the profile's].", COUNTS, dest="n"),
+        Option(
+            "-n, -np, --nranks N,…",
+            "Numbers of GPUs. Required unless --profile gives a number.",
+            COUNTS,
+            dest="n",
+        ),
         Option(
             "--profile NAME|FILE",
-            "Training job whose failures, times and storage are the defaults [none; with --groups "
-            f"and no failure rate, {DEFAULT_PROFILE}].",
+            "Description of a training job, which provides the defaults for failures, restarts and "
+            "checkpoints. Give `llama3-16k`, `h100-98k`, `ft-hsdp-98k`, or your own TOML file. If "
+            f"you give --groups but no failure rate, the default is `{DEFAULT_PROFILE}`.",
         ),
         Option(
             "--job-length T",
-            "Length of the job, for its GPU-hours [720h].",
+            "How long the job runs, for the calculation of GPU-hours. Default: 720h.",
             TIME,
             dest="job_length_s",
         ),
     ],
     "Failures": [
-        Option("--failures-per-1000-node-days R", "Failures per 1,000 node-days [0].", NUMBER),
-        Option("--gpus-per-node G", "GPUs of a node, which fail together [8].", COUNT),
-        Option("--detection T", "Time until a failure is noticed [0].", TIME, dest="detection_s"),
         Option(
-            "--restart T", "Time from then until initialization begins [0].", TIME, dest="restart_s"
+            "--failures-per-1000-node-days R",
+            "Number of failures that 1,000 nodes have in one day. Default: 0.",
+            NUMBER,
+        ),
+        Option("--gpus-per-node G", "Number of GPUs in a node. Default: 8.", COUNT),
+        Option(
+            "--detection T",
+            "Time from a failure until it is noticed. Default: 0.",
+            TIME,
+            dest="detection_s",
+        ),
+        Option(
+            "--restart T",
+            "Time from noticing a failure until the job begins to initialize again. Default: 0.",
+            TIME,
+            dest="restart_s",
         ),
     ],
     "Checkpoints": [
         Option(
             "--checkpoint-write T",
-            "Time that writing a checkpoint stops the work [0].",
+            "How long training pauses while a checkpoint is written. Default: 0.",
             TIME,
             dest="checkpoint_write_s",
         ),
         Option(
             "--checkpoint-size B",
-            "Size of a checkpoint, all ranks together, instead of --checkpoint-write.",
+            "Total size of a checkpoint, such as `2TB`. Together with --storage-bandwidth, this "
+            "replaces --checkpoint-write.",
             SIZE,
             dest="checkpoint_size_bytes",
         ),
         Option(
             "--storage-bandwidth B/s",
-            "With --checkpoint-size, the storage's sustained bandwidth, as in 2TB/s.",
+            "Sustained write bandwidth of the checkpoint storage, such as `500GB/s`.",
             BANDWIDTH,
         ),
         Option(
             "--checkpoint-interval T|auto",
-            "Working time between two checkpoints [auto: the best].",
+            "Training time between two checkpoints. `auto` chooses the interval that loses the "
+            "least time. Default: `auto`.",
             TIME_OR_AUTO,
             dest="checkpoint_interval_s",
         ),
     ],
     "Initialization": [
-        Option("--init T", "Time that initialization takes [0].", TIME, dest="init_s"),
+        Option("--init T", "How long the job takes to initialize. Default: 0.", TIME, dest="init_s"),
         Option(
             "--plan P,…",
-            "Plans whose projected time replaces --init; requires --cluster [none; with --groups, "
-            f"{DEFAULT_PLAN}].",
+            "Project the initialization time of these plans, instead of using --init. This "
+            f"requires --cluster. With --groups, the default is `{DEFAULT_PLAN}`.",
             NAMES,
         ),
-        Option("--cluster NAME|FILE", "With --plan, the cluster to project onto."),
+        Option("--cluster NAME|FILE", "Cluster for which the initialization time is projected."),
         Option(
             "--validation FILE",
-            "With --plan, a result of emucoll validate, for a plan with parts of your own "
-            "(repeatable) [none].",
+            "Result of `emucoll validate --out FILE`. You need it if a plan uses your own "
+            "formation or schedule.",
             multiple=True,
+            rare=True,
         ),
         *options_of_run("ranks_per_host", "nvls", "channels"),
     ],
-    PROCESS_GROUPS: RUN_OPTIONS[PROCESS_GROUPS],
-    "Servers": options_of_run("roots", "uid_stagger_rate", "uid_stagger_threshold"),
-    "Isolation of failures": [
+    "Fault tolerance": [
         Option(
             "--isolation REPLICAS",
-            "Number of replicas, if a failure stops only one of them [a failure stops all].",
+            "Assume that the job has this many replicas, and that a failure stops only one "
+            "replica. By default, a failure stops the whole job.",
             COUNT,
         ),
         Option(
             "--stall T",
-            "With --isolation, time that the other replicas wait after a failure [0].",
+            "How long the other replicas pause when one replica fails. Default: 0.",
             TIME,
             dest="stall_s",
         ),
         Option(
             "--confined-share S",
-            "With --isolation, share of failures that stay within one replica [1].",
+            "Fraction of the failures that affect only one replica. The other failures stop the "
+            "whole job. Default: 1.",
             SHARE,
         ),
         Option(
             "--recovery DIR",
-            "Directory of an emucoll ft run, whose replicas, stall and recovery are used as "
-            "isolation.",
+            "Read the number of replicas, the stall and the recovery time from the result of "
+            "`emucoll ft run --out DIR`.",
         ),
-    ],
-    "Accuracy": [
-        Option(
-            "--monte-carlo N",
-            "Number of failures to simulate beside the formula, 0 for none [100000].",
-            COUNT,
-        ),
-        Option("--seed S", "Seed of the simulated failures [1].", COUNT),
     ],
     OUTPUT: [
-        Option(
-            "--out DIR",
-            "Keep the result, and a page with charts, in this directory [not kept].",
-        ),
+        Option("--out DIR", "Save the result and an HTML page with charts in this directory."),
         VERBOSE,
+    ],
+    PROCESS_GROUPS: RUN_OPTIONS[PROCESS_GROUPS],
+    "Servers": options_of_run("roots", "uid_stagger_rate", "uid_stagger_threshold"),
+    RARE: [
+        Option(
+            "--monte-carlo N",
+            "Number of random failures to simulate as a cross-check of the formula. With 0, the "
+            "cross-check is skipped. Default: 100000.",
+            COUNT,
+        ),
+        Option("--seed S", "Random seed for the simulated failures. Default: 1.", COUNT),
     ],
 }
 
 
 @command(EttResult, _OPTIONS, spec_type=EttSpec)
 def ett(invocation: Invocation, **options: Any) -> Output:
-    """Calculate the effective training time: the share of a job's time that makes progress, and
-    what a faster initialization, a faster checkpoint or isolation of failures would gain.
+    r"""Calculate how much training time a job loses to failures.
 
-    What neither an option nor the profile gives is 0. With --groups, a size and a cluster are
-    enough: the start-up is projected, and the replicas follow from the layout. Nothing is run.
+    The effective training time (ETT) is the fraction of a job's time in which training makes
+    progress. The command calculates the ETT from a formula. It also shows how much you would gain
+    from faster initialization, faster checkpoints or fault tolerance.
+
+        # Start from the description of a job with 98,304 GPUs.
+        emucoll ett --profile h100-98k
+        # Describe your own job by its size, process groups and cluster.
+        emucoll ett -np 256 --groups megatron:tp=8,pp=4 \
+            --cluster h100-roce-16k
+
+    An option overrides the value from --profile. The defaults below apply where neither gives a
+    value. With --groups, the initialization time is projected, and the number of replicas follows
+    from the groups.
+
+    The exit code is 4 if a plan uses an algorithm that `emucoll validate` has not checked.
+
+    For details, see docs/topics/fault-tolerance.md.
     """
     # These take long to import, and --help does not need them.
     from emucoll.harness.resilience.ett.answer import render_short_ett

@@ -16,36 +16,45 @@ from emucoll.loading import find_schedule
 from emucoll.sim.goal import goal
 
 _DEFAULT_RECORD_BYTES = 120
-_FORMAT_OPTIONS = [
-    Option("--goal", "Export an AllGather in the GOAL format, for LogGOPSim.", dest="as_goal"),
-    Option("--perfetto FILE", "Export a run to this file as a trace for ui.perfetto.dev."),
-]
-_GOAL_OPTIONS = [
-    Option("-np, --nranks N", "With --goal, number of ranks.", COUNT),
-    Option("--allgather A", "With --goal, AllGather algorithm (see emucoll allgathers) [ring]."),
-    Option("--record-bytes B", "With --goal, bytes that each rank contributes [120].", SIZE),
-    Option("--steps S", "With --goal, export only the first S steps [all].", COUNT),
-    Option("--out FILE", "With --goal, file to write to [stdout]."),
-]
+_PERFETTO = Option("--perfetto FILE", "Write the trace of a run to this file.")
 _PERFETTO_OPTIONS = [
-    Option(
-        "--from DIR",
-        "With --perfetto, directory that emucoll run --out has written.",
-        dest="directory",
-    ),
+    Option("--from DIR", "Directory that `emucoll run --out DIR` wrote.", dest="directory"),
     Option(
         "--ranks LIST",
-        "With --perfetto, ranks to show, as in 0,7,100-103 [rank 0, the slowest, the median, "
-        "the fastest, the leaders of the first hosts].",
+        "Ranks to include, such as `0,7,100-103`. By default, the trace includes rank 0, the "
+        "slowest, median and fastest ranks, and the first rank of each of the first four hosts.",
         RANKS,
     ),
 ]
+_GOAL = Option("--goal", "Write the messages of an AllGather in the GOAL format.", dest="as_goal")
+_GOAL_OPTIONS = [
+    Option("-np, --nranks N", "Number of ranks, which --goal requires.", COUNT),
+    Option("--allgather A", "AllGather algorithm, such as `ring-bidir`. Default: `ring`."),
+    Option("--record-bytes B", "Bytes that each rank contributes. Default: 120.", SIZE),
+    Option("--steps S", "Export only the first S steps. Default: all steps.", COUNT),
+    Option("--out FILE", "Write to this file instead of stdout."),
+]
+_OPTIONS = {
+    "Export a run": [_PERFETTO, *_PERFETTO_OPTIONS],
+    "Export an AllGather": [_GOAL, *_GOAL_OPTIONS],
+    "Output": [],
+}
 
 
-@command(ExportResult, [*_FORMAT_OPTIONS, *_GOAL_OPTIONS, *_PERFETTO_OPTIONS])
+@command(ExportResult, _OPTIONS)
 def export(invocation: Invocation, **options: Any) -> Output:
-    """Export an AllGather's messages, and what each waits for, to another simulator; or export what
-    ranks and servers of a run did over time to Perfetto's UI.
+    """Export a run to Perfetto, or an AllGather to LogGOPSim.
+
+    With --perfetto, the command writes a timeline of the ranks and servers of a saved run. You can
+    open this trace at `ui.perfetto.dev`. The run must have been saved without --no-record.
+
+        emucoll export --perfetto run.pftrace --from out/mine
+
+    With --goal, the command writes the messages of an AllGather and their dependencies in GOAL,
+    which is the input format of the network simulator LogGOPSim. The AllGathers `bruck` and
+    `ring-pipelined` cannot be exported in this format.
+
+        emucoll export --goal -np 64 --allgather ring-bidir --out ring.goal
     """
     if choose_format(options) == "goal":
         goal_options = {option.name: options[option.name] for option in _GOAL_OPTIONS}

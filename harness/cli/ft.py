@@ -6,8 +6,9 @@ import click
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.decorator import QUIET, VERBOSE, Invocation, Output, command
+from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
 from emucoll.harness.cli.forkserver import start_fork_server
+from emucoll.harness.cli.help import DocumentedGroup
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
 from emucoll.harness.exit_codes import OK, WRONG
 from emucoll.harness.resilience.ft.coordination.schema import CoordinationResult
@@ -33,133 +34,162 @@ FAULT = ParsedType("what", parse_fault)
 _POLICY_OPTIONS = [
     Option(
         "--policy torchft|strict|module:name",
-        "How the coordinator decides which replicas train together [torchft].",
+        "Rules by which the coordinator chooses a quorum. `torchft` follows torchft's rules. "
+        "`strict` also requires each quorum to share a replica with the previous quorum. "
+        "`module:name` is your own Python function. Default: `torchft`.",
     ),
-    Option("--min-replicas M", "Fewest replicas that may train together [half of all].", COUNT),
+    Option(
+        "--min-replicas M",
+        "Smallest number of replicas in a quorum. Default: half of the replicas, rounded up.",
+        COUNT,
+    ),
 ]
 _RUN_OPTIONS = {
-    "Size": [
+    "Job": [
         Option("--replicas R,…", "Number of replicas of the model.", COUNTS, required=True),
-        Option(
-            "--spares S,…",
-            "Number of spare replicas, which contribute only in place of lost ones [0].",
-            COUNTS,
-        ),
         Option("--ranks-per-replica K", "Number of ranks in each replica.", COUNT, required=True),
-        Option("--steps S", "Number of steps to train.", COUNT, required=True),
+        Option("--steps S", "Number of training steps.", COUNT, required=True),
         Option(
             "--step-time T",
-            "Time that ranks compute in each step [200ms].",
+            "How long the ranks compute in each step. Default: 200ms.",
             TIME,
             dest="step_time_s",
         ),
         Option(
+            "--spares S,…",
+            "Number of spare replicas. A spare keeps its state up to date, and contributes "
+            "gradients only while another replica is lost. Default: 0.",
+            COUNTS,
+        ),
+        *options_of_run("world"),
+        Option(
+            "--cluster NAME|FILE",
+            "Cluster to simulate with `--world virtual`. Default: `h100-roce-98k`.",
+        ),
+        Option(
             "--gradient-elements E",
-            "Number of 64-bit numbers that each rank reduces and keeps [64].",
+            "Number of 64-bit values that each rank reduces in a step and keeps as its state. "
+            "Default: 64.",
             COUNT,
+            rare=True,
         ),
-        Option("--seed S", "Seed of the gradients [1].", COUNT),
+        Option("--seed S", "Random seed for the gradients and delays. Default: 1.", COUNT, rare=True),
     ],
-    "Coordination": [
-        *_POLICY_OPTIONS,
-        Option(
-            "--coordinator builtin|torchft:PATH",
-            "What decides which replicas train together: emucoll's own coordinator, or torchft's "
-            "lighthouse [builtin].",
-        ),
-    ],
-    "Recovery": [
-        Option(
-            "--checkpoint-every K",
-            "Keep a checkpoint after every K steps, to which a job returns that has lost its "
-            "state [never].",
-            COUNT,
-        ),
-        Option(
-            "--init T",
-            "Time that a replica takes to initialize when it is started again [0].",
-            TIME,
-            dest="init_s",
-        ),
-        Option(
-            "--plan NAME",
-            "With --world virtual, simulate that initialization by this plan, as emucoll project "
-            "does.",
-        ),
-        Option(
-            "--state-size B",
-            "Bytes of state that each rank hands on to one that returns [a few numbers].",
-            SIZE,
-        ),
-        Option(
-            "--heal-bandwidth B/s", "Speed at which that state is handed on [1GB/s].", BANDWIDTH
-        ),
-    ],
-    "Conditions and faults": [
+    "Faults": [
         Option(
             "--inject WHAT",
-            "Fault to inject (repeatable): replica=1:kill@5s,back=3s ends the replica's process "
-            "after 5 s, and starts it again 3 s later; replica=1:pause@5s,back=3s stops it for 3 "
-            "s without telling any other [none].",
+            "Inject a fault. `replica=1:kill@5s,back=3s` kills replica 1 after 5 seconds, and "
+            "restarts it 3 seconds later. Without `back`, the replica never returns. `kill@step20` "
+            "kills it after 20 steps. In place of `kill`, `pause` freezes the process and leaves "
+            "its connections open. In virtual time, `deaf` drops the packets to the replica, and "
+            "`mute` drops the packets from it.",
             FAULT,
             multiple=True,
         ),
         Option(
             "--start-skew DIST",
-            "When replicas start: uniform:2s, or ranks:2=1s,3=1s with the replicas' numbers [all "
-            "at once].",
+            "Start the replicas at different times. `uniform:2s` spreads the starts over 2 "
+            "seconds. `ranks:2=1s,3=1s` delays replicas 2 and 3 by one second. By default, all "
+            "replicas start together.",
             START_SKEW,
         ),
+    ],
+    "Timeouts": [
         Option(
             "--heartbeat-timeout T,…",
-            "Time without a heartbeat after which a replica counts as lost [5s].",
+            "A replica counts as lost if it sends no heartbeat for this long. This timeout must be "
+            "shorter than --collective-timeout. Default: 5s.",
             TIMES,
             dest="heartbeat_timeout_s",
         ),
         Option(
             "--join-timeout T,…",
-            "Time that running replicas wait for one that is late [60s].",
+            "How long the coordinator waits for a replica that is alive but late, before it forms "
+            "a quorum without that replica. Default: 60s.",
             TIMES,
             dest="join_timeout_s",
         ),
         Option(
             "--collective-timeout T,…",
-            "Time after which waiting for another replica in a collective fails [60s].",
+            "A collective fails if it waits this long for another replica. Default: 60s.",
             TIMES,
             dest="collective_timeout_s",
         ),
         Option(
             "--quorum-timeout T,…",
-            "Time after which a replica that waits for a view ends, as torchft's manager does "
-            "[60s; no limit with a policy other than torchft].",
+            "A replica exits if it waits this long for a quorum, and it is not restarted. "
+            "Default: 60s with the policy `torchft`, and no limit with other policies.",
             TIMES,
             dest="quorum_timeout_s",
         ),
         Option(
-            "--deadline T", "End the job after this time in any case [1h].", TIME, dest="deadline_s"
+            "--deadline T",
+            "Time limit for the whole job. Default: 1h.",
+            TIME,
+            dest="deadline_s",
+            rare=True,
         ),
     ],
-    "Virtual time": [
-        *options_of_run("world"),
+    OUTPUT: [
         Option(
-            "--cluster NAME|FILE", "With --world virtual, the cluster to model [h100-roce-98k]."
+            "--out DIR",
+            "Save the result in this directory, for `emucoll report` and `emucoll ett --recovery`.",
+        ),
+        *options_of_run("leave"),
+        *LIVE_OPTIONS,
+        VERBOSE,
+    ],
+    "Coordination": [
+        *_POLICY_OPTIONS,
+        Option(
+            "--coordinator builtin|torchft:PATH",
+            "Which coordinator to run. `builtin` is emucoll's own. `torchft:PATH` starts the real "
+            "lighthouse from the torchft installation at PATH. Default: `builtin`.",
+        ),
+    ],
+    "Recovery": [
+        Option(
+            "--checkpoint-every K",
+            "Save a checkpoint every K steps. If all replicas are lost, the job resumes from the "
+            "last checkpoint. Default: no checkpoints.",
+            COUNT,
         ),
         Option(
+            "--init T",
+            "How long a restarted replica takes to initialize. Default: 0.",
+            TIME,
+            dest="init_s",
+        ),
+        Option(
+            "--plan NAME",
+            "Project the initialization time of a restarted replica from this plan, instead of "
+            "using --init. This requires `--world virtual`.",
+        ),
+        Option(
+            "--state-size B",
+            "Size of the model state that each rank sends to a returning replica, such as `2GB`. "
+            "Default: 0.",
+            SIZE,
+        ),
+        Option(
+            "--heal-bandwidth B/s",
+            "Bandwidth at which a rank sends its model state. Default: 1GB/s.",
+            BANDWIDTH,
+        ),
+    ],
+    "Comparing configurations": [
+        Option(
             "--gpus N",
-            "When several choices are compared, the number of GPUs that train [one per rank].",
+            "Number of GPUs of the real job, for estimating the GPU-hours of each configuration. "
+            "Default: one GPU for each rank.",
             COUNT,
         ),
         Option(
             "--failures-per-1000-node-days F",
-            "When several choices are compared, how often nodes fail [6.5].",
+            "Number of failures that 1,000 nodes have in one day, for the same estimate. "
+            "Default: 6.5.",
             NUMBER,
         ),
-    ],
-    OUTPUT: [
-        Option("--out DIR", "Keep the result in this directory [not kept]."),
-        *options_of_run("leave"),
-        *LIVE_OPTIONS,
-        VERBOSE,
     ],
 }
 
@@ -172,10 +202,24 @@ def run(
     failures_per_1000_node_days: float | None,
     **options: Any,
 ) -> Output:
-    """Train a job over real sockets while replicas are lost and return.
+    r"""Run a training job in which replicas fail, and measure the cost.
 
-    With --world virtual, replicas, spares and timeouts may be lists; then every combination is
-    simulated and compared.
+    Each replica is a copy of the model with its own ranks. Before each step, a coordinator chooses
+    the replicas that train together. This set is the quorum, which the output calls a view. The
+    command reports how long each failure stalls the job, and verifies that all replicas keep the
+    same state.
+
+        emucoll ft run --replicas 4 --ranks-per-replica 8 --steps 30 \
+            --heartbeat-timeout 1s --inject replica=1:kill@1s,back=1s
+
+    With `--world virtual`, you can give lists to --replicas, --spares and the four timeouts. The
+    command then simulates every combination, up to 1,000, and recommends the best configuration.
+
+    The exit code is 1 if the replicas computed wrong sums, diverged, or lost or repeated a step. It
+    is also 1 if no configuration can be recommended. It is 3 if the deadline passed, or if the
+    coordinator or too many replicas were lost.
+
+    For a guide, see docs/guides/choose-timeouts.md.
     """
     if options["world"] == "loopback":
         start_fork_server()
@@ -237,21 +281,34 @@ def _compare_jobs(
 
 _FUZZ_OPTIONS = [
     Option(
-        "--seeds N", "Number of jobs to play, each with other faults [1000].", COUNT, default=1000
+        "--seeds N",
+        "Number of jobs to simulate, each with different faults. Default: 1000.",
+        COUNT,
+        default=1000,
     ),
-    Option("--first-seed S", "Seed of the first job [0].", COUNT, default=0),
-    Option("--replicas R", "Number of replicas in each job [3].", COUNT, default=3),
-    Option("--ranks-per-replica K", "Number of ranks in each replica [2].", COUNT, default=2),
-    Option("--steps S", "Number of steps in each job [20].", COUNT, default=20),
+    Option("--first-seed S", "Random seed of the first job. Default: 0.", COUNT, default=0),
+    Option("--replicas R", "Number of replicas in each job. Default: 3.", COUNT, default=3),
+    Option(
+        "--ranks-per-replica K", "Number of ranks in each replica. Default: 2.", COUNT, default=2
+    ),
+    Option("--steps S", "Number of training steps in each job. Default: 20.", COUNT, default=20),
     *_POLICY_OPTIONS,
-    QUIET,
 ]
 
 
 @command(FuzzResult, _FUZZ_OPTIONS, spec_type=FtSpec, with_quiet=True)
 def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) -> Output:
-    """Run small jobs in virtual time with one to three random faults each, and check that no step
-    is lost or done twice, that states are equal, that the time adds up, and that the job ends.
+    """Test a quorum policy against random faults.
+
+    A policy chooses the quorum, which is the set of replicas that train the next step together. The
+    command simulates many small jobs, with one to three random faults in each. It verifies that
+    each job ends, that no step is lost or done twice, that all replicas have the same state, and
+    that the reported times add up.
+
+        emucoll ft fuzz --seeds 200 --policy strict
+
+    If a job breaks one of these rules, the exit code is 1. The command then prints an
+    `emucoll ft run` command that reproduces the problem with as few faults as possible.
     """
     from emucoll.harness.resilience.ft.fuzz import fuzz as run_fuzzer
     from emucoll.harness.resilience.ft.fuzz_case import make_fuzz_job
@@ -267,23 +324,30 @@ _TORCHFT_OPTIONS = [
     Option("--ranks-per-replica K,…", "Numbers of ranks in each replica.", COUNTS, required=True),
     Option(
         "--managers M|all|none",
-        "Number of replicas with a real manager and ranks; emucoll's own managers ask for the "
-        "others [1].",
+        "Number of replicas that get a real torchft manager. emucoll emulates the managers of the "
+        "other replicas. Use `none` to test the lighthouse alone with thousands of replicas. "
+        "Default: 1.",
         ParsedType("managers", parse_managers),
     ),
-    Option("--rounds N", "Number of rounds at each size [5].", COUNT),
-    Option("--deadline T", "Most time for each size [120s].", TIME, dest="deadline_s"),
-    QUIET,
+    Option("--rounds N", "Number of quorums to measure at each size. Default: 5.", COUNT),
+    Option("--deadline T", "Time limit for each size. Default: 120s.", TIME, dest="deadline_s"),
 ]
 
 
 @command(CoordinationResult, _TORCHFT_OPTIONS, spec_type=CoordinationSpec, with_quiet=True)
 @click.argument("torchft", metavar="PATH")
 def torchft(invocation: Invocation, **options: Any) -> Output:
-    """Ask torchft's real coordinator and managers for views, as many ranks would. Shows how long a
-    round takes, how that grows, and what breaks first.
+    r"""Measure how torchft's real lighthouse and managers scale.
 
-    PATH is a wheel, or the folder that `pip install --no-deps --target` has filled.
+    The command starts torchft's servers, and lets emulated ranks ask them for a quorum. It reports
+    how long a quorum takes, how this time grows, and what fails first. It needs neither PyTorch nor
+    a GPU. PATH is a wheel of torchft, or a directory into which you have installed torchft.
+
+        pip install --no-deps --target torchft-dir torchft==0.2.0
+        emucoll ft torchft torchft-dir --replicas 12 \
+            --ranks-per-replica 256,1024,4096
+
+    The exit code is 1 if no quorum formed at one of the sizes.
     """
     from emucoll.harness.resilience.ft.coordination.report import render_coordination
     from emucoll.harness.resilience.ft.coordination.run import measure_coordination
@@ -292,6 +356,12 @@ def torchft(invocation: Invocation, **options: Any) -> Output:
     return Output(result, render_coordination(result), exit_code)
 
 
-@click.group("ft", commands=[run, fuzz, torchft])
+@click.group("ft", cls=DocumentedGroup, commands=[run, fuzz, torchft])
 def ft() -> None:
-    """Fault-tolerant training: what a failure costs a job whose other replicas go on."""
+    """Emulate fault-tolerant training, in which replicas fail.
+
+    In fault-tolerant training, as with torchft, a job continues without a failed replica, and takes
+    the replica back after it has restarted.
+
+    For a guide, see docs/guides/choose-timeouts.md.
+    """

@@ -11,22 +11,35 @@ from emucoll.harness.scaling.gallery.schema import GalleryResult, GallerySpec
 from emucoll.harness.spec.options.option import COUNT, COUNTS, Option
 
 _OPTIONS = [
-    Option("-np, --nranks N,…", "Numbers of ranks [the published ones].", COUNTS, dest="n"),
-    Option("--cluster NAME|FILE", "Cluster to project onto [h100-roce-98k]."),
-    Option("--draws D", "Number of draws for the intervals; 0 for none [20].", COUNT),
-    Option("--seed S", "Seed of the draws [1].", COUNT),
-    Option("--out DIR", "Keep the result and a picture in this directory [not kept]."),
+    Option(
+        "-np, --nranks N,…", "Numbers of ranks. Default: the published sizes.", COUNTS, dest="n"
+    ),
+    Option("--cluster NAME|FILE", "Cluster to simulate. Default: `h100-roce-98k`."),
+    Option(
+        "--draws D",
+        "Sample the cluster's uncertain values D times, to give each time an interval. With 0, "
+        "there are no intervals. Default: 20.",
+        COUNT,
+    ),
+    Option("--seed S", "Random seed for the samples. Default: 1.", COUNT, rare=True),
+    Option("--out DIR", "Save the result and an HTML page with charts in this directory."),
 ]
 
 
 @command(GalleryResult, _OPTIONS, spec_type=GallerySpec, with_quiet=True)
 @click.argument("name", required=False)
 def gallery(invocation: Invocation, **options: Any) -> Output:
-    """Replay a published story of a slow initialization and its fix, beside its figures.
+    """Reproduce published cases of slow initialization.
 
-    NAME is a story, or all. Without it the stories are listed.
+    For each case, the command explains the cause and the fix, and prints emucoll's times next to
+    the published times. NAME is the name of a case, or `all`. Without NAME, the command lists the
+    cases.
 
-    Exit codes: 0 ok, also with misses; 2 usage, or too large for this machine.
+        emucoll gallery
+        emucoll gallery open-mpi
+
+    A time that differs from the published time by more than a factor of 1.5 is marked `MISS`, but
+    the exit code is still 0. The exit code is 2 if a case is too large for this machine.
     """
     from emucoll.harness.results.saving import lock_directory
     from emucoll.harness.results.storage import GALLERY_FILE

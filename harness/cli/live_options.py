@@ -14,8 +14,17 @@ from emucoll.harness.runtime.ranks.stack_dump import serve_stack_dumps
 from emucoll.harness.spec.options.option import PORT, Option
 
 LIVE_OPTIONS = [
-    Option("--live", "Serve a page that shows how it goes, and ends as the report."),
-    Option("--live-port PORT", "As --live, at this port of 127.0.0.1 [any free one].", PORT),
+    Option(
+        "--live",
+        "Show the progress on a local web page, whose address is printed. The page turns into the "
+        "report when the command ends.",
+    ),
+    Option(
+        "--live-port PORT",
+        "Like --live, but serve the page on this port of 127.0.0.1 instead of any free port.",
+        PORT,
+        rare=True,
+    ),
 ]
 
 

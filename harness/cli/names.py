@@ -17,13 +17,27 @@ from emucoll.plans.steps import Barrier, Gather, HostGather, Local, MeasuredWork
 
 @command(NamesResult)
 def formations(_: Invocation) -> Output:
-    """List the ways in which a ring can form."""
+    """List the built-in algorithms that form the ring.
+
+    You can give these names to the option --formation of other commands.
+
+        emucoll formations
+
+    To write your own formation, see docs/guides/write-a-formation.md.
+    """
     return _list_names([Name(name=entry.name, text=entry.text) for entry in FORMATIONS.values()])
 
 
 @command(NamesResult)
 def allgathers(_: Invocation) -> Output:
-    """List the AllGathers."""
+    """List the built-in AllGather algorithms.
+
+    You can give these names to the option --allgather of other commands.
+
+        emucoll allgathers
+
+    To write your own AllGather, see docs/guides/write-an-allgather.md.
+    """
     return _list_names(
         [Name(name=entry.name, text=entry.text) for entry in ALL_ALLGATHERS.values()]
     )
@@ -32,9 +46,19 @@ def allgathers(_: Invocation) -> Output:
 @command(NamesResult)
 @click.argument("name", required=False, metavar="[NAME|FILE]")
 def clusters(_: Invocation, name: str | None) -> Output:
-    """List the clusters that come with emucoll, or print a template of a file that extends one.
+    """List the built-in clusters, or print a template for your own.
 
-    emucoll clusters h100-roce-16k > mine.toml starts a file of your own.
+    If you give the NAME of a cluster, the command prints a template for a cluster file that extends
+    this cluster. Every key in the template is explained and commented out. Remove the `#` before
+    the keys that you want to change. If you give a FILE, the command also checks that file.
+
+        emucoll clusters
+        emucoll clusters h100-roce-16k > mine.toml
+
+    To change a value without a file, append it to the name of the cluster, as in
+    `--cluster h100-roce-16k+hosts=4096`.
+
+    For details, see docs/topics/clusters.md.
     """
     if name is not None:
         profile = find_cluster(name, nranks=1).profile
@@ -58,7 +82,15 @@ def _list_names(names: list[Name]) -> Output:
 
 @command(NamesResult)
 def plans(_: Invocation) -> Output:
-    """List the whole initializations, with what each does."""
+    """List the built-in plans and their steps.
+
+    A plan describes the whole initialization of one release of NCCL, NCCLX or PyTorch. You can give
+    these names to the option --plan of other commands.
+
+        emucoll plans
+
+    For details, see docs/topics/plans.md.
+    """
     entries = [
         Name(name=plan.name, text=plan.text, does=_describe_steps(plan)) for plan in PLANS.values()
     ]

@@ -24,7 +24,7 @@ from emucoll.loading import look_in_working_folder
 _OPTIONS = {
     **PROFILE_OPTIONS,
     OUTPUT: [
-        Option("--out DIR", "Keep the result and a report in this directory [not kept]."),
+        Option("--out DIR", "Save the result, an HTML report and flame graphs in this directory."),
         *LIVE_OPTIONS,
         VERBOSE,
     ],
@@ -33,11 +33,20 @@ _OPTIONS = {
 
 @command(ProfileResult, _OPTIONS, spec_type=ProfileSpec, with_quiet=True)
 def profile(invocation: Invocation, **options: Any) -> Output:
-    """Find out what will dominate at a target size: run smaller sizes here, see how their cost
-    grows, and simulate the target. With --program, name the line of your code that will dominate.
-    With --library, name the C++ function of a real NCCL, and predict a rank's CPU at the target.
+    """Find the bottleneck of a large job from small runs.
 
-    Exit codes: 0 ok, 1 a run's rank failed, 2 usage, 3 a run failed, 4 there is no verdict.
+    The command runs the sizes of -np on this machine, measures how each cost grows, and simulates
+    the size of --target. It then names the phase that will take the most time. With --program, it
+    names a line of your code. With --library, it names a C++ function of NCCL, and extrapolates the
+    CPU time of a rank instead of simulating.
+
+        emucoll profile --plan nccl-2.22.3 -np 128..2048 --target 98304
+        emucoll profile --program mine:main -np 8..128 --target 98304
+
+    The exit code is 1 if a rank failed, and 3 if a run failed for another reason. It is 4 if the
+    measurements do not identify a bottleneck.
+
+    For a guide, see docs/guides/find-a-bottleneck.md.
     """
     has_library = options["library"] is not None
     if not has_library:  # a library's ranks are programs of their own

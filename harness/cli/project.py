@@ -16,36 +16,36 @@ from emucoll.loading import look_in_working_folder
 # The commands of the advice repeat --groups, so its text is kept beside the groups.
 _GROUPS_AND_TEXT = ParsedType("groups", lambda text: (parse_grouping(text), text))
 _OPTIONS = {
-    "What to project": [
+    "Job and cluster": [
+        Option(
+            "-np, --nranks N,…",
+            "Numbers of ranks, such as `8192,98304`. The largest supported number is 33,554,432.",
+            COUNTS,
+            dest="n",
+            required=True,
+        ),
+        Option(
+            "--cluster NAME|FILE",
+            "Cluster that the job runs on. Give a name from `emucoll clusters`, or your own "
+            "cluster file.",
+            required=True,
+        ),
         Option(
             "--plan P,…",
-            "Initializations to project (see emucoll plans) [that of the cluster's nccl.version].",
+            "Plans to project. Give names from `emucoll plans`, files from "
+            "`emucoll profile --save-plan`, or `module:name` for your own plan. If the cluster "
+            "file sets `nccl.version`, the plan of that release is the default.",
             NAMES,
         ),
-        Option(
-            "--allgather A,…",
-            "AllGathers to project, each after the formation alone (see emucoll allgathers) "
-            "[none, or ring-pipelined with --formation].",
-            NAMES,
-        ),
-        Option(
-            "--formation F,…",
-            "How the ring forms before them (see emucoll formations) [tcpstore].",
-            NAMES,
-        ),
-        Option("--record-bytes B", "Bytes that each rank contributes to them [28].", SIZE),
-        Option("-np, --nranks N,…", "Numbers of ranks.", COUNTS, dest="n", required=True),
-        *options_of_run("channels"),
-    ],
-    "Cluster": [
-        Option("--cluster NAME|FILE", "Cluster to project onto.", required=True),
+        *options_of_run("ranks_per_host", "nvls", "channels"),
         Option(
             "--rank-order host|rack|random|FILE",
-            "Which host each rank is on: hosts filled one by one (host), ranks dealt out within a "
-            "rack (rack), shuffled (random), or a file with the number of each rank's host "
-            "[host].",
+            "How the ranks are placed on hosts, which affects only the latencies. `host` fills one "
+            "host after another. `rack` assigns ranks round-robin to the hosts of a rack, and "
+            "needs a cluster file with `hosts_per_rack`. `random` shuffles the ranks. A FILE lists "
+            "the host of each rank. Default: `host`.",
+            rare=True,
         ),
-        *options_of_run("ranks_per_host", "nvls"),
     ],
     PROCESS_GROUPS: [
         replace(option, type=_GROUPS_AND_TEXT, default=((), None))
@@ -53,42 +53,72 @@ _OPTIONS = {
         else option
         for option in RUN_OPTIONS[PROCESS_GROUPS]
     ],
-    "Servers": options_of_run("roots", "uid_stagger_rate", "uid_stagger_threshold"),
-    "Accuracy": [
+    OUTPUT: [
         Option(
             "--draws D",
-            "Number of times that the cluster's uncertain values are drawn for the interval; 0 "
-            "for no interval [100].",
+            "Sample the cluster's uncertain values D times, to give each time an interval. With 0, "
+            "the command is faster and there are no intervals. Default: 100.",
             COUNT,
         ),
-        Option("--seed S", "Seed of the draws [1].", COUNT),
+        Option("--seed S", "Random seed for the samples. Default: 1.", COUNT, rare=True),
+        Option(
+            "--advice/--no-advice",
+            "Whether to simulate changes that you could make to the job, and rank them by the time "
+            "that they save. The advice is for the first plan at the largest size. Default: yes.",
+        ),
+        Option("--out DIR", "Save the result and an HTML page with charts in this directory."),
+        VERBOSE,
+    ],
+    "Single algorithms": [
+        Option(
+            "--formation F,…",
+            "Formations to project, in addition to plans or instead of them. Each formation is "
+            "combined with each AllGather. If you give only --allgather, the formation is "
+            "`tcpstore`.",
+            NAMES,
+        ),
+        Option(
+            "--allgather A,…",
+            "AllGathers to project. If you give only --formation, the AllGather is "
+            "`ring-pipelined`.",
+            NAMES,
+        ),
+        Option(
+            "--record-bytes B",
+            "Bytes that each rank contributes to these AllGathers. Default: 28.",
+            SIZE,
+        ),
         Option(
             "--validation FILE",
-            "Result of emucoll validate, for a plan with parts of your own (repeatable) [none].",
+            "Result of `emucoll validate --out FILE`. You need it to project your own formation or "
+            "schedule.",
             multiple=True,
         ),
     ],
-    OUTPUT: [
-        Option(
-            "--advice/--no-advice",
-            "Try the changes that you can make to the first plan at the largest size, and rank "
-            "them by seconds saved [yes].",
-        ),
-        Option(
-            "--out DIR",
-            "Keep the result, and a page with charts, in this directory [not kept].",
-        ),
-        VERBOSE,
-    ],
+    "Servers": options_of_run("roots", "uid_stagger_rate", "uid_stagger_threshold"),
 }
 
 
 @command(ProjectResult, _OPTIONS, spec_type=ProjectSpec, with_quiet=True)
 def project(invocation: Invocation, **options: Any) -> Output:
-    """Project how long whole initializations take on a cluster, phase by phase, with an interval.
+    r"""Predict how long initialization takes on a cluster.
 
-    Exit codes: 0 ok, 1 your AllGather is wrong, 2 usage, 4 the model of a part was never checked
-    against a run.
+    The command simulates each plan at each size, and reports the time of every phase with an
+    interval. It also suggests changes that would save time, and estimates the size from which the
+    job would fail to start. All times are projected, so they are only as good as the cluster file.
+
+        # Compare two releases of NCCL.
+        emucoll project -np 8192 --cluster h100-roce-16k \
+            --plan nccl-2.22.3,nccl-2.30.7
+        # Include the process groups of a Megatron job.
+        emucoll project -np 1024 --cluster h100-roce-16k \
+            --plan pytorch-2.13 --groups megatron:tp=8,pp=4
+
+    The exit code is 0 even if the job would fail to start. It is 1 if your own AllGather delivers
+    wrong data, and 3 if the simulation failed. It is 4 if a plan uses an algorithm that
+    `emucoll validate` has not checked.
+
+    For a guide, see docs/guides/predict-your-start-up.md.
     """
     from emucoll.harness.results.saving import lock_directory
     from emucoll.harness.results.storage import PROJECTION_FILE

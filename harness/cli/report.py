@@ -17,7 +17,8 @@ _MAX_SEGMENTS = 40
 _OPTIONS = [
     Option(
         "--out FILE",
-        "File to write the page to [DIR/report.html; of two runs, beside.html in the second].",
+        "Write the page to this file. Default: `report.html` in DIR. For two runs, the default is "
+        "`beside.html` in the second directory.",
     )
 ]
 
@@ -26,12 +27,19 @@ _OPTIONS = [
 @click.argument("directory", metavar="DIR")
 @click.argument("other", metavar="[DIR]", required=False)
 def report(_: Invocation, directory: str, other: str | None, out: str | None) -> Output:
-    """Write a page for the browser about the results in DIR: the verdict, where the time went, what
-    each rank did when, and work. DIR is what emucoll run, profile, ft run, project, sweep or ett
-    has kept with --out, the id of a run in the history, or `last`. Two runs are laid beside each
-    other.
+    """Write an HTML page about a saved result.
 
-    Exit codes: 0 ok, 2 DIR has no results.
+    The page shows the verdict, the time of each phase, a timeline of the ranks, and the counts. You
+    can open it without a network. The command also prints the critical path.
+
+    DIR is a directory that `run`, `profile`, `project`, `sweep`, `ett` or `ft run` wrote with
+    --out. It can also be an id from `emucoll runs`, or `last` for your latest run. If you give two
+    runs, the page compares them.
+
+        emucoll report last
+        emucoll report out/before out/after
+
+    The exit code is 2 if DIR contains no result.
     """
     from emucoll.harness.cli.html_report.build import write_pair_report, write_report
     from emucoll.harness.scaling.history.store import History

@@ -13,25 +13,42 @@ from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, resto
 from emucoll.harness.report.failure import render_failure, render_stacks
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.spec.options.option import COUNT, Option
-from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, make_spec
+from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, common_groups_first, make_spec
 from emucoll.harness.spec.run import Spec
 
 _OPTIONS = {
     **RUN_OPTIONS,
     OUTPUT: [*RUN_OPTIONS[OUTPUT], *LIVE_OPTIONS, VERBOSE],
     "Repeats": [
-        Option("--repeat K", "Run K times, and tell the spread [1].", COUNT, default=1),
-        Option("--warmup W", "Before that, run W times without counting [0].", COUNT, default=0),
+        Option(
+            "--repeat K",
+            "Run K times, and report the median and the spread. The tables describe the last run. "
+            "Default: 1.",
+            COUNT,
+            default=1,
+        ),
+        Option("--warmup W", "First do W runs that are not counted. Default: 0.", COUNT, default=0),
     ],
 }
 
 
-@command(RunResult, _OPTIONS, spec_type=Spec, with_quiet=True)
+@command(RunResult, common_groups_first(_OPTIONS), spec_type=Spec, with_quiet=True)
 def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Output:
-    """Run ranks for real on this machine, or in virtual time.
+    """Run an initialization on many ranks, and measure it.
 
-    Exit codes: 0 ok, 1 wrong data or a rank raised, 2 usage or refused, 3 it hung or the harness
-    failed, 130 interrupted.
+    By default, the ranks form a ring over real sockets on this machine, run an AllGather, and
+    verify every byte. You can instead run the whole initialization of a release with --plan, your
+    own Python code with --program, or a real NCCL with --library.
+
+        # Emulate the initialization of NCCL 2.27.7.
+        emucoll run -np 256 --plan nccl-2.27.7
+        # Simulate 4,096 ranks on a cluster, in virtual time.
+        emucoll run -np 4096 --world virtual --cluster h100-roce-16k
+
+    The exit code is 1 if a rank received wrong data or raised an exception. It is 2 if the run does
+    not fit this machine. It is 3 if the deadline passed or one of emucoll's processes was lost.
+
+    For a guide, see docs/guides/first-steps.md.
     """
     # Virtual time and a real library need no worker processes.
     if options["world"] == "loopback" and options["library"] is None:

@@ -20,31 +20,36 @@ from emucoll.harness.spec.options.option import COUNTS, NAMES, Option
 
 _DIRECTORY = Option(
     "--in DIR",
-    f"Directory that the sweeps wrote [{DEFAULT_FOLDER}, and the history].",
+    "Look only in this directory, which `emucoll sweep --out DIR` wrote. By default, emucoll looks "
+    f"in `{DEFAULT_FOLDER}` and in the history.",
     dest="directory",
 )
 _FILTERS = [
-    Option("-np, --nranks N,…", "Only runs with these numbers of ranks.", COUNTS),
-    Option("--plan P,…", "Only runs of these plans.", NAMES),
-    Option("--formation F,…", "Only runs of these formations.", NAMES),
-    Option("--allgather A,…", "Only runs of these AllGathers.", NAMES),
-    Option("--program P,…", "Only runs of these programs.", NAMES),
+    Option("-np, --nranks N,…", "Include only runs with these numbers of ranks.", COUNTS),
+    Option("--plan P,…", "Include only runs of these plans.", NAMES),
+    Option("--formation F,…", "Include only runs with these formations.", NAMES),
+    Option("--allgather A,…", "Include only runs with these AllGathers.", NAMES),
+    Option("--program P,…", "Include only runs of these programs.", NAMES),
 ]
-_RUNS_OPTIONS = [_DIRECTORY, *_FILTERS, Option("--failed", "List only runs that failed.")]
-_SHOW_OPTIONS = [
-    _DIRECTORY,
-    Option(
-        "--json", "Print the run's JSON document to stdout (schema emucoll.run/1).", dest="as_json"
-    ),
+_RUNS_OPTIONS = [_DIRECTORY, *_FILTERS, Option("--failed", "Include only runs that failed.")]
+_HISTORY_OPTIONS = [
+    *_FILTERS,
+    Option("--out FILE", "Also write an HTML page with charts to this file."),
 ]
-_HISTORY_OPTIONS = [*_FILTERS, Option("--out FILE", "Also write a page with charts to this file.")]
 
 
 @command(RunsResult, _RUNS_OPTIONS)
 def runs(_: Invocation, directory: str | None, failed: bool, **filters: Any) -> Output:
-    """List the runs that sweeps have kept, then those in the history of emucoll run.
+    """List the saved runs.
 
-    Exit codes: 0 ok, 2 there are none.
+    The command first lists the runs of sweeps. It then lists the history, in which emucoll
+    automatically saves the result of every `emucoll run`. Each run has an id, which you can give to
+    `emucoll show`.
+
+        emucoll runs
+        emucoll runs --in out/sweep --failed
+
+    The exit code is 2 if there are no saved runs.
     """
     from emucoll.harness.scaling.sweep.report import render_runs
 
@@ -63,12 +68,16 @@ def runs(_: Invocation, directory: str | None, failed: bool, **filters: Any) -> 
     return Output(result, render_runs(result))
 
 
-@command(RunResult, _SHOW_OPTIONS)
+@command(RunResult, [_DIRECTORY])
 @click.argument("run", metavar="ID")
 def show(_: Invocation, run: str, directory: str | None) -> Output:
-    """Show a run of a sweep or of the history. The beginning of its id is enough, or `last`.
+    """Print the result of a saved run.
 
-    Exit codes: 0 ok, also for a run that failed; 2 there is no such run.
+    ID is an id from `emucoll runs`, or just its first characters. Use `last` for your latest run.
+
+        emucoll show last
+
+    The exit code is 0 even if the saved run failed. It is 2 if there is no such run.
     """
     from emucoll.harness.runtime.report import render_run
 
@@ -99,10 +108,19 @@ def _find_run(prefix: str, directory: str | None) -> tuple[RunLibrary, str]:
 @command(HistoryResult, _HISTORY_OPTIONS)
 @click.argument("metric", default="total_s")
 def history(_: Invocation, metric: str, out: str | None, **filters: Any) -> Output:
-    """Draw a metric of the kept runs over commits: total_s [the default], formation_s,
-    ranks.messages, store.cpu_s, or any other that emucoll check knows.
+    """Show how a metric has changed from commit to commit.
 
-    Exit codes: 0 ok, 2 no kept run has it.
+    emucoll saves the result of every `emucoll run` in a history, together with the current git
+    commit. This command shows a bar for each commit, with the median of that commit's runs. METRIC
+    is any metric that a check file can use, such as `formation_s`, `ranks.messages` or
+    `store.cpu_s`. The default is `total_s`.
+
+        emucoll history
+        emucoll history ranks.messages -np 1024
+
+    The exit code is 2 if no saved run has the metric.
+
+    For details, see docs/topics/results.md.
     """
     from emucoll.harness.scaling.history.report import render_history
 

@@ -15,11 +15,15 @@ from emucoll.harness.runtime.ranks.stack_dump import request_stacks, running_com
 @command(StacksResult)
 @click.argument("pid", type=click.IntRange(1, 2**31 - 1), required=False)
 def stacks(_: Invocation, pid: int | None) -> Output:
-    """Show in which lines the ranks of a running run, sweep or profile wait. The run goes on.
+    """Show where the ranks of a running command are waiting.
 
-    PID is the command's process id, and is needed only if several are running.
+    Use this command from a second terminal if `emucoll run`, `emucoll sweep` or `emucoll profile`
+    seems to hang. It prints the source lines in which the ranks wait, and the run continues. PID is
+    the process id of the running command. You need it only if several commands are running.
 
-    Exit codes: 0 ok, 2 there is no such command, 3 it does not answer.
+        emucoll stacks
+
+    The exit code is 2 if no such command is running, and 3 if the command does not answer.
     """
     pid = pid or _find_only_command()
     dump = request_stacks(pid)

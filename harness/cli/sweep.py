@@ -17,15 +17,19 @@ from emucoll.harness.scaling.sweep.store import DEFAULT_FOLDER
 from emucoll.harness.spec import launch
 from emucoll.harness.spec.options.grids import GRID_OPTIONS, make_specs, read_sweep_file
 from emucoll.harness.spec.options.option import COUNT, Option
-from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS_BY_KEY
+from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS_BY_KEY, common_groups_first
 from emucoll.harness.spec.run import Spec, on_hosts
 
 _OPTIONS = {
     "Sweep": [
-        Option("--repeat K", "How often each combination is run [1].", COUNT),
-        Option("--resume", "Keep the runs that are already there, and run only the others."),
+        Option("--repeat K", "Run each combination K times. Default: 1.", COUNT),
+        Option(
+            "--resume",
+            "Reuse the runs that are already in the --out directory, and do only the missing runs. "
+            "You can add sizes or repeats when you resume.",
+        ),
     ],
-    **GRID_OPTIONS,
+    **common_groups_first(GRID_OPTIONS),
     OUTPUT: [*GRID_OPTIONS[OUTPUT], *LIVE_OPTIONS, VERBOSE],
 }
 
@@ -35,13 +39,22 @@ _OPTIONS = {
 def sweep(
     invocation: Invocation, file: str | None, repeat: int | None, resume: bool, **options: Any
 ) -> Output:
-    """Run every combination of sizes, programs, formations, AllGathers, plans, records and real
-    libraries, each several times, and see how their cost grows. Takes the options of run, or a FILE
-    that contains them.
+    """Run many sizes and algorithms, and show how their cost grows.
 
-    Each run is kept as soon as it has ended, so an interrupted sweep can go on with --resume.
+    A sweep accepts the options of `emucoll run`. You can give comma-separated lists to -np,
+    --formation, --allgather, --record-bytes, --plan, --program and --library, and the sweep runs
+    every combination. It needs at least five sizes to report growth. It can have at most 100,000
+    runs, including repeats.
 
-    Exit codes: 0 ok, 1 a run failed, 2 usage, 3 the harness failed, 130 interrupted.
+        emucoll sweep -np 16..256 --formation tcpstore,nccl-root
+
+    You can also describe the runs in a TOML FILE. Each `[[runs]]` table in the file has options as
+    its keys, such as `np = [256, 1024]`.
+
+    Each run is saved as soon as it ends, so you can continue an interrupted sweep with --resume. If
+    a run fails, the other runs still take place and the exit code is 1.
+
+    For details, see docs/topics/results.md.
     """
     # Virtual time and a real library need no worker processes.
     if options["world"] == "loopback" and options["library"] is None:

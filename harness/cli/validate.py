@@ -11,29 +11,52 @@ from emucoll.loading import look_in_working_folder
 
 _OPTIONS = [
     Option(
+        "--published",
+        "Compare the predictions with published times of real jobs, instead of running ranks. This "
+        "takes a few minutes.",
+    ),
+    Option(
         "--regime R,…",
-        "Regimes to check: emulation, in which ranks share these cores, and latency-bound, in "
-        "which messages are late [both].",
+        "Conditions of the runs. In `emulation`, thousands of ranks keep this machine's cores "
+        "busy. In `latency-bound`, up to 128 ranks exchange delayed messages, so latency dominates "
+        "as on a cluster. Projections use the result of `latency-bound`. Default: both.",
         NAMES,
     ),
-    Option("--formation F,…", "Formations to check [all].", NAMES),
-    Option("--allgather A,…", "AllGathers to check [all].", NAMES),
-    Option("--repeat K", "How often everything is run [5].", COUNT),
+    Option(
+        "--formation F,…",
+        "Formations to check. Without this option and --allgather, all built-in algorithms are "
+        "checked.",
+        NAMES,
+    ),
+    Option("--allgather A,…", "AllGathers to check.", NAMES),
+    Option("--repeat K", "Do each run K times. Default: 5.", COUNT),
     Option(
         "--calibration NAME|FILE",
-        "Costs that emucoll calibrate has measured before [measured in turns with the runs].",
+        "Use the costs that an earlier `emucoll calibrate` measured on this machine. By default, "
+        "the costs are measured again between the runs.",
+        rare=True,
     ),
-    Option("--published", "Run nothing, and compare the model with published measurements."),
-    Option("--out FILE", "File to keep the result in [not kept]."),
+    Option("--out FILE", "Save the result in this file, for `emucoll project --validation FILE`."),
 ]
 
 
 @command(ValidateResult, _OPTIONS, spec_type=ValidateSpec, with_quiet=True)
 def validate(invocation: Invocation, **options: Any) -> Output:
-    """Check the model: calibrate this machine with few ranks, run more of them, and compare the
-    predicted with the measured times.
+    r"""Compare emucoll's predictions with measured times.
 
-    Exit codes: 0 ok, 2 usage, 3 a run failed, 4 the machine was too busy to tell.
+    The command measures the basic costs of this machine, and uses them to predict the times of
+    other runs. It then does those runs and reports the error of each prediction. Checking all
+    built-in algorithms takes about 35 minutes on 2 cores, and the machine should be otherwise idle.
+
+    You have to validate your own formation before `emucoll project` accepts it:
+
+        emucoll validate --regime latency-bound --formation mine:Tree \
+            --out mine.json
+
+    The size of the errors does not affect the exit code. The exit code is 3 if a run failed, and 4
+    if the machine was too busy for reliable measurements.
+
+    For details, see docs/topics/projections.md.
     """
     if not options["published"]:  # --published runs nothing, so it needs no workers
         start_fork_server()

@@ -8,8 +8,9 @@ import click
 from emucoll.errors import UsageError
 from emucoll.harness.scaling.profile.spec import STEPS, ProfileSpec
 from emucoll.harness.spec.launch import pop_launch
-from emucoll.harness.spec.options.option import COUNT, COUNTS, SIZE, TIME, Option, OptionGroups
+from emucoll.harness.spec.options.option import COUNT, COUNTS, TIME, Option, OptionGroups
 from emucoll.harness.spec.options.run import (
+    OUTPUT,
     OWN_CODE,
     REAL_LIBRARY,
     RUN_OPTIONS,
@@ -23,63 +24,88 @@ PROFILE_OPTIONS: OptionGroups = {
     "Sizes": [
         Option(
             "-np, --nranks N,…",
-            "Numbers of ranks to run here; it takes five to tell n from n².",
+            "Numbers of ranks to run on this machine, as a list or as a series that doubles, such "
+            "as `128..2048`. Give at least five sizes, so that emucoll can distinguish n from n². "
+            "With --library, the largest size should be at least an eighth of the target.",
             COUNTS,
             dest="n",
             required=True,
         ),
-        Option("--target N", "Number of ranks that the profile is about.", COUNT, required=True),
-        Option("--cluster NAME|FILE", "Cluster on which the target is simulated [h100-roce-98k]."),
+        Option(
+            "--target N",
+            "Number of ranks of the large job whose bottleneck you want to find.",
+            COUNT,
+            required=True,
+        ),
+        Option(
+            "--cluster NAME|FILE",
+            "Cluster on which the large job is simulated. Default: `h100-roce-98k`.",
+        ),
     ],
     "Algorithm": [
-        *options_of_run("formation", "allgather"),
-        Option("--record-bytes B", "Bytes that each rank contributes [28].", SIZE),
-        Option("--steps S", f"Most steps of each AllGather in the runs here [{STEPS}].", COUNT),
-        *options_of_run("plan", "channels", "seed"),
+        *options_of_run("plan", "formation", "allgather", "record_bytes"),
+        Option(
+            "--steps S",
+            "Run at most S steps of each AllGather on this machine. The measured CPU time is "
+            f"scaled up to all steps. Default: {STEPS}.",
+            COUNT,
+        ),
+        *options_of_run("channels", "seed"),
     ],
     OWN_CODE: options_of_run("program", "charge_cpu"),
     REAL_LIBRARY: [
         Option(
             "--library PATH",
-            "Profile this NCCL itself instead of a plan, as one real rank among impersonated ones: "
-            "libnccl_static.a, or a shared library that links the CUDA runtime dynamically.",
+            "Profile a real build of NCCL. One rank runs the library, and emucoll impersonates all "
+            "other ranks. PATH is `libnccl_static.a`, or a `libnccl.so` that links the CUDA "
+            "runtime dynamically.",
         ),
         Option(
             "--real one",
-            "With --library, how many ranks are real. A profile takes only one [one].",
+            "How many ranks run the real library. A profile supports only `one`, the default.",
             click.Choice(["all", "one"], case_sensitive=False),
+            rare=True,
         ),
-        Option("--ranks-per-host H", "With --library, the GPUs of a host [8].", COUNT),
+        Option(
+            "--ranks-per-host H", "Number of GPUs that the library sees on a host. Default: 8.", COUNT
+        ),
         Option(
             "--save-plan FILE",
-            "With --library, write what it has done as a plan, for --plan FILE [not written].",
+            "Save the library's AllGathers and CPU times as a plan. You can give this file to the "
+            "--plan option of `emucoll run` and `emucoll project`.",
+        ),
+    ],
+    OUTPUT: [],  # the command has options here, which Python does not accept
+    "Measurement": [
+        Option("--repeat K", "Run each size K times. Default: 3.", COUNT),
+        Option(
+            "--sample/--no-sample",
+            "Whether a sampling profiler finds the functions that use the CPU. Sampling needs an "
+            "extra run of each size, except with --library. Default: yes.",
+        ),
+        Option(
+            "--sample-controller/--no-sample-controller",
+            "Whether to sample emucoll's controller, too. A real job has no such process. "
+            "Default: no.",
+            rare=True,
+        ),
+        *options_of_run("driver"),
+        Option(
+            "--deadline T", "Time limit for each run. Default: 600s.", TIME, dest="deadline_s"
         ),
     ],
     "Servers": [
         Option(
             "--root builtin|libnccl[:PATH]",
-            "Root server in the runs here: emucoll's own, or the root thread of a real libnccl "
-            "[builtin].",
+            "Which root the runs on this machine use. `builtin` is emucoll's own root, and "
+            "`libnccl` starts the root of a real NCCL. Default: `builtin`.",
         ),
-        Option("--roots R", "Number of roots [one per 128 ranks].", COUNT),
+        *options_of_run("roots"),
         Option(
             "--store builtin|torch",
-            "Store server in the runs here: emucoll's own, or PyTorch's [builtin].",
+            "Which store the runs on this machine use. `builtin` is emucoll's own store, and "
+            "`torch` starts the TCPStore of the installed PyTorch. Default: `builtin`.",
         ),
-    ],
-    "Measurement": [
-        Option("--repeat K", "How often each size is run [3].", COUNT),
-        Option(
-            "--sample/--no-sample",
-            "Sample which functions use the CPU. Without --library, that takes one more run of "
-            "each size [yes].",
-        ),
-        Option(
-            "--sample-controller/--no-sample-controller",
-            "Also sample emucoll's controller, which no real job has [no].",
-        ),
-        *options_of_run("driver"),
-        Option("--deadline T", "End a run after this time [600s].", TIME, dest="deadline_s"),
     ],
     SEVERAL_HOSTS: RUN_OPTIONS[SEVERAL_HOSTS],
 }

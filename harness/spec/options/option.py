@@ -71,13 +71,13 @@ PORT = click.IntRange(0, 65535)
 class Option:
     """One option of a command.
 
-    Option("--restarts K", "Bring all ranks up K more times [0].", COUNT, only_in="loopback")
+    Option("--restarts K", "Start all ranks K more times. Default: 0.", COUNT, rare=True)
     """
 
     usage: str
     """The flags and the placeholder of the value, as the help shows them: `-np, --nranks N`."""
     help: str
-    """The help text, which by convention ends with the default in brackets."""
+    """The help text, in plain English. It ends with the default, and has values in backticks."""
     type: "click.ParamType[Any] | None" = None
     """None for plain text, or for a switch if `usage` has no placeholder."""
     _: KW_ONLY
@@ -88,6 +88,8 @@ class Option:
     required: bool = False
     multiple: bool = False
     hidden: bool = False
+    rare: bool = False
+    """True if few users need the option. The help then lists it in its last group."""
 
     # The remaining fields apply to the options of `run`, which other commands take over.
     only_in: World | None = None

@@ -45,7 +45,14 @@ from emucoll.harness.spec.plan_file import content_of, load_plan
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.program import UNSUPPORTED_FIELDS, check_program
 from emucoll.harness.spec.resolved import has_nvls, resolve
-from emucoll.harness.spec.run import NO_ALLGATHER, Spec, check
+from emucoll.harness.spec.run import (
+    MAX_CHANNELS,
+    MAX_HOP_DELAY_S,
+    MAX_RESTARTS,
+    NO_ALLGATHER,
+    Spec,
+    check,
+)
 from emucoll.harness.spec.units import parse_hop_delay
 from emucoll.hosts import RanksPerHost, shortest_form
 from emucoll.loading import look_in_working_folder
@@ -61,6 +68,7 @@ between a rank's connect and its hello.
 PROCESS_GROUPS, SEVERAL_HOSTS, OUTPUT = "Process groups", "Several hosts", "Output"
 REAL_LIBRARY, OWN_CODE = "Real library", "Your own code"
 """The headings that the help of other commands has, too."""
+_SIZE, _ALGORITHM = "Size and world", "Algorithm"
 
 
 def _parse_ranks_per_host(text: str) -> RanksPerHost:
@@ -73,230 +81,304 @@ def _parse_names_or_none(text: str) -> tuple[str, ...]:
 
 
 # With `default=None`, make_spec can see that an option was not given, and chooses its value.
+# The order decides which of two wrong options an error names, and the order of a sweep's runs. The
+# help has an order of its own: see `rare` and `common_groups_first`.
 RUN_OPTIONS: OptionGroups = {
-    "Size and layout": [
-        Option("-np, --nranks N", "Number of ranks.", COUNT, required=True, list_type=COUNTS),
+    _SIZE: [
+        Option(
+            "-np, --nranks N",
+            "Number of ranks, such as `1024`, `98304` or `96K`.",
+            COUNT,
+            required=True,
+            list_type=COUNTS,
+            in_sweep={
+                "help": "Numbers of ranks, as a list such as `256,1024` or as a series that "
+                "doubles, such as `128..2048`. Required unless you give a FILE."
+            },
+        ),
         Option(
             "--ranks-per-host H[,H…]",
-            "Ranks on each emulated host; they are near each other and share a plan's barrier. "
-            "Further hosts repeat a list such as 7,8,8 [8, or the GPUs per host of --cluster].",
+            "Number of ranks on each emulated host. A list such as `7,8,8` gives hosts of "
+            "different sizes, and is repeated for further hosts. Default: the number of GPUs per "
+            "host of the cluster, or 8 without a cluster.",
             ParsedType("numbers", _parse_ranks_per_host, remark_on_numbers),
             default=None,
         ),
         Option(
             "--nvls/--no-nvls",
-            "Whether hosts have NVLink multicast, which costs NCCL 2.31 and later a fourth "
-            "AllGather [yes, or as --cluster says].",
+            "Whether the hosts have NVLink multicast. With multicast, NCCL 2.31 and later run a "
+            "fourth AllGather. Default: the setting of the cluster, or yes without a cluster.",
             default=None,
+            rare=True,
         ),
         Option(
             "--world",
-            "Real sockets on this machine (loopback), or virtual time on a modelled cluster "
-            "(virtual) [loopback].",
+            "Where the ranks run. `loopback` uses real sockets on this machine. `virtual` "
+            "simulates a cluster in virtual time. Default: `loopback`.",
             click.Choice(["loopback", "virtual"]),
         ),
         Option(
             "--cluster NAME|FILE",
-            "Cluster to model, required with --world virtual.",
+            "Cluster to simulate, which `--world virtual` requires. Give a name from "
+            "`emucoll clusters`, or your own cluster file.",
             only_in="virtual",
         ),
         Option(
             "--workers P",
-            "Number of worker processes [as many as the limits demand].",
+            "Number of worker processes that run the ranks. By default, emucoll chooses a number "
+            "that fits the limits of this machine.",
             COUNT,
             only_in="loopback",
+            rare=True,
         ),
         Option(
             "--start-window W",
-            "Number of ranks that may be forming at once in each worker [all, if they fit].",
+            "Let at most W ranks of each worker form the ring at the same time, so that fewer "
+            "sockets are open at once. W must be at least 3. By default, all ranks start together "
+            "if the limits of this machine allow it.",
             COUNT,
             only_in="loopback",
+            rare=True,
         ),
         Option(
             "--external-ranks LIST",
-            "Ranks that are run by other programs, as in 3,7-9 [none].",
+            "Do not run these ranks, such as `3,7-9`, and wait for other programs to join in "
+            "their place.",
             RANKS,
             only_in="loopback",
             in_sweep={"hidden": True},  # other programs join a single run only
+            rare=True,
         ),
         Option(
-            "--ip", "IP version of all addresses [4].", click.Choice(["4", "6"]), only_in="loopback"
+            "--ip",
+            "IP version of all addresses. Default: 4.",
+            click.Choice(["4", "6"]),
+            only_in="loopback",
+            rare=True,
         ),
         Option(
             "--bind IP",
-            "Address at which the controller listens for its workers [127.0.0.1; with "
-            "--launcher, this host's own].",
+            "Address on which the controller listens for its workers. Default: 127.0.0.1. With "
+            "--launcher, the default is this host's address in --network or on the default route.",
+            rare=True,
         ),
         Option(
             "--driver",
-            "What steps ring AllGathers and the store; Python takes over whatever the compiled "
-            "engine cannot do [compiled].",
+            "Which implementation runs the ring AllGathers and the store. `compiled` is faster, "
+            "and falls back to Python for the cases that it does not support. Default: `compiled`.",
             click.Choice(["compiled", "python"], case_sensitive=False),
+            rare=True,
         ),
         Option(
             "--serve",
-            "In ring order ranks run ahead: faster, but the kernel merges their messages, and "
-            "CPU seconds no longer carry over to a cluster [message-a-visit].",
+            "How a worker schedules its ranks in a ring AllGather. With `message-a-visit`, a rank "
+            "handles one message and then the next rank runs. With `in-ring-order`, a rank handles "
+            "all messages that have arrived. That is faster, but the kernel merges messages, so "
+            "the CPU time is lower than on a cluster. Default: `message-a-visit`.",
             click.Choice(["message-a-visit", "in-ring-order"], case_sensitive=False),
             only_in="loopback",
+            rare=True,
         ),
     ],
-    "Algorithm": [
+    _ALGORITHM: [
         Option(
             "--formation F",
-            "How the ring forms (see emucoll formations) [tcpstore].",
+            "Algorithm that forms the ring. Give a name from `emucoll formations`, or "
+            "`module:name` for your own. Default: `tcpstore`.",
             default=None,
             list_type=NAMES,
         ),
         Option(
             "--allgather A",
-            "AllGather algorithm (see emucoll allgathers), or none for the formation alone "
-            "[ring-pipelined].",
+            "AllGather algorithm. Give a name from `emucoll allgathers`, or `module:name` for your "
+            "own. With `none`, the ranks only form the ring and no data is verified. "
+            "Default: `ring-pipelined`.",
             default=None,
             list_type=NAMES,
         ),
         Option(
             "--record-bytes B",
-            "Bytes that each rank contributes; 28 is the size of its address [28].",
+            "Bytes that each rank contributes to the AllGather, such as `120` or `4KiB`. "
+            "Default: 28, the size of a rank's address.",
             SIZE,
             default=None,
             list_type=SIZES,
         ),
-        Option("--steps S", "Run only the first S steps of the AllGather [all].", COUNT),
+        Option(
+            "--steps S",
+            "Run only the first S steps of each AllGather. The result then covers only these "
+            "steps. An AllGather that is written as a coroutine always runs to its end. "
+            "Default: all steps.",
+            COUNT,
+        ),
         Option(
             "--plan P",
-            "Whole initialization, instead of --formation, --allgather and --record-bytes: a name "
-            "(see emucoll plans), or a file of profile --save-plan.",
+            "Run the whole initialization of a release, such as `nccl-2.27.7`. Give a name from "
+            "`emucoll plans`, a file from `emucoll profile --save-plan`, or `module:name` for your "
+            "own plan. A plan replaces --formation, --allgather and --record-bytes.",
             list_type=NAMES,
         ),
-        Option("--channels C", "Number of channels in a plan's ring check [the plan's].", COUNT),
+        Option(
+            "--channels C",
+            f"Number of NCCL channels in a plan, at most {MAX_CHANNELS}. Each rank checks the ring "
+            "once for each channel. By default, the plan chooses the number as NCCL does, which "
+            "gives 16 on hosts with 8 GPUs.",
+            COUNT,
+            rare=True,
+        ),
         Option(
             "--plan-revision R",
-            f"Run the plan as it was before later corrections [{CURRENT_REVISION}, the current].",
+            "Use an earlier revision of emucoll's built-in plans, to reproduce an old result. "
+            f"Default: {CURRENT_REVISION}, the current revision.",
             COUNT,
             in_sweep={"hidden": True},  # a resumed sweep takes that of its stored runs
             in_sweep_id=False,
+            rare=True,
         ),
         Option(
             "--restarts K",
-            "Bring all ranks up K more times, each time under a new name [0].",
+            "Initialize all ranks K more times with the same servers, as a restarted job does. "
+            f"K can be at most {MAX_RESTARTS}. Default: 0.",
             COUNT,
             only_in="loopback",
+            rare=True,
         ),
         Option(
             "--seed S",
-            "Seed of the records that ranks contribute [1].",
+            "Random seed for the contents of the records and for random delays. Default: 1.",
             COUNT,
             in_sweep={
-                "help": "Seed of the records that ranks contribute, and of the order of the runs "
-                "[1]."
+                "help": "Random seed for the contents of the records, for random delays and for "
+                "the order of the runs. Default: 1."
             },
+            rare=True,
         ),
     ],
     OWN_CODE: [
         Option(
             "--program MODULE:FUNCTION",
-            "Run unchanged Python on every rank, instead of an initialization: "
-            "def f(store, rank, world_size) or async def f(rank, world_size).",
+            "Run your own Python function on every rank, instead of a formation and an AllGather. "
+            "Its signature is `def f(store, rank, world_size)` or `async def f(rank, world_size)`.",
             list_type=NAMES,
         ),
         Option(
             "--charge-cpu/--no-charge-cpu",
-            "Let the program's measured CPU time pass as virtual time, so that races show; the "
-            "run then does not replay exactly [no].",
+            "Advance virtual time by the CPU time that your program uses. This can reveal races, "
+            "but the results then vary from run to run. Default: off.",
             only_in="virtual",
         ),
     ],
     REAL_LIBRARY: [
         Option(
             "--library PATH",
-            "Run this NCCL itself, on a stand-in for CUDA, instead of a plan: libnccl_static.a, or "
-            "a shared library that links the CUDA runtime dynamically.",
+            "Run a real build of NCCL, with a stand-in for CUDA. PATH is `libnccl_static.a`, or a "
+            "`libnccl.so` that links the CUDA runtime dynamically.",
             only_in="loopback",
             list_type=NAMES,
         ),
         Option(
             "--real",
-            "With --library, whether all ranks are real, or one is and the others are "
-            f"impersonated [all up to {MAX_ALL_REAL_BY_DEFAULT} ranks, else one].",
+            "How many ranks run the real library. With `one`, emucoll impersonates all other "
+            f"ranks. Default: `all` for up to {MAX_ALL_REAL_BY_DEFAULT} ranks or with --launcher, "
+            "and otherwise `one`.",
             click.Choice(["all", "one"], case_sensitive=False),
         ),
     ],
     PROCESS_GROUPS: [
         Option(
             "--groups [LAYOUT:]NAME=SIZE,…|FILE",
-            "Process groups to make after the communicator of all ranks: a grid as in "
-            "tp=8,pp=16,dp=*, or those of a release, as in megatron-0.19:tp=8,cp=2,ep=8,pp=16 "
-            "(gloo=0 leaves out its gloo groups) or torchtitan-0.4:…. Plain megatron: is 0.18 "
-            "without gloo groups, and torchtitan: is 0.2.2 [none].",
+            "Create process groups after the communicator of all ranks. Give a grid such as "
+            "`tp=8,pp=16,dp=*`, a JSON file that lists the groups, or the layout of a framework, "
+            "such as `megatron-0.19:tp=8,pp=16` or `torchtitan-0.4:tp=8`. The layouts are "
+            "described in docs/topics/process-groups.md.",
             ParsedType("groups", parse_grouping),
         ),
         Option(
             "--group-init HOW",
-            "A whole initialization in the call of new_group, at first_use, or by split_group; or "
-            "only ring and AllGathers, with a root each (new), by a split, or through a TCPStore "
-            "(ncclx) [as the PyTorch of --plan does].",
+            "How each group gets its communicator. Three values follow PyTorch and run a whole "
+            "initialization: `new_group` runs it when the group is created, `first_use` when the "
+            "group is first used, and `split_group` splits the parent communicator. Three values "
+            "run only the formation and the AllGathers: `new` uses a root for each group, `split` "
+            "uses the parent, and `ncclx` uses a TCPStore. A PyTorch plan defaults to the behavior "
+            "of its release. Other plans need this option.",
             click.Choice(GROUP_INITS, case_sensitive=False),
         ),
         Option(
             "--group-callers",
-            "Who calls new_group for a group; members is use_local_synchronization [all].",
+            "Which ranks call `new_group` for a group. `members` corresponds to PyTorch's "
+            "`use_local_synchronization=True`. Default: `all`.",
             click.Choice(["all", "members"], case_sensitive=False),
         ),
         Option(
             "--group-barrier",
-            "The callers' store barrier: on as with TORCH_DIST_INIT_BARRIER=1, polling as until "
-            "PyTorch 2.0 [off].",
+            "Whether `new_group` ends with a barrier in the store. `on` corresponds to "
+            "`TORCH_DIST_INIT_BARRIER=1`, and `polling` is the barrier of PyTorch 2.0 and earlier. "
+            "Default: `off`.",
             click.Choice(["off", "on", "polling"], case_sensitive=False),
         ),
         Option(
             "--used-groups NAME,…|none",
-            "With first_use, the kinds of groups that are ever used [all].",
+            "Names of the groups that the job really uses, such as `tp,dp`. With "
+            "`--group-init first_use`, only these groups are initialized. Default: all groups.",
             ParsedType("names", _parse_names_or_none),
         ),
     ],
     "Servers": [
         Option(
             "--root builtin|libnccl[:PATH]|HOST:PORT",
-            "Root server: emucoll's own, the root thread of a real libnccl, or one that already "
-            "runs [builtin].",
+            "Which root the ranks check in with. `builtin` is emucoll's own root, and `libnccl` "
+            "starts the root of a real NCCL. HOST:PORT is a root that is already running. "
+            "Default: `builtin`.",
             only_in="loopback",
             in_sweep={
                 "usage": "--root builtin|libnccl[:PATH]",
-                "help": "Root server: emucoll's own, or the root thread of a real libnccl "
-                "[builtin].",
+                "help": "Which root the ranks check in with. `builtin` is emucoll's own root, and "
+                "`libnccl` starts the root of a real NCCL. Default: `builtin`.",
             },
         ),
         Option(
             "--roots R",
-            "Number of roots, with nccl-multiroot or a plan's +multiroot [one per 128 ranks].",
+            "Number of roots, for the formation `nccl-multiroot` or for a plan whose name ends in "
+            "`+multiroot`. Default: one root for every 128 ranks.",
             COUNT,
         ),
         Option(
             "--unique-id FILE",
-            "File with the 128-byte unique id of a root at HOST:PORT [the value of NCCL_COMM_ID].",
+            "File with the 128-byte `ncclUniqueId` of the root that `--root HOST:PORT` names. By "
+            "default, emucoll assumes that this root was started with `NCCL_COMM_ID`.",
             in_sweep={"hidden": True},  # a root that runs already serves a single run only
+            rare=True,
         ),
         Option(
             "--store builtin|torch|HOST:PORT",
-            "Store server: emucoll's own, PyTorch's, or one that already runs [builtin].",
+            "Which store the ranks use. `builtin` is emucoll's own store, and `torch` starts the "
+            "TCPStore of the installed PyTorch. HOST:PORT is a store that is already running. "
+            "Default: `builtin`.",
             only_in="loopback",
         ),
         Option(
             "--uid-stagger-rate R",
-            "NCCL_UID_STAGGER_RATE: check-ins per second at a root, 0 for no staggering [7000].",
+            "Number of ranks per second that the stagger lets check in with a root, like "
+            "`NCCL_UID_STAGGER_RATE`. A rate of 0 turns the stagger off. This option applies to "
+            "NCCL 2.23 and later. Default: 7000.",
             NUMBER,
+            rare=True,
         ),
         Option(
             "--uid-stagger-threshold N",
-            "NCCL_UID_STAGGER_THRESHOLD: ranks per root above which check-ins are staggered [256].",
+            "Stagger the check-ins only if a root has more than N ranks, like "
+            "`NCCL_UID_STAGGER_THRESHOLD`. This option applies to NCCL 2.23 and later. "
+            "Default: 256.",
             COUNT,
+            rare=True,
         ),
     ],
-    "Conditions and faults": [
+    "Delays and faults": [
         Option(
             "--hop-delay T[,intra-host=T]",
-            "Delay of every message, as over a network; intra-host is that within a host [0].",
+            "Delay every message by a time such as `5ms`, as a network would. Write "
+            "`5ms,intra-host=1ms` for a shorter delay within an emulated host. The delay can be at "
+            f"most {MAX_HOP_DELAY_S:g}s. Default: 0.",
             ParsedType("time", parse_hop_delay),
             dest="hop_delay_s",
             default=(DEFAULTS.hop_delay_s, DEFAULTS.intra_host_delay_s),
@@ -304,72 +386,101 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--start-skew DIST",
-            "When ranks start: uniform:T, normal:MEAN:DEVIATION or ranks:RANK=T,… [all at once].",
+            "Start the ranks at different times. `uniform:5s` spreads the starts over 5 seconds. "
+            "`normal:2s:500ms` gives a mean and a standard deviation. `ranks:7=20s,9=1s` delays "
+            "only ranks 7 and 9. By default, all ranks start together, unless the cluster file "
+            "sets a skew.",
             START_SKEW,
         ),
         Option(
             "--inject WHAT",
-            f"Fault to inject (repeatable): {HELP_FORMS} [none].",
+            "Inject a fault, such as `rank=7:never-start`. Over sockets, the faults are "
+            f"{HELP_FORMS}. Virtual time adds faults of hosts and links. All faults are described "
+            "in docs/topics/runs.md.",
             ParsedType("what", parse_injection),
             multiple=True,
         ),
         Option(
             "--deadline T",
-            "End the run after this time, which includes the start of its processes; with "
-            "--world virtual it is virtual time [600s].",
+            "Stop the run after this time, and report which ranks were holding it up. The time "
+            "includes starting the processes. With `--world virtual`, the deadline is in virtual "
+            "time. Default: 600s.",
             TIME,
             dest="deadline_s",
         ),
         Option(
             "--handshake-timeout T",
-            "Drop a peer that connects and then stays silent for this time [10s, plus 1 ms per "
-            "rank].",
+            "Disconnect a peer that connects and then sends nothing for this long. "
+            "Default: 10s, plus 1ms for each rank of the run.",
             TIME,
             dest="handshake_s",
             default=None,
+            rare=True,
         ),
     ],
     # `pop_launch` combines these into the one field `Spec.launch`.
     SEVERAL_HOSTS: [
         Option(
             "--launcher slurm|ray|attach:N|COMMAND",
-            "Spread the ranks over the hosts of a Slurm allocation or a Ray cluster, over N hosts "
-            "that run emucoll attach, or over --hosts by a command as 'ssh {host} {command}' "
-            "[this machine alone].",
+            "Spread the ranks over several real hosts. `slurm` uses the current Slurm allocation, "
+            "and `ray` uses a Ray cluster. `attach:N` waits for N hosts to run `emucoll attach`, "
+            "and works only for a single run. A command such as `'ssh {host} {command}'` is run "
+            "for each host in --hosts. By default, all ranks run on this machine.",
         ),
-        Option("--hosts A,B,…|FILE", "Hosts to use [all of Slurm's or Ray's]."),
+        Option(
+            "--hosts A,B,…|FILE",
+            "Hosts to use, as a list such as `n1,n2` or `n[1-8]`, or as a host file. "
+            "Default: all hosts of the Slurm allocation or the Ray cluster.",
+        ),
         Option(
             "--network CIDR",
-            "Network of the ranks' addresses [that by which hosts reach the controller].",
+            "Network over which the ranks communicate, such as `10.1.0.0/16`. "
+            "Default: the network over which the hosts reach the controller.",
         ),
-        Option("--servers-on HOST", "Host of the root and the store [the first]."),
-        Option("--remote-python PATH", "Interpreter on the hosts [this one's path]."),
         Option(
-            "--control-port PORT", "Port at which the controller listens for the hosts [any].", PORT
+            "--servers-on HOST", "Host that runs the root and the store. Default: the first host."
+        ),
+        Option(
+            "--remote-python PATH",
+            "Path of the Python interpreter on the hosts. Default: the same path as on this host.",
+        ),
+        Option(
+            "--control-port PORT",
+            "Port on which the controller listens for the hosts. `--launcher attach:N` requires "
+            "this option. Default: any free port.",
+            PORT,
         ),
         Option(
             "--launch-timeout T",
-            "Time within which all hosts must register [60s; with attach, 600s].",
+            "How long to wait for all hosts to connect. Default: 60s, or 600s with "
+            "`--launcher attach:N`.",
             TIME,
         ),
     ],
     OUTPUT: [
         Option(
             "--out DIR",
-            "Keep the result and every rank's times in this directory [not kept].",
-            in_sweep={"help": "Keep all runs in this directory [out/sweep]."},
+            "Save the result and the spans of all ranks in this directory, for commands such as "
+            "`emucoll report`. An earlier run in the directory is replaced.",
+            in_sweep={"help": "Keep all runs in this directory. Default: `out/sweep`."},
             in_sweep_id=False,
         ),
         Option(
             "--leave DIR",
-            "Write what a real job would leave behind (NCCL's logs, flight-recorder dumps, RAS "
-            "status) and the answer to this new directory [not written].",
+            "Write the files that a real job would leave behind to this new directory, to test a "
+            "tool such as `emucoll diagnose`. These are NCCL logs, flight-recorder dumps and RAS "
+            "output. The file `answer.json` records what really happened.",
             only_for_run=True,
+            rare=True,
         ),
         Option(
             "--record/--no-record",
-            "With --out, also keep every span of every rank [yes].",
-            in_sweep={"help": "Also keep every span of every rank [no].", "default": False},
+            "Whether --out also saves the spans of all ranks. Default: yes.",
+            in_sweep={
+                "help": "Whether to save the spans of all ranks with each run. Default: no.",
+                "default": False,
+            },
+            rare=True,
         ),
     ],
 }
@@ -379,6 +490,12 @@ SHARED_OPTIONS: OptionGroups = {
     for heading, group in RUN_OPTIONS.items()
 }
 """The options of `run` that `doctor`, `sweep`, check files and the Python API take, too."""
+
+
+def common_groups_first(groups: OptionGroups) -> OptionGroups:
+    """Return groups of the options of `run` in the order in which a command's help shows them."""
+    common = (_SIZE, _ALGORITHM, OWN_CODE, REAL_LIBRARY, OUTPUT)
+    return {**{heading: groups[heading] for heading in common}, **groups}
 
 
 def options_of_run(*keys: str) -> list[Option]:

@@ -1,0 +1,129 @@
+"""The layout of `--help`: options and commands under headings, and text that is wrapped at spaces.
+
+click's own layout breaks lines at hyphens, which tears flags apart, and cuts summaries short.
+
+A command's docstring is its help. The first paragraph is the summary, and indented paragraphs are
+example commands, which are not wrapped. The manual's reference is generated from the same parts.
+"""
+
+import inspect
+import textwrap
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import click
+
+from emucoll.harness.report.terminal import wrap
+
+_MAX_TERM_WIDTH = 22
+"""A longer term has its text on the next line, so that all texts keep a readable width."""
+
+
+class Paragraph(NamedTuple):
+    """A paragraph of a command's description."""
+
+    text: str
+    """Prose on one line, or the lines of an example."""
+    is_example: bool
+
+
+class Entry(NamedTuple):
+    """An option or a subcommand, as the help lists it."""
+
+    term: str
+    """The flags with the placeholder of their value, or the name of the subcommand."""
+    text: str
+
+
+def split_paragraphs(text: str | None) -> list[Paragraph]:
+    """Return the paragraphs of a docstring."""
+    return [
+        Paragraph(textwrap.dedent(block), is_example=True)
+        if block.startswith(" ")
+        else Paragraph(" ".join(block.split()), is_example=False)
+        for block in inspect.cleandoc(text or "").split("\n\n")
+        if block
+    ]
+
+
+class DocumentedCommand(click.Command):
+    """A command whose help has emucoll's layout."""
+
+    groups: Mapping[str, Sequence[click.Option]] | None = None
+    """The options by heading, in the order of the help. None lists them all under one heading."""
+
+    def get_short_help_str(self, limit: int = 45) -> str:
+        """Return the whole summary, however long it is."""
+        return split_paragraphs(self.help)[0].text
+
+    def option_entries(self, ctx: click.Context) -> dict[str, list[Entry]]:
+        """Return the options that are not hidden, by heading. `--help` is not among them."""
+        options = [param for param in self.params if isinstance(param, click.Option)]
+        return {
+            heading: [entry for option in group if (entry := _option_entry(option, ctx))]
+            for heading, group in (self.groups or {"Options": options}).items()
+        }
+
+    def command_entries(self, ctx: click.Context) -> dict[str, list[Entry]]:
+        """Return the subcommands with their summaries, by heading."""
+        return {}
+
+    def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the usage, the description, the subcommands, the options and the epilog."""
+        self.format_usage(ctx, formatter)
+        options = self.option_entries(ctx)
+        if (help_option := self.get_help_option(ctx)) and (
+            entry := _option_entry(help_option, ctx)
+        ):
+            options[next(reversed(options))].append(entry)
+        blocks = [
+            *_description_blocks(self.help, formatter.width),
+            *_entry_blocks(self.command_entries(ctx), formatter.width),
+            *_entry_blocks(options, formatter.width),
+            *_description_blocks(self.epilog, formatter.width),
+        ]
+        formatter.write("".join(f"\n{block}\n" for block in blocks))
+
+
+class DocumentedGroup(DocumentedCommand, click.Group):
+    """A command with subcommands, whose help has emucoll's layout."""
+
+    def command_entries(self, ctx: click.Context) -> dict[str, list[Entry]]:
+        """Return the subcommands with their summaries, in the order in which they were added."""
+        summaries = {name: command.get_short_help_str() for name, command in self.commands.items()}
+        return {"Commands": [Entry(name, summary) for name, summary in summaries.items()]}
+
+
+def _option_entry(option: click.Option, ctx: click.Context) -> Entry | None:
+    """Return an option as the help lists it, or None if it is hidden."""
+    if (record := option.get_help_record(ctx)) is None:
+        return None
+    repeatable = " You can repeat this option." if option.multiple else ""
+    required = " Required." if option.required else ""
+    return Entry(term=record[0], text=f"{option.help}{repeatable}{required}")
+
+
+def _description_blocks(text: str | None, width: int) -> list[str]:
+    return [
+        textwrap.indent(paragraph.text, "    ")
+        if paragraph.is_example
+        else "\n".join(wrap(paragraph.text, width, "  ", "  "))
+        for paragraph in split_paragraphs(text)
+    ]
+
+
+def _entry_blocks(sections: Mapping[str, list[Entry]], width: int) -> list[str]:
+    """Return each heading with its entries in two columns, which are the same for all headings."""
+    lengths = [len(entry.term) for entries in sections.values() for entry in entries]
+    term_width = min(max(lengths, default=0), _MAX_TERM_WIDTH)
+    indent = " " * (term_width + 4)
+    blocks = []
+    for heading, entries in sections.items():
+        lines = [f"{heading}:"]
+        for term, text in entries:
+            if len(term) > term_width:
+                lines += [f"  {term}", *wrap(text, width, indent, indent)]
+            else:
+                lines += wrap(text, width, f"  {term}".ljust(len(indent)), indent)
+        blocks.append("\n".join(lines))
+    return blocks
