@@ -32,7 +32,8 @@ def attach(controller: str, name: str | None, launch_timeout: float) -> None:
 
     Use this command where emucoll cannot start processes on the hosts itself, as on Kubernetes.
     HOST:PORT is the address of an `emucoll run --launcher attach:N`. Both commands need the same
-    secret in the environment variable `EMUCOLL_SECRET`. The host leaves after one run.
+    secret of at least 32 characters in the environment variable `EMUCOLL_SECRET`. The host leaves
+    after one run.
 
         # On the host n0:
         emucoll run -np 4096 --launcher attach:2 --control-port 7000

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from emucoll.harness.cli.decorator import RARE, VERBOSE, Invocation, Output, command
+from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
 from emucoll.harness.cli.output import add_remarks, try_save_with_chart
 from emucoll.harness.exit_codes import OK, USAGE
 from emucoll.harness.resilience.ett.schema import EttResult
@@ -101,8 +101,8 @@ _OPTIONS = {
         Option("--cluster NAME|FILE", "Cluster for which the initialization time is projected."),
         Option(
             "--validation FILE",
-            "Result of `emucoll validate --out FILE`. You need it if a plan uses your own "
-            "formation or schedule.",
+            "Result of `emucoll validate --out FILE`. You need it if a plan uses an algorithm of "
+            "your own.",
             multiple=True,
             rare=True,
         ),
@@ -139,14 +139,15 @@ _OPTIONS = {
     ],
     PROCESS_GROUPS: RUN_OPTIONS[PROCESS_GROUPS],
     "Servers": options_of_run("roots", "uid_stagger_rate", "uid_stagger_threshold"),
-    RARE: [
+    "Accuracy": [
         Option(
             "--monte-carlo N",
             "Number of random failures to simulate as a cross-check of the formula. With 0, the "
             "cross-check is skipped. Default: 100000.",
             COUNT,
+            rare=True,
         ),
-        Option("--seed S", "Random seed for the simulated failures. Default: 1.", COUNT),
+        Option("--seed S", "Random seed for the simulated failures. Default: 1.", COUNT, rare=True),
     ],
 }
 

@@ -90,8 +90,8 @@ _OPTIONS = {
         ),
         Option(
             "--validation FILE",
-            "Result of `emucoll validate --out FILE`. You need it to project your own formation or "
-            "schedule.",
+            "Result of `emucoll validate --out FILE`. You need it to project an algorithm of your "
+            "own, except for an AllGather that is written as a coroutine.",
             multiple=True,
         ),
     ],
