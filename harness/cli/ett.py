@@ -91,7 +91,9 @@ _OPTIONS = {
         ),
     ],
     "Initialization": [
-        Option("--init T", "How long the job takes to initialize. Default: 0.", TIME, dest="init_s"),
+        Option(
+            "--init T", "How long the job takes to initialize. Default: 0.", TIME, dest="init_s"
+        ),
         Option(
             "--plan P,…",
             "Project the initialization time of these plans, instead of using --init. This "

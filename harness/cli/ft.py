@@ -73,7 +73,9 @@ _RUN_OPTIONS = {
             COUNT,
             rare=True,
         ),
-        Option("--seed S", "Random seed for the gradients and delays. Default: 1.", COUNT, rare=True),
+        Option(
+            "--seed S", "Random seed for the gradients and delays. Default: 1.", COUNT, rare=True
+        ),
     ],
     "Faults": [
         Option(

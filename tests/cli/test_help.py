@@ -15,7 +15,7 @@ from docs.tools.command_reference import render, walk_commands
 from emucoll.harness.cli.commands import COMMANDS, SUMMARIES_BY_JOB, commands
 from emucoll.harness.cli.decorator import RARE
 from emucoll.harness.cli.help import split_paragraphs
-from emucoll.harness.spec.options.grids import expand_options
+from emucoll.harness.spec.options.grids import GRID_OPTIONS, make_specs
 from tests.cli.command import Commands
 
 ROOT = click.Context(
@@ -84,7 +84,9 @@ def test_the_help_fits_80_columns_and_breaks_no_word(context: click.Context) -> 
 
 @every_command
 def test_each_option_is_listed_once(context: click.Context) -> None:
-    terms = re.findall(r"^  (-.*?)(?:  |$)", "\n".join(sections_of(context.get_help()).values()), re.M)
+    terms = re.findall(
+        r"^  (-.*?)(?:  |$)", "\n".join(sections_of(context.get_help()).values()), re.M
+    )
     listed = Counter(word.rstrip(",") for term in terms for word in term.split() if word[0] == "-")
     visible = [option for option in options_of(context) if not option.hidden]
     flags = [flag for option in visible for flag in (*option.opts, *option.secondary_opts)]
@@ -104,7 +106,10 @@ def test_common_options_come_first_and_rare_ones_last(name: str) -> None:
 
 
 def test_the_order_of_the_help_is_not_that_of_the_runs_of_a_sweep() -> None:
-    specs = expand_options({"record_bytes": [8, 4], "allgather": ["ring", "bruck"], "np": [2, 3]})
+    words = ["--record-bytes", "8,4", "--allgather", "ring,bruck", "-np", "2,3"]
+    values = CONTEXTS["emucoll sweep"].command.make_context("sweep", words).params
+    names = [option.name for group in GRID_OPTIONS.values() for option in group]
+    specs = make_specs({name: values[name] for name in names})
     assert [(spec.nranks, spec.allgather, spec.record_bytes) for spec in specs[:5]] == [
         (2, "ring", 8),
         (2, "ring", 4),

@@ -67,7 +67,9 @@ PROFILE_OPTIONS: OptionGroups = {
             rare=True,
         ),
         Option(
-            "--ranks-per-host H", "Number of GPUs that the library sees on a host. Default: 8.", COUNT
+            "--ranks-per-host H",
+            "Number of GPUs that the library sees on a host. Default: 8.",
+            COUNT,
         ),
         Option(
             "--save-plan FILE",
@@ -90,9 +92,7 @@ PROFILE_OPTIONS: OptionGroups = {
             rare=True,
         ),
         *options_of_run("driver"),
-        Option(
-            "--deadline T", "Time limit for each run. Default: 600s.", TIME, dest="deadline_s"
-        ),
+        Option("--deadline T", "Time limit for each run. Default: 600s.", TIME, dest="deadline_s"),
     ],
     "Servers": [
         Option(
