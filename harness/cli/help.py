@@ -13,8 +13,6 @@ from typing import NamedTuple
 
 import click
 
-from emucoll.harness.report.terminal import wrap
-
 _MAX_TERM_WIDTH = 22
 """A longer term has its text on the next line, so that all texts keep a readable width."""
 
@@ -107,7 +105,7 @@ def _description_blocks(text: str | None, width: int) -> list[str]:
     return [
         textwrap.indent(paragraph.text, "    ")
         if paragraph.is_example
-        else "\n".join(wrap(paragraph.text, width, "  ", "  "))
+        else "\n".join(_wrap(paragraph.text, width, "  ", "  "))
         for paragraph in split_paragraphs(text)
     ]
 
@@ -122,8 +120,19 @@ def _entry_blocks(sections: Mapping[str, list[Entry]], width: int) -> list[str]:
         lines = [f"{heading}:"]
         for term, text in entries:
             if len(term) > term_width:
-                lines += [f"  {term}", *wrap(text, width, indent, indent)]
+                lines += [f"  {term}", *_wrap(text, width, indent, indent)]
             else:
-                lines += wrap(text, width, f"  {term}".ljust(len(indent)), indent)
+                lines += _wrap(text, width, f"  {term}".ljust(len(indent)), indent)
         blocks.append("\n".join(lines))
     return blocks
+
+
+def _wrap(text: str, width: int, first_indent: str, next_indent: str) -> list[str]:
+    return textwrap.wrap(
+        text,
+        width,
+        initial_indent=first_indent,
+        subsequent_indent=next_indent,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
