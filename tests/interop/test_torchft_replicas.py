@@ -1,5 +1,5 @@
 """Three real torchft replicas lose one, and `emucoll ft run` loses one beside them: both stand
-still for equally long. And real replicas that drift apart, as `docs/commands/ft.md` says.
+still for equally long. And real replicas that drift apart, as the guide to timeouts shows.
 """
 
 import json
