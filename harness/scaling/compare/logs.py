@@ -162,7 +162,7 @@ def _no_nccl_lines_error(files: Sequence[FileRead]) -> UsageError:
     return UsageError(
         f"no line of NCCL in {pluralize(len(files), 'file')} of {pluralize(lines, 'line')}: "
         f"{names}{unread}\na real job writes them with {_LOG_VARIABLES} in its environment "
-        "(docs/commands/compare.md)"
+        "(docs/topics/job-logs.md)"
     )
 
 
