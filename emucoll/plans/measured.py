@@ -2,7 +2,7 @@
 H100s, NVSwitches and a NIC beside each GPU.
 
 Two releases could be measured. Any other has the values of the nearest one below it. The commands
-are in `docs/plans.md`.
+are in `docs/topics/plans.md`.
 """
 
 from typing import NamedTuple

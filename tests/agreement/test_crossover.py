@@ -1,5 +1,5 @@
 """Event by event, a bidirectional ring gains and loses where benchmarks/crossover.py and
-docs/crossover.md say.
+docs/topics/algorithms.md say.
 """
 
 from dataclasses import replace

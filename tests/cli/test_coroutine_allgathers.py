@@ -2,14 +2,12 @@
 
 import re
 import resource
-from pathlib import Path
 
 import pytest
 
 from tests.cli.command import Commands
+from tests.documented import CHECKOUT, file_in
 
-CHECKOUT = Path(__file__).parents[2]
-GUIDE = (CHECKOUT / "docs" / "write-an-allgather.md").read_text()
 VIRTUAL = ("--world", "virtual", "--cluster", "h100-roce-98k")
 
 
@@ -40,9 +38,9 @@ def test_an_exception_is_exit_1_with_rank_and_traceback(
 
 def test_the_code_of_the_guide_is_that_of_the_examples() -> None:
     examples = (CHECKOUT / "examples" / "allgathers.py").read_text()
-    shown = re.findall(r"<!-- example -->\n```python\n(.*?)```", GUIDE, re.S)
-    assert len(shown) == 2
-    assert all(code in examples for code in shown)
+    for name in ("doubling.py", "leaders.py"):
+        shown = file_in("guides/write-an-allgather.md", name)
+        assert shown[shown.index("async def") :] in examples
 
 
 @pytest.mark.broad

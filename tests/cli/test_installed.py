@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.documented import file_in
 from tests.installed import CHECKOUT, Installed, build_wheel, copy_sources, new_environment
 
 TAKEN_NAMES = ("harness", "profiles", "tests")
@@ -105,13 +106,12 @@ def test_other_programs_do_not_load_it(installed: Installed) -> None:
 
 @pytest.mark.parametrize("installed", ["folder"], indirect=True)
 def test_the_first_hour(installed: Installed, tmp_path: Path, state: Path) -> None:
-    """With nothing but the wheel, the README's formation, and a check file."""
+    """With nothing but the wheel, the guide's formation, and a check file."""
     user = installed._replace(folder=tmp_path)
     assert "0 OK" in user("python", "-m", "emucoll", "run", "-np", "256", "--live")
     assert (state / "live-report.html").exists()
 
-    readme = (CHECKOUT / "README.md").read_text()
-    [source] = re.findall(r"<!-- own-formation: backward.py -->\n```python\n(.*?)```", readme, re.S)
+    source = file_in("guides/write-a-formation.md", "backward.py")
     (tmp_path / "mine.py").write_text(source)
     mine = ("--formation", "mine:Backward")
     assert "0 OK" in user("emucoll", "run", "-np", "8", *mine, "--out", "good")

@@ -1,30 +1,27 @@
-"""A user's own formation and AllGather, by a dotted path: as the README shows, and mistaken."""
+"""A user's own formation and AllGather, by a dotted path: as the manual shows, and mistaken."""
 
-import re
 from pathlib import Path
 
 import pytest
 
 from tests.cli.command import Commands
+from tests.documented import CHECKOUT, file_in
 
-CHECKOUT = Path(__file__).parents[2]
-README = (CHECKOUT / "README.md").read_text()
+GUIDE = "guides/write-a-formation.md"
 
 
-def test_the_formation_of_the_readme_as_shown(emucoll: Commands, tmp_path: Path) -> None:
-    shown = re.search(r"<!-- own-formation: (\S+) -->\n```python\n(.*?)```", README, re.S)
-    assert shown is not None
-    name, code = shown.groups()
-    assert (CHECKOUT / "examples" / name).read_text().endswith(code)
+def test_the_formation_of_the_guide_as_shown(emucoll: Commands, tmp_path: Path) -> None:
+    code = file_in(GUIDE, "backward.py")
+    assert (CHECKOUT / "examples" / "backward.py").read_text().endswith(code)
     assert len(code.splitlines()) <= 40
-    (tmp_path / "shown_in_readme.py").write_text(code)
+    (tmp_path / "shown_in_guide.py").write_text(code)
     for n, workers in ((1, 1), (2, 2), (15, 2), (257, 2)):
-        flags = ("--formation", "shown_in_readme:Backward", "--workers", workers)
+        flags = ("--formation", "shown_in_guide:Backward", "--workers", workers)
         document = emucoll(
             "run", "-np", n, *flags, "--allgather", "ring", "--json", cwd=tmp_path
         ).document
         assert (document["ok"], document["wrong"]) == (True, 0)
-        assert document["formation"]["name"] == "shown_in_readme:Backward"
+        assert document["formation"]["name"] == "shown_in_guide:Backward"
         assert document["work"]["ranks"]["connections"] == 2 * n
         assert document["work"]["store"]["requests"] == 5 * n
         names = {phase["name"] for phase in document["phases"]}
@@ -50,10 +47,8 @@ def test_phases_of_ones_own_are_in_the_bootstrap(emucoll: Commands, tmp_path: Pa
     assert sum(own) == pytest.approx(document["mean_total_s"])
 
 
-def test_the_schedule_of_the_readme_as_shown(emucoll: Commands, tmp_path: Path) -> None:
-    shown = re.search(r"```python\n(from emucoll.collectives.*?)```", README, re.S)
-    assert shown is not None
-    (tmp_path / "my_schedules.py").write_text(shown[1])
+def test_the_schedule_of_the_manual_as_shown(emucoll: Commands, tmp_path: Path) -> None:
+    (tmp_path / "my_schedules.py").write_text(file_in("topics/algorithms.md", "bare_ring.py"))
     flags = ("--allgather", "my_schedules:RING_BARE", "--record-bytes", 120, "--workers", 2)
     ended = emucoll("run", "-np", 9, *flags, "--json", cwd=tmp_path)
     [gather] = ended.document["allgathers"]
@@ -64,7 +59,7 @@ def test_the_schedule_of_the_readme_as_shown(emucoll: Commands, tmp_path: Path) 
     assert (ended.exit_code, ended.document["wrong"]) == (1, 1)
 
 
-def test_the_formation_of_the_readme_on_a_store_that_holds_keys(emucoll: Commands) -> None:
+def test_the_formation_of_the_guide_on_a_store_that_holds_keys(emucoll: Commands) -> None:
     """Every bring-up has names of its own; and a window lets its ranks in by turns."""
     flags = ("--formation", "examples.backward:Backward", "--restarts", 2, "--workers", 2)
     document = emucoll("run", "-np", 64, *flags, "--start-window", 4, "--json").document
@@ -145,6 +140,16 @@ def test_ones_own_choice_of_roots(emucoll: Commands, tmp_path: Path) -> None:
     assert delay["p50_s"] >= 0.2
     refused = emucoll("run", *flags, "--formation", "rooted:Late", "--roots", 2, cwd=tmp_path)
     assert (refused.exit_code, "has one root" in refused.error["what"]) == (2, True)
+
+
+@pytest.mark.broad
+def test_the_roots_of_the_guide_as_shown(emucoll: Commands, tmp_path: Path) -> None:
+    (tmp_path / "roots.py").write_text(file_in(GUIDE, "roots.py"))
+    flags = ("--formation", "roots:FewerRoots", "--world", "virtual", "--cluster", "h100-roce-16k")
+    document = emucoll("run", "-np", 1024, *flags, "--json", cwd=tmp_path).document
+    assert (document["ok"], document["formation"]["roots"]) == (True, 2)
+    [delay] = [phase for phase in document["phases"] if phase["name"] == "bootstrap.delay"]
+    assert delay["max_s"] == pytest.approx(511 / 20_000, rel=0.01)
 
 
 MINE = """

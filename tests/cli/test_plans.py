@@ -1,6 +1,5 @@
 """Plans by name and one's own: as the docs show, and mistaken."""
 
-import re
 import sys
 from pathlib import Path
 
@@ -8,14 +7,11 @@ import pytest
 
 from tests.cli.command import Commands
 from tests.cli.refusals import refusal
-
-DOCS = (Path(__file__).parents[2] / "docs" / "plans.md").read_text()
+from tests.documented import file_in
 
 
 def test_the_plan_of_the_docs_as_shown(emucoll: Commands, tmp_path: Path) -> None:
-    shown = re.search(r"```python\n(from emucoll.collectives.*?)```", DOCS, re.S)
-    assert shown is not None
-    (tmp_path / "my_plans.py").write_text(shown[1])
+    (tmp_path / "my_plans.py").write_text(file_in("topics/plans.md", "my_plan.py"))
     flags = ("--plan", "my_plans:MINE", "--workers", 2, "--ranks-per-host", 4, "--json")
     document = emucoll("run", "-np", 11, *flags, cwd=tmp_path).document
     assert (document["ok"], document["wrong"]) == (True, 0)
@@ -25,6 +21,16 @@ def test_the_plan_of_the_docs_as_shown(emucoll: Commands, tmp_path: Path) -> Non
     assert {"allgathers.ring_check", "rest.barrier"} <= names
     assert document["spec"]["plan"] == "my_plans:MINE"
     assert document["formation"]["name"] == "tcpstore"
+
+
+@pytest.mark.broad
+def test_the_plan_with_coroutines_as_shown(emucoll: Commands, tmp_path: Path) -> None:
+    (tmp_path / "leaders.py").write_text(file_in("guides/write-an-allgather.md", "leaders.py"))
+    (tmp_path / "leader_plan.py").write_text(file_in("topics/plans.md", "leader_plan.py"))
+    flags = ("--plan", "leader_plan:PLAN", "--world", "virtual", "--cluster", "ethernet-64")
+    document = emucoll("run", "-np", 20, *flags, "--json", cwd=tmp_path).document
+    gathers = [(gather["record_bytes"], gather["wrong"]) for gather in document["allgathers"]]
+    assert gathers == [(120, 0), (2288, 0)]
 
 
 @pytest.mark.parametrize(
