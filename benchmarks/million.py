@@ -6,7 +6,8 @@ python -m benchmarks.million
 from emucoll.errors import PreflightRefused
 from emucoll.harness.runtime.launch.placement import Distribution, distribute
 from emucoll.harness.runtime.launch.probe import read_software
-from emucoll.harness.runtime.launch.report import distribution_lines
+from emucoll.harness.report.terminal import text_lines
+from emucoll.harness.runtime.launch.report import distribution_table
 from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.rpc.host_messages import HostFacts
 from emucoll.harness.runtime.tcp.layout import resource_demand
@@ -60,7 +61,7 @@ def main() -> None:
         except PreflightRefused as refusal:
             print(*str(refusal).splitlines()[:2], sep="\n")
             continue
-        print(*distribution_lines(found)[:3], sep="\n")
+        print(*text_lines(distribution_table(found))[:3], sep="\n")
         print(
             *(f"{limit.name}: {limit.because}" for host, limit in found.limits if host == "n0"),
             sep="\n",

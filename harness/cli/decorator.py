@@ -71,7 +71,7 @@ class Invocation:
         the bar and its imports.
         """
         if self._progress is None:
-            self._progress = Progress(enabled=not self.quiet)
+            self._progress = Progress(enabled=not self.quiet, verbose=self.verbose)
         return self._progress
 
     @property

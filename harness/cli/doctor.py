@@ -8,7 +8,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.exit_codes import OK, USAGE
 from emucoll.harness.formatting import format_bytes
-from emucoll.harness.report.terminal import join_blocks, render_text, wrap_comment
+from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import DoctorResult, Estimate, Limit, RunWarning
 from emucoll.harness.runtime.doctor_report import render_doctor
@@ -93,7 +93,7 @@ def _examine_hosts(resolved: Resolved) -> Output:
     """Compare a run with the limits of the hosts that its launcher reaches. Raises UsageError if it
     does not fit, and HarnessError.
     """
-    from emucoll.harness.runtime.launch.report import distribution_lines
+    from emucoll.harness.runtime.launch.report import distribution_table
     from emucoll.harness.runtime.launch.run import limit_warnings, preflight
 
     distribution = preflight(resolved)  # spreads the ranks over the hosts, or raises
@@ -103,11 +103,9 @@ def _examine_hosts(resolved: Resolved) -> Output:
     result = _make_result(
         resolved.spec, fits=True, limits=limits, warnings=limit_warnings(distribution)
     )
-    warning_blocks = (
-        wrap_comment(f"WARNING {warning.code}: {warning.text}") for warning in result.warnings
-    )
-    verdict = ["# It fits, and all hosts reach each other."]
-    return Output(result, join_blocks([distribution_lines(distribution), *warning_blocks, verdict]))
+    warnings = (f"WARNING {warning.code}: {warning.text}" for warning in result.warnings)
+    verdict = "It fits, and all hosts reach each other."
+    return Output(result, render_text(distribution_table(distribution), *warnings, verdict))
 
 
 def _examine_library(spec: Spec, path: str) -> Output:

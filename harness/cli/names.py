@@ -6,6 +6,8 @@ from emucoll.collectives import ALL_ALLGATHERS
 from emucoll.formation import FORMATIONS
 from emucoll.formation.nccl import NcclRoot
 from emucoll.harness.cli.decorator import Invocation, Output, command
+from emucoll.harness.reflow import Reflowable
+from emucoll.harness.report.terminal import render_listing
 from emucoll.harness.results.schema import Name, NamesResult
 from emucoll.harness.spec.profiles.cluster_template import make_template
 from emucoll.harness.spec.profiles.clusters import FOLDER, find_cluster
@@ -38,21 +40,20 @@ def clusters(_: Invocation, name: str | None) -> Output:
     """
     if name is not None:
         profile = find_cluster(name, nranks=1).profile
-        template = make_template(profile)
+        template = Reflowable(lambda width: make_template(profile, width))
         names = [Name(name=name, text=profile.text)]
-        return Output(NamesResult(ok=True, names=names, template=template), template)
+        return Output(NamesResult(ok=True, names=names, template=str(template)), template)
     profiles = (find_cluster(shipped, nranks=1).profile for shipped in bundled_names(FOLDER))
     listing = _list_names([Name(name=profile.name, text=profile.text) for profile in profiles])
     return listing._replace(
-        text=f"{listing.text}\nemucoll clusters NAME > mine.toml starts a file of your own.\n"
+        text=listing.text + "\nemucoll clusters NAME > mine.toml starts a file of your own.\n"
         "--cluster NAME+KEY=VALUE changes one value, as in h100-roce-16k+somaxconn=4096.\n"
     )
 
 
 def _list_names(names: list[Name]) -> Output:
     """Return a table of two columns: the names, and their descriptions."""
-    width = max(len(entry.name) for entry in names)
-    text = "".join(f"{entry.name:<{width}}  {entry.text}\n" for entry in names)
+    text = render_listing([(entry.name, entry.text) for entry in names])
     return Output(NamesResult(ok=True, names=names), text)
 
 

@@ -1,4 +1,4 @@
-"""Writes a command's output, and copes with readers that are slow, stopped or gone."""
+"""Writes a command's output to fit a terminal, and copes with readers that are slow or gone."""
 
 import contextlib
 import os
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import INTERRUPT_SIGNALS, INTERRUPTED
+from emucoll.harness.reflow import fit_for
 from emucoll.harness.report.failure import render_failure
 from emucoll.harness.report.progress import is_ready_to_write
 from emucoll.harness.results.codec import to_json
@@ -56,7 +57,7 @@ def write_stderr(text: str) -> None:
         _redirect_to_devnull(_STDERR)
         return
     try:
-        sys.stderr.write(text)
+        sys.stderr.write(fit_for(sys.stderr, text))
         sys.stderr.flush()
     except (OSError, ValueError):
         _redirect_to_devnull(_STDERR)
@@ -89,7 +90,7 @@ def finish(result: Document, text: str, as_json: bool, exit_code: int) -> NoRetu
     take the whole output.
     """
     add_remarks(result)
-    document = to_json(result) if as_json else text.encode(errors="backslashreplace")
+    document = to_json(result) if as_json else fit_for(sys.stdout, text).encode(errors="backslashreplace")
     if not _emit_interruptibly(document):
         write_stderr(render_failure(failure_result("interrupted while the result was printed")))
         exit_code = INTERRUPTED

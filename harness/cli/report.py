@@ -4,11 +4,11 @@ import click
 
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.cli.html_report.schema import ReportResult
-from emucoll.harness.formatting import printable
 from emucoll.harness.report.common import warning_notes
-from emucoll.harness.report.terminal import text_lines
+from emucoll.harness.report.model import Line, Part, Reworded
+from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.profile.report import critical_path_lines
+from emucoll.harness.scaling.profile.report import critical_path_table
 from emucoll.harness.spec.options.option import Option
 from emucoll.loading import look_in_working_folder
 
@@ -47,16 +47,17 @@ def _render_summary(result: ReportResult) -> str:
     """Return the critical path, the warnings, and what the page shows and lacks, as text."""
     # A profile's critical path is simulated at its target size; a run's is the run's own.
     where = "of the run" if result.of == RunResult.schema else "at the target"
-    lines = [*critical_path_lines(result.critical_path[:_MAX_SEGMENTS], where)]
+    lines: list[Part] = [critical_path_table(result.critical_path[:_MAX_SEGMENTS], where)]
     if (omitted := len(result.critical_path) - _MAX_SEGMENTS) > 0:
-        lines.append(f"# and {omitted} stretches more, in the page")
-    lines += text_lines(warning_notes(result))
+        lines.append(Line(f"and {omitted} stretches more, in the page"))
+    lines.append(warning_notes(result))
     # Scripts match this line, which has always begun with the picture on pages that have one.
     first = result.sections.index("picture") if "picture" in result.sections else 0
     above = f", below {', '.join(result.sections[:first])}" if first else ""
-    lines.append(f"# shows {', '.join(result.sections[first:])}{above}")
+    contents = Line(f"shows {', '.join(result.sections[first:])}{above}")
+    lines.append(Reworded(contents, f"The report has these sections: {', '.join(result.sections)}."))
     for section in result.missing:
-        lines.append(printable(f"# MISSING {section.what}: {section.why}; {section.next}"))
-    lines += [printable(f"# beside it: {file}") for file in result.beside]
-    lines.append(printable(f"# Report: {result.file}, {(result.bytes or 0) / 1e6:.1f} MB"))
-    return "".join(f"{line}\n" for line in lines)
+        lines.append(Line(f"MISSING {section.what}: {section.why}; {section.next}"))
+    lines += [Line(f"beside it: {file}") for file in result.beside]
+    lines.append(Line(f"Report: {result.file}, {(result.bytes or 0) / 1e6:.1f} MB"))
+    return render_text(lines)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from emucoll.harness.formatting import format_bytes, format_count, format_gib, format_seconds
-from emucoll.harness.report.model import Block, Folded, Line, Notes, Part, Section, Table, Text
+from emucoll.harness.report.model import Block, Folded, Indented, Line, Notes, Part, Reworded, Section, Table, Text
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document, Library
@@ -102,7 +102,11 @@ def page_blocks(*parts: Part) -> list[Block]:
             case str():
                 blocks.append(Text(part))
             case Line():
+                blocks.append(Text(part.text + part.command))
+            case Indented():
                 blocks.append(Text(part.text))
+            case Reworded():
+                blocks += page_blocks(part.on_terminal)
             case Notes():
                 blocks += [Text(f"{name}: {text}") for name, text in part.entries]
             case Table():

@@ -5,9 +5,10 @@ The lines end the table on stdout; a command that fails before it has a table pr
 """
 
 from emucoll.harness.formatting import printable
-from emucoll.harness.report.model import Block, Line, Table, Text
+from emucoll.harness.reflow import Reflowable
+from emucoll.harness.report.model import Block, Indented, Line, Part, Table, Text
 from emucoll.harness.report.stacks import stack_lines
-from emucoll.harness.report.terminal import WIDTH, wrap
+from emucoll.harness.report.terminal import WIDTH, text_lines
 from emucoll.harness.results.schema import Document, RunError, RunResult, Waiting
 from emucoll.harness.results.stacks import Stacks
 
@@ -17,9 +18,10 @@ _MAX_LABEL_WIDTH = len("  evidence: ")
 """The room that is left for the longest label."""
 
 
-def render_failure(result: Document) -> str:
+def render_failure(result: Document) -> Reflowable:
     """Return the failure and the ranks' stacks as plain text; "" if the command did not fail."""
-    text = "".join(f"{printable(line.text)}\n" for line in failure_lines(result))
+    part = failure_lines(result, prefix="")
+    text = Reflowable(lambda width: "".join(f"{line}\n" for line in text_lines(part, width)))
     return text + render_stacks(None if result.error is None else result.error.stacks, indent="  ")
 
 
@@ -31,24 +33,25 @@ def render_stacks(stacks: Stacks | None, indent: str = "") -> str:
     return "".join(f"{indent}{line}\n" for line in lines)
 
 
-def failure_lines(result: Document) -> list[Line]:
+def failure_lines(result: Document, prefix: str = "# ") -> list[Part]:
     """Return the lines that describe a failure: the blocks that an AllGather delivered with wrong
     content, the error with its details, and the waiting ranks. There are none if the result is ok.
     """
-    lines = _wrong_block_lines(result) if isinstance(result, RunResult) else []
+    wrong_blocks = _wrong_block_lines(result) if isinstance(result, RunResult) else []
+    lines: list[Part] = [Line(line, prefix) for line in wrong_blocks]
     if (error := result.error) is not None:
         where = ", ".join(f"{name} {value}" for name, value in _location(error)) or None
         details = {"where": where, "evidence": error.evidence, "cause": error.cause}
         details["next"] = error.next  # advice on what to do
-        lines += _labelled_lines("FAILED", error.what)
+        lines += _labelled_lines(prefix, "FAILED: ", error.what)
         for label, text in details.items():
             if text is not None:
-                lines += _labelled_lines(f"  {label}", text)
-        lines += [f"  {line}" for line in error.traceback]
-        lines += _waiting_lines(error.waiting)
+                lines += _labelled_lines(prefix, f"  {label}: ", text)
+        lines += [Line(f"  {line}", prefix) for line in error.traceback]
+        lines += [Line(line, prefix) for line in _waiting_lines(error.waiting)]
     elif not result.ok:
-        lines.append("FAILED")
-    return [Line(line) for line in lines]
+        lines.append(Line("FAILED", prefix))
+    return lines
 
 
 def _location(error: RunError) -> list[tuple[str, int | str]]:
@@ -84,15 +87,17 @@ def _waiting_lines(waiting_ranks: list[Waiting]) -> list[str]:
     return lines
 
 
-def _labelled_lines(label: str, text: str) -> list[str]:
-    """Return `label: text`, wrapped. Line breaks in `text`, as in a traceback, are preserved."""
-    lines = []
-    for line in text.splitlines() or [""]:
-        # `wrap` returns no line for an empty one, which is to be kept.
-        lines += wrap(line.replace("\t", "    "), WIDTH - _MAX_LABEL_WIDTH) or [""]
-    first, *rest = lines
-    margin = " " * len(f"{label}: ")
-    return [f"{label}: {first}", *(f"{margin}{line}".rstrip() for line in rest)]
+def _labelled_lines(prefix: str, label: str, text: str) -> list[Part]:
+    """Return `text` after its label. Line breaks in `text`, as in a traceback, are preserved."""
+    margin = prefix + " " * len(label)
+    pipe_width = len(margin) + WIDTH - _MAX_LABEL_WIDTH
+    lines: list[Part] = []
+    for line in text.replace("\t", "    ").splitlines() or [""]:
+        if line.strip(" "):
+            lines.append(Indented(line, margin if lines else prefix + label, margin, pipe_width))
+        else:  # an empty paragraph would be left out
+            lines.append(Line("" if lines else label, prefix))
+    return lines
 
 
 def failure_blocks(result: Document) -> list[Block]:

@@ -51,10 +51,29 @@ class Table(Struct, frozen=True):
 
 
 class Line(Struct, frozen=True):
-    """A line of text output that is never wrapped, for example because it holds a path."""
+    """A line of text output that is not wrapped in a pipe, for example because it holds a path."""
 
     text: str
     prefix: str = "# "
+    command: str = ""
+    """A command that follows the text. A terminal shows it so that it can be copied."""
+
+
+class Indented(Struct, frozen=True):
+    """A paragraph of text output whose lines begin in a way of their own, such as with a label."""
+
+    text: str
+    first_indent: str
+    next_indent: str
+    pipe_width: int | None = None
+    """The columns to which it is wrapped in a pipe, with its indents. None: it is not wrapped."""
+
+
+class Reworded(Struct, frozen=True):
+    """Text output that scripts rely on, with the plainer words that a terminal shows for it."""
+
+    in_pipe: "Part"
+    on_terminal: "Part"
 
 
 class Notes(Struct, frozen=True):
@@ -65,7 +84,7 @@ class Notes(Struct, frozen=True):
     """What precedes each name on a terminal."""
 
 
-Part: TypeAlias = str | Line | Notes | Table | Sequence["Part"] | None
+Part: TypeAlias = str | Line | Indented | Reworded | Notes | Table | Sequence["Part"] | None
 """A piece of text output. A string is a paragraph, and a sequence keeps its elements together."""
 
 

@@ -16,6 +16,7 @@ from io import TextIOBase
 from typing import TextIO, cast
 
 from emucoll.harness.formatting import printable, printable_lines
+from emucoll.harness.reflow import Reflowable, fit_for
 from emucoll.harness.report.live.board import Bar, current_board
 
 PLAIN_INTERVAL_S = 5.0
@@ -38,15 +39,18 @@ class Progress:
         enabled: bool = True,
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.monotonic,
+        verbose: bool = False,
     ) -> None:
         """Show progress on `stream`, by default stderr: as a bar if that is a terminal, otherwise
         as plain lines. With `enabled` False only notes, such as warnings, are written.
+        `verbose` shows details on a terminal, too.
         """
         self._out = _SafeStream(sys.stderr if stream is None else stream)
         self._clock = clock
         self._started = clock()
         self._last_shown = float("-inf")
         self._enabled = enabled
+        self._verbose = verbose
         self.expects_more_runs = False
         """True if the command starts more runs after this one. A Ctrl-C that comes too late to end
         this run must then still stop the command.
@@ -110,14 +114,22 @@ class Progress:
             self._out.write_line(f"[{elapsed:7.1f} s] {stage} {fraction:4.0%}  {text}")
 
     def note(self, text: str) -> None:
-        """Write a line that stays on the screen (process ids, warnings), above the bar if there is
+        """Write a line that stays on the screen, such as a warning, above the bar if there is
         one. Control characters other than line breaks are escaped.
         """
-        text = printable_lines(text)
+        if not isinstance(text, Reflowable):  # the writers of these have escaped them
+            text = printable_lines(text)
         if self._bar is not None:
             self._bar.note(text)
         else:
             self._out.write_line(text)
+
+    def detail(self, text: str) -> None:
+        """Write a note that belongs in a log, such as process ids. A terminal shows it only with
+        `verbose`.
+        """
+        if self._verbose or not self._out.isatty():
+            self.note(text)
 
     def show_output(self, line: str) -> None:
         """Write a line that the user's program has printed, also where notes are dropped."""
@@ -182,6 +194,7 @@ class _Bar:
             """Return a one-line column. Those with a `ratio` share the spare width by it."""
             return Column(no_wrap=True, overflow="ellipsis", ratio=ratio)
 
+        self._out = out
         self._console = Console(file=cast(TextIO, out), highlight=False, markup=False)
         elapsed = TimeElapsedColumn(table_column=column())
         time_left = TextColumn("{task.fields[time_left]}", markup=False, table_column=column())
@@ -209,7 +222,7 @@ class _Bar:
         self._progress.refresh()
 
     def note(self, text: str) -> None:
-        self._console.print(text, soft_wrap=True)
+        self._console.print(fit_for(self._out, text), soft_wrap=True)
 
     def close(self) -> None:
         self._progress.stop()
@@ -260,7 +273,7 @@ class _SafeStream(TextIOBase):
         return len(text)
 
     def write_line(self, text: str) -> None:
-        self.write(f"{text}\n")
+        self.write(f"{fit_for(self, text)}\n")
         self.flush()
 
     def flush(self) -> None:

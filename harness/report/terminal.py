@@ -1,47 +1,74 @@
 """Writes reports as text in the style of nccl-tests: lines for people begin with `#`, and every
 other line is a row of data. Control characters are escaped, so that none reaches the terminal.
+
+A pipe gets a layout that never changes, and a terminal gets one that fits its width. Below, `width`
+is the terminal's number of columns, or None for a pipe.
 """
 
 import textwrap
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Sequence
 
 from emucoll.harness.formatting import one_line, printable
-from emucoll.harness.report.model import Line, Notes, Part, Table
+from emucoll.harness.reflow import Reflowable, fit_command, fit_line, fit_words
+from emucoll.harness.report.model import Indented, Line, Notes, Part, Reworded, Table
+from emucoll.harness.report.narrow_tables import GAP, divide_columns, wrap_cells
 
 WIDTH = 100
-"""The number of columns to which text is wrapped."""
+"""The number of columns to which paragraphs are wrapped in a pipe."""
 
 
-def render_text(*parts: Part) -> str:
+def render_text(*parts: Part) -> Reflowable:
     """Return the parts as text for stdout, separated by `#` lines. Empty parts are left out."""
-    return join_blocks(map(text_lines, parts))
+
+    def lay_out(width: int | None) -> str:
+        blocks = (text_lines(part, width) for part in parts)
+        return "\n#\n".join("\n".join(lines) for lines in blocks if lines) + "\n"
+
+    return Reflowable(lay_out)
 
 
-def join_blocks(blocks: Iterable[Sequence[str]]) -> str:
-    """Join the non-empty blocks of finished lines, with a `#` line between every two."""
-    return "\n#\n".join("\n".join(lines) for lines in blocks if lines) + "\n"
+def render_note(part: Part) -> Reflowable:
+    """Return a part without a final line break, for `Progress.note`."""
+    return Reflowable(lambda width: "\n".join(text_lines(part, width)))
 
 
-def text_lines(part: Part) -> list[str]:
-    """Return the lines of text output that show `part`. A string is a paragraph and is wrapped, but
-    a `Line` is not.
-    """
+def render_listing(rows: Sequence[Sequence[str]]) -> Reflowable:
+    """Return rows of words as columns that have no headings and no `#`."""
+
+    def lay_out(width: int | None) -> str:
+        lines = _column_lines([], rows, range(len(rows[0])), width, "", "")
+        return "".join(f"{line}\n" for line in lines)
+
+    return Reflowable(lay_out)
+
+
+def text_lines(part: Part, width: int | None = None) -> list[str]:
+    """Return the lines of text output that show `part`. A string is a paragraph."""
     match part:
         case None:
             return []
         case str():
-            return wrap_comment(part)
+            return _paragraph_lines(part, width)
+        case Line() if width is None:
+            return [part.prefix + printable(part.text + part.command)]
+        case Line() if part.command:
+            return fit_command(printable(part.command), width, part.prefix + printable(part.text))
         case Line():
-            return [part.prefix + printable(part.text)]
+            return fit_line(part.prefix + printable(part.text), width)
+        case Indented():
+            return _indented_lines(part, width)
+        case Reworded():
+            return text_lines(part.in_pipe if width is None else part.on_terminal, width)
         case Notes():
-            return text_lines([f"{part.prefix}{name}: {text}" for name, text in part.entries])
+            notes = [f"{part.prefix}{name}: {text}" for name, text in part.entries]
+            return text_lines(notes, width)
         case Table():
-            return wrap_comment(part.caption) + _table_lines(part)
+            return _paragraph_lines(part.caption, width) + table_lines(part, width)
         case _:  # a sequence of parts
-            return [line for element in part for line in text_lines(element)]
+            return [line for element in part for line in text_lines(element, width)]
 
 
-def _table_lines(table: Table) -> list[str]:
+def table_lines(table: Table, width: int | None, prefix: str = "# ") -> list[str]:
     """Return a table's one or two lines of headings, followed by its rows."""
     # A heading may have its unit after a line break. The units get a line of their own.
     titles, line_breaks, units = zip(
@@ -49,10 +76,53 @@ def _table_lines(table: Table) -> list[str]:
     )
     head = [titles, units] if any(line_breaks) else [titles]
     flush_left = [column for column in range(len(titles)) if table.holds_words(column)]
-    lines = align([*head, *table.cells], left=flush_left)
-    # Every line now begins with `#`. As in nccl-tests, rows that programs read must not.
-    if table.is_data:
-        lines[len(head) :] = [line.replace("#", " ", 1) for line in lines[len(head) :]]
+    # As in nccl-tests, rows that programs read do not begin with `#`.
+    row_prefix = prefix.replace("#", " ") if table.is_data else prefix
+    return _column_lines(head, table.cells, flush_left, width, prefix, row_prefix)
+
+
+def _column_lines(
+    head: Sequence[Sequence[str]],
+    rows: Sequence[Sequence[str]],
+    left: Container[int],
+    width: int | None,
+    head_prefix: str,
+    row_prefix: str,
+) -> list[str]:
+    """Return lines of headings and rows, as several tables if one would be too wide."""
+
+    def aligned(
+        head: Sequence[Sequence[str]], rows: Sequence[Sequence[str]], left: Container[int]
+    ) -> list[str]:
+        prefixes = [head_prefix] * len(head) + [row_prefix] * len(rows)
+        lines = align([*head, *rows], left, prefix="")
+        return [(prefix + line).rstrip() for prefix, line in zip(prefixes, lines, strict=True)]
+
+    lines = aligned(head, rows, left)
+    if width is None or max(map(len, lines)) <= width:
+        return lines
+    head, rows = ([list(map(printable, row)) for row in part] for part in (head, rows))
+    tables = divide_columns(head, rows, width - len(head_prefix))
+    blocks = []
+    if tables is None:
+        blocks = [_record_lines(head, row, width, row_prefix) for row in rows or [head[0]]]
+    for widths in tables or ():
+        head_lines, row_lines = (
+            [line for row in part for line in wrap_cells(row, widths)] for part in (head, rows)
+        )
+        flush_left = [place for place, column in enumerate(widths) if column in left]
+        blocks.append(aligned(list(filter(any, head_lines)), row_lines, flush_left))
+    return [line for block in blocks for line in (head_prefix.rstrip(), *block)][1:]
+
+
+def _record_lines(
+    head: Sequence[Sequence[str]], row: Sequence[str], width: int, prefix: str
+) -> list[str]:
+    """Return a row as a line for each cell, after its heading."""
+    lines = []
+    for *heading, cell in zip(*head, row, strict=True):
+        if text := GAP.join(filter(None, (" ".join(heading).strip(), cell.strip()))):
+            lines += fit_line(prefix + text, width)
     return lines
 
 
@@ -70,23 +140,31 @@ def align(
             cell.ljust(width) if column in left else cell.rjust(width)
             for column, (cell, width) in enumerate(zip(row, widths, strict=True))
         ]
-        lines.append((prefix + "  ".join(cells)).rstrip())
+        lines.append((prefix + GAP.join(cells)).rstrip())
     return lines
 
 
-def wrap_comment(text: str) -> list[str]:
+def _paragraph_lines(text: str, width: int | None) -> list[str]:
     """Return `text` as comment lines, with all lines after the first indented."""
-    lines = wrap(one_line(text), WIDTH - len("#   "))
-    return [f"# {line}" if number == 0 else f"#   {line}" for number, line in enumerate(lines)]
+    # In a pipe, the first line has no more text than the indented ones.
+    if width is None:
+        lines = _indented_lines(Indented(one_line(text), "", "", WIDTH - len("#   ")), None)
+        return [f"# {line}" if number == 0 else f"#   {line}" for number, line in enumerate(lines)]
+    return _indented_lines(Indented(one_line(text), "# ", "#   "), width)
 
 
-def wrap(text: str, width: int, first_indent: str = "", next_indent: str = "") -> list[str]:
-    """Wrap `text` at spaces only, so that paths and flags stay whole."""
+def _indented_lines(part: Indented, width: int | None) -> list[str]:
+    """Wrap at spaces only, so that paths and flags stay whole."""
+    text = printable(part.text)
+    if width is not None:
+        return fit_words(text, width, part.first_indent, part.next_indent) if text.strip() else []
+    if part.pipe_width is None:
+        return [part.first_indent + text]
     return textwrap.wrap(
-        printable(text),
-        width,
-        initial_indent=first_indent,
-        subsequent_indent=next_indent,
+        text,
+        part.pipe_width,
+        initial_indent=part.first_indent,
+        subsequent_indent=part.next_indent,
         break_long_words=False,
         break_on_hyphens=False,
     )

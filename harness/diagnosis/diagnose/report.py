@@ -7,10 +7,10 @@ from typing import NamedTuple
 from emucoll.harness.diagnosis.diagnose.rules.wording import UNKNOWN_PHASE
 from emucoll.harness.diagnosis.diagnose.schema import Culprit, DiagnoseResult, SourceLine
 from emucoll.harness.diagnosis.init_analysis.naming import format_hosts, format_ranks
-from emucoll.harness.formatting import one_line, printable
+from emucoll.harness.formatting import one_line
 from emucoll.harness.report.markdown import render_blocks
-from emucoll.harness.report.model import Notes
-from emucoll.harness.report.terminal import WIDTH, wrap
+from emucoll.harness.report.model import Indented, Notes
+from emucoll.harness.report.terminal import WIDTH, render_text
 
 _LABEL_WIDTH = 10
 _MAX_CULPRITS, _MAX_LINES, _MAX_LINE_CHARACTERS = 4, 6, 200
@@ -23,12 +23,12 @@ class Row(NamedTuple):
     label: str
     text: str
     has_path: bool = False
-    """Such a row is not wrapped, since a path may have spaces."""
+    """Such a row is not wrapped in a pipe, since a path may have spaces."""
 
 
 def render_diagnosis(result: DiagnoseResult) -> str:
     """Return the diagnosis for stdout."""
-    return "".join(f"{line}\n" for line in row_lines(_all_rows(result), WIDTH))
+    return render_text(row_paragraphs(_all_rows(result)))
 
 
 def render_markdown(result: DiagnoseResult) -> str:
@@ -36,14 +36,13 @@ def render_markdown(result: DiagnoseResult) -> str:
     return render_blocks(Notes([(row.label, row.text) for row in _all_rows(result)]))
 
 
-def row_lines(rows: Iterable[Row], width: int) -> Iterator[str]:
-    """Yield the rows as lines for a terminal, with the labels in a column of their own."""
-    for label, text, has_path in rows:
-        indent = label.ljust(_LABEL_WIDTH)
-        if has_path:
-            yield indent + printable(text)
-        else:
-            yield from wrap(text, width, first_indent=indent, next_indent=" " * _LABEL_WIDTH)
+def row_paragraphs(rows: Iterable[Row], prefix: str = "") -> list[Indented]:
+    """Return the rows as text output, with the labels in a column of their own."""
+    margin = prefix + " " * _LABEL_WIDTH
+    return [
+        Indented(text, prefix + label.ljust(_LABEL_WIDTH), margin, None if has_path else WIDTH)
+        for label, text, has_path in rows
+    ]
 
 
 def finding_rows(result: DiagnoseResult) -> list[Row]:

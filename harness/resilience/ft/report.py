@@ -173,7 +173,7 @@ def render_fuzz(result: FuzzResult) -> str:
     )
     # The command gets no leading `#`, so that it can be copied into a shell.
     violations = [
-        (f"seed {violation.seed}: {violation.what}", Line(violation.command, prefix=" "))
+        (f"seed {violation.seed}: {violation.what}", Line("", prefix=" ", command=violation.command))
         for violation in result.violations
     ]
     return render_text(header, violations)

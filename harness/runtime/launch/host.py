@@ -22,6 +22,7 @@ import msgspec
 from emucoll.code_cache import describe_ignored_files
 from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.exit_codes import HARNESS, OK, USAGE
+from emucoll.harness.reflow import fit_for
 from emucoll.harness.runtime.launch import probe
 from emucoll.harness.runtime.library.events import Event, decode_request
 from emucoll.harness.runtime.preflight.machine import listen_overflows, read_machine
@@ -85,7 +86,7 @@ class Host:
         if reason is not None:
             self._rpc.send(messages.Broken(kind="harness", what=reason))
             with suppress(OSError):  # stderr may lead to a launcher that has gone
-                os.write(2, f"{reason}\n".encode())
+                os.write(2, fit_for(sys.stderr, f"{reason}\n").encode())
         await self._rpc.close()
         return OK if reason is None else HARNESS
 

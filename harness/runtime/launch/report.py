@@ -2,11 +2,10 @@
 
 from emucoll.harness.formatting import format_bytes
 from emucoll.harness.report.model import Table
-from emucoll.harness.report.terminal import text_lines
 from emucoll.harness.runtime.launch.placement import Distribution
 
 
-def distribution_lines(distribution: Distribution) -> list[str]:
+def distribution_table(distribution: Distribution) -> Table:
     """Return a table with a line for each host: its hardware, its capacity and its ranks."""
     head = ("host", "address", "cores", "memory", "holds", "by its", "ranks", "workers", "window")
     rows = []
@@ -21,4 +20,4 @@ def distribution_lines(distribution: Distribution) -> list[str]:
         servers = "servers" if host is distribution.servers_on else ""
         rows.append((host.name, address, *hardware, *capacity, *assigned, servers))
     # The last column has no heading. The first two hold words, and are flush left.
-    return text_lines(Table((*head, ""), rows, text_columns=2))
+    return Table((*head, ""), rows, text_columns=2)

@@ -16,13 +16,14 @@ from msgspec.structs import replace
 from emucoll.code_cache import WARNING_CODE
 from emucoll.errors import HarnessError, PreflightRefused, UsageError
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.report.terminal import render_note
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import FullQueue, Host, RunError, RunResult, RunWarning
 from emucoll.harness.runtime.failure.accept_queues import add_full_queues, find_full_queue
 from emucoll.harness.runtime.launch import clocks, probe
 from emucoll.harness.runtime.launch.hosts import RemoteSite
 from emucoll.harness.runtime.launch.placement import Distribution, distribute
-from emucoll.harness.runtime.launch.report import distribution_lines
+from emucoll.harness.runtime.launch.report import distribution_table
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.event_loop import raise_descriptor_limit
 from emucoll.harness.runtime.processes.signals import record_signals
@@ -230,7 +231,7 @@ class _MultiHostRun:
         self._progress.note(f"waiting for the hosts at {site.rpc.endpoint}")
         distribution = await _probe_and_distribute(site, self._resolved, self._progress)
         self._distribution = distribution
-        self._progress.note("\n".join(distribution_lines(distribution)))
+        self._progress.note(render_note(distribution_table(distribution)))
         tcp_run.warnings += limit_warnings(distribution)
         layouts = (host.layout for host in distribution.hosts if host.layout is not None)
         tcp_run.warn_of_deadline(max(layouts, key=lambda layout: layout.estimates.seconds))

@@ -90,7 +90,7 @@ def _report_pids(spec: Spec, pids: dict[str, int], progress: Progress) -> None:
     """Report the process ids on stderr and in the output folder, for a debugger or a signal."""
     layout = lay_out(spec)
     names = [ROOT, *map(rank_name, layout.measured[:_MAX_PIDS_SHOWN])]
-    progress.note(f"process ids: {', '.join(f'{n} {pids[n]}' for n in names if n in pids)}")
+    progress.detail(f"process ids: {', '.join(f'{n} {pids[n]}' for n in names if n in pids)}")
     if spec.out is not None:
         ranks = {rank: pids[rank_name(rank)] for rank in layout.started}
         save_pids(Pids(controller=os.getpid(), root=pids.get(ROOT), ranks=ranks), spec.out)

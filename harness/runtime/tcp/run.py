@@ -12,7 +12,9 @@ from collections.abc import Callable
 import msgspec
 
 from emucoll.harness.report.live.board import current_board
+from emucoll.harness.report.model import Line
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.report.terminal import render_note
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.stacks import Stacks
@@ -174,7 +176,7 @@ class TcpRun:
             # Workers and servers run on other hosts. Here, their ids name unrelated processes.
             pids = {"controller": os.getpid()}
         text = ", ".join(f"{name} {pid}" for name, pid in pids.items())
-        self._progress.note(f"process ids: {text}")
+        self._progress.detail(f"process ids: {text}")
         self._on_pids(pids)
         if self._spec.out is not None:
             workers = [pid for name, pid in pids.items() if name.startswith("worker")]
@@ -195,7 +197,7 @@ class TcpRun:
             self._progress.note(f"unique id {unique_id}")
         for environment in rendezvous.environment[:MAX_EXTERNAL_SHOWN]:
             words = (f"{name}={value}" for name, value in sorted(environment.items()))
-            self._progress.note(" ".join(words))
+            self._progress.note(render_note(Line("", prefix="", command=" ".join(words))))
         if self._spec.out is not None:
             save_rendezvous(rendezvous, self._spec.out)
 

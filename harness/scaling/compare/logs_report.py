@@ -8,14 +8,14 @@ from statistics import median
 
 from msgspec.structs import asdict
 
-from emucoll.harness.diagnosis.diagnose.report import finding_rows, row_lines
+from emucoll.harness.diagnosis.diagnose.report import finding_rows, row_paragraphs
 from emucoll.harness.diagnosis.diagnose.schema import DiagnoseResult
 from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogPhase
 from emucoll.harness.formatting import format_or_dash, printable
 from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.failure import failure_lines
-from emucoll.harness.report.model import Line, Part, Table
-from emucoll.harness.report.terminal import WIDTH, render_text, wrap
+from emucoll.harness.report.model import Indented, Part, Table
+from emucoll.harness.report.terminal import WIDTH, render_text
 from emucoll.harness.scaling.compare.schema import CompareResult, RankRow, Row
 
 MAX_COMMUNICATORS, _MAX_PROBLEMS, _MAX_RANKS, _MAX_FILE_NAMES = 8, 5, 16, 4
@@ -51,15 +51,13 @@ def _problem_parts(result: CompareResult) -> list[Part]:
         diagnosis = DiagnoseResult(ok=True, summary=result.summary, **asdict(result.diagnosis))
         # Comment lines keep to the width here, so the quoted lines of the logs are wrapped, too.
         rows = [row._replace(has_path=False) for row in finding_rows(diagnosis)]
-        parts.append([Line(line) for line in row_lines(rows, WIDTH - len("# "))])
+        parts.append(row_paragraphs(rows, prefix="# "))
         given_advice = diagnosis.next
     elif not result.troubles:
         return [result.summary]
     for problem in result.troubles[:_MAX_PROBLEMS]:
         text = "" if problem.next == given_advice else f"next: {problem.next}"
-        advice = wrap(text, WIDTH, first_indent="#   ", next_indent="#     ")
-        # The advice is already wrapped and has its "#", so its lines get no further prefix.
-        parts.append([problem.what, *(Line(line, prefix="") for line in advice)])
+        parts.append([problem.what, Indented(text, "#   ", "#     ", WIDTH)])
     if (omitted := len(result.troubles) - _MAX_PROBLEMS) > 0:
         parts.append(f"and {omitted} more troubles (--json lists them all)")
     return parts

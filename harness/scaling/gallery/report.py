@@ -3,7 +3,7 @@
 from emucoll.harness.formatting import NO_VALUE, format_significant
 from emucoll.harness.report.common import saved_line
 from emucoll.harness.report.model import Line, Part, Table
-from emucoll.harness.report.terminal import align, render_text
+from emucoll.harness.report.terminal import render_listing, render_text
 from emucoll.harness.results.storage import GALLERY_FILE
 from emucoll.harness.scaling.gallery.schema import GalleryResult, Point, StoryResult
 from emucoll.harness.scaling.project.published import BASIS_LEGEND, TOLERANCE
@@ -17,8 +17,7 @@ def render_gallery(result: GalleryResult) -> str:
     if spec is None or spec.name is None:
         rows = [(story.name, story.title, story.source) for story in result.stories]
         hint = "emucoll gallery NAME replays a story; NAME may be all."
-        # All three columns are flush left.
-        return "\n".join([*align(rows, left=range(3), prefix=""), "", hint, ""])
+        return render_listing(rows) + f"\n{hint}\n"
     parts: list[Part] = []
     for story in result.stories:
         where = "this machine" if story.kind == "measured" else spec.cluster
@@ -26,7 +25,7 @@ def render_gallery(result: GalleryResult) -> str:
             [f"{story.title} ({story.source})", story.mechanism],
             story_table(story),
             [f"Own figures are {story.kind}, on {where}. {story.replay}", describe_basis(story)],
-            Line(f"To vary it: {story.command}"),
+            Line("To vary it: ", command=story.command),
         ]
     saved = saved_line(result, spec.out, picture=GALLERY_FILE)
     return render_text(*parts, [MISS_TEXT, BASIS_LEGEND, saved])

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from emucoll.harness.formatting import format_or_dash, format_quantity, printable, short_seconds
 from emucoll.harness.report.common import saved_line, warning_notes
 from emucoll.harness.report.model import Table
-from emucoll.harness.report.terminal import render_text, text_lines
+from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.analysis.growth import TERMS
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.storage import REPORT_FILE
@@ -51,7 +51,7 @@ def render_profile(result: ProfileResult) -> str:
         _verdict_sentences(result),
         _header_sentences(result),
         _findings_table(result.findings),
-        _critical_path_table(result.critical_path, "at the target"),
+        critical_path_table(result.critical_path, "at the target"),
         _lines_table(result.figures, extreme_sizes),
         _phases_table(result.figures, extreme_sizes),
         _functions_table(result.figures, extreme_sizes),
@@ -174,12 +174,7 @@ def _restate_amount(finding: Finding) -> str | None:
     return f"{hours:,.0f} h of all" if hours >= 100 else f"{hours:.3g} h of all"
 
 
-def critical_path_lines(path: Sequence[PathSegment], where: str) -> list[str]:
-    """Return the critical path as the lines of a table. `where` completes its title."""
-    return text_lines(_critical_path_table(path, where))
-
-
-def _critical_path_table(path: Sequence[PathSegment], where: str) -> Table | None:
+def critical_path_table(path: Sequence[PathSegment], where: str) -> Table | None:
     """Return a row for each segment. `where` completes the caption, as in "at the target"."""
     rows = [
         (step.who, step.phase, step.what, f"{step.from_s:.4g}", f"{step.until_s:.4g}")

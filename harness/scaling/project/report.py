@@ -1,6 +1,6 @@
 """Formats a projection as text. Each line without a leading `#` is one plan at one size."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -101,9 +101,20 @@ def _advice_part(result: ProjectResult) -> Part:
     lines = [Line(f"advice for {first.plan}, {first.n} ranks: the seconds that a change saves")]
     for advice in all_advice(result):
         lines.append(Line(f"  {advice.saves_s:.4g} s: {advice.change}"))
-        details = {"set": advice.setting, "project": advice.command, "simulate": advice.check}
-        lines += [Line(f"    {label}: {text}") for label, text in details.items() if text]
+        lines += _detail_lines(
+            {"set": advice.setting}, {"project": advice.command, "simulate": advice.check}
+        )
     return lines
+
+
+def _detail_lines(
+    texts: Mapping[str, str | None], commands: Mapping[str, str | None]
+) -> list[Line]:
+    """Return an indented line for each text and each command that there is, after its label."""
+    return [
+        *(Line(f"    {label}: {text}") for label, text in texts.items() if text),
+        *(Line(f"    {label}: ", command=text) for label, text in commands.items() if text),
+    ]
 
 
 def all_advice(result: ProjectResult) -> list[Advice]:
@@ -127,8 +138,8 @@ def _failures_part(result: ProjectResult) -> Part:
     lines: list[Part] = [Line(f"where {result.fails[0].plan} fails rather than slows")]
     for failure in result.fails:
         lines.append(Line(f"  from {failure_size(failure)} ranks: {failure.what}"))
-        details = {"setting": failure.setting, "basis": failure.basis, "simulate": failure.command}
-        lines += [Line(f"    {label}: {text}") for label, text in details.items() if text]
+        details = {"setting": failure.setting, "basis": failure.basis}
+        lines += _detail_lines(details, {"simulate": failure.command})
     return lines
 
 

@@ -5,9 +5,12 @@ of the command's document.
 """
 
 import contextlib
+import sys
 from typing import NamedTuple
 
 import click
+
+from emucoll.harness.reflow import fit_for
 
 _REMARKS_KEY = __name__
 """The key under which click's context keeps the remarks of the running command."""
@@ -32,7 +35,7 @@ def remark(text: str, code: str = "reading") -> None:
     if Remark(code, text) not in printed:
         printed.append(Remark(code, text))
         with contextlib.suppress(OSError, ValueError):  # stderr may be closed
-            click.echo(f"WARNING {code}: {text}", err=True)
+            click.echo(fit_for(sys.stderr, f"WARNING {code}: {text}"), err=True)
 
 
 def has_remark(code: str) -> bool:

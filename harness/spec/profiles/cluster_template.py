@@ -3,8 +3,11 @@
 import json
 import os
 import textwrap
+from collections.abc import Callable
+from functools import partial
 
 from emucoll.harness.formatting import printable
+from emucoll.harness.reflow import fit_words
 from emucoll.harness.spec.profiles.cluster_keys import MAIN_KEYS, Key
 from emucoll.harness.spec.profiles.clusters import FOLDER, list_keys
 from emucoll.harness.spec.profiles.loader import Kind, Profile, Value, bundled_names, split_changes
@@ -18,14 +21,16 @@ _INTRODUCTION = (
 _RANGE_EXAMPLE = '{ value = "50us", low = "20us", high = "100us", source = "…" }'
 
 
-def make_template(profile: Profile) -> str:
+def make_template(profile: Profile, width: int | None = None) -> str:
     """Return a file that extends the cluster `profile`, with every key commented out. Prose begins
-    with two comment signs, so that the file stays valid whichever line is uncommented.
+    with two comment signs, so that the file stays valid whichever line is uncommented. `width` is
+    that of the terminal, if the file is shown on one.
     """
+    prose = partial(_prose, width=width)
     base, changes = split_changes(profile.name)
     if base not in bundled_names(FOLDER):
         base = os.path.abspath(base)  # the new file may be saved in any folder
-    lines = [*_prose(_INTRODUCTION), *_prose(_RANGE_EXAMPLE)]
+    lines = [*prose(_INTRODUCTION), *prose(_RANGE_EXAMPLE)]
     lines.append(f"extends = {_quote('+'.join([base, *changes]))}")
     lines.append('# text = "my cluster, in one line"')
     keys = list_keys()
@@ -36,11 +41,11 @@ def make_template(profile: Profile) -> str:
     for title, names in sections.items():
         lines += ["", f"## ---- {title} ----"]
         for name in names:
-            lines += ["", *_describe_key(name, keys[name], profile)]
+            lines += ["", *_describe_key(name, keys[name], profile, prose)]
     return "".join(f"{line}\n" for line in lines)
 
 
-def _describe_key(name: str, key: Key, profile: Profile) -> list[str]:
+def _describe_key(name: str, key: Key, profile: Profile, prose: Callable[[str], list[str]]) -> list[str]:
     """Return the lines of one key: its meaning, the origin of its value, and the setting."""
     if (value := profile.values.get(name)) is not None:
         origin = f"{'Assumption' if value.source is None else 'Source'}: {value.why}"
@@ -48,14 +53,14 @@ def _describe_key(name: str, key: Key, profile: Profile) -> list[str]:
             low, high = (_format(number, key.kind) for number in (value.low, value.high))
             origin = f"Range: {low} to {high}. {origin}"
         setting = f"{name} = {_to_toml(value, key.kind)}"
-        return [*_prose(key.meaning), *_prose(origin), f"# {setting}"]
+        return [*prose(key.meaning), *prose(origin), f"# {setting}"]
     if key.example is None:
-        return _prose(f"{name} is not set. {key.meaning}")
+        return prose(f"{name} is not set. {key.meaning}")
     is_number = key.kind in ("count", "number", "share")
     setting = f"{name} = {key.example if is_number else _quote(key.example)}"
     if key.needs is not None and key.needs not in profile.values:
-        return [*_prose(key.meaning), *_prose(f"Not set. With {key.needs}, you may add {setting}")]
-    return [*_prose(f"{key.meaning} Not set."), f"# {setting}"]
+        return [*prose(key.meaning), *prose(f"Not set. With {key.needs}, you may add {setting}")]
+    return [*prose(f"{key.meaning} Not set."), f"# {setting}"]
 
 
 def _to_toml(value: Value, kind: Kind) -> str:
@@ -77,5 +82,8 @@ def _quote(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)  # JSON's strings are TOML's, too
 
 
-def _prose(text: str) -> list[str]:
+def _prose(text: str, width: int | None) -> list[str]:
+    if width is not None:
+        # A word that gives up its indentation would end the comment.
+        return [f"## {line}" for line in fit_words(printable(text), width - len("## "))]
     return [f"## {line}" for line in textwrap.wrap(printable(text), _WIDTH - len("## "))]
