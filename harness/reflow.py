@@ -13,7 +13,7 @@ DEFAULT_COLUMNS, MIN_COLUMNS = 80, 30
 """The width of a terminal that does not report one, and the least width that text is fitted to."""
 _INDENTATION = re.compile(r"(?:#(?= ))? *")
 _WORD = re.compile(r"( *)(\S+)")
-_VALUE = r"(?:'[^']*'|\"[^\"]*\"|\S)+"
+_VALUE = r"(?:'[^']*'|\"[^\"]*\"|\S)++"
 """A word of the shell, which may have spaces within quotes."""
 _PHRASE = re.compile(
     rf"""( *)(

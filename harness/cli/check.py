@@ -12,6 +12,7 @@ from emucoll.harness.cli.decorator import QUIET, Invocation, Output, command, js
 from emucoll.harness.exit_codes import INTERRUPTED, OK, UNDECIDED, WRONG
 from emucoll.harness.results.schema import RunError, RunResult, failure_result
 from emucoll.harness.results.storage import check_file_writable, save_file
+from emucoll.harness.scaling.check.answer import render_short_check
 from emucoll.harness.scaling.check.report import (
     describe_gate,
     render_annotations,
@@ -117,7 +118,11 @@ def check(
     if verdict != "pass":
         result.ok, result.error = False, _explain_verdict(result, baseline_file)
     exit_code = _EXIT_CODE_BY_VERDICT[verdict]
-    return Output(result, render_check(result, list_passing), exit_code, stderr=annotations)
+    if invocation.wants_summary:
+        text = render_short_check(result, list_passing, has_baseline=baseline_file.exists())
+    else:
+        text = render_check(result, list_passing)
+    return Output(result, text, exit_code, stderr=annotations)
 
 
 def _save_reports(result: CheckResult, junit: str | None, markdown: str | None) -> None:

@@ -180,8 +180,9 @@ def run(
     if options["world"] == "loopback":
         start_fork_server()
     # These take long to import, and --help does not need them.
+    from emucoll.harness.resilience.ft.answer import render_short_ft
     from emucoll.harness.resilience.ft.artifacts import write_job_artifacts
-    from emucoll.harness.resilience.ft.report import render_ft, render_short_ft
+    from emucoll.harness.resilience.ft.report import render_ft
     from emucoll.harness.resilience.ft.run import run_job
     from emucoll.harness.resilience.ft.spec import expand_choices
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
@@ -221,6 +222,7 @@ def _compare_jobs(
     """Simulate several configurations of a job, and compare what failures would cost each of them
     on `gpus` GPUs (None: one per rank), at `failure_rate` failures per 1,000 node-days.
     """
+    from emucoll.harness.resilience.ft.answer import render_short_grid
     from emucoll.harness.resilience.ft.compare_choices import (
         FAILURES_PER_1000_NODE_DAYS,
         CostAssumptions,
@@ -232,7 +234,8 @@ def _compare_jobs(
         failure_rate = FAILURES_PER_1000_NODE_DAYS
     with allow_watching(invocation, out=None, has_stacks=False):
         comparison = compare(specs, CostAssumptions(gpus, failure_rate), invocation.progress)
-    return Output(comparison, render_grid(comparison), OK if comparison.ok else WRONG)
+    render = render_short_grid if invocation.wants_summary else render_grid
+    return Output(comparison, render(comparison), OK if comparison.ok else WRONG)
 
 
 _FUZZ_OPTIONS = [
@@ -253,13 +256,15 @@ def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) ->
     """Run small jobs in virtual time with one to three random faults each, and check that no step
     is lost or done twice, that states are equal, that the time adds up, and that the job ends.
     """
+    from emucoll.harness.resilience.ft.answer import render_short_fuzz
     from emucoll.harness.resilience.ft.fuzz import fuzz as run_fuzzer
     from emucoll.harness.resilience.ft.fuzz_case import make_fuzz_job
     from emucoll.harness.resilience.ft.report import render_fuzz
 
     look_in_working_folder()  # lets the user's own policy be imported from there
     result = run_fuzzer(make_fuzz_job(options), seeds, first_seed, invocation.progress)
-    return Output(result, render_fuzz(result), OK if result.ok else WRONG)
+    render = render_short_fuzz if invocation.wants_summary else render_fuzz
+    return Output(result, render(result), OK if result.ok else WRONG)
 
 
 _TORCHFT_OPTIONS = [

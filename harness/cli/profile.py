@@ -45,14 +45,15 @@ def profile(invocation: Invocation, **options: Any) -> Output:
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.cli.html_report.build import write_report
     from emucoll.harness.results.saving import is_saved, try_save
-    from emucoll.harness.scaling.profile.library import report as library_report
-    from emucoll.harness.scaling.profile.report import render_profile, render_short_profile
+    from emucoll.harness.scaling.profile.answer import render_short_profile
+    from emucoll.harness.scaling.profile.library.answer import render_short_library_profile
+    from emucoll.harness.scaling.profile.library.report import render_library_profile
+    from emucoll.harness.scaling.profile.report import render_profile
     from emucoll.harness.scaling.profile.run import profile as run_profile
 
     render, render_short = render_profile, render_short_profile
     if has_library:
-        render = library_report.render_library_profile
-        render_short = library_report.render_short_library_profile
+        render, render_short = render_library_profile, render_short_library_profile
     look_in_working_folder()  # lets the user's own module:name be imported from there
     result = ProfileResult(ok=False)  # filled in step by step, so that a failure leaves a part
 

@@ -37,10 +37,10 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     if options["world"] == "loopback" and options["library"] is None:
         start_fork_server()
     # Imported after the fork, so that workers do not inherit these modules.
+    from emucoll.harness.runtime.answer import render_short_run
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
     from emucoll.harness.runtime.repeat import check_repeats, run_repeatedly
     from emucoll.harness.runtime.report import render_run
-    from emucoll.harness.runtime.short_report import render_short_run
     from emucoll.harness.scaling.history.recorder import HistoryRecorder
 
     progress = invocation.progress

@@ -3,7 +3,7 @@ not suffice and their remedies, then the estimate.
 """
 
 from emucoll.harness.report.common import warning_notes
-from emucoll.harness.report.model import Line, Part, Table
+from emucoll.harness.report.model import Line, Part, Reworded, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.schema import DoctorResult
 from emucoll.harness.runtime.preflight.choose_layout import Layout, explain_blocking_limits
@@ -41,10 +41,13 @@ def _conclusion(result: DoctorResult, layout: Layout) -> Part:
         return [Line(line) for line in explain_blocking_limits(layout).splitlines()]
     estimate = result.estimate
     assert estimate is not None
-    verdict = "It fits."
+    verdict = Reworded("It fits.", "The run fits this machine.")
     if not layout.base.demand.has_groups:  # process groups are given for one number of ranks
         largest = layout.largest_that_fits
-        verdict = f"It fits; with the same flags -np {largest} is the most that would."
+        verdict = Reworded(
+            f"It fits; with the same flags -np {largest} is the most that would.",
+            f"The run fits this machine. With the same options, up to {largest:,} ranks would fit.",
+        )
     memory = f"{(estimate.memory_bytes or 0) / 2**30:.1f} GiB"
     if result.spec is not None and result.spec.program is not None:
         return [

@@ -202,13 +202,13 @@ def _repeat_lines(result: RunResult) -> list[str]:
             [repeat.library_cpu_s or 0.0 for repeat in result.repeats],
         )
     return [
-        f"total {median(totals):.4g} s, {describe_spread(totals)}",
-        *([] if result.program else [f"{name} {median(times):.4g} s, {describe_spread(times)}"]),
+        f"total {median(totals):.4g} s, {_describe_spread(totals)}",
+        *([] if result.program else [f"{name} {median(times):.4g} s, {_describe_spread(times)}"]),
         "all else describes the last run",
     ]
 
 
-def describe_spread(seconds: Sequence[float]) -> str:
+def _describe_spread(seconds: Sequence[float]) -> str:
     """Return the words that follow the median of several times: their range and deviation."""
     low, high = min(seconds), max(seconds)
     return f"median of {len(seconds)}: {low:.3g} to {high:.3g} s, stdev {stdev(seconds):.2g} s"
@@ -286,7 +286,7 @@ def _deliveries_table(gathers: Sequence[AllGather]) -> Part:
         blocks = gather.transfers, format_significant(gather.transfers_per_s)
         calls = gather.reads, gather.writes, format_significant(gather.blocks_per_read)
         rows.append((name, steps or None, *blocks, *calls, describe_flow(gather)))
-        if _is_partial(gather):
+        if is_partial(gather):
             text = f"only the first {steps} steps ran; nothing is extrapolated"
             notes.append(f"NOTE {gather.name}: {text}")
         if gather.note is not None:
@@ -301,7 +301,7 @@ def describe_flow(gather: AllGather) -> str | None:
     return " ".join(filter(None, (gather.flow, gather.frames))) or None
 
 
-def _is_partial(gather: AllGather) -> bool:
+def is_partial(gather: AllGather) -> bool:
     """Return whether only the first steps of the AllGather were run."""
     steps_run, all_steps = gather.steps, gather.of_steps
     return steps_run is not None and all_steps is not None and steps_run != all_steps
@@ -311,7 +311,7 @@ def _format_steps(gather: AllGather) -> str:
     """Return the number of steps that were run, and of how many if not all were."""
     if gather.steps is None:
         return ""
-    return f"{gather.steps} of {gather.of_steps}" if _is_partial(gather) else str(gather.steps)
+    return f"{gather.steps} of {gather.of_steps}" if is_partial(gather) else str(gather.steps)
 
 
 def _phases_table(result: RunResult) -> Table | None:

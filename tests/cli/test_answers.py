@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from emucoll.harness.reflow import fit
 from emucoll.harness.resilience.ett.answer import render_short_ett
 from emucoll.harness.resilience.ett.start_up import replica_spec
 from emucoll.harness.scaling.project.answer import render_short_project
@@ -40,19 +41,17 @@ def by_label(text: str) -> dict[str, str]:
     return {line[:9].strip(): line[9:] for line in joined.splitlines()}
 
 
-def test_the_answer_of_project_fits_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COLUMNS", "60")
-    text = render_short_project(PROJECTION)
-    *sentences, command = text.splitlines()
-    assert max(map(len, sentences)) <= 60
-    assert command.split()[:3] == ["next", "emucoll", "ett"]
+def test_the_answer_of_project_fits_the_terminal() -> None:
+    text = fit(render_short_project(PROJECTION), 60)
+    assert max(map(len, text.splitlines())) <= 60
+    assert "run: emucoll ett " in by_label(text)["next"]
     answer = by_label(text)
     assert "10 s (projected; 90% interval 8 s to 15 s)" in answer["time"]
     assert "86% of it in bootstrap" in answer["time"]
     assert answer["advice"] == "To save 2.5 s (25%), do less: A=1."
     assert "From about 4,100 ranks" in answer["limit"]
     assert "timeout=300" in answer["limit"]
-    assert "kernels, from logs of 16 ranks" in answer["carried"]
+    assert "kernels, taken from logs of 16 ranks" in answer["carried"]
     assert "--from-logs" in answer["left out"]
 
 
@@ -94,7 +93,7 @@ def test_the_last_line_of_project_is_a_working_command_of_ett(
     options = ("--plan", "pytorch-2.13", *JOB, "--group-barrier", "on", "--draws", 0, "--no-advice")
     shown = emucoll.on_terminal("project", *options, "--out", tmp_path).out.decode()
     assert shown.startswith("time ")
-    _, _, command, *flags = shlex.split(shown.splitlines()[-1])
+    _, command, *flags = shlex.split(shown.replace("\\\n", "").splitlines()[-1])
     assert command == "ett"
     (projected,) = json.loads((tmp_path / "result.json").read_text())["plans"]
     assert the_point(*flags).init_s == projected["total_s"]
@@ -181,7 +180,8 @@ def test_the_verdict_has_both_training_times(stall: str, verdict: str) -> None:
 
 def test_verbose_prints_on_a_terminal_what_a_pipe_gets(emucoll: Commands) -> None:
     flags = ("ett", "--profile", "ft-hsdp-98k", "--monte-carlo", 0)
-    assert emucoll.on_terminal(*flags, "-v").out == emucoll(*flags).out
+    shown = emucoll.on_terminal(*flags, "-v", env={"COLUMNS": "1000"}).out
+    assert shown.replace(b"#", b"").split() == emucoll(*flags).out.replace(b"#", b"").split()
 
 
 def test_a_sweep_names_its_smallest_failure_and_its_growth(

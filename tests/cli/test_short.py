@@ -1,6 +1,7 @@
 """The short answer on a terminal, repeats, doubling series, and a formation alone."""
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -8,46 +9,69 @@ import pytest
 from emucoll.api import UsageError, specs
 from emucoll.harness.spec.numbers import parse_counts
 from tests.cli.command import Commands
+from tests.cli.test_answers import by_label
+from tests.screen import run_on_terminal
 
-LABELS = ["ran", "time", "longest", "more"]
 VIRTUAL = ("--world", "virtual", "--cluster", "h100-roce-98k")
+JOB = ("--ranks-per-replica", 2, "--steps", 9, "--inject", "replica=1:kill@1s", *VIRTUAL)
 
 
-def labelled(shown: bytes) -> list[list[str]]:
-    """Return label and text of the lines that begin something."""
-    return [line.split(None, 1) for line in shown.decode().splitlines() if line[:1].strip()]
+def answer_of(emucoll: Commands, *arguments: object, **popen: Path) -> dict[str, str]:
+    return by_label(emucoll.on_terminal(*arguments, **popen).out.decode())
 
 
-def test_five_lines_and_then_the_warnings(emucoll: Commands) -> None:
-    lines = labelled(emucoll.on_terminal("run", "-np", 16, "--start-window", 3, "--workers", 2).out)
-    assert [label for label, _ in lines[:5]] == ["OK", *LABELS]
-    assert "240 blocks" in lines[0][1] and "16 ranks" in lines[1][1] and "measured" in lines[2][1]
-    assert {label for label, _ in lines[5:]} == {"WARNING"}
-    assert {text.partition(":")[0] for _, text in lines[5:]} >= {"start-window", "cut-through"}
+@pytest.mark.parametrize(
+    "nranks", [8, *(pytest.param(n, marks=pytest.mark.broad) for n in (256, 4096))]
+)
+def test_the_first_run_has_no_warning_and_no_process_ids(nranks: int) -> None:
+    screen = run_on_terminal([sys.executable, "-m", "emucoll", "run", "-np", str(nranks)], 100)
+    answer = by_label(screen.text)
+    assert list(answer) == ["OK", "ran", "time", "longest", "note", "more"]
+    assert f"{nranks * (nranks - 1):,} blocks" in answer["OK"] and "(measured)" in answer["time"]
+    assert "this machine's CPUs" in answer["note"] and "--allgather ring" in answer["note"]
 
 
-def test_verbose_has_the_tables(emucoll: Commands) -> None:
-    assert b"# Out of bounds values : 0 OK" in emucoll.on_terminal("run", "-np", 4, "-v").out
+def test_the_verdict_says_that_only_some_steps_ran(emucoll: Commands) -> None:
+    answer = answer_of(emucoll, "run", "-np", 16, "--steps", 3, "--start-window", 3, "--workers", 2)
+    assert "only 3 of the AllGather's 15 steps" in answer["OK"] and "48 blocks" in answer["OK"]
+    assert "connect at once" in answer["note"] and "WARNING" not in answer
+
+
+def test_verbose_has_the_tables_and_the_process_ids() -> None:
+    shown = run_on_terminal([sys.executable, "-m", "emucoll", "run", "-np", "4", "-v"], 100).text
+    assert "# Out of bounds values : 0 OK" in shown and "process ids: " in shown
 
 
 def test_a_failure_keeps_its_cause_and_remedy(emucoll: Commands) -> None:
     ended = emucoll.on_terminal("run", "-np", 8, "--inject", "rank=3:never-start", *VIRTUAL)
-    assert [label for label, _ in labelled(ended.out)[-5:]] == ["FAILED", *LABELS]
+    assert list(by_label(ended.out.decode()))[-3:] == ["FAILED", "ran", "more"]
     assert all(word in ended.out for word in (b"cause: injected", b"next: ", b"where ranks are"))
 
 
+def test_a_program_has_its_busiest_line(emucoll: Commands) -> None:
+    program = ("--program", "examples.find_neighbours:main")
+    busiest = answer_of(emucoll, "run", "-np", 8, *program, *VIRTUAL)["busiest"]
+    assert "find_neighbours.py:13" in busiest and "get there 64 times" in busiest
+
+
 def test_a_fault_tolerant_job(emucoll: Commands) -> None:
-    job = ("--replicas", 3, "--ranks-per-replica", 2, "--steps", 9, "--inject", "replica=1:kill@1s")
-    lines = dict(labelled(emucoll.on_terminal("ft", "run", *job, *VIRTUAL).out)[:5])
-    assert list(lines) == ["OK", *LABELS]
-    assert "simulated" in lines["time"] and "replica 1, most of it: detect" in lines["longest"]
+    answer = answer_of(emucoll, "ft", "run", "--replicas", 3, *JOB)
+    assert "9 steps despite 1 failure" in answer["OK"] and "(simulated)" in answer["time"]
+    assert "replica 1 " in answer["stall"] and "to count as dead" in answer["stall"]
+
+
+def test_the_best_choice_is_named_by_its_options(emucoll: Commands) -> None:
+    choices = ("--replicas", 3, "--heartbeat-timeout", "5s,1s")
+    answer = answer_of(emucoll, "ft", "run", *choices, *JOB)
+    assert "row 2, with --heartbeat-timeout 1s." in answer["verdict"]
+    assert answer["timeouts"].count("must exceed") == 4
 
 
 def test_the_profile_of_a_formation_alone(emucoll: Commands) -> None:
     sizes = ("-np", "4..64", "--target", 128, "--repeat", 1, "--no-sample")
-    lines = dict(labelled(emucoll.on_terminal("profile", *sizes, "--allgather", "none").out)[:5])
-    assert list(lines) == ["OK", *LABELS]
-    assert "tcpstore alone" in lines["ran"] and "bootstrap.ring" not in lines["longest"]
+    answer = answer_of(emucoll, "profile", *sizes, "--allgather", "none")
+    assert answer["verdict"].startswith("At 128 ranks, the bottleneck is ")
+    assert "tcpstore alone" in answer["ran"] and "bootstrap.ring" not in answer["verdict"]
 
 
 @pytest.mark.parametrize("world", [(), VIRTUAL], ids=["loopback", "virtual"])

@@ -214,5 +214,5 @@ def test_without_nvls_and_on_unequal_hosts(emucoll: Commands, tmp_path: Path) ->
 def test_the_terminals_summary_says_what_is_left_out(emucoll: Commands) -> None:
     flags = ("-np", 128, "--ranks-per-host", 1, "--library", debian_nccl())
     text = " ".join(emucoll.on_terminal("run", *flags).out.decode().split())
-    assert "NCCL 2.22.3 has initialized" in text and "one real rank among 128" in text
-    assert "cannot see the network, the root and the GPU" in text
+    assert "NCCL 2.22.3 initialized" in text and "one real rank among 128" in text
+    assert "leave out the network, the root and the GPU" in text

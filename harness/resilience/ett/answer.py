@@ -9,7 +9,7 @@ from emucoll.harness.report.answer import (
     join_words,
     render_statements,
 )
-from emucoll.harness.report.terminal import align
+from emucoll.harness.report.model import Table
 from emucoll.harness.resilience.ett.report import MAX_SIZES_SHOWN
 from emucoll.harness.resilience.ett.schema import EttPoint, EttResult
 from emucoll.harness.resilience.ett.spec import DEFAULT_PROFILE, EttSpec
@@ -63,7 +63,7 @@ def answer(result: EttResult, with_comparison: bool = False) -> list[Statement]:
     ]
     statements.append(Statement("verdict", _describe_verdict(point)))
     if with_comparison and len(result.points) > 1:
-        statements += [Statement("", line, is_command=True) for line in _comparison(result)]
+        statements += _comparison(result)
     if point.mtbf_s is None:
         return statements
     statements.append(Statement("restart", _describe_restart(point, spec, inputs)))
@@ -73,7 +73,8 @@ def answer(result: EttResult, with_comparison: bool = False) -> list[Statement]:
         best = changes[0]
         state = "Without" if point.isolation is None else "With"
         text = (
-            f"{state} fault tolerance, {_CHANGES[best.change]} helps most: it gives {best.ett:.1%}."
+            f"{state} fault tolerance, {_CHANGES[best.change]} helps most. It raises effective "
+            f"training time to {best.ett:.1%}."
         )
         statements.append(Statement("advice", text))
     return statements
@@ -170,12 +171,15 @@ def _source(entry: Input, spec: EttSpec) -> str:
             return f"{'assumed in ' if is_assumed else ''}profile {spec.profile}"
 
 
-def _comparison(result: EttResult) -> list[str]:
+def _comparison(result: EttResult) -> list[Statement]:
     """Return a table of both effective training times at each size and plan."""
-    rows = [["GPUs", "without", "with", ""]]
+    rows = []
     for point in result.points[:MAX_SIZES_SHOWN]:
         without, isolated = without_and_with(point)
         shares = f"{without:.1%}", "-" if isolated is None else f"{isolated:.1%}"
         rows.append([f"{point.n:,}", *shares, point.plan or ""])
     omitted = len(result.points[MAX_SIZES_SHOWN:])
-    return align(rows, left=(3,), prefix="") + ([f"and {omitted} more"] if omitted else [])
+    head = ("GPUs", "without fault tolerance", "with it", "")
+    table = Table(head, rows, text_columns=0, extra_text_columns=("",))
+    more = f"--json has {pluralize(omitted, 'more row')}." if omitted else ""
+    return [Statement("", "", table=table), Statement("", more)]

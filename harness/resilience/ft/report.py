@@ -2,14 +2,13 @@
 one row of data, such as a failure.
 """
 
-from msgspec.structs import asdict, astuple
+from msgspec.structs import astuple
 
 from emucoll.harness.formatting import (
     format_number,
     format_or_dash,
     pluralize,
     printable,
-    short_seconds,
 )
 from emucoll.harness.report.common import saved_line, warning_notes
 from emucoll.harness.report.failure import failure_lines
@@ -25,7 +24,6 @@ from emucoll.harness.resilience.ft.schema import (
     ViewMembers,
 )
 from emucoll.harness.resilience.ft.spec import FtSpec, format_fault
-from emucoll.harness.runtime.short_report import UNKNOWN, render_short
 from emucoll.harness.spec.units import format_time
 
 _MAX_VIEWS_SHOWN = 12
@@ -65,31 +63,7 @@ def render_ft(result: FtResult) -> str:
     )
 
 
-def render_short_ft(result: FtResult) -> str:
-    """Return the five-line summary of a fault-tolerant job, for a terminal. It says whether the job
-    worked, what ran, how much time it took, and which stall was the longest.
-    """
-    spec = result.spec
-    assert spec is not None, "a job that has begun has a spec"
-    time, longest = "no step was kept", UNKNOWN
-    if result.wall_s is not None:  # at least one step was committed
-        trained = f"{result.ett or 0:.1%} of it trained"
-        time = f"{short_seconds(result.wall_s)} ({result.kind}), {trained}"
-        longest = "no stall: no replica was lost"
-    if result.failures:
-        worst = max(result.failures, key=lambda failure: failure.stall_s)
-        longest = f"a stall of {short_seconds(worst.stall_s)} for replica {worst.replica}"
-        if worst.stall_s:
-            seconds_by_cause = asdict(worst.parts)
-            longest += f", most of it: {max(seconds_by_cause, key=seconds_by_cause.__getitem__)}"
-    failures = pluralize(len(result.failures), "failure")
-    worked = f"{result.steps} steps through {failures}; states equal, no wrong sum"
-    ran = f"{_describe_size(spec)}, policy {spec.policy}"
-    # `worked` is shown only if the job was ok, which implies equal states and right sums.
-    return render_short(result, worked=worked, ran=ran, time=time, longest=longest)
-
-
-def _describe_size(spec: FtSpec) -> str:
+def describe_size(spec: FtSpec) -> str:
     return f"{pluralize(spec.replicas, 'replica')} of {pluralize(spec.ranks_per_replica, 'rank')}"
 
 
@@ -98,7 +72,7 @@ def _header(result: FtResult, spec: FtSpec) -> list[str]:
     states = "equal" if result.states_equal else "DIFFERENT"
     until = "" if result.steps == spec.steps else " until the job ended"
     return [
-        f"fault-tolerant job: {_describe_size(spec)}, {result.steps} of {spec.steps} steps of "
+        f"fault-tolerant job: {describe_size(spec)}, {result.steps} of {spec.steps} steps of "
         f"{format_time(spec.step_time_s)}, policy {printable(spec.policy)}",
         f"{result.wall_s:.3f} s{until}, of which {result.ett or 0:.1%} trained; "
         f"{pluralize(result.epochs or 0, 'epoch')}, states {states}, {result.wrong} wrong sums",
@@ -199,11 +173,11 @@ def render_grid(result: GridResult) -> str:
     for bound in result.musts:  # the lower bounds of the timeouts
         advice.append(f"{bound.timeout} must exceed {format_time(bound.exceed_s)}: {bound.because}")
     saved = None if spec.out is None else saved_line(result, spec.out)
-    table = _choices_table(result.rows)
+    table = choices_table(result.rows)
     return render_text(header, table, errors, warning_notes(result), advice, saved)
 
 
-def _choices_table(choices: list[GridRow]) -> Table:
+def choices_table(choices: list[GridRow]) -> Table:
     """Return a row for each choice. The quorum timeout has a column only if it varies."""
     timeouts = ["join", "heartbeat", "collective"]
     if len({choice.quorum_timeout_s for choice in choices}) > 1:

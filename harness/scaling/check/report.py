@@ -58,7 +58,18 @@ def _code_block(text: str | None) -> str:
 
 def _gate_details(result: CheckResult, show_passed: bool = False) -> list[Table | Notes | None]:
     """Return a table of the gates that do not pass (or of all), their notes, and the warnings."""
-    gates = [gate for gate in result.gates if show_passed or gate.verdict != "pass"]
+    gates = listed_gates(result, show_passed)
+    notes = Notes([(gate.name, gate.note) for gate in gates if gate.note])
+    return [gates_table(gates).unless_empty(), notes, warning_notes(result)]
+
+
+def listed_gates(result: CheckResult, show_passed: bool) -> list[GateResult]:
+    """Return the gates that do not pass, or all of them."""
+    return [gate for gate in result.gates if show_passed or gate.verdict != "pass"]
+
+
+def gates_table(gates: Sequence[GateResult]) -> Table:
+    """Return a row for each gate, with both sides' values and the verdict."""
     head = ("gate", "what", "ranks", "base", "candidate", "allowed", "ratio", "verdict")
     rows = []
     for gate in gates:
@@ -69,9 +80,8 @@ def _gate_details(result: CheckResult, show_passed: bool = False) -> list[Table 
             ratio += f" ({gate.low:.3g}-{gate.high:.3g})"
         # `gate.of` names the runs that the gate was applied to.
         rows.append((gate.metric, gate.of, gate.nranks, *values, ratio, gate.verdict))
-    notes = Notes([(gate.name, gate.note) for gate in gates if gate.note])
     # The first two columns hold words, and are aligned to the left.
-    return [Table(head, rows, text_columns=2).unless_empty(), notes, warning_notes(result)]
+    return Table(head, rows, text_columns=2)
 
 
 def _format_value(gate: GateResult, value: float | str | None) -> str:

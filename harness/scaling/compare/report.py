@@ -5,11 +5,12 @@ a pull request.
 from collections import Counter
 from collections.abc import Sequence
 
-from emucoll.harness.formatting import format_or_dash, format_quantity, printable
+from emucoll.harness.formatting import format_or_dash, format_quantity, pluralize, printable
+from emucoll.harness.report.answer import join_words
 from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.failure import failure_lines
 from emucoll.harness.report.markdown import render_summary
-from emucoll.harness.report.model import Table
+from emucoll.harness.report.model import Reworded, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.program_lines import LineChange, name_line
 from emucoll.harness.scaling.compare.schema import CompareResult, Row
@@ -36,7 +37,7 @@ def render_differences(result: CompareResult) -> str:
         [f"{side.role} {printable(side.names[0])}: {side.text}" for side in result.operands],
         # The mark, the metric and what was run are words, and are aligned to the left.
         Table(("", *_HEADINGS), rows, text_columns=3).unless_empty(),
-        f"{_count_verdicts(result.rows)} (--json lists all)" if result.rows else None,
+        _verdict(result.rows) if result.rows else None,
         *_lines_tables(result),
         warning_notes(result),
         failure_lines(result),
@@ -84,6 +85,21 @@ def _count_verdicts(rows: Sequence[Row]) -> str:
     wording = {"noise": "too noisy to tell", "one-sided": "on one side alone"}
     verdicts = [verdict for verdict in (*_MARKS, "one-sided") if counts[verdict]]
     return ", ".join(f"{counts[verdict]} {wording.get(verdict, verdict)}" for verdict in verdicts)
+
+
+def _verdict(rows: Sequence[Row]) -> Reworded:
+    """Return how many metrics have each verdict, on a terminal as sentences."""
+    counts = Counter("one-sided" if _is_one_sided(row) else row.verdict for row in rows)
+    changes = [f"{word} in {counts[word]:,}" for word in _SIGNIFICANT_VERDICTS if counts[word]]
+    metrics = pluralize(len(rows), "metric")
+    text = f"The candidate is {join_words(changes)} of {metrics}."
+    if not changes:
+        text = f"The candidate is not clearly better or worse in any of {metrics}."
+    if counts["noise"]:
+        text += f" The measurements are too noisy to judge {counts['noise']:,} of them."
+    if counts["one-sided"]:
+        text += f" Only one side has a value for {counts['one-sided']:,} of them."
+    return Reworded(f"{_count_verdicts(rows)} (--json lists all)", f"{text} --json lists them all.")
 
 
 def _is_one_sided(row: Row) -> bool:

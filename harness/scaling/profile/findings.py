@@ -84,7 +84,7 @@ findings about time are by their share of the time.
 _LIMITS_PER_RANK = {"memory": MAX_BYTES_PER_RANK, "connections": MAX_CONNECTIONS_PER_RANK}
 MIN_SUPERLINEAR_EXPONENT = 1.4
 """The exponent above which the memory or connections of all ranks grow faster than their number."""
-_REAL_SERVER_OPTIONS = {"root": "--root libnccl", "store": "--store torch"}
+REAL_SERVER_OPTIONS = {"root": "--root libnccl", "store": "--store torch"}
 """The option that runs the real server in place of emucoll's own."""
 
 
@@ -386,9 +386,9 @@ def _explain(
     name = phase if bottleneck is None else f"{bottleneck.name} ({phase})"
     resource = _describe_resource(entity, finding.resource, activity)
     sentences = [f"{name}, {resource}: {describe_amounts(evidence, finding, n, amount)}"]
-    is_python_server = entity in _REAL_SERVER_OPTIONS and entity not in spec.real_servers
+    is_python_server = entity in REAL_SERVER_OPTIONS and entity not in spec.real_servers
     if finding.kind == "measured" and is_python_server:
-        option = _REAL_SERVER_OPTIONS[entity]
+        option = REAL_SERVER_OPTIONS[entity]
         sentences.append(f"It is emucoll's own, in Python: {option} measures the real one")
     if key_bottleneck is not None:
         others = ", as others were" if key_bottleneck is MANY_KEYS else ""

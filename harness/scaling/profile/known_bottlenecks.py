@@ -36,6 +36,7 @@ ONE_ROOT = Bottleneck(
     "one root serves everybody in turn",
     "several roots (+multiroot), or a ring through a TCPStore (ncclx)",
 )
+COLLECTING_ROOT = ONE_ROOT._replace(fix=f"eager forwarding (NCCL 2.23 and later), {ONE_ROOT.fix}")
 SEVERAL_ROOTS = Bottleneck(
     "a root serves its ranks in turn", "fewer ranks a root, or a ring through a TCPStore (ncclx)"
 )
@@ -75,7 +76,7 @@ RETRIES = Bottleneck(
     "ranks try again and again", "waiting for a key instead of polling, or add instead of a race"
 )
 STORE_OF_PROGRAM = STORE._replace(fix="fewer requests of each rank, or one client for each host")
-_SUPERLINEAR_TRAFFIC = {
+SUPERLINEAR_TRAFFIC = {
     "requests": Bottleneck(
         "each rank's requests grow with the ranks",
         "a counter and one key to wait for, or one multi_get in place of many gets",
@@ -85,6 +86,13 @@ _SUPERLINEAR_TRAFFIC = {
     ),
     "connections": CONNECTIONS._replace(fix="a ring or a tree, or connecting when needed"),
 }
+
+FEWER_MESSAGES = "fewer messages that wait for each other, fewer peers, or fewer bytes from one rank"
+"""What avoids the bottleneck of an AllGather that is a coroutine."""
+BOTH_WAYS = "both ways round (NCCL 2.28.7 and later)"
+FEWER_RINGS = "fewer of them"
+WITHOUT_SIZES = "without the sizes"
+"""The three things that may avoid the bottleneck of ring AllGathers."""
 
 STEEP_EXPONENT = 1.5
 """The exponent of CPU over ranks above which a loop within a loop is likely."""
@@ -104,14 +112,13 @@ def ring_bottleneck(gathers: Sequence[Gather], n: int) -> Bottleneck:
     AllGathers do not use yet. The first takes longest; if it is a coroutine, it is named instead.
     """
     if gathers and gathers[0].is_coroutine:
-        fix = "fewer messages that wait for each other, fewer peers, or fewer bytes from one rank"
-        return Bottleneck(f"the messages of {gathers[0].schedule.name}", fix)
+        return Bottleneck(f"the messages of {gathers[0].schedule.name}", FEWER_MESSAGES)
     schedules = [gather.formulas for gather in gathers if not gather.is_coroutine]
-    fixes = ["fewer of them"]
+    fixes = [FEWER_RINGS]
     if not all(both_ways(schedule, n, schedule.rounds(n)) for schedule in schedules):
-        fixes.insert(0, "both ways round (NCCL 2.28.7 and later)")
+        fixes.insert(0, BOTH_WAYS)
     if any(schedule.frames == "sized" for schedule in schedules):  # a size precedes each block
-        fixes.append("without the sizes")
+        fixes.append(WITHOUT_SIZES)
     return Bottleneck("the step chain of ring AllGathers", ", ".join(fixes))
 
 
@@ -141,7 +148,7 @@ def bottleneck_of_line(
     if 2 * call.retries > call.calls:
         return RETRIES
     if is_superlinear:
-        return _SUPERLINEAR_TRAFFIC[resource]
+        return SUPERLINEAR_TRAFFIC[resource]
     return STORE_OF_PROGRAM if entity == "store" else None
 
 
@@ -175,7 +182,7 @@ def find_bottleneck(query: BottleneckQuery, plan: Plan, nroots: int) -> Bottlene
         return SEVERAL_ROOTS
     # A root that "collects" answers no rank before all have checked in.
     if bottleneck is ONE_ROOT and plan.formation.check_in.collects:
-        return ONE_ROOT._replace(fix=f"eager forwarding (NCCL 2.23 and later), {ONE_ROOT.fix}")
+        return COLLECTING_ROOT
     # CPU that grows this steeply suggests a loop within a loop.
     is_steep = query.resource == "cpu" and query.min_exponent > STEEP_EXPONENT
     if bottleneck is STORE and is_steep:

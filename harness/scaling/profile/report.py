@@ -2,14 +2,12 @@
 
 from collections.abc import Sequence
 
-from emucoll.harness.formatting import format_or_dash, format_quantity, printable, short_seconds
+from emucoll.harness.formatting import format_or_dash, format_quantity, printable
 from emucoll.harness.report.common import saved_line, warning_notes
 from emucoll.harness.report.model import Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.analysis.growth import TERMS
-from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.storage import REPORT_FILE
-from emucoll.harness.runtime.short_report import UNKNOWN, render_short
 from emucoll.harness.scaling.profile.schema import (
     SOCKETS_ONLY,
     UNITS,
@@ -59,30 +57,6 @@ def render_profile(result: ProfileResult) -> str:
         f"What this cannot tell: {describe_limits(result)}",
         saved_line(result, None if spec is None else spec.out, report=REPORT_FILE),
     )
-
-
-def render_short_profile(result: ProfileResult) -> str:
-    """Return the five-line summary of a profile, for a terminal."""
-    spec, verdict, fastest = result.spec, result.verdict, result.fastest_growing
-    assert spec is not None, "a profile that has begun has a spec"
-    # Each of these is one line: the outcome, the time at the target, and what takes longest.
-    worked, time, longest = "", UNKNOWN, UNKNOWN
-    if verdict is not None:
-        worked = f"the bottleneck: {verdict.entity}, {verdict.phase}, {verdict.resource}"
-        longest = verdict.text
-    if result.total_at_target_s is not None:
-        # `whole_at_target_s` is the simulated total plus any measured CPU that the simulation
-        # lacks. With such CPU in it, the time is no longer purely simulated.
-        whole_s = result.whole_at_target_s or result.total_at_target_s
-        is_simulated = is_target_simulated(result) and whole_s == result.total_at_target_s
-        kind = "simulated" if is_simulated else "projected"
-        time = f"{short_seconds(whole_s)} for {spec.target:,} ranks on {spec.cluster} ({kind})"
-    elif is_sockets_only(result):
-        time = "not known: virtual time is not possible, so the answer is from sockets alone"
-    sizes = f"{min(spec.n):,} to {max(spec.n):,} ranks"
-    ran = f"{sizes}, {spec.label}, {len(spec.n)} sizes × {spec.repeat}"
-    caveats = [] if fastest is None else [RunWarning(code="grows-faster", text=fastest.text)]
-    return render_short(result, worked=worked, ran=ran, time=time, longest=longest, caveats=caveats)
 
 
 def _verdict_sentences(result: ProfileResult) -> list[str]:

@@ -13,7 +13,7 @@ from emucoll.harness.report.answer import (
     join_words,
     render_statements,
 )
-from emucoll.harness.report.terminal import align
+from emucoll.harness.report.model import Table
 from emucoll.harness.results.storage import PROJECTION_FILE
 from emucoll.harness.scaling.project.command_lines import ett_command
 from emucoll.harness.scaling.project.report import failure_size
@@ -46,7 +46,7 @@ def answer(result: ProjectResult, with_comparison: bool = False) -> list[Stateme
     statements += [_describe_limit(plan, failure) for failure in reached[:1]]
     statements.append(Statement("time", _describe_time(result, plan, fails=bool(reached))))
     if with_comparison and len(result.plans) > 1:
-        statements += [Statement("", line, is_command=True) for line in _comparison(result)]
+        statements.append(Statement("", "", table=_comparison(result)))
     for index, advice in enumerate(result.advice[:_MAX_ADVICE]):
         statements.append(Statement("" if index else "advice", _describe_advice(advice, plan)))
     if result.fails and not reached:
@@ -80,7 +80,7 @@ def _describe_time(result: ProjectResult, plan: ProjectedPlan, fails: bool) -> s
     return text
 
 
-def _comparison(result: ProjectResult) -> list[str]:
+def _comparison(result: ProjectResult) -> Table:
     """Return a table of the totals, with the more numerous of plans and sizes as its rows."""
     totals = {(plan.name, plan.n): format_duration(plan.total_s) for plan in result.plans}
     names = list(dict.fromkeys(plan.name for plan in result.plans))
@@ -91,18 +91,18 @@ def _comparison(result: ProjectResult) -> list[str]:
     ]
     if len(sizes) > max(5, len(names)):
         rows = list(zip(*rows, strict=True))
-    return align(rows, prefix="")
+    return Table(rows[0], rows[1:])
 
 
 def _describe_advice(advice: Advice, plan: ProjectedPlan) -> str:
     saving = f"{format_duration(advice.saves_s)} ({advice.saves_s / plan.total_s:.0%})"
     is_brief = len(advice.setting) <= _MAX_SETTING_CHARACTERS
-    how = f": {advice.setting.rstrip('.')}" if is_brief else " (the tables say how)"
+    how = f": {advice.setting.rstrip('.')}" if is_brief else " (the full report explains how)"
     return f"To save {saving}, {advice.change}{how}."
 
 
 def _describe_limit(plan: ProjectedPlan, failure: Failure) -> Statement:
-    cause = f"{failure.what.rstrip('.')}; raise {failure.setting}"
+    cause = f"{failure.what.rstrip('.')}. To avoid that, raise {failure.setting}"
     since = f"from {failure_size(failure)} ranks on"
     if failure.from_n > plan.n:
         return Statement("limit", as_sentence(f"{since}, {cause}"))
@@ -115,14 +115,22 @@ def _describe_coverage(result: ProjectResult) -> list[Statement]:
     statements = []
     if result.carried:
         timed = [phase for phase in result.carried if phase.measured_s] or result.carried
-        names = join_words(list(dict.fromkeys(phase.name for phase in timed)))
+        names = _name_phases(list(dict.fromkeys(phase.name for phase in timed)))
         logged_n = result.carried[0].measured_n
         source = f"logs of {pluralize(logged_n, 'rank')}" if logged_n else "the cluster's file"
-        statements.append(Statement("carried", f"It includes {names}, from {source}."))
+        text = f"The time includes the {names}, taken from {source}."
+        statements.append(Statement("carried", text))
     if result.left_out:
-        text = f"It leaves out {join_words(result.left_out)}; calibrate --from-logs measures them."
+        text = (
+            f"The time does not include NCCL's {_name_phases(result.left_out)}. Use `emucoll "
+            "calibrate --from-logs` to add what a real job has logged."
+        )
         statements.append(Statement("left out", text))
     return statements
+
+
+def _name_phases(names: Sequence[str]) -> str:
+    return f"{'phase' if len(names) == 1 else 'phases'} {join_words(names)}"
 
 
 def next_question(result: ProjectResult) -> list[Statement]:
@@ -136,4 +144,5 @@ def next_question(result: ProjectResult) -> list[Statement]:
     command = ett_command(replace(spec, plan=(plan.name,), n=(plan.n,)))
     if command is None or any(failure.from_n <= plan.n for failure in result.fails):
         return []
-    return [Statement("next", command, is_command=True)]
+    question = "To see whether fault tolerance is worth it for this job, run:"
+    return [Statement("next", question), Statement("", command, is_command=True)]

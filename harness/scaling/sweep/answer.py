@@ -27,6 +27,12 @@ from emucoll.harness.spec.series import series_key, series_names
 _MAX_SERIES_NAMED = 4
 _TIME, _LIBRARY_CPU = "total_s", "library.cpu_s"
 """The metric that the answer is about: of emulated runs, and of a real library's."""
+_PLAIN_WARNINGS = {
+    "saturated": "This machine's CPUs limited some runs, so their times are not those of a "
+    "cluster. Compare their CPU times and their counts instead.",
+    "others-kept": "The directory also has other runs, which this result leaves out. To include "
+    "them, add their sizes and their --repeat to the command.",
+}
 _MIN_LEAD = 0.5
 """By how much another metric's exponent must exceed that of the time for it to be named."""
 
@@ -37,9 +43,10 @@ def render_short_sweep(result: SweepResult) -> str:
     out = result.spec.out
     statements = answer(result)
     if is_saved(result):
-        text = f"The runs are in {out}; emucoll runs --in {shlex.quote(out)} lists them."
+        text = f"The runs are in {out}. To list them, run `emucoll runs --in {shlex.quote(out)}`."
         statements.append(Statement("kept", text))
-    return render_statements([*statements, *closing_statements(result, out, SWEEP_CHART_FILE)])
+    closing = closing_statements(result, out, SWEEP_CHART_FILE, plain_texts=_PLAIN_WARNINGS)
+    return render_statements([*statements, *closing])
 
 
 def answer(result: SweepResult) -> list[Statement]:

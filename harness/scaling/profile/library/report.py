@@ -9,16 +9,13 @@ from emucoll.harness.formatting import (
     format_metric,
     format_or_dash,
     pluralize,
-    printable,
     short_seconds,
 )
 from emucoll.harness.report.common import saved_line, warning_notes
 from emucoll.harness.report.model import Line, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.saving import is_saved
-from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.storage import REPORT_FILE
-from emucoll.harness.runtime.short_report import UNKNOWN, render_short
 from emucoll.harness.scaling.profile.findings import MIN_FINDING_SHARE
 from emucoll.harness.scaling.profile.library.spec import gpus_per_host
 from emucoll.harness.scaling.profile.report import format_exponent, format_growth, largest_first
@@ -39,28 +36,8 @@ def render_library_profile(result: ProfileResult) -> str:
         *growth_tables(result),
         warning_notes(result),
         f"What this cannot tell: {describe_caveat(spec)}",
-        [*map(Line, next_steps(result)), saved_line(result, spec.out, report=REPORT_FILE)],
+        [*_next_step_lines(result), saved_line(result, spec.out, report=REPORT_FILE)],
     )
-
-
-def render_short_library_profile(result: ProfileResult) -> str:
-    """Return the five-line summary, for a terminal."""
-    spec, verdict, prediction = result.spec, result.verdict, result.prediction
-    assert spec is not None and prediction is not None, "a failed run leaves nothing to summarize"
-    worked, longest = "", UNKNOWN
-    if verdict is not None:
-        name = verdict.function or f"the timer {verdict.phase}"
-        worked, longest = f"the bottleneck: {name}, {verdict.law}", verdict.text
-    caveats = [RunWarning(code="extrapolated", text=f"this cannot see {describe_caveat(spec)}")]
-    summary = render_short(
-        result,
-        worked=worked,
-        ran=describe_runs(result),
-        time=f"{_with_range(prediction)} of CPU for a rank among {prediction.n:,} (predicted)",
-        longest=longest,
-        caveats=caveats,
-    )
-    return summary + "".join(f"{printable(step)}\n" for step in next_steps(result))
 
 
 def describe_runs(result: ProfileResult) -> str:
@@ -102,17 +79,26 @@ def describe_caveat(spec: ProfileSpec) -> str:
 
 
 def next_steps(result: ProfileResult) -> list[str]:
-    """Return the commands that measure the target itself, and that use the saved plan."""
+    """Return each of `next_commands` after its purpose."""
+    return [line.text + line.command for line in _next_step_lines(result)]
+
+
+def _next_step_lines(result: ProfileResult) -> list[Line]:
+    return [Line(f"{purpose}: ", command=line) for purpose, line in next_commands(result).items()]
+
+
+def next_commands(result: ProfileResult) -> dict[str, str]:
+    """Return by their purpose the commands that measure the target, and that use the saved plan."""
     spec = result.spec
     assert spec is not None and spec.library is not None
     hosts = "" if spec.ranks_per_host is None else f" --ranks-per-host {spec.ranks_per_host}"
     whole_hosts = spec.target - spec.target % gpus_per_host(spec)  # `run` takes nothing else
     run = f"emucoll run -np {whole_hosts} --library {shlex.quote(spec.library)}{hosts}"
-    steps = [f"To measure the target itself: {run}"]
+    commands = {"To measure the target itself": run}
     if spec.save_plan is not None and is_saved(result):
         plan = f"--plan {shlex.quote(spec.save_plan)} -np {spec.target} --cluster {spec.cluster}"
-        steps.append(f"To add the network to the saved plan: emucoll project {plan}")
-    return steps
+        commands["To add the network to the saved plan"] = f"emucoll project {plan}"
+    return commands
 
 
 def growth_tables(result: ProfileResult) -> list[Table]:

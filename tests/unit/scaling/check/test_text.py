@@ -4,11 +4,13 @@ Markdown in which names stay names.
 
 from xml.etree import ElementTree
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunError, RunWarning
+from emucoll.harness.scaling.check.answer import render_short_check
 from emucoll.harness.scaling.check.report import (
     render_annotations,
     render_check,
@@ -93,3 +95,21 @@ def test_no_control_character_reaches_a_terminal() -> None:
     for text in (render_check(result), render_annotations(result)):
         assert "\x1b" not in text
         assert not [line for line in text.splitlines() if line.startswith("::error::")]
+
+
+@pytest.mark.parametrize(
+    ("verdict", "sentence", "advice"),
+    [
+        ("pass", "PASSED The change passes all 2 gates.", None),
+        ("fail", "FAILED The change fails 1 of 2 gates.", "a new baseline with --update."),
+        ("inconclusive", "too noisy to decide 1 of 2 gates.", "--inconclusive fail."),
+    ],
+)
+def test_a_terminal_gets_the_verdict_as_a_sentence(
+    verdict: CheckVerdict, sentence: str, advice: str | None
+) -> None:
+    result = checked("a.toml", gate("a", verdict), gate("b", "pass"))
+    result.ok, result.verdict = verdict == "pass", verdict
+    words = " ".join(render_short_check(result, show_passed=False, has_baseline=True).split())
+    assert sentence in words
+    assert " next " not in words if advice is None else words.endswith(advice)

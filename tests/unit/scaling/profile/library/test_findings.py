@@ -17,12 +17,12 @@ from msgspec.structs import replace
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import Library
 from emucoll.harness.scaling.profile.library.findings import analyse
+from emucoll.harness.scaling.profile.library.answer import render_short_library_profile
 from emucoll.harness.scaling.profile.library.measure import RankRun, Runs
 from emucoll.harness.scaling.profile.library.plan import library_plan
 from emucoll.harness.scaling.profile.library.prediction import function_series, predict
 from emucoll.harness.scaling.profile.library.report import (
     render_library_profile,
-    render_short_library_profile,
 )
 from emucoll.harness.scaling.profile.library.stacks import KERNEL, NO_CALLER, Stack
 from emucoll.harness.scaling.profile.schema import ProfileResult
@@ -115,6 +115,12 @@ def test_the_text_begins_with_the_verdict_and_names_what_it_cannot_see() -> None
     for shown in (text.replace("#", ""), render_short_library_profile(result)):
         words = " ".join(shown.split())
         assert "left the cache" in words and "run -np 98304 --library 'my nccl.a'" in words
+
+
+def test_the_short_answer_names_the_function_its_caller_and_the_remedy() -> None:
+    words = " ".join(render_short_library_profile(profile_of(five_sizes())).split())
+    assert "is the function ncclBuildRings, which ncclTopoPostset calls" in words
+    assert "grows as n²" in words and "remedy Use a bitmap" in words
 
 
 def test_without_samples_the_verdict_is_a_timer() -> None:
