@@ -29,7 +29,7 @@ cluster = "h100-roce-16k"
 
 [[gates]]
 exact = ["ranks.messages"]
-at_most = 10
+at-most = 10
 """
 QUICK = [
     f"{RUN} --plan nccl-2.27.7 --steps 2 -v",
