@@ -4,9 +4,9 @@ python -m benchmarks.million
 """
 
 from emucoll.errors import PreflightRefused
+from emucoll.harness.report.terminal import text_lines
 from emucoll.harness.runtime.launch.placement import Distribution, distribute
 from emucoll.harness.runtime.launch.probe import read_software
-from emucoll.harness.report.terminal import text_lines
 from emucoll.harness.runtime.launch.report import distribution_table
 from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.rpc.host_messages import HostFacts

@@ -16,7 +16,7 @@ _WORD = re.compile(r"( *)(\S+)")
 _VALUE = r"(?:'[^']*'|\"[^\"]*\"|\S)++"
 """A word of the shell, which may have spaces within quotes."""
 _PHRASE = re.compile(
-    rf"""( *)(
+    rf"""(\ *)(
         \S*emucoll\ [a-z]+(?:\ {_VALUE})?(?:\ --?[a-z]\S*(?:\ (?!-){_VALUE})?)+
         | emucoll\ (?:show|report)\ {_VALUE}
         | sysctl\ -w\ {_VALUE}

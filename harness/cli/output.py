@@ -90,7 +90,9 @@ def finish(result: Document, text: str, as_json: bool, exit_code: int) -> NoRetu
     take the whole output.
     """
     add_remarks(result)
-    document = to_json(result) if as_json else fit_for(sys.stdout, text).encode(errors="backslashreplace")
+    document = (
+        to_json(result) if as_json else fit_for(sys.stdout, text).encode(errors="backslashreplace")
+    )
     if not _emit_interruptibly(document):
         write_stderr(render_failure(failure_result("interrupted while the result was printed")))
         exit_code = INTERRUPTED

@@ -55,7 +55,9 @@ def _render_summary(result: ReportResult) -> str:
     first = result.sections.index("picture") if "picture" in result.sections else 0
     above = f", below {', '.join(result.sections[:first])}" if first else ""
     contents = Line(f"shows {', '.join(result.sections[first:])}{above}")
-    lines.append(Reworded(contents, f"The report has these sections: {', '.join(result.sections)}."))
+    lines.append(
+        Reworded(contents, f"The report has these sections: {', '.join(result.sections)}.")
+    )
     for section in result.missing:
         lines.append(Line(f"MISSING {section.what}: {section.why}; {section.next}"))
     lines += [Line(f"beside it: {file}") for file in result.beside]

@@ -7,7 +7,18 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from emucoll.harness.formatting import format_bytes, format_count, format_gib, format_seconds
-from emucoll.harness.report.model import Block, Folded, Indented, Line, Notes, Part, Reworded, Section, Table, Text
+from emucoll.harness.report.model import (
+    Block,
+    Folded,
+    Indented,
+    Line,
+    Notes,
+    Part,
+    Reworded,
+    Section,
+    Table,
+    Text,
+)
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document, Library

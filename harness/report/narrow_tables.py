@@ -4,7 +4,7 @@ Long cells are wrapped. If that is not enough, the columns are divided among sev
 all begin with the columns that name a row.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from itertools import zip_longest
 
 from emucoll.harness.reflow import fit_line, fit_words
@@ -16,10 +16,10 @@ _MIN_WRAPPED_WIDTH = 20
 
 
 def divide_columns(
-    head: Sequence[Sequence[str]], rows: Sequence[Sequence[str]], room: int
+    head: Sequence[Sequence[str]], rows: Sequence[Sequence[str]], left: Container[int], room: int
 ) -> list[dict[int, int]] | None:
     """Return for each table the width of its columns, by their index. Return None if some column
-    does not fit beside the first one.
+    does not fit beside the first one. The columns in `left` hold words.
     """
     columns = list(zip(*head, *rows, strict=True))
     natural = [max(map(len, column)) for column in columns]
@@ -29,7 +29,7 @@ def divide_columns(
     ]
     if _total(least) <= room:
         return [_shrink(dict(enumerate(natural)), least, room)]
-    if not (key_count := _count_key_columns(rows, least, room)):
+    if not (key_count := _count_key_columns(rows, left, least, room)):
         return None
     tables: list[dict[int, int]] = []
     for column in range(key_count, len(columns)):
@@ -49,9 +49,13 @@ def wrap_cells(row: Sequence[str], widths: Mapping[int, int]) -> list[tuple[str,
     return list(zip_longest(*cells, fillvalue=""))
 
 
-def _count_key_columns(rows: Sequence[Sequence[str]], least: Sequence[int], room: int) -> int:
-    """Return how many leading columns every table repeats: enough to tell the rows apart, if they
-    take no more than two thirds of the room. Return 0 if not even the first one leaves enough.
+def _count_key_columns(
+    rows: Sequence[Sequence[str]], left: Container[int], least: Sequence[int], room: int
+) -> int:
+    """Return how many leading columns every table repeats; 0 if not even the first one fits.
+
+    To tell the rows apart, these may be the columns of words and the number after them, such as
+    the ranks. They take at most two thirds of the room.
     """
     count = 0
     while count + 1 < len(least):
@@ -59,7 +63,7 @@ def _count_key_columns(rows: Sequence[Sequence[str]], least: Sequence[int], room
         if _total([*keys, max(others)]) > room or (count and 3 * _total(keys) > 2 * room):
             break
         count += 1
-        if len({tuple(row[:count]) for row in rows}) == len(rows):
+        if count - 1 not in left or len({tuple(row[:count]) for row in rows}) == len(rows):
             break
     return count
 

@@ -49,12 +49,11 @@ def text_lines(part: Part, width: int | None = None) -> list[str]:
             return []
         case str():
             return _paragraph_lines(part, width)
-        case Line() if width is None:
-            return [part.prefix + printable(part.text + part.command)]
-        case Line() if part.command:
-            return fit_command(printable(part.command), width, part.prefix + printable(part.text))
         case Line():
-            return fit_line(part.prefix + printable(part.text), width)
+            text, command = part.prefix + printable(part.text), printable(part.command)
+            if width is None:
+                return [text + command]
+            return fit_command(command, width, text) if command else fit_line(text, width)
         case Indented():
             return _indented_lines(part, width)
         case Reworded():
@@ -102,7 +101,7 @@ def _column_lines(
     if width is None or max(map(len, lines)) <= width:
         return lines
     head, rows = ([list(map(printable, row)) for row in part] for part in (head, rows))
-    tables = divide_columns(head, rows, width - len(head_prefix))
+    tables = divide_columns(head, rows, left, width - len(head_prefix))
     blocks = []
     if tables is None:
         blocks = [_record_lines(head, row, width, row_prefix) for row in rows or [head[0]]]

@@ -143,7 +143,9 @@ def _longest_phase(result: RunResult) -> list[Statement]:
     time, share = format_duration(phase.mean_s), phase.mean_s / result.mean_total_s
     # With a real library, `rest` is the name of one of NCCL's own timers.
     if phase.name == REST and result.library is None:
-        text = f"A rank spent {time} on average outside all phases, which is {share:.0%} of its time."
+        text = (
+            f"A rank spent {time} on average outside all phases, which is {share:.0%} of its time."
+        )
     else:
         text = f"The longest phase was {phase.name}, with {time} or {share:.0%} of a rank's time."
     return [Statement("longest", text)]

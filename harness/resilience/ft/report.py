@@ -64,6 +64,7 @@ def render_ft(result: FtResult) -> str:
 
 
 def describe_size(spec: FtSpec) -> str:
+    """Return the size of a job, such as `3 replicas of 2 ranks`."""
     return f"{pluralize(spec.replicas, 'replica')} of {pluralize(spec.ranks_per_replica, 'rank')}"
 
 
@@ -147,7 +148,10 @@ def render_fuzz(result: FuzzResult) -> str:
     )
     # The command gets no leading `#`, so that it can be copied into a shell.
     violations = [
-        (f"seed {violation.seed}: {violation.what}", Line("", prefix=" ", command=violation.command))
+        (
+            f"seed {violation.seed}: {violation.what}",
+            Line("", prefix=" ", command=violation.command),
+        )
         for violation in result.violations
     ]
     return render_text(header, violations)

@@ -21,7 +21,10 @@ def render_short_check(result: CheckResult, show_passed: bool, has_baseline: boo
     if not result.gates:  # --update judges nothing
         return render_statements([Statement("OK", f"emucoll has stored {result.candidate}.")])
     sides = f"The candidate is {result.candidate}"
-    sides += "." if result.base is None else f", and the base is {result.base}."
+    # A baseline that was made outside a repository is "the baseline of -".
+    sides += (
+        "." if result.base is None else f", and the base is {result.base.removesuffix(' of -')}."
+    )
     about_sides = [Statement("checked", sides), *warning_statements(result.warnings)]
     if result.gates[0].output is not None:  # the error has what the failed build has printed
         return render_answer(result, about_sides)

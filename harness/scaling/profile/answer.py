@@ -119,7 +119,9 @@ def _describe_amount(result: ProfileResult, finding: Finding) -> str:
     is_simulated = finding.kind == "simulated" and is_target_simulated(result)
     label = "simulated" if is_simulated else "projected"
     if finding.at_target_low is not None and finding.at_target_high is not None:
-        low, high = (_format(finding, end) for end in (finding.at_target_low, finding.at_target_high))
+        low, high = (
+            _format(finding, end) for end in (finding.at_target_low, finding.at_target_high)
+        )
         label += f"; 90% interval {low} to {high}"
     text = f"It {describe_growth(finding)}, and reaches {_format(finding, finding.at_target)}"
     text += f" ({label})"

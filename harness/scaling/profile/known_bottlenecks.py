@@ -87,7 +87,9 @@ SUPERLINEAR_TRAFFIC = {
     "connections": CONNECTIONS._replace(fix="a ring or a tree, or connecting when needed"),
 }
 
-FEWER_MESSAGES = "fewer messages that wait for each other, fewer peers, or fewer bytes from one rank"
+FEWER_MESSAGES = (
+    "fewer messages that wait for each other, fewer peers, or fewer bytes from one rank"
+)
 """What avoids the bottleneck of an AllGather that is a coroutine."""
 BOTH_WAYS = "both ways round (NCCL 2.28.7 and later)"
 FEWER_RINGS = "fewer of them"

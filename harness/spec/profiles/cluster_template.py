@@ -45,7 +45,9 @@ def make_template(profile: Profile, width: int | None = None) -> str:
     return "".join(f"{line}\n" for line in lines)
 
 
-def _describe_key(name: str, key: Key, profile: Profile, prose: Callable[[str], list[str]]) -> list[str]:
+def _describe_key(
+    name: str, key: Key, profile: Profile, prose: Callable[[str], list[str]]
+) -> list[str]:
     """Return the lines of one key: its meaning, the origin of its value, and the setting."""
     if (value := profile.values.get(name)) is not None:
         origin = f"{'Assumption' if value.source is None else 'Source'}: {value.why}"

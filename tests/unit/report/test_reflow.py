@@ -87,7 +87,9 @@ def test_a_split_table_repeats_the_columns_that_tell_rows_apart() -> None:
 
 
 @settings(max_examples=50)
-@given(st.lists(st.lists(WORDS.map(" ".join), min_size=4, max_size=4), min_size=1, max_size=3), WIDTHS)
+@given(
+    st.lists(st.lists(WORDS.map(" ".join), min_size=4, max_size=4), min_size=1, max_size=3), WIDTHS
+)
 def test_any_table_fits_and_loses_no_word(rows: list[list[str]], width: int) -> None:
     piped = render_text(Table(rows[0], rows[1:], text_columns=2))
     shown = fit(piped, width)

@@ -28,5 +28,7 @@ def render_cluster_calibration(result: CalibrateResult) -> str:
         "What this cannot tell: the times are taken to stay the same in a larger job, and "
         "connections that NCCL makes at the first collective are in no timer.",
         Line(f"Result: {printable(result.file)}"),
-        Line("Next: ", command=f"emucoll project --plan PLAN -np N --groups LAYOUT --cluster {file}"),
+        Line(
+            "Next: ", command=f"emucoll project --plan PLAN -np N --groups LAYOUT --cluster {file}"
+        ),
     )

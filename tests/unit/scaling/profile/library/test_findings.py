@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import Library
-from emucoll.harness.scaling.profile.library.findings import analyse
 from emucoll.harness.scaling.profile.library.answer import render_short_library_profile
+from emucoll.harness.scaling.profile.library.findings import analyse
 from emucoll.harness.scaling.profile.library.measure import RankRun, Runs
 from emucoll.harness.scaling.profile.library.plan import library_plan
 from emucoll.harness.scaling.profile.library.prediction import function_series, predict
