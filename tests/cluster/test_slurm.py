@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.cli.command import CHECKOUT, Commands
+from tests.cli.command import Commands
 from tests.cluster.lab import (
     ADDRESSES,
     FORMATIONS,
@@ -21,6 +21,7 @@ from tests.cluster.lab import (
     unbounded,
     wait_until,
 )
+from tests.documented import file_in
 
 pytestmark = [
     pytest.mark.cluster,
@@ -161,7 +162,7 @@ def test_some_hosts_of_a_large_allocation(
 
 @unbounded
 def test_the_manuals_batch_script(lab: Lab, slurm: dict[str, str]) -> None:
-    script = (CHECKOUT / "docs/cluster.md").read_text().split("```sh\n")[1].partition("```")[0]
+    script = file_in("guides/use-several-hosts.md", "job.sh")
     (lab.folder / "job.sh").write_text(script.replace("98304", "96"))
     path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
     lab.shell(HEAD, f"cd {lab.folder}; sbatch --wait -N3 -o job.out job.sh", PATH=path, **slurm)

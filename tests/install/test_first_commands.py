@@ -135,7 +135,7 @@ def test_sources_without_links(tmp_path: Path, flags: tuple[str, ...]) -> None:
 
 @unbounded
 def test_the_commands_of_the_page_on_ci(tmp_path: Path) -> None:
-    page = (CHECKOUT / "docs/ci.md").read_text()
+    page = (CHECKOUT / "docs/guides/gate-pull-requests.md").read_text()
     (build,) = re.findall(r"^pip wheel .*", page, re.MULTILINE)
     (install,) = set(re.findall(r"- (?:run: )?(pip install .*)", page))
     installed = new_environment(tmp_path, borrow_packages=True)

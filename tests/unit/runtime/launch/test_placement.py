@@ -54,7 +54,7 @@ def test_workers_are_counted_over_all_hosts() -> None:
 
 
 def test_the_manuals_million(repository: Path) -> None:
-    million, page = Spec(nranks=1_000_000), (repository / "docs/cluster.md").read_text()
+    million, page = Spec(nranks=1_000_000), (repository / "docs/topics/hosts.md").read_text()
     with pytest.raises(PreflightRefused, match="holds 32,156, by its ports"):
         share_out(million, [assumed_host(number, ALL_PORTS) for number in range(16)])
     assert share_out(million, [assumed_host(number, ALL_PORTS) for number in range(32)])
