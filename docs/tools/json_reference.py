@@ -8,12 +8,11 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
-from pathlib import Path
 
 import click
-import griffe
 from msgspec import inspect as types
 
+from docs.tools.sources import parse_module
 from emucoll.harness.cli.commands import commands
 from emucoll.harness.cli.decorator import Command
 from emucoll.harness.results.schema import Document
@@ -243,15 +242,10 @@ def _structs_in(info: types.Type, path: str) -> Iterator[tuple[str, types.Struct
             yield from _structs_in(info.value_type, f"{path}.*")
 
 
-@cache
-def _parse(file: Path) -> griffe.Module:
-    return griffe.visit(file.stem, file, file.read_text())
-
-
 def _meaning(cls: type, attribute: str) -> str:
     """Return the summary of an attribute's docstring, from the class that declares it."""
     owner = next(base for base in cls.__mro__ if attribute in inspect.get_annotations(base))
-    docstring = _parse(Path(inspect.getfile(owner)))[owner.__name__][attribute].docstring
+    docstring = parse_module(owner.__module__)[owner.__name__][attribute].docstring
     return "" if docstring is None else _summary(docstring.value)
 
 

@@ -1,12 +1,11 @@
 """Generates the reference of the Python interface from its docstrings."""
 
-import importlib.util
 import re
 import textwrap
-from functools import cache
-from pathlib import Path
 
 import griffe
+
+from docs.tools.sources import parse_module
 
 INTRODUCTION = """\
 # Python interface
@@ -14,18 +13,19 @@ INTRODUCTION = """\
 <!-- Generated from docstrings by `make reference`. -->
 
 This page lists what your own code can import from emucoll. The attributes of a result have the \
-same names as the keys in its [JSON](json.md).
+same names as the keys in its [JSON](json.md). `harness.api` is another name for `emucoll.api`.
 """
 SECTIONS: dict[str, dict[str, str]] = {
     "Running emucoll": {
         "emucoll.api": "",
-        **dict.fromkeys(
-            (
-                f"emucoll.api:{name}"
-                for name in ("spec", "specs", "run", "sweep", "law", "profile", "compare", "check")
-            ),
-            "",
-        ),
+        "emucoll.api:spec": "",
+        "emucoll.api:specs": "",
+        "emucoll.api:run": "",
+        "emucoll.api:sweep": "",
+        "emucoll.api:law": "",
+        "emucoll.api:profile": "",
+        "emucoll.api:compare": "",
+        "emucoll.api:check": "",
         "emucoll.api:Progress": "",
     },
     "Testing with pytest": {"emucoll.testing": "", "emucoll.testing:Emucoll": "run runs law"},
@@ -91,20 +91,12 @@ def render() -> str:
     return "\n\n".join(filter(None, blocks)) + "\n"
 
 
-@cache
-def _parse(module: str) -> griffe.Module:
-    spec = importlib.util.find_spec(module)
-    assert spec is not None and spec.origin is not None, module
-    path = Path(spec.origin)
-    return griffe.visit(module, path, path.read_text())
-
-
 def _describe(path: str, members: list[str]) -> list[str]:
     """Return the Markdown blocks for `module` or `module:name`."""
     module, _, name = path.partition(":")
     if not name:
-        return _docstring_blocks(_parse(module))
-    described = _parse(_DEFINED_IN.get(module, module))[name]
+        return _docstring_blocks(parse_module(module))
+    described = parse_module(_DEFINED_IN.get(module, module))[name]
     declaration = f"from {module} import {name}"
     if isinstance(described, griffe.Function):
         declaration += f"\n\n{_signature(described)}"
@@ -117,8 +109,7 @@ def _describe_member(member: griffe.Attribute | griffe.Function) -> str:
         declaration = _signature(member)
     else:
         declaration = f"{member.name}: {member.annotation}" if member.annotation else member.name
-        is_literal = member.value is not None and not isinstance(member.value, griffe.Expr)
-        if is_literal and member.annotation:
+        if member.value is not None and "class-attribute" in member.labels:
             declaration += f" = {member.value}"
     summary = next(iter(_docstring_blocks(member)), None)
     return f"- `{declaration}`" + (f"<br>{summary}" if summary else "")

@@ -58,7 +58,9 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
         if found["path"] is None:
             return found[0]
         target = _site_path(_resolve(source, found["path"]))
-        return f"]({os.path.relpath(target, Path(page.file.src_uri).parent)}{found['anchor'] or ''})"
+        return (
+            f"]({os.path.relpath(target, Path(page.file.src_uri).parent)}{found['anchor'] or ''})"
+        )
 
     return _CODE_OR_LINK.sub(relink, markdown)
 
