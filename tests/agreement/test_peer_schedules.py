@@ -89,6 +89,10 @@ def test_computed_times_equal_those_of_events_at_any_costs(seed: int) -> None:
     [
         pytest.param(setting_of(9), {"inject": "rank=2:corrupt=last"}, id="fault"),
         pytest.param(setting_of(9, somaxconn=3), {}, id="short-accept-queue"),
+        pytest.param(setting_of(9), {"inject": "rank=5:slow=50", "steps": 1}, id="slow-few-steps"),
+        pytest.param(
+            setting_of(9), {"inject": "rank=5:slow=50", "record_bytes": 0}, id="slow-empty"
+        ),
     ],
 )
 def test_what_needs_connections_is_left_to_events(

@@ -151,6 +151,10 @@ def is_worth_computing(spec: Spec, setting: Setting, gather: Gather) -> bool:
     traffic = gather.schedule.traffic(n, rounds, gather.record_bytes)
     if n * traffic.blocks <= setting.vectorize_above:
         return False
+    # A computed AllGather ends for no rank before the last rank has begun it. That is wrong if a
+    # slow rank begins late, and others need nothing from it.
+    if spec.inject and (rounds < gather.schedule.rounds(n) or not traffic.sent_bytes):
+        return False
     if n * traffic.messages > MAX_MESSAGES or n * traffic.sent_bytes > _MAX_SCHEDULE_BYTES:
         return False
     # No accept queue can overflow if it has room for all connections that ever come to a rank.
