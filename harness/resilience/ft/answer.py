@@ -15,12 +15,14 @@ from emucoll.harness.report.answer import (
     render_statements,
     warning_statements,
 )
+from emucoll.harness.report.model import Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.resilience.ft.report import choices_table, describe_size
 from emucoll.harness.resilience.ft.schema import (
     FtResult,
     FuzzResult,
     GridResult,
+    GridRow,
     ReplicaFailure,
     TimeoutBound,
 )
@@ -115,7 +117,22 @@ def render_short_grid(result: GridResult) -> str:
     ]
     if spec.out is not None:
         statements.append(more_statement(result, spec.out))
-    return render_text(choices_table(result.rows)) + "\n" + render_statements(statements)
+    return render_text(_numbered_choices(result.rows)) + "\n" + render_statements(statements)
+
+
+def _numbered_choices(choices: list[GridRow]) -> Table:
+    """Return the table of choices with row numbers, and without the options that all share."""
+    table = choices_table(choices)
+    first_result = table.head.index("stall\n(s)")
+    shown = [
+        column
+        for column in range(len(table.head))
+        if column >= first_result or len({row[column] for row in table.rows}) > 1
+    ]
+    rows = [
+        (number, *(row[column] for column in shown)) for number, row in enumerate(table.rows, 1)
+    ]
+    return Table(("row", *(table.head[column] for column in shown)), rows, text_columns=0)
 
 
 def _describe_best(result: GridResult) -> Statement:
