@@ -55,9 +55,14 @@ def render_answer(result: Document, statements: Sequence[Statement]) -> Reflowab
     """Return the statements for a terminal, after the details of the result's failure, if any."""
     if (error := result.error) is None:
         return render_statements(statements)
-    # Long details may push the first line off the screen, so it is repeated after them.
-    if error.stacks is not None or error.waiting or error.traceback:
+    # Long details may push their first line off the screen, so the verdict follows them.
+    if error.traceback:
         statements = [*failure_statements(result), *statements]
+    elif error.stacks is not None or error.waiting:
+        text = "The run did not finish."
+        if error.rank is not None:
+            text += f" The evidence above points to rank {error.rank}."
+        statements = [Statement("FAILED", text, is_failure=True), *statements]
     if error.stacks is not None:  # the stacks show the waiting ranks in fewer lines
         result = replace(result, error=replace(error, waiting=[]))
     return render_failure(result) + "\n" + render_statements(statements)

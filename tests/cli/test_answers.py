@@ -47,7 +47,7 @@ def test_the_answer_of_project_fits_the_terminal() -> None:
     assert "run: emucoll ett " in by_label(text)["next"]
     answer = by_label(text)
     assert "10 s (projected; 90% interval 8 s to 15 s)" in answer["time"]
-    assert "86% of it in bootstrap" in answer["time"]
+    assert "86% of that time in the phase bootstrap" in answer["time"]
     assert answer["advice"] == "To save 2.5 s (25%), do less: A=1."
     assert "From about 4,100 ranks" in answer["limit"]
     assert "timeout=300" in answer["limit"]

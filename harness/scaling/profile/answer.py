@@ -159,7 +159,7 @@ def _describe_rival(
     if None in (verdict.share_at_target, rival.share_at_target):  # they cannot be compared
         text = f"{name[0].upper()}{name[1:]} grows faster than the bottleneck."
     else:
-        text = f"In a larger job, {name} will overtake it."
+        text = f"In a large enough job, the bottleneck will instead be {name}."
     amount = _describe_amount(result, rival)
     text += " " + amount.replace(", and reaches", f", and at {spec.target:,} ranks it reaches")
     return text if rival.location is None else f"{text} Its code is at {rival.location}."

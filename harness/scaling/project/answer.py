@@ -70,7 +70,8 @@ def _describe_time(result: ProjectResult, plan: ProjectedPlan, fails: bool) -> s
         text += f" (projected; 90% interval {low} to {high})"
     outer = (phase for phase in plan.phases if phase.within is None)
     if (longest := max(outer, key=lambda phase: phase.seconds, default=None)) and plan.total_s:
-        text += f", {longest.seconds / plan.total_s:.0%} of it in {longest.name}"
+        share = longest.seconds / plan.total_s
+        text += f", and spends {share:.0%} of that time in the phase {longest.name}"
     text += "."
     rivals = [other for other in result.plans if other.n == plan.n and other is not plan]
     if rivals and plan.total_s:

@@ -55,8 +55,8 @@ def _describe_bottleneck(result: ProfileResult, verdict: Finding, target: int) -
     is_timer = verdict.function is None
     rivals = [finding for finding in result.findings if (finding.function is None) == is_timer]
     if (rival := fastest_growing(rivals)) is not None:
-        text = f"In a larger job, {_name(rival)} will overtake it. {_describe_amount(rival)}"
-        statements.append(Statement("later", text))
+        text = f"In a large enough job, the bottleneck will instead be {_name(rival)}."
+        statements.append(Statement("later", f"{text} {_describe_amount(rival)}"))
     return statements
 
 

@@ -41,7 +41,7 @@ def test_it_names_the_bottleneck_its_remedy_and_what_overtakes_it() -> None:
     for fact in ("98,304 ranks", "bootstrap.delay", "grows as n,", "98.3 s (simulated)", "51%"):
         assert fact in answer["verdict"]
     assert "nccl.py:80" in answer["code"] and "NCCL 2.23" in answer["remedy"]
-    assert "phase check will overtake it" in answer["later"] and "n²" in answer["later"]
+    assert "instead be the CPU time of each rank" in answer["later"] and "n²" in answer["later"]
     assert answer["WARNING"] == "Text. [not-sampled]" and "1 routine warning" in answer["more"]
 
 
