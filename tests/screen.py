@@ -30,7 +30,9 @@ def run_on_terminal(
     environment: Mapping[str, str] = os.environ,
 ) -> Screen:
     """Run a command whose stdout and stderr are one terminal with this many columns."""
-    variables = {key: value for key, value in environment.items() if key not in ("COLUMNS", "LINES")}
+    variables = {
+        key: value for key, value in environment.items() if key not in ("COLUMNS", "LINES")
+    }
     emulator = pyte.Screen(_EMULATED_COLUMNS, _ROWS)
     stream = pyte.ByteStream(emulator)
     ours, theirs = os.openpty()

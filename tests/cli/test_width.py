@@ -69,10 +69,11 @@ BROAD = [
     f"{PROJECT} -v",
     "stacks a-process-id-that-is-no-number-and-makes-the-message-longer-than-a-line",
     f"{SWEEP} -v",
-    "validate --published",
 ]
-DEPEND_ON_TIMING = ["run -np 16 -v", PROFILE, f"{PROFILE} -v"]
-"""Two runs of these may differ in their words."""
+USAGE_ERRORS = ("no-such-formation", "attach ", "ft torchft ", "stacks ")
+"""What marks the lines that are meant to be refused."""
+RUN_ONCE = ["run -np 16 -v", PROFILE, f"{PROFILE} -v", "validate --published"]
+"""Two runs of these may differ in their words, or would take minutes."""
 
 
 def show(arguments: str, columns: int, scratch: Path) -> Screen:
@@ -104,20 +105,21 @@ def test_a_narrow_terminal_shows_the_words_of_a_wide_one(arguments: str, tmp_pat
     narrow, wide = (show(arguments, columns, tmp_path) for columns in (NARROW, WIDE))
     assert_fits(narrow)
     assert narrow.exit_code == wide.exit_code
+    assert (narrow.exit_code == 2) == any(word in arguments for word in USAGE_ERRORS)
     # A table that is split repeats its first columns, and has its words in another order.
     assert set(words_of(shape_of(narrow.text))) == set(words_of(shape_of(wide.text)))
 
 
 @pytest.mark.broad
-@pytest.mark.parametrize("arguments", DEPEND_ON_TIMING)
-def test_measured_output_fits(arguments: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("arguments", RUN_ONCE)
+def test_measured_and_slow_output_fits(arguments: str, tmp_path: Path) -> None:
     screen = show(arguments, NARROW, tmp_path)
     assert_fits(screen)
     assert screen.exit_code == 0
 
 
 def test_no_command_is_missing() -> None:
-    lines = [f"emucoll {arguments} " for arguments in (*QUICK, *BROAD, *DEPEND_ON_TIMING)]
+    lines = [f"emucoll {arguments} " for arguments in (*QUICK, *BROAD, *RUN_ONCE)]
     context = click.Context(commands)
     for name in commands.list_commands(context):
         command = commands.get_command(context, name)
