@@ -58,5 +58,7 @@ def _render_summary(result: ReportResult) -> str:
     for section in result.missing:
         lines.append(printable(f"# MISSING {section.what}: {section.why}; {section.next}"))
     lines += [printable(f"# beside it: {file}") for file in result.beside]
-    lines.append(printable(f"# Report: {result.file}, {(result.bytes or 0) / 1e6:.1f} MB"))
+    megabytes = (result.bytes or 0) / 1e6
+    decimals = 1 if megabytes >= 0.1 else 2  # a page without charts has about 0.01 MB
+    lines.append(printable(f"# Report: {result.file}, {megabytes:.{decimals}f} MB"))
     return "".join(f"{line}\n" for line in lines)

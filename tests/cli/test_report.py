@@ -17,7 +17,7 @@ from tests import browser
 from tests.cli.command import CHECKOUT, Commands
 from tests.unit.report.html.test_job import job_in
 from tests.unit.report.html.test_page import profile_in, run_in
-from tests.unit.report.text.results import whole_run
+from tests.unit.report.text.results import failed_run, whole_run
 
 needs_chromium = pytest.mark.skipif(browser.CHROMIUM is None, reason="Chromium is not installed")
 DRAWN = """
@@ -168,6 +168,20 @@ def test_a_browser_draws_it_in_light_and_in_dark(tmp_path: Path, of: str) -> Non
         run_in(directory, whole_run()) if of == "run" else profile_in(directory)
     write_report(str(directory))
     check_page(tmp_path, directory)
+
+
+@needs_chromium
+def test_a_page_without_plotly_has_no_script_error(tmp_path: Path) -> None:
+    from emucoll.harness.cli.html_report.build import write_report
+
+    directory = run_in(tmp_path / "kept", failed_run(), recorded=False)
+    write_report(str(directory))
+    with browser.browser(tmp_path) as page:
+        page.open(directory / "report.html")
+        assert page.evaluate("typeof Plotly") == "undefined"
+        page.evaluate("dispatchEvent(new Event('beforeprint'))")
+        assert page.evaluate("document.documentElement.className") == "printed"
+        assert page.errors == []
 
 
 @needs_chromium

@@ -7,7 +7,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable_lines
-from emucoll.harness.report.model import Page
+from emucoll.harness.report.model import Chart, Page
 
 if TYPE_CHECKING:
     from jinja2 import Template
@@ -23,11 +23,11 @@ def render_html(page: Page) -> str:
         raise UsageError(
             f"a page needs plotly and jinja2 ({error}); pip install plotly jinja2"
         ) from None
-    # The template chooses each block's markup by `type_name`. It embeds all of plotly.js, so that
-    # the page needs no network.
-    return template.render(
-        page=page, type_name=lambda block: type(block).__name__, plotly=get_plotlyjs()
-    )
+    # A page with charts embeds all of plotly.js, nearly 5 MB, so that it needs no network.
+    blocks = (block for section in page.sections for block in section.blocks)
+    plotly = get_plotlyjs() if any(isinstance(block, Chart) for block in blocks) else None
+    # The template chooses each block's markup by `type_name`.
+    return template.render(page=page, type_name=lambda block: type(block).__name__, plotly=plotly)
 
 
 @cache

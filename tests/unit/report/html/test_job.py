@@ -74,7 +74,7 @@ def test_a_job_that_never_began(tmp_path: Path) -> None:
     assert report.sections == ["verdict", "environment"]
     assert {note.what for note in report.missing} == {"time", "replicas", "views", "counts"}
     page = read(tmp_path)
-    assert len(page.scripts) == 2, "plotly and ours"
+    assert len(page.scripts) == 1, "ours alone, since there is no chart"
     assert "<script>alert(1)</script>" in "".join(page.words)
 
 

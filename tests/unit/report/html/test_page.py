@@ -174,8 +174,9 @@ def read(directory: Path) -> Read:
     from plotly.offline import get_plotlyjs
 
     text = (directory / "report.html").read_text(encoding="utf-8")
-    assert text.count(get_plotlyjs()) == 1
-    return Read(text.replace(get_plotlyjs(), "plotly"))  # 5 MB that are not ours to read
+    page = Read(text.replace(get_plotlyjs(), "plotly"))  # 5 MB that are not ours to read
+    assert text.count(get_plotlyjs()) == (1 if page.figures else 0)
+    return page
 
 
 def nasty_run() -> RunResult:
@@ -313,6 +314,12 @@ def test_a_failed_run_is_reported_as_far_as_it_came(tmp_path: Path) -> None:
     for told in ("deadline of 10 s reached", "rank 7 never started", "run again without"):
         assert told in text
     assert all(note.next for note in result.missing)
+
+
+def test_a_page_without_a_chart_is_small(tmp_path: Path) -> None:
+    result = write_report(str(run_in(tmp_path, failed_run(), recorded=False)))
+    assert read(tmp_path).figures == {}
+    assert result.bytes is not None and result.bytes < 30_000
 
 
 def test_a_run_that_failed_before_it_started_is_reported(tmp_path: Path) -> None:
