@@ -11,8 +11,15 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from emucoll.harness.report.live.board import MAX_MOMENTS, Board
+from emucoll.faulttolerance.attempt import Attempt
+from emucoll.harness.report.live.board import MAX_MOMENTS, Board, posting_to
+from emucoll.harness.report.progress import Silent
+from emucoll.harness.resilience.ft.spec import FtSpec
+from emucoll.harness.resilience.ft.tracker import LivePagePublisher
 from emucoll.harness.results.vitals import Vitals
+from emucoll.harness.runtime.run import run
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.skew import LateRanks
 from tests.browser import CHROMIUM, browser
 from tests.cli.command import Commands, Running, listeners, send
 
@@ -48,6 +55,8 @@ def test_it_shows_the_run_and_ends_as_the_report(
             "rates": "messages/s",
         }.items():
             page.until(f"document.getElementById('{part}').textContent.includes('{text}')")
+        # Ranks 6 and 8 wait for rank 7, and are not listed.
+        assert page.evaluate("document.getElementById('slowest').rows.length") == 1
         assert page.evaluate("document.documentElement.scrollWidth") <= 390
         gate.touch()
         assert running.end().document["spec"]["out"] is None
@@ -102,6 +111,76 @@ def test_other_commands(
         while get(f"{url}state")[1].startswith(b"{"):
             pass
         assert running.end().exit_code == 130
+
+
+@pytest.mark.parametrize(
+    ("options", "late", "waiting"),
+    [
+        (
+            ("--inject", "rank=7:never-start"),
+            [["rank 7", "never-started"]],
+            {"bootstrap.get_key": 1, "bootstrap.accept": 1},
+        ),
+        (
+            ("--formation", "nccl-root", "--start-skew", "ranks:3=500s,8=500s"),
+            [["rank 3", "start-skew"], ["rank 8", "start-skew"]],
+            {"start-skew": 2},
+        ),
+    ],
+    ids=["never-start", "start-skew"],
+)
+def test_the_slowest_are_the_late_ranks_and_not_their_neighbours(
+    emucoll: Commands, options: tuple[str, ...], late: list[list[str]], waiting: dict[str, int]
+) -> None:
+    """Ranks 7 and 8 are neighbours in different workers."""
+    listed: list[list[str]] = []
+
+    def has_settled() -> bool:
+        shown = json.loads(get(f"{url}state")[1])
+        listed[:] = sorted(member[:2] for member in shown["slowest"])
+        # There are rates once a worker has sent its second list.
+        is_waiting = shown["moments"] and waiting.items() <= shown["moments"][-1][1].items()
+        return bool(is_waiting and shown["ranks"]["rates"] and len(listed) >= len(late))
+
+    with emucoll.start("run", "-np", 16, "--workers", 2, *options, "--live") as running:
+        url = address_of(running)
+        running.until(has_settled)
+        assert listed == late
+        send(running.process.pid, signal.SIGTERM)
+        while get(f"{url}state")[1].startswith(b"{"):
+            pass
+        assert running.end().exit_code == 130
+
+
+def test_a_late_start_is_the_slowest_in_virtual_time() -> None:
+    spec = Spec(
+        nranks=2048,
+        world="virtual",
+        cluster="h100-roce-98k",
+        steps=1,
+        start_skew=LateRanks(late_s={7: 5.0}),
+    )
+    lists = []
+
+    class Watcher(Board):
+        def post_vitals(self, process: str, vitals: Vitals) -> None:
+            super().post_vitals(process, vitals)
+            if vitals.at_s < 5.0:
+                lists.append([member[:2] for member in self.snapshot().slowest])
+
+    with posting_to(Watcher()):
+        assert run(spec, Silent())[0].ok
+    assert lists and all(listed == [("rank 7", "start-skew")] for listed in lists)
+
+
+def test_a_lost_replica_is_the_slowest_though_others_have_been_silent_for_longer() -> None:
+    board = Board()
+    publisher = LivePagePublisher(board, FtSpec(replicas=3, ranks_per_replica=1))
+    for replica in range(3):
+        publisher.set_activity(replica, "in a step", now_s=1.0)
+    publisher.set_activity(1, "out", now_s=2.0)
+    publisher.set_activity(2, "in a step", now_s=5.0, attempt=ATTEMPT)
+    assert [member[:3] for member in board.snapshot().slowest] == [("replica 1", "out", 3.0)]
 
 
 def test_rates_are_summed_and_moments_bounded() -> None:

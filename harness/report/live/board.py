@@ -13,7 +13,7 @@ from contextvars import ContextVar
 
 import msgspec
 
-from emucoll.harness.results.vitals import MAX_SLOWEST, SlowMember, Vitals
+from emucoll.harness.results.vitals import MAX_SLOWEST, Lateness, SlowMember, Vitals
 
 MAX_MOMENTS = 200
 """The most moments of which the ranks' phases are kept. Beyond it every second one is dropped."""
@@ -114,8 +114,18 @@ class Board:
                 moments=list(self._phase_history),
                 ranks=Figures(rates, levels),
                 servers=servers,
-                slowest=sorted(slow, key=lambda rank: -rank.seconds)[:MAX_SLOWEST],
+                slowest=_pick_slowest(slow),
             )
+
+
+def _pick_slowest(candidates: list[SlowMember]) -> list[SlowMember]:
+    """Return the candidates with the surest kind of lateness, those that are latest first. The
+    other candidates are probably only waiting for these, perhaps from another worker.
+    """
+    for lateness in Lateness:
+        if late := [member for member in candidates if member.lateness is lateness]:
+            return sorted(late, key=lambda member: -member.seconds)[:MAX_SLOWEST]
+    return []
 
 
 def _rates_and_gauges(before: Vitals, now: Vitals) -> Figures:

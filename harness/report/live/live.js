@@ -79,12 +79,28 @@
     return element("div", { className: "tiles" }, ...made);
   }
 
+  // The board lists only one kind of lateness at a time.
+  const explanations = {
+    absent: "These are not running, so the others may be waiting for them.",
+    busy: "These have been computing or sleeping the longest. Those that wait for them are not listed.",
+    waiting: "Nobody is late on their own. These have been waiting the longest.",
+    none: "Nobody stands out. Ranks that only wait for other ranks are not listed.",
+  };
+
+  function showSlowest(members) {
+    byId("lateness").textContent = explanations[members[0]?.at(-1) ?? "none"];
+    byId("slowest").replaceChildren(...members.map(([who, what, seconds]) => element("tr", {},
+      ...[who, what].map((each) => element("td", { className: "word" }, each)),
+      element("td", {}, `for ${duration(seconds)}`),
+    )));
+  }
+
   function show(state) {
     byId("title").textContent = state.title;
     document.title = `${Math.round(100 * (state.bars[0]?.share ?? 0))} % ${state.title}`;
     const kind = state.is_simulated
-      ? "Simulated: rates and the slowest are in virtual time."
-      : "Measured on this machine, whose cores all ranks share.";
+      ? "This run is simulated. The rates and the times under Slowest are in virtual time."
+      : "This run is measured on this machine, where all ranks share the cores.";
     const run = state.run ? `${state.run}. ${kind} ` : "";
     byId("status").textContent = `${run}Running for ${duration(state.elapsed_s)}.`;
     showBars(state.bars);
@@ -92,11 +108,8 @@
     byId("rates").replaceChildren(tiles(state.ranks));
     byId("servers").replaceChildren(...Object.entries(state.servers).flatMap(
       ([name, figures]) => [element("h3", {}, name), tiles(figures)]));
-    byId("slowest").replaceChildren(...state.slowest.map(([who, what, seconds]) => element("tr", {},
-      ...[who, what].map((each) => element("td", { className: "word" }, each)),
-      element("td", {}, `for ${duration(seconds)}`),
-    )));
-    byId("cost").textContent = `To serve this page has taken ${duration(state.page_cpu_s)} of CPU.`;
+    showSlowest(state.slowest);
+    byId("cost").textContent = `Serving this page has used ${duration(state.page_cpu_s)} of CPU time.`;
   }
 
   // Returns the report; nothing if the command has ended without one.
@@ -116,7 +129,7 @@
     document.write(report);
     document.close();
   } else {
-    byId("status").textContent = "The command has ended without a report: see its terminal.";
+    byId("status").textContent = "The command ended without a report. Its terminal shows why.";
     byId("status").className = "bad";
   }
 })();

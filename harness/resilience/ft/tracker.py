@@ -23,8 +23,11 @@ from emucoll.harness.resilience.ft.state_machine import (
     Signal,
     TrainingDone,
 )
-from emucoll.harness.results.vitals import VITALS_INTERVAL_S, SlowMember, Vitals
+from emucoll.harness.results.vitals import VITALS_INTERVAL_S, Lateness, SlowMember, Vitals
 from emucoll.harness.results.work import Work
+
+_LATENESS = {"starting": Lateness.ABSENT, "out": Lateness.ABSENT, "returning": Lateness.BUSY}
+"""The activities in which a replica may hold up the others. In a step, all wait for each other."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +124,8 @@ class LivePagePublisher:
             # Post the counts just before and after the change, so that the chart jumps there
             # instead of sloping.
             self._post_rank_counts()
+        if not self._last_report_s:  # the other replicas are late from the first report on
+            self._last_report_s = dict.fromkeys(self._activities, now_s)
         self._activities[replica], self._last_report_s[replica] = activity, now_s
         if attempt is not None and (
             self._newest_attempt is None or attempt.step >= self._newest_attempt.step
@@ -150,10 +155,15 @@ class LivePagePublisher:
         steps = newest.step + 1 if newest.committed else newest.step
         # `whole` is the progress bar of the whole command.
         self._board.overall_progress = Bar(f"{steps:,} steps done", share=steps / self._spec.steps)
-        # The page's list of the slowest gets every replica, with the time since its last report.
+        # The board picks the slowest from all replicas, each with the time since its last report.
         slowest = [
-            SlowMember(f"replica {replica}", self._activities[replica], now_s - reported_s)
-            for replica, reported_s in self._last_report_s.items()
+            SlowMember(
+                who=f"replica {replica}",
+                what=activity,
+                seconds=now_s - self._last_report_s[replica],
+                lateness=_LATENESS.get(activity, Lateness.WAITING),
+            )
+            for replica, activity in self._activities.items()
         ]
         self._board.post_vitals(
             "workers", Vitals(at_s=now_s, totals={"steps": steps}, slowest=slowest)

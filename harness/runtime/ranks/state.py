@@ -7,8 +7,8 @@ import os
 import traceback
 from array import array
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from itertools import compress
+from collections.abc import Mapping, Sequence, Set
+from itertools import compress, islice
 from operator import attrgetter, not_
 
 from emucoll import programs, watchdog
@@ -19,7 +19,7 @@ from emucoll.errors import (
     NetworkError,
     RemoteProtocolError,
 )
-from emucoll.harness.results.vitals import MAX_SLOWEST, SlowMember
+from emucoll.harness.results.vitals import MAX_SLOWEST, Lateness, SlowMember
 from emucoll.harness.runtime.rpc.messages import RankFailed, WaitingRanks
 from emucoll.loading import told
 from emucoll.plans.steps import Front
@@ -91,20 +91,43 @@ def count_checked_in(phases: Mapping[str, int], startup: Front | None) -> int:
     )
 
 
-def slowest_ranks(ranks: Sequence[Rank], first: int, trace: Trace) -> list[SlowMember]:
-    """Return the ranks that have been in their present span for longest, except those that have
-    formed and wait for the others. `first` is the number of the first of `ranks`.
+def slowest_ranks(
+    ranks: Sequence[Rank], first: int, trace: Trace, elapsed_s: float
+) -> list[SlowMember]:
+    """Return the ranks that may be holding up the others, for the surest `Lateness` that any has.
+
+    A rank that waits for another rank is never among them, and neither is one that emucoll's start
+    window holds back. `first` is the number of the first of `ranks`, and `elapsed_s` the time since
+    the run began. This takes at most four passes over the ranks.
     """
-    # `youngest` is a rank's innermost open span. In "bootstrap.barrier" it waits for the others.
-    open_spans = (
-        (rank.youngest.since, rank.slot, trace.names[rank.phase])
-        for rank in ranks
-        if rank.youngest is not None and trace.names[rank.phase] != "bootstrap.barrier"
+
+    def not_running(phases: Sequence[str], lateness: Lateness) -> list[SlowMember]:
+        """Return the first ranks in `phases`, in which a rank has been since the run began."""
+        indexes = {trace.indexes[phase] for phase in phases if phase in trace.indexes}
+        found = (rank for rank in ranks if rank.phase in indexes) if indexes else ()
+        return [describe(rank, elapsed_s, lateness) for rank in islice(found, MAX_SLOWEST)]
+
+    def waiting_for(peers: Set[str | None], lateness: Lateness) -> list[SlowMember]:
+        """Return the ranks that have waited longest for one of `peers`. None is nobody."""
+        # `youngest` is a rank's innermost open span.
+        open_spans = (
+            (rank.youngest.since, rank.slot)
+            for rank in ranks
+            if rank.peer in peers and rank.youngest is not None
+        )
+        oldest = heapq.nsmallest(MAX_SLOWEST, open_spans)
+        return [describe(ranks[slot], trace.now() - since, lateness) for since, slot in oldest]
+
+    def describe(rank: Rank, seconds: float, lateness: Lateness) -> SlowMember:
+        # Not `rank.rank`: within a process group, that is the rank's number in the group.
+        return SlowMember(f"rank {first + rank.slot}", trace.names[rank.phase], seconds, lateness)
+
+    return (
+        not_running((NEVER_STARTED, START_SKEW), Lateness.ABSENT)
+        or waiting_for({None}, Lateness.BUSY)
+        or not_running((EXTERNAL,), Lateness.WAITING)
+        + waiting_for({"root", "store"}, Lateness.WAITING)
     )
-    return [
-        SlowMember(f"rank {first + slot}", phase, trace.now() - since)
-        for since, slot, phase in heapq.nsmallest(MAX_SLOWEST, open_spans)
-    ]
 
 
 def waiting_ranks(ranks: Sequence[Rank], trace: Trace, totals: Sequence[float]) -> WaitingRanks:

@@ -115,7 +115,7 @@ class SimulatedProgress:
         totals: dict[str, float] = {"ranks formed": run.formed, "messages": messages}
         if run.spec.program is not None:
             del totals["ranks formed"]
-        slowest = slowest_ranks(run.ranks, first=0, trace=run.trace)
+        slowest = slowest_ranks(run.ranks, first=0, trace=run.trace, elapsed_s=now_s)
         board.post_vitals("workers", Vitals(at_s=now_s, totals=totals, slowest=slowest))
         stores = [] if run.store_network is None else [run.store_network]
         for name, networks in (("root", run.root_networks), ("store", stores)):
