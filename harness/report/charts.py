@@ -92,7 +92,12 @@ def log_axis(values: Iterable[float], label: Callable[[float], str], base: int =
     }
 
 
-def ranked_bars(bars: Sequence[tuple[str, float, str]], x_title: str, **x_axis: Any) -> Json:
+def ranked_bars(
+    bars: Sequence[tuple[str, float, str]],
+    x_title: str,
+    colours: str | Sequence[str] = PALETTE[0],
+    **x_axis: Any,
+) -> Json:
     """Return a figure of horizontal bars, the first on top. Each of `bars` is a name, a value, and
     the value in words. Name and words stand above the bar, where a narrow screen has room for them.
     """
@@ -102,7 +107,7 @@ def ranked_bars(bars: Sequence[tuple[str, float, str]], x_title: str, **x_axis: 
         x=[value for _, value, _ in bars],
         y=rows,
         width=0.36,
-        marker=flat_fill(PALETTE[0]),
+        marker=flat_fill(colours),
         hovertext=labels,
         hoverinfo="text",
     )
@@ -163,8 +168,8 @@ def bar_chart_height_px(rows: int) -> int:
     return 110 + 28 * rows
 
 
-def flat_fill(colour: str) -> Json:
-    """Return the `marker` of bars that have one colour and no outline."""
+def flat_fill(colour: str | Sequence[str]) -> Json:
+    """Return the `marker` of bars without an outline. `colour` is for all bars, or one for each."""
     return {"color": colour, "line": {"width": 0}}
 
 

@@ -71,11 +71,12 @@ Part: TypeAlias = str | Line | Notes | Table | Sequence["Part"] | None
 
 class Text(Struct, frozen=True):
     """A paragraph of a page. Its `look` is `lead` for a verdict, `bad` for a failure, `quiet` for
-    an explanation, `code` for a command, and `lines` for a command's output, which is not wrapped.
+    an explanation, `heading` for the title of a section's part, `code` for a command, and `lines`
+    for a command's output, which is not wrapped.
     """
 
     text: str
-    look: Literal["plain", "lead", "bad", "quiet", "code", "lines"] = "plain"
+    look: Literal["plain", "lead", "bad", "quiet", "heading", "code", "lines"] = "plain"
 
 
 class Chart(Struct, frozen=True):

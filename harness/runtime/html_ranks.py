@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Missing, Section, Text
+from emucoll.harness.report.phase_colours import Colours
 from emucoll.harness.results.analysis.heatmap import (
     NO_PHASE,
     Heatmap,
@@ -25,17 +26,15 @@ from emucoll.harness.results.spans import Recording
 from emucoll.harness.runtime.html_report import NO_LARGEST_RUN
 from emucoll.harness.runtime.ranks.state import START_SKEW
 
-_NO_PHASE_LABEL = "in no phase (not started, between phases, or done)"
-_EXPLANATION = (
-    "Above, each cell has the phase in which most of its ranks were at that time; below, "
-    "the spans of single ranks, an inner one over the outer one."
-)
-_MIN_SHARE_COLOURED = 0.001
-"""The least share of the time for which a phase gets a colour of its own."""
+_NO_PHASE_LABEL = "not started, between phases, or done"
+_EXPLANATION = "Each row is a group of ranks. The colour shows the phase that most of them were in."
+_GANTT_CAPTION = "Single ranks, with each phase drawn over the phase that contains it"
+_MIN_SHARE_IN_LEGEND = 0.001
+"""The least share of a rank's time from which its phase is wide enough to be seen."""
 
 
 def ranks_section(
-    result: RunResult | None, recording: Recording | None, command: str
+    result: RunResult | None, recording: Recording | None, colours: Colours, command: str
 ) -> Section | Missing:
     """Return an HTML report's section about ranks over time: a heat map of all ranks' phases, and a
     Gantt chart of a few notable ranks. If nothing was recorded, return a note that says why.
@@ -50,18 +49,15 @@ def ranks_section(
             why = f"no span was kept (recording.npz): {explain_no_recording(result)}"
         return Missing("ranks", why, next=f"{command} keeps them, if it comes to its end")
     names, gantt_rows = recording.names, _notable_ranks(recording)
-    colours = _phase_colours(names, heatmap, list(gantt_rows.values()))
-    # The legend needs an entry for "other phases" if a chart shows a phase without its own colour.
-    shown = {names[phase] for spans in gantt_rows.values() for phase in spans.phase}
-    # A cell holds its phase's index + 1.
-    shown |= {names[cell - 1] for cell in np.unique(heatmap.cells) if cell != NO_PHASE}
-    others = [("other phases", charts.OTHER)] if shown - set(colours) else []
+    visible = _visible_phases(names, heatmap, list(gantt_rows.values()))
+    coloured = {name: colours[name] for name in visible if name in colours}
+    others = [("other phases", charts.OTHER)] if len(coloured) < len(visible) else []
     gantt_figure = _gantt_figure(names, heatmap, gantt_rows, colours)
     blocks: list[Block] = [
         Text(_EXPLANATION, look="quiet"),
-        Legend([*colours.items(), *others, (_NO_PHASE_LABEL, charts.NOTHING)]),
-        Chart("heat", _heatmap_figure(names, heatmap, colours), height_px=520),
-        Chart("lanes", gantt_figure, height_px=90 + 50 * len(gantt_rows)),
+        Legend([*coloured.items(), *others, (_NO_PHASE_LABEL, charts.NOTHING)]),
+        Chart("heat", _heatmap_figure(names, heatmap, coloured), height_px=520),
+        Chart("lanes", gantt_figure, 90 + 50 * len(gantt_rows), _GANTT_CAPTION),
     ]
     if omitted := sum(spans.left_out for spans in gantt_rows.values()):
         note = f"The shortest {omitted:,} spans of these ranks are not shown."
@@ -83,21 +79,25 @@ def _notable_ranks(recording: Recording) -> dict[str, Lane]:
     return {label: build_lane(recording, rank) for rank, label in labels.items()}
 
 
-def _phase_colours(names: list[str], heatmap: Heatmap, lanes: list[Lane]) -> dict[str, str]:
-    """Give a colour to each phase that takes a large share of all ranks' time, or of the time of
-    one rank in `lanes`, which are the rows of the Gantt chart. `names` are the names of all phases.
+def _visible_phases(names: list[str], heatmap: Heatmap, lanes: list[Lane]) -> list[str]:
+    """Return the phases that can be seen in the heat map or in `lanes`, which are the rows of the
+    Gantt chart, the largest first. `names` are the names of all phases.
     """
     shares = heatmap.shares[1:]  # the first is that of NO_PHASE
     total_s = heatmap.time_edges_s[-1] - heatmap.time_edges_s[0]
     for spans in lanes:
         seconds_by_phase = np.bincount(spans.phase, weights=spans.own_s, minlength=len(shares))
         shares = np.maximum(shares, seconds_by_phase / total_s)
-    largest_first = np.argsort(-shares, kind="stable")
-    coloured = [names[phase] for phase in largest_first if shares[phase] > _MIN_SHARE_COLOURED]
-    return charts.assign_colours(coloured)
+    # A cell holds its phase's index + 1.
+    in_cells = {cell - 1 for cell in np.unique(heatmap.cells) if cell != NO_PHASE}
+    return [
+        names[phase]
+        for phase in np.argsort(-shares, kind="stable")
+        if shares[phase] > _MIN_SHARE_IN_LEGEND or phase in in_cells
+    ]
 
 
-def _heatmap_figure(names: list[str], heatmap: Heatmap, colours: dict[str, str]) -> Json:
+def _heatmap_figure(names: list[str], heatmap: Heatmap, colours: Colours) -> Json:
     """Return the heat map of ranks by time. `names` are all phases, and some have `colours`."""
     # The plotted values are indices into `shades`: no phase, a coloured phase, or any other phase.
     shades = [charts.NOTHING, *colours.values(), charts.OTHER]
@@ -124,7 +124,7 @@ def _heatmap_figure(names: list[str], heatmap: Heatmap, colours: dict[str, str])
         "zmax": len(shades) - 0.5,
         "colorscale": colour_scale,
         "showscale": False,
-        "hovertemplate": "%{text}<br>ranks about %{y:,.0f}, at %{x:.4g} s<extra></extra>",
+        "hovertemplate": "%{text}<br>around rank %{y:,.0f}, at %{x:.4g} s<extra></extra>",
     }
     layout = _shared_time_axis(heatmap, tickformat=",d")
     figure = charts.figure([trace], "seconds since the start", "rank", **layout)
@@ -151,7 +151,7 @@ def _shared_time_axis(heatmap: Heatmap, **y_axis: Any) -> Json:
 
 
 def _gantt_figure(
-    names: list[str], heatmap: Heatmap, rows: dict[str, Lane], colours: dict[str, str]
+    names: list[str], heatmap: Heatmap, rows: dict[str, Lane], colours: Colours
 ) -> Json:
     """Return a Gantt chart with a row of bars for each rank in `rows`, which has the ranks' spans
     by their label. `names` are the names of all phases, and `heatmap` gives the time axis.

@@ -4,11 +4,19 @@ and the counts. `html_ranks` and `html_servers` build those that need its record
 
 from msgspec.structs import asdict
 
-from emucoll.harness.formatting import format_bytes, format_count, format_or_dash, format_seconds
+from emucoll.harness.formatting import (
+    format_bytes,
+    format_count,
+    format_or_dash,
+    format_seconds,
+    pluralize,
+)
 from emucoll.harness.report import charts
+from emucoll.harness.report.answer import as_sentence
 from emucoll.harness.report.common import work_table
 from emucoll.harness.report.failure import failure_blocks
 from emucoll.harness.report.model import Block, Chart, Missing, Row, Section, Table, Text
+from emucoll.harness.report.phase_colours import Colours
 from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES, largest_phase
 from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.program_lines import name_line
@@ -20,68 +28,90 @@ from emucoll.harness.runtime.report import describe_flow
 NO_LARGEST_RUN = "there is no run of the profile's largest size"
 """The reason why a profile's page lacks the sections about a single run."""
 _SATURATED_NOTE = (
-    "This run was saturated: the harness's own CPU was the limit, so its wall times are not a "
-    "cluster's. Counts, bytes and the kernel's part of the CPU carry over, seconds do not."
+    "This machine's CPU was the limit, so a real cluster would take a different time. "
+    "The counts of messages and bytes would be the same."
 )
 _MAX_NAME_LENGTH = 32
 """The most characters of a phase's name that the chart shows; the table shows the whole name."""
-_STATISTIC_MARKERS = {
-    "p50": ("line-ns-open", charts.TEXT),
-    "p99": ("diamond", charts.PALETTE[1]),
-    "max": ("x-thin-open", charts.PALETTE[6]),
-}
-"""The symbol and colour that mark each statistic on a phase's bar."""
+_STATISTIC_SYMBOLS = {"p50": "line-ns-open", "p99": "diamond-open", "max": "x-thin-open"}
+"""The symbol that marks each statistic on a phase's bar. Colours are kept for the phases."""
+
+
+def longest_phases(*runs: RunResult | None) -> list[str]:
+    """Return the names of the runs' phases, by the longest time that any rank spent in them."""
+    phases = [phase for run in runs if run is not None for phase in run.phases]
+    phases.sort(key=lambda phase: -(phase.max_s or phase.mean_s or 0.0))
+    return [phase.name for phase in phases]
 
 
 def verdict_section(result: RunResult) -> Section:
     """Return the first section of a run's HTML report: a summary if the run finished, warnings if
     the harness's CPU was saturated or an accept queue overflowed, and any failure.
     """
-    blocks: list[Block] = [
-        None if result.total_s is None else Text(_verdict_text(result), look="lead"),
-        Text(_SATURATED_NOTE, look="bad") if result.saturated else None,
-        *(
-            Text(warning.text, look="bad")
-            for warning in result.warnings
-            if warning.code == QUEUE_WARNING
-        ),
-    ]
+    blocks: list[Block] = []
+    if result.total_s is not None:
+        blocks.append(Text(_verdict_text(result), look="lead"))
+        blocks.append(_longest_phase_text(result))
+    if result.saturated:
+        blocks.append(Text(_SATURATED_NOTE))
+    overflows = (warning for warning in result.warnings if warning.code == QUEUE_WARNING)
+    blocks += [Text(warning.text, look="bad") for warning in overflows]
     return Section("verdict", "Verdict", blocks + failure_blocks(result))
 
 
+def shortened_gathers(result: RunResult) -> list[AllGather]:
+    """Return the AllGathers of which only the first steps were run (`--steps`)."""
+    return [gather for gather in result.allgathers if _is_shortened(gather)]
+
+
+def _is_shortened(gather: AllGather) -> bool:
+    return gather.steps is not None and gather.of_steps not in (None, gather.steps)
+
+
 def _verdict_text(result: RunResult) -> str:
-    """Return a sentence about the total time, the longest phase, and the number of wrong blocks."""
+    """Return the total time, whether it covers all steps, and whether the data was right."""
     kind = "" if result.kind is None else f" ({result.kind})"
-    text = f"{format_count(result.nranks)} ranks took {format_seconds(result.total_s)}"
-    text += f" to the last one done{kind}"
-    largest = largest_phase(result)
-    if largest is not None and largest.mean_s is not None:
-        mean = format_seconds(largest.mean_s)
-        text += f"; the largest phase was {largest.name}, {mean} in the mean"
-        # `largest.mean_s` is the self time, which matters if the phase is the parent of others.
-        if any(phase.within == largest.name for phase in result.phases):
-            text += " without the phases within it"
-        if result.mean_total_s:
-            text += f", {largest.mean_s / result.mean_total_s:.0%} of a rank's own total"
-        # emucoll's own barrier is never the largest phase, but is mentioned if it took longer.
-        text += _note_longer_barrier(result.phases, largest.mean_s)
+    ranks = pluralize(result.nranks or 0, "rank")
+    sentences = [f"{ranks} took {format_seconds(result.total_s)}{kind}."]
+    if shortened := shortened_gathers(result):
+        longest = max(shortened, key=lambda gather: gather.of_steps or 0)
+        which = "the AllGather" if len(result.allgathers) == 1 else longest.phase or longest.name
+        text = f"Only {longest.steps:,} of the {longest.of_steps:,} steps of {which} ran"
+        if len(shortened) > 1:
+            text += f", and --steps also shortened {pluralize(len(shortened) - 1, 'other AllGather')}"
+        sentences.append(f"{text}. A whole initialization would take longer.")
+    verified = (gather for gather in result.allgathers if gather.wrong is not None)
     if result.program is not None:
-        text += f"; {summarize_program(result.program)}"
-    elif result.wrong is not None:  # None if the AllGathers' blocks were not verified
-        text += f"; {format_count(result.wrong)} blocks were wrong"
-    return f"{text}. {'All is well.' if result.ok else 'It failed.'}"
+        sentences.append(as_sentence(summarize_program(result.program)))
+    elif result.wrong:
+        sentences.append(f"{pluralize(result.wrong, 'block')} arrived with wrong bytes.")
+    elif blocks := sum(gather.transfers or 0 for gather in verified):
+        sentences.append(f"emucoll verified {pluralize(blocks, 'block')}, and none was wrong.")
+    sentences.append("The run succeeded." if result.ok else "The run failed.")
+    return " ".join(sentences)
 
 
-def _note_longer_barrier(phases: list[Phase], largest_s: float) -> str:
-    """Return a note if the barrier that only emucoll has took longer than `largest_s`, else ""."""
-    for phase in phases:
-        if phase.name in EMUCOLL_ONLY_PHASES and (phase.mean_s or 0.0) > largest_s:
-            barrier = f"{phase.name}, {format_seconds(phase.mean_s)}"
-            return f" (emucoll's own barrier aside: {barrier} until the last rank had formed)"
-    return ""
+def _longest_phase_text(result: RunResult) -> Text | None:
+    """Return which phase took longest, and how much of a rank's time that is."""
+    largest = largest_phase(result)
+    if largest is None or largest.mean_s is None:
+        return None
+    text = f"The longest phase was {largest.name}. "
+    text += f"The average rank spent {format_seconds(largest.mean_s)} in it"
+    if result.mean_total_s:
+        text += f", or {largest.mean_s / result.mean_total_s:.0%} of its time"
+    # `largest.mean_s` is the self time, which matters if the phase is the parent of others.
+    if any(phase.within == largest.name for phase in result.phases):
+        text += ", not counting the phases inside it"
+    # emucoll's own barrier is never the largest phase, but is mentioned if it took longer.
+    for phase in result.phases:
+        if phase.name in EMUCOLL_ONLY_PHASES and (phase.mean_s or 0.0) > largest.mean_s:
+            text += f". Ranks also waited {format_seconds(phase.mean_s)} in {phase.name}"
+            text += ", which a real job does not have"
+    return Text(f"{text}.")
 
 
-def phases_section(result: RunResult, command: str) -> Section | Missing:
+def phases_section(result: RunResult, colours: Colours, command: str) -> Section | Missing:
     """Return an HTML report's section with a chart and a table of the time by phase. If the run has
     no phases, return a note that suggests repeating it with the command line `command`.
     """
@@ -90,15 +120,21 @@ def phases_section(result: RunResult, command: str) -> Section | Missing:
         return Missing.after_failure("time", why, command)
     timed = [phase for phase in result.phases if phase.mean_s is not None]
     all_names = {phase.name for phase in result.phases}
-    blocks: list[Block] = [_phases_chart(timed, all_names), _phases_table(result)]
+    blocks: list[Block] = [_phases_chart(timed, all_names, colours), _phases_table(result)]
+    note = "The means of the outermost phases add up to the average rank's total time"
+    if result.mean_total_s is not None:
+        note += f", {format_seconds(result.mean_total_s)}"
+    if any(phase.within not in (None, *all_names) for phase in timed):
+        note += ". A phase marked (outside) is not part of that total"
+    blocks.append(Text(f"{note}.", look="quiet"))
     if barriers := [phase.name for phase in timed if phase.name in EMUCOLL_ONLY_PHASES]:
-        note = f"{barriers[0]} is emucoll's own: there a rank waits until all have formed. "
-        note += "In a real job it would wait in the first AllGather instead."
+        note = f"Only emucoll has {barriers[0]}, in which a rank waits until the whole ring has "
+        note += "formed. In a real job, the rank would wait in the first AllGather instead."
         blocks.append(Text(note, look="quiet"))
     return Section("time", "Time by phase", blocks)
 
 
-def _phases_chart(phases: list[Phase], all_names: set[str]) -> Chart:
+def _phases_chart(phases: list[Phase], all_names: set[str], colours: Colours) -> Chart:
     """Return a chart with a bar for each phase's mean, and marks for its median, p99 and maximum.
     `all_names` names all phases of the run, including those that have no time and so no bar.
     """
@@ -120,21 +156,22 @@ def _phases_chart(phases: list[Phase], all_names: set[str]) -> Chart:
             name="mean",
             x=[phase.mean_s for phase in phases],
             y=rows,
-            marker={"color": "var(--accent)"},
+            marker=charts.flat_fill([colours.get(phase.name, charts.OTHER) for phase in phases]),
+            showlegend=False,  # its entry would have the colour of the first phase
             hovertemplate="%{y}: mean %{x:.4g} s<extra></extra>",
         )
     ]
-    for name, (symbol, colour) in _STATISTIC_MARKERS.items():
+    for name, symbol in _STATISTIC_SYMBOLS.items():
         x = [getattr(phase, f"{name}_s") for phase in phases]
-        outline = {"color": colour, "width": 2}
-        marker = {"symbol": symbol, "size": 11, "color": colour, "line": outline}
+        outline = {"color": charts.TEXT, "width": 1.5}
+        marker = {"symbol": symbol, "size": 10, "color": charts.TEXT, "line": outline}
         hover = f"%{{y}}: {name} %{{x:.4g}} s<extra></extra>"
         traces.append(
             charts.scatter("markers", name=name, x=x, y=rows, marker=marker, hovertemplate=hover)
         )
     figure = charts.figure(
         traces,
-        "seconds of one rank",
+        "seconds per rank (the bar is the mean)",
         yaxis=charts.ROWS_FROM_TOP | {"tickvals": rows, "ticktext": ticks},
         legend=charts.LEGEND_ABOVE,
         margin={"t": 40},
@@ -155,11 +192,8 @@ def _phases_table(result: RunResult) -> Table:
     for phase in result.phases:
         times = (phase.mean_s, phase.p50_s, phase.p99_s, phase.max_s, phase.cpu_s)
         rows.append((phase.name, phase.within, phase.kind, *map(format_seconds, times)))
-    caption = "The means of phases within nothing add up to a rank's own total"
-    if result.mean_total_s is not None:
-        caption += f", {format_seconds(result.mean_total_s)} in the mean"
-    head = ("phase", "within", "kind", "mean", "p50", "p99", "max", "CPU, all ranks")
-    return Table(head, rows, text_columns=3, caption=caption)
+    head = ("phase", "part of", "kind", "mean", "p50", "p99", "max", "CPU time of all ranks")
+    return Table(head, rows, text_columns=3)
 
 
 def program_section(program: ProgramResult) -> Section:
@@ -178,10 +212,10 @@ def program_section(program: ProgramResult) -> Section:
             )
         )
     head = ("line", "code", "operation", "calls", "retries", "requests", "connections")
-    caption = "Summed over all ranks. Retries are calls that came too early or lost a race"
+    caption = "Totals of all ranks. A retry is a call that came too early or lost a race."
     table = Table((*head, "sent", "received", "mean wait"), rows, text_columns=3, caption=caption)
-    cpu = f"The program's own code took {format_seconds(program.cpu_s)} of CPU in all (measured)."
-    return Section("program", "Calls by line", [table.unless_empty(), Text(cpu, look="quiet")])
+    cpu = f"The program's own code used {format_seconds(program.cpu_s)} of CPU time (measured)."
+    return Section("program", "Calls by source line", [table.unless_empty(), Text(cpu, look="quiet")])
 
 
 def counts_section(result: RunResult | None, command: str) -> Section | Missing:
@@ -194,7 +228,7 @@ def counts_section(result: RunResult | None, command: str) -> Section | Missing:
         return Missing("counts", why=NO_LARGEST_RUN, next=f"{command} keeps one")
     caption = "Work"
     if len(result.restarts) > 1:  # with --restarts, this lists every bring-up of all ranks
-        caption += f": of ranks in the last bring-up, of servers in all {len(result.restarts)}"
+        caption += f" of the ranks in the last start, and of servers in all {len(result.restarts)}"
     tables = (
         work_table(asdict(result.work), caption),
         _memory_table(result),
@@ -204,7 +238,7 @@ def counts_section(result: RunResult | None, command: str) -> Section | Missing:
     )
     if not any(table.rows for table in tables):
         return Missing.after_failure("counts", "the run ended before its work was counted", command)
-    return Section("counts", "Work, memory, descriptors", [table for table in tables if table.rows])
+    return Section("counts", "Work and memory", [table for table in tables if table.rows])
 
 
 def _memory_table(result: RunResult) -> Table:
@@ -214,13 +248,13 @@ def _memory_table(result: RunResult) -> Table:
     holder = "rank" if result.kind == "simulated" else "worker"
     entries = (
         ("worker memory per rank", memory.rss_bytes_per_rank, format_bytes),
-        ("memory of all processes at their peaks", memory.peak_rss_bytes, format_bytes),
-        ("the kernel's sockets beside", memory.kernel_socket_bytes, format_bytes),
-        ("descriptors that a rank holds", descriptors.held_per_rank, lambda value: f"{value:g}"),
-        (f"descriptors of a {holder} at its peak", descriptors.peak_per_worker, format_count),
+        ("sum of the peak memory of all processes", memory.peak_rss_bytes, format_bytes),
+        ("kernel memory for sockets", memory.kernel_socket_bytes, format_bytes),
+        ("open descriptors per rank", descriptors.held_per_rank, lambda value: f"{value:g}"),
+        (f"peak descriptors per {holder}", descriptors.peak_per_worker, format_count),
     )
     rows = [(name, formatter(value)) for name, value, formatter in entries if value is not None]
-    return Table(("memory and descriptors", ""), rows)
+    return Table(("resource", "amount"), rows, caption="Memory and file descriptors")
 
 
 def _allgathers_table(gathers: list[AllGather]) -> Table:
@@ -228,13 +262,13 @@ def _allgathers_table(gathers: list[AllGather]) -> Table:
     rows = []
     for gather in gathers:
         steps = format_count(gather.steps)
-        if gather.of_steps not in (None, gather.steps):  # only the first steps were run (--steps)
+        if _is_shortened(gather):
             steps += f" of {gather.of_steps:,}"
         setup = gather.name, gather.phase, describe_flow(gather), format_count(gather.record_bytes)
         traffic = steps, format_count(gather.transfers), format_or_dash(gather.busbw, ".3g")
         rows.append((*setup, format_seconds(gather.seconds), *traffic, format_count(gather.wrong)))
-    head = ("AllGather", "phase", "how", "record bytes", "time", "steps", "blocks", "busbw, GB/s")
-    return Table((*head, "wrong"), rows, text_columns=3)
+    head = ("AllGather", "phase", "mode", "record bytes", "time", "steps", "blocks", "busbw, GB/s")
+    return Table((*head, "wrong blocks"), rows, text_columns=3, caption="AllGathers")
 
 
 def _groups_table(groups: list[Group]) -> Table:
@@ -245,7 +279,8 @@ def _groups_table(groups: list[Group]) -> Table:
         shape = format_count(group.count), format_count(group.size)
         counts = (format_count(getattr(group, counter)) for counter in counters)
         rows.append((group.kind, *shape, format_seconds(group.seconds), *counts))
-    return Table(("groups", "count", "ranks of each", "time", *counters), rows)
+    head = ("kind", "groups", "ranks per group", "time", *counters)
+    return Table(head, rows, caption="Process groups")
 
 
 def _restarts_table(bring_ups: list[BringUp]) -> Table:
@@ -255,6 +290,6 @@ def _restarts_table(bring_ups: list[BringUp]) -> Table:
         times = (bring_up.formation_s, bring_up.total_s, bring_up.mean_total_s)
         counts = (bring_up.connections, bring_up.retries, bring_up.wrong)
         rows.append((number, *map(format_seconds, times), *map(format_count, counts)))
-    head = ("bring-up", "formation", "total", "mean total", "connections", "retries", "wrong")
-    caption = "All else on this page is of the last bring-up, but for what servers did"
+    head = ("start", "formation", "total", "mean total", "connections", "retries", "wrong")
+    caption = "Restarts. Except for the servers' work, the rest of this page shows the last start."
     return Table(head, rows, caption=caption)

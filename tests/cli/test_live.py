@@ -13,6 +13,7 @@ import pytest
 
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.harness.report.live.board import MAX_MOMENTS, Board, posting_to
+from emucoll.harness.report.phase_colours import phase_colours
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.resilience.ft.spec import FtSpec
 from emucoll.harness.resilience.ft.tracker import LivePagePublisher
@@ -55,6 +56,9 @@ def test_it_shows_the_run_and_ends_as_the_report(
             "rates": "messages/s",
         }.items():
             page.until(f"document.getElementById('{part}').textContent.includes('{text}')")
+        [barrier_colour] = phase_colours(["bootstrap.barrier"]).values()
+        legend = page.evaluate("document.getElementById('legend').innerHTML")
+        assert re.search(rf'{re.escape(barrier_colour)};?"></i>bootstrap\.barrier', legend)
         # Ranks 6 and 8 wait for rank 7, and are not listed.
         assert page.evaluate("document.getElementById('slowest').rows.length") == 1
         assert page.evaluate("document.documentElement.scrollWidth") <= 390
@@ -169,7 +173,7 @@ def test_a_late_start_is_the_slowest_in_virtual_time() -> None:
                 lists.append([member[:2] for member in self.snapshot().slowest])
 
     with posting_to(Watcher()):
-        assert run(spec, Silent())[0].ok
+        assert run(spec, Silent()).ok
     assert lists and all(listed == [("rank 7", "start-skew")] for listed in lists)
 
 
@@ -179,7 +183,13 @@ def test_a_lost_replica_is_the_slowest_though_others_have_been_silent_for_longer
     for replica in range(3):
         publisher.set_activity(replica, "in a step", now_s=1.0)
     publisher.set_activity(1, "out", now_s=2.0)
-    publisher.set_activity(2, "in a step", now_s=5.0, attempt=ATTEMPT)
+    members = ((0, 0), (1, 0), (2, 0))
+    times = dict.fromkeys(("began_s", "asked_s", "viewed_s", "voted_s"), 1.0)
+    durations = dict.fromkeys(("reconfigure_s", "heal_s", "reduce_s"), 0.0)
+    attempt = Attempt(
+        0, 1, members, True, **times, **durations, contributors=3, from_step=0, digest=b""
+    )
+    publisher.set_activity(2, "in a step", now_s=5.0, attempt=attempt)
     assert [member[:3] for member in board.snapshot().slowest] == [("replica 1", "out", 3.0)]
 
 

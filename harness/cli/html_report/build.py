@@ -14,6 +14,7 @@ from emucoll.harness.formatting import printable
 from emucoll.harness.report.common import environment_section
 from emucoll.harness.report.html.page import render_html
 from emucoll.harness.report.model import Missing, Page, Section, Text
+from emucoll.harness.report.phase_colours import phase_colours
 from emucoll.harness.resilience.ett.html_report import ett_page
 from emucoll.harness.resilience.ett.schema import EttResult
 from emucoll.harness.resilience.ft.html_report import job_page
@@ -36,6 +37,7 @@ from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
 from emucoll.harness.runtime.html_ranks import ranks_section
 from emucoll.harness.runtime.html_report import (
     counts_section,
+    longest_phases,
     phases_section,
     program_section,
     verdict_section,
@@ -50,9 +52,14 @@ from emucoll.harness.scaling.history.store import ENTRY_FILE, History
 from emucoll.harness.scaling.profile.html_critical_path import (
     critical_path_section,
     critical_path_to_show,
+    path_phases,
 )
 from emucoll.harness.scaling.profile.html_flame_graphs import export_files, flames_section
-from emucoll.harness.scaling.profile.html_report import growth_section, profile_verdict_section
+from emucoll.harness.scaling.profile.html_report import (
+    growth_phases,
+    growth_section,
+    profile_verdict_section,
+)
 from emucoll.harness.scaling.profile.library.html_report import library_profile_page
 from emucoll.harness.scaling.profile.report import describe_limits
 from emucoll.harness.scaling.profile.samples import Samples, load_samples
@@ -186,22 +193,24 @@ def _run_or_profile_page(
     command = saved.command  # a section that lacks data advises to run this again
     if isinstance(result, RunResult) and result.spec is not None and result.spec.library:
         return _library_run_page(result, result.spec, command)
-    ranks = ranks_section(saved.run, saved.recording, command)
+    growing = growth_phases(result) if isinstance(result, ProfileResult) else []
+    colours = phase_colours([*growing, *path_phases(path), *longest_phases(saved.run)])
+    ranks = ranks_section(saved.run, saved.recording, colours, command)
     servers, counts = servers_section(saved.recording), counts_section(saved.run, command)
     if isinstance(result, RunResult):
         size = "" if result.spec is None else f"{result.spec.nranks:,} ranks"
-        verdict, timing = verdict_section(result), phases_section(result, command)
+        verdict, timing = verdict_section(result), phases_section(result, colours, command)
         environment = environment_section(result, describe_caveat(result))
     else:
-        size = "" if result.spec is None else f"towards {result.spec.target:,} ranks"
-        verdict, timing = profile_verdict_section(result), growth_section(result, command)
+        size = "" if result.spec is None else f"profile for {result.spec.target:,} ranks"
+        verdict, timing = profile_verdict_section(result), growth_section(result, colours, command)
         environment = environment_section(result, describe_limits(result), result.inputs)
         ranks, servers, counts = (
             _with_run_note(part, saved.run) for part in (ranks, servers, counts)
         )
     flames = flames_section(result, saved.samples, command)
-    critical_path = path if isinstance(path, Missing) else critical_path_section(result, path)
-    sections = [verdict, timing, flames, ranks, critical_path, servers, counts, environment]
+    chain = path if isinstance(path, Missing) else critical_path_section(result, path, colours)
+    sections = [verdict, timing, flames, ranks, chain, servers, counts, environment]
     if isinstance(result, RunResult) and result.program is not None:
         sections.insert(1, program_section(result.program))
     return Page("emucoll" if result.spec is None else f"{result.spec.label}: {size}", sections)
@@ -212,7 +221,7 @@ def _library_run_page(result: RunResult, spec: Spec, command: str) -> Page:
     sections = [
         library_verdict(result) or verdict_section(result),
         library_section(result),
-        phases_section(result, command),
+        phases_section(result, phase_colours(longest_phases(result)), command),
         counts_section(result, command),
         environment_section(result, describe_caveat(result)),
     ]
@@ -225,9 +234,10 @@ def _with_run_note(section: Section | Missing, run: RunResult | None) -> Section
     if run is None or isinstance(section, Missing):
         return section
     steps = None if run.spec is None else run.spec.steps
-    steps_clause = "" if steps is None else f", whose AllGathers were cut to {steps} steps"
-    note = Text(f"Of a run of {run.nranks:,} ranks here{steps_clause}.", look="quiet")
-    return replace(section, blocks=[note, *section.blocks])
+    note = f"This section shows one run of {run.nranks:,} ranks on this machine."
+    if steps is not None:
+        note += f" Its AllGathers were cut to {steps} steps."
+    return replace(section, blocks=[Text(note, look="quiet"), *section.blocks])
 
 
 def _load_side(directory: str) -> Side:
@@ -241,7 +251,7 @@ def _load_side(directory: str) -> Side:
     for run in history.entries():
         if run.commit is not None and history.library.folder(run.id) == directory:
             source = f"run {run.id} at {run.commit.label}, {run.commit.subject}"
-    return Side(saved.result, source, ranks_section(saved.run, saved.recording, saved.command))
+    return Side(saved.result, source, saved.recording, saved.command)
 
 
 def _load_directory(directory: str) -> _SavedResults:

@@ -13,6 +13,7 @@ from contextvars import ContextVar
 
 import msgspec
 
+from emucoll.harness.report.phase_colours import phase_colours
 from emucoll.harness.results.vitals import MAX_SLOWEST, Lateness, SlowMember, Vitals
 
 MAX_MOMENTS = 200
@@ -43,6 +44,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     bars: list[Bar]
     moments: list[tuple[float, dict[str, int]]]
     """Real seconds since the run began, each with the number of ranks by phase."""
+    colours: dict[str, str]
+    """The colour of each phase. Phases that came after the colours had run out have none."""
     ranks: Figures
     """The sum over all workers."""
     servers: dict[str, Figures]
@@ -57,6 +60,8 @@ class Board:
         self._command_began = time.monotonic()
         self.overall_progress: Bar | None = None
         """The progress of a command that makes several runs."""
+        self._colours: dict[str, str] = {}
+        """A phase keeps its colour through all runs of the command."""
         self.begin_run(title="", is_simulated=False)  # sets the attributes of a single run
 
     def begin_run(self, title: str, is_simulated: bool) -> None:
@@ -77,6 +82,8 @@ class Board:
         now_s = round(time.monotonic() - self._run_began, 2)
         with self._lock:
             self._stage_progress = stage
+            if not phases.keys() <= self._colours.keys():
+                self._colours = phase_colours(phases, earlier=self._colours)
             history = self._phase_history  # pairs of a time and the counts
             # The last sample is replaced until it is far enough from the one before it.
             if len(history) > 1 and history[-1][0] - history[-2][0] < now_s / MAX_MOMENTS:
@@ -112,6 +119,7 @@ class Board:
                     bar for bar in (self.overall_progress, self._stage_progress) if bar is not None
                 ],
                 moments=list(self._phase_history),
+                colours=self._colours,
                 ranks=Figures(rates, levels),
                 servers=servers,
                 slowest=_pick_slowest(slow),

@@ -23,17 +23,6 @@
     return `${Number((bytes / 1024 ** power).toPrecision(3))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
   }
 
-  // A phase keeps the colour that it got when it was first seen.
-  const colours = new Map([
-    ["admission", "var(--other)"], ["out", "var(--bad)"],
-    ["in a step", "var(--c2)"], ["repeating a step", "var(--c4)"],
-  ]);
-  let drawn = 0;
-  function colour(phase) {
-    if (!colours.has(phase)) colours.set(phase, `var(--c${drawn++ % 12})`);
-    return colours.get(phase);
-  }
-
   function showBars(bars) {
     byId("bars").replaceChildren(...bars.flatMap(({ text, share, left_s }) => {
       const left = left_s === null ? "" : `, about ${duration(Math.ceil(left_s))} left`;
@@ -43,7 +32,8 @@
   }
 
   // Draws the ranks over time as stacked areas, and the present numbers as their legend.
-  function showPhases(moments) {
+  function showPhases({ moments, colours }) {
+    const colour = (phase) => (Object.hasOwn(colours, phase) ? colours[phase] : "var(--other)");
     const counts = moments.map(([, phases]) => new Map(Object.entries(phases)));
     const names = [...new Set(counts.flatMap((each) => [...each.keys()]))];
     const [since, until] = [moments[0]?.[0] ?? 0, moments.at(-1)?.[0] ?? 0];
@@ -104,7 +94,7 @@
     const run = state.run ? `${state.run}. ${kind} ` : "";
     byId("status").textContent = `${run}Running for ${duration(state.elapsed_s)}.`;
     showBars(state.bars);
-    showPhases(state.moments);
+    showPhases(state);
     byId("rates").replaceChildren(tiles(state.ranks));
     byId("servers").replaceChildren(...Object.entries(state.servers).flatMap(
       ([name, figures]) => [element("h3", {}, name), tiles(figures)]));

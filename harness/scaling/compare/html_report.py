@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from emucoll.harness.formatting import format_metric, format_or_dash
 from emucoll.harness.report import charts
-from emucoll.harness.report.model import Block, Chart, Legend, Missing, Page, Section, Table, Text
+from emucoll.harness.report.model import Block, Chart, Missing, Page, Section, Table, Text
+from emucoll.harness.report.phase_colours import Colours, phase_colours
 from emucoll.harness.results.environment import environment_differences
 from emucoll.harness.results.metrics import (
     LIBRARY_METRICS,
@@ -18,10 +19,13 @@ from emucoll.harness.results.metrics import (
 )
 from emucoll.harness.results.program_lines import TRAFFIC, changed_lines, depends_on_timing
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.runtime.html_report import verdict_section
+from emucoll.harness.results.spans import Recording
+from emucoll.harness.runtime.html_ranks import ranks_section
+from emucoll.harness.runtime.html_report import longest_phases, shortened_gathers, verdict_section
 from emucoll.harness.scaling.compare.report import lines_table
 
-_COLOURS = charts.assign_colours(("A", "B"))
+_HATCHED = {"shape": "/", "fillmode": "overlay", "fgcolor": "var(--page)", "size": 6}
+"""The pattern of A's bars. Their colours are those of the phases, as B's are."""
 
 
 class Side(NamedTuple):
@@ -30,17 +34,26 @@ class Side(NamedTuple):
     result: RunResult
     source: str
     """Its directory, or its id and commit in the history."""
-    ranks: Section | Missing
-    """The section about ranks over time, as on the run's own page."""
+    recording: Recording | None
+    command: str
+    """How to repeat the run, as advice if it has no recording."""
 
 
 def two_runs_page(a: Side, b: Side) -> Page:
     """Return a page with both verdicts, the options that differ, the numbers side by side, and each
     run's own section about its ranks.
     """
-    comparisons = (_differences_section, _phases_section, _metrics_section)
-    sections = [_verdicts_section(a, b), *(build(a.result, b.result) for build in comparisons)]
-    return Page("Two runs", [*sections, _label_section("A", a.ranks), _label_section("B", b.ranks)])
+    colours = phase_colours(longest_phases(a.result, b.result))
+    sections = [
+        _verdicts_section(a, b),
+        _differences_section(a.result, b.result),
+        _phases_section(a.result, b.result, colours),
+        _metrics_section(a.result, b.result),
+    ]
+    for letter, side in (("A", a), ("B", b)):
+        ranks = ranks_section(side.result, side.recording, colours, side.command)
+        sections.append(_label_section(letter, ranks))
+    return Page("Two runs", sections)
 
 
 def _verdicts_section(a: Side, b: Side) -> Section:
@@ -50,10 +63,13 @@ def _verdicts_section(a: Side, b: Side) -> Section:
     if a.result.total_s and b.result.total_s and a.result.kind == b.result.kind:
         ratio = b.result.total_s / a.result.total_s
         text = f"B took {ratio:.3g} times as long as A ({a.result.kind}, one run each)."
+        for letter, side in (("A", a), ("B", b)):
+            if shortened_gathers(side.result):
+                text += f" {letter} ran only some of its AllGather steps."
         blocks.append(Text(text, look="lead"))
-    for letter, (result, source, _) in (("A", a), ("B", b)):
+    for letter, (result, source, *_) in (("A", a), ("B", b)):
         label = "" if result.spec is None else f"{result.spec.label}, "
-        blocks.append(Legend([(f"{letter}: {label}{source}", _COLOURS[letter])]))
+        blocks.append(Text(f"{letter}: {label}{source}", look="heading"))
         blocks += verdict_section(result).blocks
         warnings = (f"{warning.code}: {warning.text}" for warning in result.warnings)
         blocks += [Text(warning, look="quiet") for warning in warnings]
@@ -69,34 +85,40 @@ def _differences_section(a: RunResult, b: RunResult) -> Section:
         # Two runs always differ in their output folder.
         if option != "out" and spec_a.get(option) != spec_b.get(option)
     ]
-    table = Table(
-        ("option", "A", "B"), rows, text_columns=3
-    )  # all three columns are aligned as words
-    blocks = [table.unless_empty() or Text("No option.")]
+    table = Table(("option", "A", "B"), rows, text_columns=3)
+    blocks = [table.unless_empty() or Text("Both runs had the same options.")]
     if a.kind != b.kind:  # one is measured, and the other simulated
-        blocks.append(Text(f"A is {a.kind} and B {b.kind}: only counts compare.", look="bad"))
+        note = f"A is {a.kind} and B is {b.kind}, so only their counts can be compared."
+        blocks.append(Text(note, look="bad"))
     elif differences := environment_differences(a.environment, b.environment):
         blocks.append(Text(f"The machines differ: {', '.join(differences)}.", look="bad"))
-    return Section("differences", "What differs", blocks)
+    return Section("differences", "Differences in setup", blocks)
 
 
-def _phases_section(a: RunResult, b: RunResult) -> Section | Missing:
+def _phases_section(a: RunResult, b: RunResult, colours: Colours) -> Section | Missing:
     """Return each phase's mean time in both runs, as bars and as a table."""
     means_a, means_b = _phase_means(a), _phase_means(b)
     names = sorted(means_a | means_b)
     if not names:
         return Missing(what="time", why="both runs failed", next="mend what the verdicts name")
+    fill = charts.flat_fill([colours.get(name, charts.OTHER) for name in names])
     bars = [
         charts.horizontal_bars(
             name=f"{letter} ({run.kind})",
             y=[charts.escape_label(name) for name in names],
             x=[means[name].value if name in means else None for name in names],
-            marker={"color": _COLOURS[letter]},
+            marker=fill | {"pattern": _HATCHED} if letter == "A" else fill,
+            text=[letter if name in means else "" for name in names],
+            textposition="outside",
+            cliponaxis=False,
+            hovertemplate="%{y}: %{x:.4g} s<extra>%{fullData.name}</extra>",
         )
         for letter, run, means in (("A", a, means_a), ("B", b, means_b))
     ]
-    figure = charts.figure(bars, "mean seconds", yaxis={"autorange": "reversed"})
-    chart = Chart("phases", figure, height_px=110 + 32 * len(names))
+    x_title = "mean seconds per rank"
+    figure = charts.figure(bars, x_title, yaxis=charts.ROWS_FROM_TOP, showlegend=False)
+    caption = f"A ({a.kind}) has hatched bars, and B ({b.kind}) has solid bars."
+    chart = Chart("phases", figure, 110 + 36 * len(names), caption)
     return Section("time", "Time by phase", [chart, _ratio_table("phase", names, means_a, means_b)])
 
 
@@ -113,19 +135,21 @@ def _metrics_section(a: RunResult, b: RunResult) -> Section:
         name for name in metrics_a | metrics_b if is_common_metric(name) or name in LIBRARY_METRICS
     ]
     table = _ratio_table("metric", names, metrics_a, metrics_b)
-    note = "Counts are exact. Measured seconds vary: emucoll compare judges sweeps with repeats."
+    note = (
+        "Counts are exact, but measured times vary from run to run. To tell a change from noise, "
+        "run two sweeps with repeats and give them to emucoll compare."
+    )
     blocks: list[Block] = [table, Text(note, look="quiet")]
     if a.program is not None and b.program is not None:
         if depends_on_timing(a) or depends_on_timing(b):
-            blocks[1] = Text(
-                "A program has polled or lost races, so its counts vary.", look="quiet"
-            )
+            note = "The program polled or lost races, so its counts vary from run to run."
+            blocks[1] = Text(note, look="quiet")
         changes = [
             change
             for quantity in TRAFFIC
             for change in changed_lines(quantity, a.program.calls, b.program.calls)
         ]
-        blocks.append(lines_table(changes, "Lines that differ; A is the base").unless_empty())
+        blocks.append(lines_table(changes, "Source lines that differ from A to B").unless_empty())
     return Section("counts", "Totals and work", blocks)
 
 

@@ -3,12 +3,14 @@ ranks and servers that all others waited for, from the start until the last rank
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
 
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import format_seconds
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Missing, Section, Table, Text
+from emucoll.harness.report.phase_colours import Colours, phase_of
 from emucoll.harness.results.forward_compatibility import unknown_names, writer_release
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.spans import Recording
@@ -17,6 +19,8 @@ from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
 
 _MAX_IN_CHART, _MAX_IN_TABLE = 400, 60
 """The most segments of the path that are shown. The longest are chosen."""
+Key = TypeVar("Key")
+Cells = TypeVar("Cells", bound=tuple[str, ...])
 
 
 def critical_path_to_show(
@@ -42,26 +46,44 @@ def critical_path_to_show(
     return path or Missing("path", "no rank was in a phase", "emucoll run … --out of one that is")
 
 
-def critical_path_section(result: RunResult | ProfileResult, path: list[PathSegment]) -> Section:
-    """Return the path as one row of bars, coloured by activity, and as tables."""
-    where = "At the target, in virtual time"
+def critical_path_section(
+    result: RunResult | ProfileResult, path: list[PathSegment], colours: Colours
+) -> Section:
+    """Return the path as one row of bars, coloured by phase, and as tables."""
+    origin = "It is simulated at the target size."
     if isinstance(result, RunResult):
-        kind = "" if result.kind is None else f", as {result.kind}"
-        where = f"From the last rank done back to the start{kind}"
-    seconds = defaultdict[str, float](float)
-    for segment in path:
-        seconds[segment.what] += _duration_s(segment)
-    colours = charts.assign_colours(sorted(seconds, key=lambda activity: -seconds[activity]))
-    legend = [(f"{name}: {format_seconds(seconds[name])}", colours[name]) for name in colours]
+        origin = "" if result.kind is None else f"Its times are {result.kind}."
+    explanation = "This chain of ranks and servers decided when the last rank finished."
+    phases = path_phases(path)
+    legend = [(phase, colours[phase]) for phase in phases if phase in colours]
+    if len(legend) < len(phases):
+        legend.append(("other phases", charts.OTHER))
     total_s = path[-1].until_s - path[0].from_s
+    by_role_and_phase = _seconds_by(path, lambda segment: (_role(segment), segment.phase))
+    by_activity = _seconds_by(path, lambda segment: (segment.what,))
+    caption = f"Time on the path by phase, {format_seconds(total_s)} in total"
     blocks: list[Block] = [
-        Text(f"{where}: whom everybody waited for.", "quiet"),
+        Text(f"{explanation} {origin}".rstrip(), "quiet"),
         Legend(legend),
         Chart("path", _path_figure(_longest_segments(path, _MAX_IN_CHART), colours), height_px=150),
-        _time_by_role_and_phase_table(path, total_s),
+        _shares_table(("role", "phase"), by_role_and_phase, total_s, caption),
+        _shares_table(("activity",), by_activity, total_s, "Time on the path by activity"),
         _segments_table(path, total_s),
     ]
     return Section("path", "The critical path", blocks)
+
+
+def path_phases(path: Sequence[PathSegment] | Missing) -> list[str]:
+    """Return the phases on the path, the longest first, by the names that their colours have."""
+    return [] if isinstance(path, Missing) else list(_seconds_by(path, _phase))
+
+
+def _role(segment: PathSegment) -> str:
+    return segment.who.partition(" ")[0]  # `rank` of `rank 7`
+
+
+def _phase(segment: PathSegment) -> str:
+    return phase_of(_role(segment), segment.phase)
 
 
 def _duration_s(segment: PathSegment) -> float:
@@ -74,24 +96,29 @@ def _longest_segments(path: Sequence[PathSegment], count: int) -> list[PathSegme
     return sorted(longest, key=lambda segment: segment.from_s)
 
 
-def _time_by_role_and_phase_table(path: Sequence[PathSegment], total_s: float) -> Table:
-    """Return the path's time by entity (rank, root, store) and phase, the largest first."""
-    totals = defaultdict[tuple[str, str], float](float)
+def _seconds_by(path: Sequence[PathSegment], key: Callable[[PathSegment], Key]) -> dict[Key, float]:
+    """Return the path's seconds for each value of `key`, the largest first."""
+    totals = defaultdict[Key, float](float)
     for segment in path:
-        entity = segment.who.partition(" ")[0]  # `rank` of `rank 7`
-        totals[entity, segment.phase] += _duration_s(segment)
+        totals[key(segment)] += _duration_s(segment)
+    return dict(sorted(totals.items(), key=lambda item: -item[1]))
+
+
+def _shares_table(
+    head: Sequence[str], totals_s: Mapping[Cells, float], total_s: float, caption: str
+) -> Table:
+    """Return a row for each of `totals_s`, whose keys are the cells under `head`."""
     rows = [
-        (entity, phase, format_seconds(seconds), f"{seconds / total_s:.1%}" if total_s else None)
-        for (entity, phase), seconds in sorted(totals.items(), key=lambda item: -item[1])
+        (*cells, format_seconds(seconds), f"{seconds / total_s:.1%}" if total_s else None)
+        for cells, seconds in totals_s.items()
     ]
-    caption = f"Whose time it was, together {format_seconds(total_s)}"
-    return Table(("entity", "phase", "time", "of the whole"), rows, text_columns=2, caption=caption)
+    return Table((*head, "time", "share"), rows, text_columns=len(head), caption=caption)
 
 
-def _path_figure(path: Sequence[PathSegment], colours: dict[str, str]) -> Json:
-    """Return the path as one row of bars. `colours` maps activities to their colours."""
+def _path_figure(path: Sequence[PathSegment], colours: Colours) -> Json:
+    """Return the path as one row of bars."""
     escape = charts.escape_label
-    fills = [colours.get(segment.what, charts.OTHER) for segment in path]
+    fills = [colours.get(_phase(segment), charts.OTHER) for segment in path]
     bars = charts.horizontal_bars(
         base=[segment.from_s for segment in path],
         x=[_duration_s(segment) for segment in path],
@@ -122,6 +149,8 @@ def _segments_table(path: Sequence[PathSegment], total_s: float) -> Table:
         times = map(format_seconds, (segment.from_s, segment.until_s, _duration_s(segment)))
         share = f"{_duration_s(segment) / total_s:.1%}" if total_s else None
         rows.append((segment.who, segment.phase, segment.what, *times, share))
-    caption = f"The {len(rows):,} longest of {len(path):,}" if len(rows) < len(path) else ""
-    head = ("who", "phase", "what", "from", "until", "took", "of the whole")
+    caption = "The segments of the path, in order"
+    if len(rows) < len(path):
+        caption = f"The {len(rows):,} longest of the path's {len(path):,} segments, in order"
+    head = ("who", "phase", "activity", "from", "until", "time", "share")
     return Table(head, rows, text_columns=3, caption=caption)

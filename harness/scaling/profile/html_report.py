@@ -3,12 +3,14 @@ the sizes, every series with its extrapolation to the target, and the findings.
 """
 
 import os
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from emucoll.harness.formatting import format_metric, format_seconds
 from emucoll.harness.report import charts
 from emucoll.harness.report.failure import failure_blocks
 from emucoll.harness.report.model import Block, Chart, Json, Missing, Section, Table, Text
+from emucoll.harness.report.phase_colours import Colours, phase_of
 from emucoll.harness.results.analysis.growth_curve import extrapolation_curve
 from emucoll.harness.scaling.profile.report import (
     format_exponent,
@@ -19,6 +21,14 @@ from emucoll.harness.scaling.profile.report import (
 )
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
 
+GROWTH_TITLE = "Growth with the number of ranks"
+_OTHERS = "other phases"
+_MARKERS_NOTE = (
+    "In the next charts, filled points were measured on this machine, and open points were "
+    "simulated. A dashed line extrapolates the fitted growth to the target size."
+)
+_SYMBOLS = ("circle", "diamond", "square", "triangle-up", "triangle-down", "star", "cross", "x")
+"""These tell apart the series of one phase, which have the same colour."""
 _MAX_SERIES, _MAX_VISIBLE_SERIES = 20, 12
 """The most series of a chart, and how many of them are visible until the reader clicks on more."""
 _MIN_SHARE_COLOURED = 0.005
@@ -26,12 +36,12 @@ _MIN_SHARE_COLOURED = 0.005
 _WIDE_RATIO = 1e4
 """The ratio of a chart's largest to its least value above which only powers of ten get ticks."""
 _CHART_TEXTS_BY_UNIT = {
-    "s": ("growth-seconds", "seconds", "Seconds of one rank or server"),
-    "B": ("growth-bytes", "bytes", "Bytes of all ranks, or of a server"),
+    "s": ("growth-seconds", "seconds", "Time per rank or server"),
+    "B": ("growth-bytes", "bytes", "Bytes, for all ranks together or for a server"),
     "": (
         "growth-counts",
         "number",
-        "Messages, connections and requests, of all ranks or of a server",
+        "Messages, connections and requests, for all ranks together or for a server",
     ),
 }
 """For each unit, its chart's name, y axis title and caption."""
@@ -43,50 +53,90 @@ def profile_verdict_section(result: ProfileResult) -> Section:
     if result.verdict is not None:
         blocks.append(Text(result.verdict.text, "lead"))
     if result.fastest_growing is not None:
-        blocks.append(Text(f"Fastest growing: {result.fastest_growing.text}"))
+        blocks.append(Text(f"The cost that grows fastest: {result.fastest_growing.text}"))
     if result.total_at_target_s is not None and result.spec is not None:
         time = format_seconds(result.whole_at_target_s or result.total_at_target_s)
         is_simulated = is_target_simulated(result)
-        method = "in virtual time" if is_simulated else "extrapolated from smaller sizes"
-        cluster = "" if result.cluster is None else f" on: {result.cluster}"
-        blocks.append(Text(f"{result.spec.target:,} ranks take {time} ({method}){cluster}"))
+        method = "simulated" if is_simulated else "extrapolated from smaller sizes"
+        cluster = "" if result.cluster is None else f" The cluster: {result.cluster}."
+        blocks.append(Text(f"{result.spec.target:,} ranks take {time} ({method}).{cluster}"))
     if is_sockets_only(result):
-        blocks.append(Text("Virtual time is not possible, so the answer is from sockets alone."))
+        note = "This code cannot run in virtual time, so the answer rests on runs over sockets."
+        blocks.append(Text(note))
     return Section("verdict", "Verdict", blocks + failure_blocks(result))
 
 
-def growth_section(result: ProfileResult, command: str) -> Section | Missing:
+def growth_phases(result: ProfileResult) -> list[str]:
+    """Return the phases that the charts of `growth_section` show, the most important first."""
+    series = [figure for figures in _series_by_unit(result).values() for figure in figures]
+    return [series_phase(figure) for figure in (*_stacked_phases(result), *series)]
+
+
+def series_phase(figure: GrowthFigure) -> str:
+    """Return the name that a figure's colour has: its function, or else its phase."""
+    return figure.function or phase_of(figure.entity, figure.phase)
+
+
+def growth_section(result: ProfileResult, colours: Colours, command: str) -> Section | Missing:
     """Return charts and tables of how each figure grows. `command` is how to repeat the profile."""
     if result.spec is None or not result.figures:
         return Missing.after_failure("time", "the profile ended before it had figures", command)
     target = result.spec.target
-    phases = [figure for figure in result.figures if figure.function is None]
-    blocks = [_stacked_phases_chart(phases, target)]
-    for unit in _CHART_TEXTS_BY_UNIT:
-        if series := [figure for figure in phases if figure.unit == unit and any(figure.values)]:
-            blocks.append(growth_chart(unit, largest_first(series)[:_MAX_SERIES], target))
+    blocks = [_stacked_phases_chart(result, target, colours), Text(_MARKERS_NOTE, "quiet")]
+    for unit, series in _series_by_unit(result).items():
+        blocks.append(growth_chart(unit, series, target, colours))
     blocks.append(_findings_table(result.findings).unless_empty())
     blocks.append(_figures_table(result.figures, sizes=(min(result.spec.n), max(result.spec.n))))
-    return Section("time", "What grows, and to what", blocks)
+    return Section("time", GROWTH_TITLE, blocks)
 
 
-def _stacked_phases_chart(figures: Sequence[GrowthFigure], target: int) -> Block:
+def _series_by_unit(result: ProfileResult) -> dict[str, list[GrowthFigure]]:
+    """Return the series of each log-log chart, the largest first."""
+    phases = [figure for figure in result.figures if figure.function is None and any(figure.values)]
+    return {
+        unit: largest_first(series)[:_MAX_SERIES]
+        for unit in _CHART_TEXTS_BY_UNIT
+        if (series := [figure for figure in phases if figure.unit == unit])
+    }
+
+
+def _simulated_times(result: ProfileResult) -> list[GrowthFigure]:
+    """Return the simulated seconds of each phase on the critical path."""
+    return [
+        figure
+        for figure in result.figures
+        if figure.function is None and figure.kind == "simulated" and figure.unit == "s"
+    ]
+
+
+def _stacked_phases(result: ProfileResult) -> list[GrowthFigure]:
+    """Return the simulated times that are a large share at the largest size, the longest first."""
+    phases = _simulated_times(result)
+    if result.spec is None or not phases:
+        return []
+    target = result.spec.target
+    largest = _sizes_with_target(phases, target)[-1]
+    timed = [(_values_by_size(phase, target).get(largest, 0.0), phase) for phase in phases]
+    min_s = _MIN_SHARE_COLOURED * sum(seconds for seconds, _ in timed)
+    timed.sort(key=lambda pair: -pair[0])
+    return [phase for seconds, phase in timed[: len(charts.PALETTE)] if seconds >= min_s]
+
+
+def _stacked_phases_chart(result: ProfileResult, target: int, page_colours: Colours) -> Block:
     """Return a bar for each size, stacked from the simulated seconds of the phases on the critical
     path. Small phases are merged.
     """
-    phases = [figure for figure in figures if figure.kind == "simulated" and figure.unit == "s"]
+    phases = _simulated_times(result)
     if not phases:
-        return Text("Virtual time told nothing: there is no time to stack.", "quiet")
+        return Text("Nothing was simulated, so there is no chart of the total time.", "quiet")
     sizes = _sizes_with_target(phases, target)
     seconds = {_series_name(phase): _values_by_size(phase, target) for phase in phases}
-    # The phases that are longest at the largest size get a colour each, and the rest share one.
-    at_largest = {name: by_size.get(sizes[-1], 0.0) for name, by_size in seconds.items()}
-    names = sorted(at_largest, key=lambda name: -at_largest[name])
-    min_s = _MIN_SHARE_COLOURED * sum(at_largest.values())
-    colours = charts.assign_colours([name for name in names if at_largest[name] >= min_s])
-    if rest := [name for name in names if name not in colours]:
-        seconds["all else"] = {n: sum(seconds[name].get(n, 0.0) for name in rest) for n in sizes}
-        colours["all else"] = charts.OTHER
+    colours = {
+        _series_name(phase): page_colours[series_phase(phase)] for phase in _stacked_phases(result)
+    }
+    if rest := [name for name in seconds if name not in colours]:
+        seconds[_OTHERS] = {n: sum(seconds[name].get(n, 0.0) for name in rest) for n in sizes}
+        colours[_OTHERS] = charts.OTHER
     labels = [f"{n:,}" for n in sizes]
     if not any(phase.simulated_at_target for phase in phases):
         labels[-1] += ", extrapolated"
@@ -105,7 +155,7 @@ def _stacked_phases_chart(figures: Sequence[GrowthFigure], target: int) -> Block
     ]
     buttons = {
         "seconds": {"barnorm": "", "yaxis.title.text": "seconds"},
-        "shares": {"barnorm": "percent", "yaxis.title.text": "% of the whole"},
+        "shares": {"barnorm": "percent", "yaxis.title.text": "% of the total"},
     }
     figure = charts.figure(
         bars,
@@ -117,7 +167,7 @@ def _stacked_phases_chart(figures: Sequence[GrowthFigure], target: int) -> Block
         updatemenus=[_button_row(buttons)],
         margin={"t": 50},
     )
-    caption = "Init time by phase, in virtual time along the critical path"
+    caption = "Simulated initialization time, by the phases on the critical path"
     return Chart("stacked", figure, height_px=430, caption=caption)
 
 
@@ -145,12 +195,14 @@ def _button_row(changes_by_label: Mapping[str, Json]) -> Json:
     return {"type": "buttons", **position, **style, "buttons": buttons}
 
 
-def growth_chart(unit: str, series: Sequence[GrowthFigure], target: int) -> Chart:
+def growth_chart(unit: str, series: Sequence[GrowthFigure], target: int, colours: Colours) -> Chart:
     """Return a log-log chart of figures that have the same unit, over the number of ranks."""
     name, y_title, caption = _CHART_TEXTS_BY_UNIT[unit]
-    traces = [
-        trace for index, figure in enumerate(series) for trace in _traces(figure, index, target)
-    ]
+    traces, uses = [], Counter[str]()
+    for index, figure in enumerate(series):
+        colour = colours.get(series_phase(figure), charts.OTHER)
+        traces += _traces(figure, index, target, colour, _SYMBOLS[uses[colour] % len(_SYMBOLS)])
+        uses[colour] += 1
     values = [value for figure in series for value in (*figure.values, figure.at_target or 0)]
     spans_many_decades = max(values) > _WIDE_RATIO * min(value for value in values if value > 0)
     # On a log axis, plotly's dtick 1 labels powers of ten, and "D2" also their 2- and 5-fold.
@@ -174,16 +226,14 @@ def growth_chart(unit: str, series: Sequence[GrowthFigure], target: int) -> Char
         margin={"t": 50},
         shapes=[charts.vertical_line(target)],
     )
-    caption += ": points were run here (filled) or simulated (open), dashed lines are laws"
     # The chart grows with its legend, which has a line for each series.
     return Chart(name, chart, height_px=max(380, 130 + 19 * len(series)), caption=caption)
 
 
-def _traces(figure: GrowthFigure, index: int, target: int) -> list[Json]:
+def _traces(figure: GrowthFigure, index: int, target: int, colour: str, symbol: str) -> list[Json]:
     """Return the traces of a chart's series number `index`: its points, and if possible a dashed
     line along its fitted growth, from the largest size below the target to the target.
     """
-    colour = charts.cycle_colour(index)
     hover_value = charts.hover_template("bytes" if figure.unit == "B" else figure.unit)
     # The points and the line have one legend entry, and are shown or hidden together.
     shared = {
@@ -192,10 +242,11 @@ def _traces(figure: GrowthFigure, index: int, target: int) -> list[Json]:
         "visible": True if index < _MAX_VISIBLE_SERIES else "legendonly",
     }
     points = list(zip(figure.sizes, figure.values, strict=True))
-    symbol = "diamond-open" if figure.kind == "simulated" else "circle"
+    if figure.kind == "simulated":
+        symbol += "-open"
     markers = charts.scatter(
         "lines+markers" if figure.simulated_at_target else "markers",
-        name=f"{_series_name(figure)}, {figure.resource} {figure.kind}",
+        name=f"{_series_name(figure)}, {figure.resource} ({figure.kind})",
         x=[n for n, value in points if value > 0],  # a log axis cannot show 0
         y=[value for _, value in points if value > 0],
         marker={"color": colour, "symbol": symbol, "size": 8},
@@ -228,8 +279,8 @@ def _phase_and_line(figure: GrowthFigure) -> str:
 
 def _findings_table(findings: Sequence[Finding]) -> Table:
     """Return a row for each finding: how it grows, how to avoid it, and its size at the target."""
-    head = ["who", "phase", "of", "law", "kind", "where, and what avoids it", "exponent"]
-    head += ["at the target", "share there"]
+    head = ["who", "phase", "resource", "growth", "kind", "location and known fix", "exponent"]
+    head += ["at the target", "share at the target"]
     rows = []
     for finding in findings:
         subject = finding.entity, finding.phase, finding.resource
@@ -237,7 +288,7 @@ def _findings_table(findings: Sequence[Finding]) -> Table:
         details = format_growth(finding), finding.kind, advice, format_exponent(finding)
         amount = format_metric(finding.at_target, UNITS.get(finding.resource, ""))
         rows.append((*subject, *details, amount, _format_shares(finding)))
-    return Table(head, rows, text_columns=6, caption="Findings, the worst at the target first")
+    return Table(head, rows, text_columns=6, caption="Findings, ordered by their cost at the target")
 
 
 def _format_shares(finding: Finding) -> str | None:
@@ -249,7 +300,7 @@ def _format_shares(finding: Finding) -> str | None:
 
 def _figures_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Table:
     """Return all figures, including functions, with their values at `sizes` and at the target."""
-    head = ["who", "phase or function", "of", "law", "kind", "exponent"]
+    head = ["who", "phase or function", "resource", "growth", "kind", "exponent"]
     head += [*(f"at {n:,}" for n in sizes), "at the target"]
     rows = []
     for figure in figures:

@@ -19,6 +19,7 @@ from emucoll.harness.report.model import (
     Table,
     Text,
 )
+from emucoll.harness.report.phase_colours import phase_colours
 from emucoll.harness.scaling.project import report
 from emucoll.harness.scaling.project.answer import answer, main_plan, next_question
 from emucoll.harness.scaling.project.schema import ProjectedPlan, ProjectResult, PublishedPoint
@@ -27,7 +28,7 @@ _MIN_SHARE_COLOURED = 0.02
 """The least share of a plan's total time for which a phase gets a colour of its own."""
 _MAX_RANKED_PHASES = 14
 _MIN_SHARE_RANKED = 0.002
-_ALL_ELSE = "all else"
+_OTHERS = "other phases"
 
 
 def projection_page(result: ProjectResult) -> Page:
@@ -40,12 +41,12 @@ def projection_page(result: ProjectResult) -> Page:
     if result.advice:
         sections.append(Section("advice", "What to change", _advice_blocks(result)))
     if result.fails:
-        sections.append(Section("fails", "Where it breaks", _failure_blocks(result)))
+        sections.append(Section("fails", "What fails", _failure_blocks(result)))
     if result.plans:
         has_one_size = len({plan.n for plan in result.plans}) == 1
         blocks = _ranked_charts(result.plans) if has_one_size else _plan_charts(result)
         sections.append(Section("picture", "Where the time goes", blocks))
-    sections.append(Section("numbers", "In numbers", _number_blocks(result)))
+    sections.append(Section("numbers", "Tables", _number_blocks(result)))
     sections.append(environment_section(result, report.LIMITATIONS, result.inputs))
     return Page("Initialization (projected)", sections)
 
@@ -63,7 +64,7 @@ def _advice_blocks(result: ProjectResult) -> list[Block]:
         f"# {advice.change}\n{advice.command}" for advice in report.all_advice(result)
     )
     return [
-        Text(f"What a change saves {_title(plan)}. Single savings do not add up.", "quiet"),
+        Text(f"The savings are for {_title(plan)}. They cannot be added up.", "quiet"),
         Table(("saves", "change and setting"), rows, text_columns=2),
         Folded("The commands that project each change", commands),
     ]
@@ -78,7 +79,7 @@ def _failure_blocks(result: ProjectResult) -> list[Block]:
         f"# {failure.what}\n{failure.command}" for failure in result.fails if failure.command
     )
     return [
-        Table(("from ranks", "failure and setting", "basis"), rows, text_columns=3),
+        Table(("fails from (ranks)", "failure and setting", "basis"), rows, text_columns=3),
         Folded("The commands that simulate these failures", commands) if commands else None,
     ]
 
@@ -121,6 +122,8 @@ def _ranked_charts(plans: Sequence[ProjectedPlan]) -> list[Block]:
     """Return for each plan a bar for each phase, the longest first, all on the same scale."""
     ranked = [_rank_phases(plan) for plan in plans]
     longest_s = max((seconds for phases in ranked for _, seconds in phases), default=0.0)
+    by_length = sorted((phase for phases in ranked for phase in phases), key=lambda pair: -pair[1])
+    colours = phase_colours(name for name, _ in by_length if name != _OTHERS)
     blocks: list[Block] = []
     for number, (plan, phases) in enumerate(zip(plans, ranked, strict=True)):
         bars = [
@@ -128,8 +131,9 @@ def _ranked_charts(plans: Sequence[ProjectedPlan]) -> list[Block]:
             for name, seconds in phases
         ]
         axis = {"range": [0, 1.05 * longest_s or 1.0], "tickformat": ",~r"}
-        figure = charts.ranked_bars(bars, "mean time of a rank (s)", **axis)
-        caption = f"{_title(plan)}: {format_duration(plan.total_s)} in all"
+        fills = [colours.get(name, charts.OTHER) for name, _ in phases]
+        figure = charts.ranked_bars(bars, "mean seconds per rank", fills, **axis)
+        caption = f"{_title(plan)}: {format_duration(plan.total_s)} in total"
         height_px = charts.ranked_bars_height_px(len(bars))
         blocks.append(Chart(f"plan-{number}", figure, height_px, caption, is_half=len(plans) > 1))
     return blocks
@@ -141,7 +145,7 @@ def _rank_phases(plan: ProjectedPlan) -> list[tuple[str, float]]:
     least_s = _MIN_SHARE_RANKED * plan.total_s
     shown = [phase for phase in phases[:_MAX_RANKED_PHASES] if phase[1] > least_s]
     rest_s = sum(seconds for _, seconds in phases[len(shown) :])
-    return [*shown, (_ALL_ELSE, rest_s)] if rest_s > 1e-6 * plan.total_s else shown
+    return [*shown, (_OTHERS, rest_s)] if rest_s > 1e-6 * plan.total_s else shown
 
 
 def _plan_charts(result: ProjectResult) -> list[Block]:
@@ -180,7 +184,7 @@ def _phase_bars(sizes: Sequence[ProjectedPlan], colours: dict[str, str]) -> list
     seconds = {phase: [0.0] * len(sizes) for phase in colours}
     for index, plan in enumerate(sizes):
         for phase, self_s in _self_seconds(plan).items():
-            seconds[phase if phase in colours else _ALL_ELSE][index] += self_s
+            seconds[phase if phase in colours else _OTHERS][index] += self_s
     return [
         {
             "type": "bar",
@@ -204,7 +208,7 @@ def _total_markers(sizes: Sequence[ProjectedPlan]) -> Json:
         y=[plan.total_s for plan in sizes],
         error_y=charts.error_bars((plan.total_s, plan.low_s, plan.high_s) for plan in sizes),
         marker={"color": charts.TEXT, "symbol": "line-ew-open", "size": 12},
-        hovertemplate="%{x} ranks: %{y:.4g} s in all<extra></extra>",
+        hovertemplate="%{x} ranks: %{y:.4g} s in total<extra></extra>",
     )
 
 
@@ -242,7 +246,8 @@ def _phase_colours(plans: Sequence[ProjectedPlan]) -> dict[str, str]:
     for plan in plans:
         for name, seconds in _self_seconds(plan).items():
             shares[name] = max(shares.get(name, 0.0), seconds / (plan.total_s or 1.0))
-    # There are only so many colours. The largest phases get them, but keep their original order.
+    # A stack of more parts cannot be read. The largest phases are shown, in their original order.
     largest = sorted(shares, key=lambda name: -shares[name])[: len(charts.PALETTE)]
     shown = [name for name in shares if name in largest and shares[name] >= _MIN_SHARE_COLOURED]
-    return charts.assign_colours(shown) | {_ALL_ELSE: charts.OTHER}
+    colours = phase_colours(name for name in largest if name in shown)
+    return {name: colours[name] for name in shown} | {_OTHERS: charts.OTHER}

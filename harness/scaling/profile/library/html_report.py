@@ -6,6 +6,7 @@ from emucoll.harness.report import charts
 from emucoll.harness.report.common import environment_section
 from emucoll.harness.report.failure import failure_blocks
 from emucoll.harness.report.model import Block, Legend, Missing, Page, Section, Text
+from emucoll.harness.report.phase_colours import phase_colours
 from emucoll.harness.results.analysis.call_tree import UNKNOWN_GROWTH, build_tree, prune_tree
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.library.report import library_section
@@ -17,7 +18,7 @@ from emucoll.harness.scaling.profile.html_flame_graphs import (
     flame_chart,
     growth_by_function,
 )
-from emucoll.harness.scaling.profile.html_report import growth_chart
+from emucoll.harness.scaling.profile.html_report import GROWTH_TITLE, growth_chart, series_phase
 from emucoll.harness.scaling.profile.library.prediction import OTHER_FUNCTIONS
 from emucoll.harness.scaling.profile.library.report import (
     describe_caveat,
@@ -56,7 +57,7 @@ def library_profile_page(
         None if largest_run is None else library_section(largest_run),
         environment_section(result, describe_caveat(spec)),
     ]
-    title = f"{spec.label}: towards {spec.target:,} ranks"
+    title = f"{spec.label}: profile for {spec.target:,} ranks"
     return Page(title, [section for section in sections if section is not None])
 
 
@@ -65,19 +66,23 @@ def _growth_section(result: ProfileResult, target: int, command: str) -> Section
         return Missing.after_failure("time", "the profile ended before it had figures", command)
     cpu = [figure for figure in result.figures if figure.resource == "cpu" and any(figure.values)]
     kinds = {
-        "function": [figure for figure in cpu if figure.function is not None],
-        "timer": [figure for figure in cpu if figure.function is None],
+        "function": largest_first([figure for figure in cpu if figure.function is not None]),
+        "timer": largest_first([figure for figure in cpu if figure.function is None]),
     }
+    # NCCL's timers are phases, and have the colours that they have on a run's page.
+    colours = phase_colours(map(series_phase, kinds["timer"]))
+    for index, figure in enumerate(kinds["function"]):
+        colours[series_phase(figure)] = charts.cycle_colour(index)
     growth_charts = [
         replace(
-            growth_chart("s", largest_first(figures), target),
+            growth_chart("s", figures, target, colours),
             name=f"growth-{kind}s",
-            caption=f"A rank's CPU by {kind}: points were measured, dashed lines are extrapolated",
+            caption=f"CPU time per rank, by {kind}. Points are measured, dashed lines extrapolated.",
         )
         for kind, figures in kinds.items()
         if figures
     ]
-    return Section("time", "What grows, and to what", [*growth_tables(result), *growth_charts])
+    return Section("time", GROWTH_TITLE, [*growth_tables(result), *growth_charts])
 
 
 def _flames_section(
@@ -98,8 +103,8 @@ def _flames_at_target(result: ProfileResult, sampled: RoleSamples, target: int) 
     tree = build_tree(sampled.role, stacks, _seconds_by_stack(sampled), growth, others)
     flame = prune_tree(tree, MIN_SHARE_ON_PAGE)
     caption = (
-        f"Predicted for a rank among {target:,}. The colour is the exponent with which a function "
-        "grows, together with all that it calls"
+        f"The predicted CPU time of one rank among {target:,}. The colour shows how fast a "
+        "function's time grows, including the functions that it calls."
     )
     return [flame_chart("scaling-rank", flame, exponent_colours(flame), caption)]
 
@@ -108,7 +113,7 @@ def _flames_as_sampled(sampled: RoleSamples) -> list[Block]:
     tree = build_tree(sampled.role, sampled.stacks, _seconds_by_stack(sampled))
     flame = prune_tree(tree, MIN_SHARE_ON_PAGE)
     colours = [_COLOURS[_owner(frame)] for frame in flame.names]
-    caption = f"As perf has seen it: {sum(sampled.counts):,} samples at {sampled.n:,} ranks"
+    caption = f"Measured with perf at {sampled.n:,} ranks ({sum(sampled.counts):,} samples)"
     chart = flame_chart("flame-rank", flame, {"colors": colours}, caption)
     return [Legend(list(_COLOURS.items())), chart]
 

@@ -14,15 +14,17 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.html_report.build import write_report
+from emucoll.harness.report.model import Text
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.recording import pack_recording
 from emucoll.harness.results.schema import BringUp, RunResult, RunWarning, failure_result
 from emucoll.harness.results.spans import Recording
 from emucoll.harness.results.storage import RECORDING_FILE, save
+from emucoll.harness.runtime.html_report import verdict_section
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, PathSegment, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
-from tests.unit.report.text.results import failed_run, phase, whole_run
+from tests.unit.report.text.results import failed_run, gather, phase, whole_run
 
 NASTY = "</script><script>alert(1)</script><b>&amp;\x00\udcff var(--text)"
 
@@ -223,8 +225,8 @@ def test_a_profile_shows_a_run_of_its_largest_size(tmp_path: Path) -> None:
     assert {"ranks", "servers", "counts"} < set(result.sections)
     assert [segment.who for segment in result.critical_path] == ["rank 9", "root 0"]
     text = "".join(read(tmp_path).words)
-    assert "Of a run of 98,304 ranks here" in text
-    assert "Whose time it was, together 2.5 s" in text
+    assert "This section shows one run of 98,304 ranks on this machine." in text
+    assert "Time on the path by phase, 2.5 s in total" in text
 
 
 @pytest.mark.parametrize("of", ["run", "failed", "profile"])
@@ -271,8 +273,23 @@ def test_emucolls_own_barrier_is_no_verdict(tmp_path: Path) -> None:
     told = msgspec.structs.replace(whole_run(), phases=phases, mean_total_s=9.0)
     write_report(str(run_in(tmp_path, told, recorded=False)))
     text = " ".join(read(tmp_path).words)
-    assert "the largest phase was bootstrap.ring, 3 s in the mean, 33% of a rank's own" in text
-    assert "own barrier aside: bootstrap.barrier, 6 s" in text
+    assert "longest phase was bootstrap.ring. The average rank spent 3 s in it, or 33%" in text
+    assert "also waited 6 s in bootstrap.barrier, which a real job does not have" in text
+
+
+@pytest.mark.parametrize(
+    ("steps", "says"),
+    [
+        ([98303], None),
+        ([4], "Only 4 of the 98,303 steps of the AllGather ran. A whole initialization would"),
+        ([98303, 4, 4], "steps of gather-1 ran, and --steps also shortened 1 other AllGather."),
+    ],
+)
+def test_the_verdict_says_when_only_some_steps_ran(steps: list[int], says: str | None) -> None:
+    gathers = [gather("ring", count, 1.0, phase=f"gather-{i}") for i, count in enumerate(steps)]
+    lead = verdict_section(msgspec.structs.replace(whole_run(), allgathers=gathers)).blocks[0]
+    assert isinstance(lead, Text) and lead.look == "lead"
+    assert "steps" not in lead.text if says is None else says in lead.text
 
 
 def test_work_of_several_bring_ups_says_whose_it_is(tmp_path: Path) -> None:
@@ -280,7 +297,7 @@ def test_work_of_several_bring_ups_says_whose_it_is(tmp_path: Path) -> None:
     one = BringUp(total_s=1.0, formation_s=0.5, mean_total_s=1.0, connections=2, retries=0, wrong=0)
     told = msgspec.structs.replace(whole_run(), restarts=[one] * 3)
     write_report(str(run_in(tmp_path, told, recorded=False)))
-    assert "of ranks in the last bring-up, of servers in all 3" in " ".join(read(tmp_path).words)
+    assert "ranks in the last start, and of servers in all 3" in " ".join(read(tmp_path).words)
 
 
 def test_rates_and_sums_are_those_of_the_samples(tmp_path: Path) -> None:
@@ -303,7 +320,7 @@ def test_flame_widths_follow_the_fitted_growth(tmp_path: Path) -> None:
     assert other == pytest.approx(500 * 0.01 / 2 / 256)
     # Of the root's functions no law is known: there is nothing to carry.
     assert "scaling-root" not in read(tmp_path).figures
-    assert "root: no law is known of any of its functions." in read(tmp_path).words
+    assert "no function of the root has a known growth" in "".join(read(tmp_path).words)
 
 
 def test_a_failed_run_is_reported_as_far_as_it_came(tmp_path: Path) -> None:

@@ -71,7 +71,7 @@ def test_a_projection(tmp_path: Path) -> None:
     assert bars == {
         "bootstrap": pytest.approx([2.6, 2.6]),
         "bootstrap.ring": [6.0, 6.0],
-        "all else": pytest.approx([1.4, 1.4]),
+        "other phases": pytest.approx([1.4, 1.4]),
     }
     assert "published" in [trace["name"] for trace in first["data"]]
     # One scale for both, with room for the interval, and one legend beside no plot.
@@ -88,7 +88,7 @@ def test_one_size_has_a_ranked_bar_for_each_phase(tmp_path: Path) -> None:
     assert sum(seconds) == pytest.approx(10.0)
     labels = [note["text"] for note in figure["layout"]["annotations"]]
     assert labels[0] == "bootstrap.ring: <b>6 s, 60.0%</b>"
-    assert labels[-1].startswith("all else")
+    assert labels[-1].startswith("other phases")
 
 
 def test_the_page_begins_with_verdict_advice_and_limits(tmp_path: Path) -> None:
