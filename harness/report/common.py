@@ -66,7 +66,7 @@ def environment_section(
     warnings = Table(("warning", ""), warning_notes(result).entries, text_columns=2)
     blocks: list[Block] = [warnings.unless_empty()]
     if caveat is not None:
-        blocks.append(Text(f"What this cannot tell: {caveat}"))
+        blocks.append(Text(f"Limits of this result: {caveat}"))
     if result.environment is not None:
         blocks.append(Text(describe_environment(result.environment), look="quiet"))
         if result.environment.command is not None:
@@ -75,10 +75,10 @@ def environment_section(
         (entry.name, entry.origin, entry.because, f"{entry.value:g} {entry.unit or ''}".rstrip())
         for entry in inputs
     ]
-    blocks.append(Table(("input", "from", "because", "value"), rows, text_columns=3).unless_empty())
+    blocks.append(Table(("input", "origin", "reason", "value"), rows, text_columns=3).unless_empty())
     if result.spec is not None:
         spec = msgspec.json.format(msgspec.json.encode(result.spec)).decode()
-        blocks.append(Folded("What was asked for, defaults filled in", spec))
+        blocks.append(Folded("All options, including the defaults", spec))
     return Section(name="environment", title="Warnings, limits and environment", blocks=blocks)
 
 
@@ -86,7 +86,7 @@ def chart_sections(
     charts: Sequence[Block], text: str, title: str = "Over the sizes"
 ) -> list[Section]:
     """Return a section with the charts, if there are any, and one with a command's text output."""
-    numbers = Section(name="numbers", title="In numbers", blocks=[Text(text, look="lines")])
+    numbers = Section(name="numbers", title="Tables", blocks=[Text(text, look="lines")])
     return [Section(name="picture", title=title, blocks=charts), numbers] if charts else [numbers]
 
 

@@ -107,7 +107,7 @@ def failure_blocks(result: Document) -> list[Block]:
     rows = _location(error) + [(label, text) for label, text in details.items() if text is not None]
     wrong_blocks = result.wrong_blocks if isinstance(result, RunResult) else []
     wrong_rows = [(wrong.rank, wrong.block, wrong.what) for wrong in wrong_blocks]
-    wrong_caption = "Wrong blocks, the least travelled first"
+    wrong_caption = "Wrong blocks, those closest to their sender first"
     return [
         Text(f"FAILED: {error.what}", look="bad"),
         Table(("", ""), rows, text_columns=2).unless_empty(),
@@ -123,9 +123,9 @@ def failure_blocks(result: Document) -> list[Block]:
 def _waiting_table(waiting_ranks: list[Waiting]) -> Table:
     """Return a table of the waiting ranks, each with the peer or server that it waits for."""
     rows = [
-        (waiting.rank, waiting.phase, "not told" if waiting.for_ is None else waiting.for_)
+        (waiting.rank, waiting.phase, "unknown" if waiting.for_ is None else waiting.for_)
         for waiting in waiting_ranks[:_MAX_WAITING_SHOWN]
     ]
     unlisted = len(waiting_ranks) - len(rows)
     caption = "Who waited for whom" + (f" (and {unlisted} more)" if unlisted else "")
-    return Table(("rank", "in phase", "for"), rows, text_columns=3, caption=caption)
+    return Table(("rank", "phase", "waited for"), rows, text_columns=3, caption=caption)

@@ -15,14 +15,14 @@ from emucoll.harness.results.spans import Recording, ServerSpans
 from emucoll.spans import PEER_STORE, REQUESTS, SERVED
 
 _CHARTS = (
-    ("server-cpu", "CPU of servers", "CPU"),
+    ("server-cpu", "CPU use of servers", "CPU"),
     ("server-requests", "Requests to servers", "requests"),
     ("server-connections", "New connections to servers", "connections"),
     ("accept-queue", "Accept queue of servers", "accept queue"),
     ("server-memory", "Memory of servers", "memory"),
-    ("worker-cpu", "CPU of workers", "CPU"),
+    ("worker-cpu", "CPU use of workers", "CPU"),
     ("worker-memory", "Memory of workers", "memory"),
-    ("worker-descriptors", "Descriptors of workers", "descriptors"),
+    ("worker-descriptors", "Open file descriptors of workers", "descriptors"),
 )
 """Each chart's name, caption and counter. The charts of workers are named `worker-…`."""
 _MAX_SERVERS = 8
@@ -63,7 +63,9 @@ def servers_section(recording: Recording | None) -> Section | Missing:
     # The counts of ranks are summed over all workers, and share one chart.
     progress: list[str] = [name for name in ("ranks formed", "ranks done") if name in counters]
     if sums := {name: _sum_counters(list(counters[name].values())) for name in progress}:
-        caption = "Ranks formed and done" if "ranks formed" in sums else "Ranks done"
+        caption = "Ranks that have joined the ring, and that have finished"
+        if "ranks formed" not in sums:
+            caption = "Ranks that have finished"
         blocks.append(_step_chart("progress", caption, sums, until_s))
     if recording.served is not None:
         blocks.append(_activity_table(recording.served, recording.names))
@@ -90,10 +92,10 @@ def _activity_table(spans: ServerSpans, phase_names: Sequence[str]) -> Table:
             activity = _ACTIVITY_NAMES.get(phase_names[phase], phase_names[phase])
             times = map(format_seconds, (seconds.sum(), seconds.mean(), seconds.max()))
             rows.append((name, activity, slowest_for, format_count(len(seconds)), *times))
-    caption = "What servers did"
+    caption = "How the servers spent their time"
     if len(servers) > _MAX_SERVERS:
-        caption += f", the {_MAX_SERVERS} busiest of {len(servers)}"
-    head = ("server", "what", "longest for", "times", "together", "mean", "longest")
+        caption += f" (the {_MAX_SERVERS} busiest of {len(servers)})"
+    head = ("server", "activity", "slowest client", "count", "total time", "mean", "longest")
     return Table(head, rows, text_columns=3, caption=caption)
 
 

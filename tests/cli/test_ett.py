@@ -98,7 +98,7 @@ def test_what_is_kept(emucoll: Commands, tmp_path: Path) -> None:
     # plotly is in it, and nothing is fetched
     assert len(page) > 10**6
     assert re.findall(r"""<(?:script|link|img)[^>]+(?:src|href)=["']?http""", page) == []
-    for name in ("isolation, 4 replicas", "no isolation", "as asked for"):
+    for name in ("isolation, 4 replicas", "no isolation", "as specified"):
         assert name in page
 
 

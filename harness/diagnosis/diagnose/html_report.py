@@ -125,7 +125,8 @@ def _rank_map(states: Sequence[RankState], nranks: int) -> list[Block]:
     )
     caption = "" if is_numbered else "Each row is labelled with its first rank."
     if per_cell > 1:
-        caption += f" A cell is {per_cell:,} ranks, in the legend's first colour among them."
+        caption += f" A cell covers {per_cell:,} ranks. If their states differ, it shows the"
+        caption += " state that comes first in the legend."
     height_px = 8 + len(starts) * (40 if is_numbered else 14)
     return [
         Legend([(_name_state(name), _COLOURS[name]) for name in shown]),
@@ -146,8 +147,8 @@ def _timeline_section(result: DiagnoseResult) -> Section | None:
         for moment in moments[:_MAX_ROWS]
     ]
     note = (
-        "Each host's clock is its own, so close times of two hosts may be in the wrong order. "
-        "Dumps are in UTC, and logs in their host's time zone."
+        "Each host has its own clock, so events that are close in time may be in the wrong order. "
+        "Times from dumps are in UTC, and times from logs are in their host's time zone."
     )
     blocks = [
         _timeline_chart(moments[:_MAX_MOMENTS_DRAWN]) if len(moments) > 1 else None,
@@ -203,7 +204,7 @@ def _lines_section(result: DiagnoseResult) -> Section | None:
     ]
     if not blocks:
         return None
-    return Section("lines", "Deciding lines", [*blocks, _note_on_rest(len(result.lines))])
+    return Section("lines", "Log lines behind the verdict", [*blocks, _note_on_rest(len(result.lines))])
 
 
 def _files_section(result: DiagnoseResult) -> Section | None:
@@ -218,13 +219,13 @@ def _files_section(result: DiagnoseResult) -> Section | None:
         Text(count_files(result)),
         Table(("file", "why"), reasons, 2, caption="Not fully read").unless_empty(),
         _note_on_rest(len(incomplete)),
-        Table(("file", "kind", "lines"), sizes, 2, f"Read{first}", is_folded=True).unless_empty(),
+        Table(("file", "kind", "lines"), sizes, 2, f"Files read{first}", is_folded=True).unless_empty(),
     ]
     return Section("files", "Files", blocks)
 
 
 def _why_incomplete(file: FileRead) -> str:
-    return file.why or f"{file.unread:,} of {file.lines:,} lines torn or in doubt"
+    return file.why or f"{file.unread:,} of {file.lines:,} lines are cut off or ambiguous"
 
 
 def _name_state(state: str) -> str:

@@ -7,7 +7,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable_lines
-from emucoll.harness.report.model import Chart, Page
+from emucoll.harness.report.model import Chart, Page, Table
 
 if TYPE_CHECKING:
     from jinja2 import Template
@@ -26,8 +26,12 @@ def render_html(page: Page) -> str:
     # A page with charts embeds all of plotly.js, nearly 5 MB, so that it needs no network.
     blocks = (block for section in page.sections for block in section.blocks)
     plotly = get_plotlyjs() if any(isinstance(block, Chart) for block in blocks) else None
+    rows = [(note.what, note.why, note.next) for note in page.missing]
+    missing = Table(("section", "why it is missing", "how to get it"), rows, text_columns=3)
     # The template chooses each block's markup by `type_name`.
-    return template.render(page=page, type_name=lambda block: type(block).__name__, plotly=plotly)
+    return template.render(
+        page=page, missing=missing, type_name=lambda block: type(block).__name__, plotly=plotly
+    )
 
 
 @cache

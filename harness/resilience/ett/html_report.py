@@ -37,7 +37,7 @@ def ett_page(result: EttResult) -> Page:
         sections.append(Section("picture", "Where the time goes", blocks))
     profile = None if result.profile is None else Text(f"Profile: {result.profile}", "quiet")
     tables = [_points_table(result), _parts_table(result)]
-    sections.append(Section("numbers", "In numbers", [profile, *page_blocks(tables)]))
+    sections.append(Section("numbers", "Tables", [profile, *page_blocks(tables)]))
     sections.append(environment_section(result, LIMITATIONS, result.inputs))
     return Page("Effective training time (projected)", sections)
 
@@ -52,15 +52,16 @@ def _gains_table(point: EttPoint, is_folded: bool) -> Table:
         for gain in point.worth
     ]
     caption = (
-        f"Each change alone, at {_title(point)}: from {point.ett:.1%}, over "
-        f"{point.job_length_s / 86_400:.3g} days"
+        f"The effect of each change by itself on {_title(point)}. Without a change, "
+        f"{point.ett:.1%} of {point.job_length_s / 86_400:.3g} days is effective."
     )
-    return Table(("change", "effective", "GPU-hours saved"), rows, 1, caption, is_folded=is_folded)
+    return Table(("change", "effective time", "GPU-hours saved"), rows, 1, caption, is_folded=is_folded)
 
 
 def _points_table(result: EttResult) -> Table:
-    head = ["job", "no isolation", "isolation", "90% of jobs, as asked for", "first order"]
-    head += ["Monte Carlo", "failure every", "checkpoint every", "initialization"]
+    head = ["job", "without fault\ntolerance", "with fault\ntolerance", "90% of jobs\nas specified"]
+    head += ["first-order\nestimate", "Monte Carlo\nestimate"]
+    head += ["failure every", "checkpoint every", "initialization"]
     rows: list[Row] = []
     for point in result.points:
         simulated = None if point.monte_carlo is None else point.monte_carlo.ett
@@ -83,7 +84,7 @@ def _parts_table(result: EttResult) -> Table:
         (_title(point), *(f"{getattr(point.parts, part):.2%}" for part in parts))
         for point in result.points
     ]
-    return Table(("job", *parts), rows, caption="Shares of the job's time, as asked for")
+    return Table(("job", *parts), rows, caption="How the job, as specified, spends its time")
 
 
 def _ett_chart(result: EttResult, main: EttPoint) -> Chart:
@@ -136,7 +137,7 @@ def _ett_figure(result: EttResult) -> Json:
     # The error bars span the 5 % and 95 % quantiles of simulated jobs.
     requested = charts.scatter(
         "markers",
-        name="as asked for, with 90 % of jobs",
+        name="as specified, with the range of 90% of jobs",
         x=[point.n for point in result.points],
         y=[point.ett for point in result.points],
         error_y=charts.error_bars((point.ett, point.low, point.high) for point in result.points),

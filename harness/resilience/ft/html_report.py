@@ -24,7 +24,7 @@ from emucoll.harness.report.model import (
     Table,
     Text,
 )
-from emucoll.harness.resilience.ft.report import INCARNATION_LEGEND, LIMITATIONS, member_names
+from emucoll.harness.resilience.ft.report import LIMITATIONS, member_names
 from emucoll.harness.resilience.ft.schema import (
     Activity,
     Divergence,
@@ -37,23 +37,23 @@ from emucoll.harness.resilience.ft.schema import (
 _TRAINED_COLOUR, _DEGRADED_COLOUR = PALETTE[0], PALETTE[5]
 _ACTIVITY_STYLES: dict[Activity, tuple[str, str]] = {
     "train": ("trains", _TRAINED_COLOUR),
-    "repeat": ("works in vain: on a step that is done again, or before it has healed", PALETTE[1]),
-    "detect": ("waits for a replica that is lost", PALETTE[4]),
+    "repeat": ("does wasted work: the step is repeated, or the replica is behind", PALETTE[1]),
+    "detect": ("waits for a lost replica", PALETTE[4]),
     "view": ("waits for a view", PALETTE[3]),
     "reconfigure": ("forms new rings", PALETTE[7]),
-    "wait": ("waits for one that heals or is not ready", PALETTE[10]),
-    "heal": ("takes the state from another", PALETTE[2]),
+    "wait": ("waits for a replica that is not ready", PALETTE[10]),
+    "heal": ("copies the state of another replica", PALETTE[2]),
     "start": ("starts", PALETTE[9]),
     "lost": ("is lost", charts.OTHER),
 }
 """The label and colour of each thing that a replica does."""
 _STALL_STYLES = {
-    "detect": ("waited until a loss was noticed", PALETTE[4]),
-    "view": ("waited for a view", PALETTE[3]),
-    "reconfigure": ("waited for new rings", PALETTE[7]),
-    "heal": ("waited for one that healed", PALETTE[2]),
-    "repeat": ("did steps again", PALETTE[1]),
-    "restart": ("no replica was there", charts.OTHER),
+    "detect": ("detecting a loss", PALETTE[4]),
+    "view": ("waiting for a view", PALETTE[3]),
+    "reconfigure": ("forming new rings", PALETTE[7]),
+    "heal": ("copying state to a replica", PALETTE[2]),
+    "repeat": ("repeating steps", PALETTE[1]),
+    "restart": ("no replica running", charts.OTHER),
 }
 """The label and colour of each cause of a stall. The colours are those of what the replicas do
 meanwhile.
@@ -64,6 +64,10 @@ _MAX_FAILURES_IN_CHART, _MAX_MARKED_VIEWS = 16, 150
 """The most failures and views in a chart."""
 _MAX_VIEW_LINES = 40
 """The most views with a line through all replicas; more lines would hide the bars."""
+_INCARNATION_NOTE = (
+    "A name such as 4.1 means replica 4 after its first restart. A view can still list a process "
+    "that has died."
+)
 _VIEWS_ROW_NAME = "views"
 """The name of the row above the replicas, which marks the views."""
 
@@ -96,7 +100,7 @@ def _verdict_section(result: FtResult) -> Section:
     blocks = [verdict, *failure_blocks(result)]
     if len(result.broken) > 1:  # a single one is the failure above
         rows = [(invariant,) for invariant in result.broken[:_MAX_ROWS]]
-        blocks.append(Table(("what must hold in every job, and did not",), rows))
+        blocks.append(Table(("violated invariants",), rows))
     return Section("verdict", "Verdict", blocks)
 
 
@@ -113,15 +117,19 @@ def _verdict_text(result: FtResult) -> str:
     elif result.ok:
         text = "No replica was lost"
     elif did_all_steps:
-        text = "The job did all its steps, but is not to be trusted"
+        text = "The job ran all its steps, but its result cannot be trusted"
     else:
-        text = "The job did not come to its end"
+        text = "The job did not finish"
     steps = f"{format_count(result.steps)} of {format_count(result.spec.steps)} steps"
-    text += f": {steps} in {format_seconds(result.wall_s)}, of which {result.ett or 0:.1%} trained."
+    text += f". It ran {steps} in {format_seconds(result.wall_s)}."
+    text += f" The effective training time was {result.ett or 0:.1%}."
     if losses and did_all_steps:
         stalls_s = [failure.stall_s for failure in result.failures]
-        text += f" A failure stopped it for {format_seconds(sum(stalls_s) / losses)}"
-        text += "." if losses == 1 else f" in the mean, {format_seconds(max(stalls_s))} at most."
+        mean, longest = map(format_seconds, (sum(stalls_s) / losses, max(stalls_s)))
+        if losses == 1:
+            text += f" The failure stalled the job for {mean}."
+        else:
+            text += f" A failure stalled the job for {mean} on average, and for {longest} at most."
     return text
 
 
@@ -132,8 +140,8 @@ def _time_section(result: FtResult) -> Section | None:
     assert result.parts is not None and result.stall is not None
     # A style is a label and a colour. Each becomes one segment of a single stacked bar.
     seconds_by_style = {
-        ("kept steps", _TRAINED_COLOUR): result.parts.productive,
-        ("capacity that was missing in kept steps", _DEGRADED_COLOUR): result.parts.degraded,
+        ("training", _TRAINED_COLOUR): result.parts.productive,
+        ("capacity lost while a replica was out", _DEGRADED_COLOUR): result.parts.degraded,
         **{style: getattr(result.stall, cause) for cause, style in _STALL_STYLES.items()},
     }
     shown = {style: seconds for style, seconds in seconds_by_style.items() if seconds > 0}
@@ -158,22 +166,22 @@ def _failures_chart(failures: Sequence[ReplicaFailure]) -> Chart:
     for cause, (label, colour) in _STALL_STYLES.items():
         seconds = [getattr(failure.parts, cause) for failure in shown]
         bars.append(_bar_segments(label, colour, rows, seconds, notes=totals))
-    caption = "How long each failure stopped the job"
+    caption = "How long each failure stalled the job"
     if len(shown) < len(failures):
-        caption += f": the costliest {len(shown)} of {len(failures):,}"
+        caption += f" (the costliest {len(shown)} of {len(failures):,})"
     return _stacked_chart("failures", bars, row_count=len(shown), caption=caption)
 
 
 def _failures_table(failures: Sequence[ReplicaFailure]) -> Table:
     """Return a row for each failure: how long the replica was away, and the stall by cause."""
-    head = ["replica", "lost at", "back at", "its work was missing for", "the job stopped for"]
+    head = ["replica", "lost at", "back at", "replica out for", "job stalled for"]
     head += [label for label, _ in _STALL_STYLES.values()]
     rows: list[Row] = []
     for failure in failures:
         times = [failure.at_s, failure.back_s, failure.out_s, failure.stall_s]
         times += [getattr(failure.parts, cause) for cause in _STALL_STYLES]
         rows.append((failure.replica, *map(format_seconds, times)))
-    return Table(head, rows, caption="Failures in numbers", is_folded=True)
+    return Table(head, rows, caption="Table of all failures", is_folded=True)
 
 
 def _bar_segments(
@@ -239,14 +247,15 @@ def _replicas_section(result: FtResult) -> Section | None:
 
 def _explain_timeline(result: FtResult, timeline: Timeline, marked_views: int) -> str:
     """Return what the timeline's symbols mean, and what it leaves out."""
-    text = "✕ a replica is lost, ▲ it is back, ◆ a view of other members"
+    text = "✕ marks the loss of a replica, and ▲ its return. ◆ marks a new view, which is the set "
+    text += "of replicas that train together."
     if result.divergence is not None:
-        text += ", red where replicas trained together from different states, or began to"
+        text += " A red ◆ marks a view in which the replicas' states split, or in which they met."
     shortest = format_seconds(timeline.merged_below_s)
-    text += f". Stretches shorter than {shortest} are merged with what follows them."
+    text += f" A period shorter than {shortest} is merged with the next one."
     if timeline.left_out:
-        text += f" {timeline.left_out:,} more replicas are left out: here are those that were lost,"
-        text += " then those that trained the least, and the one that trained the most."
+        text += f" {timeline.left_out:,} more replicas are left out. The chart shows the lost"
+        text += " replicas, those that trained the least, and the one that trained the most."
     if marked_views < len(result.views):
         text += f" {marked_views:,} of {len(result.views):,} views are marked."
     return text
@@ -315,7 +324,7 @@ def _failure_markers(failures: Sequence[ReplicaFailure], replicas: set[int]) -> 
             x=[failure.at_s if event == "lost" else failure.back_s for failure in marked],
             y=[_row_name(failure.replica) for failure in marked],
             text=[
-                f"it stopped the job for {format_seconds(failure.stall_s)}" for failure in marked
+                f"it stalled the job for {format_seconds(failure.stall_s)}" for failure in marked
             ],
             marker={"symbol": symbol, "size": 11, "color": charts.TEXT, "line": outline},
             cliponaxis=False,
@@ -338,7 +347,7 @@ def _activity_table(timeline: Timeline) -> Table:
     for replica in timeline.replicas:
         seconds = (replica.seconds.get(activity) for activity in timeline.seconds)
         rows.append((_row_name(replica.replica), *map(format_seconds, seconds)))
-    caption = "How long each replica did what, however short each time"
+    caption = "Table of each replica's time by activity"
     return Table(head, rows, caption=caption, is_folded=True)
 
 
@@ -359,13 +368,13 @@ def _views_section(views: Sequence[ViewMembers]) -> Section | None:
     is_folded = len(views) > _MAX_UNFOLDED_ROWS
     caption = f"{len(views):,} views" if is_folded else ""
     if len(rows) < len(views):
-        caption += f", of which the first {len(rows)} are here and all in result.json"
-    head = ("members", "came", "left", "epoch", "from")
+        caption += f". The first {len(rows)} are listed here, and result.json has all."
+    head = ("members", "joined", "left", "epoch", "from")
     # The first three columns are aligned as text.
     blocks: list[Block] = [Table(head, rows, text_columns=3, caption=caption, is_folded=is_folded)]
     # Explain names such as `4.1` if a restarted replica appears: its incarnation is above 0.
     if any(any(view.incarnations) for view in views[:_MAX_ROWS]):
-        blocks.append(Text(f"{INCARNATION_LEGEND}.", look="quiet"))
+        blocks.append(Text(_INCARNATION_NOTE, look="quiet"))
     return Section("views", "Views: who trained together", blocks)
 
 
@@ -387,11 +396,11 @@ def _counts_section(result: FtResult) -> Section | None:
     """
     work = work_table(asdict(result.work))
     counts = {
-        "steps that were kept": result.steps,
+        "committed steps": result.steps,
         "epochs": result.epochs,
         "replicas lost": len(result.failures),
         "wrong sums": result.wrong,
     }
     rows = [(name, format_count(count)) for name, count in counts.items()]
-    # The table of counts has two columns, and no headings.
-    return Section("counts", "Counts", [Table(("", ""), rows), work]) if work.rows else None
+    blocks = [Table(("event", "count"), rows), work]
+    return Section("counts", "Counts", blocks) if work.rows else None

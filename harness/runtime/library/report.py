@@ -58,8 +58,8 @@ def library_verdict(result: RunResult) -> Section | None:
     text = f"{_summary(library, result.spec)}."
     if shares := _timer_shares(library):
         largest = max(shares, key=lambda timer: shares[timer])
-        text += f" Its largest timer is {largest}, with {shares[largest]:.0%}."
-    caveat = Text(f"What this cannot tell: {describe_caveat(library)}", look="quiet")
+        text += f" NCCL's longest timer is {largest}, with {shares[largest]:.0%} of the total."
+    caveat = Text(f"This run leaves out {describe_caveat(library)}", look="quiet")
     return Section("verdict", "Verdict", [Text(text, look="lead"), caveat])
 
 
@@ -71,7 +71,7 @@ def library_section(result: RunResult) -> Section | None:
     blocks: list[Block] = [
         Text("\n".join(_details(library)), look="lines"),
         _allgathers_table(library).unless_empty(),
-        Table(("function", "calls"), calls, caption="A rank's calls of the GPU", is_folded=True),
+        Table(("function", "calls"), calls, caption="GPU calls of one rank", is_folded=True),
     ]
     return Section("library", "The library", blocks)
 

@@ -16,7 +16,7 @@ def gallery_page(result: GalleryResult) -> Page:
         chart = Chart(f"chart-{number}", _story_figure(story), height_px=340)
         blocks: list[Block] = [Text(f"{story.mechanism} ({story.source})"), chart]
         if story.own:  # emucoll's own times, which a story has only if it was replayed
-            note = f"Own figures are {story.kind}. {story.replay} {MISS_TEXT}"
+            note = f"emucoll's own figures are {story.kind}. {story.replay} {MISS_TEXT}"
             blocks += [story_table(story), Text(note, "quiet")]
         if story.basis is not None:  # older results were stored without it
             blocks += [Text(describe_basis(story)), Text(BASIS_LEGEND, "quiet")]

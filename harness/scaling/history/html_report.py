@@ -20,7 +20,7 @@ def render_history_page(result: HistoryResult) -> str:
     for number, series in enumerate(reversed(result.series)):
         figure, caption = _figure(series.points, y_title), describe_series(series)
         blocks.append(Chart(f"series-{number}", figure, height_px=320, caption=caption))
-    sections = chart_sections(blocks, render_history(result), title="Over the commits")
+    sections = chart_sections(blocks, render_history(result), title="By commit")
     return render_html(Page(f"History of {result.metric}", sections))
 
 

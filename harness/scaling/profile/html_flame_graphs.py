@@ -67,14 +67,14 @@ def flames_section(
     blocks: list[Block] = []
     if isinstance(result, ProfileResult) and result.spec is not None:
         explanation = (
-            "At the target: as wide as a function's own CPU would be there, by the law of that "
-            "function, as a share of its role's; coloured by the exponent with which it, and "
-            f"all that it calls, grows. {_describe_step_limit(result.spec)}"
+            "A bar's width is the CPU time that the function would use at the target size. Its "
+            "colour shows how fast that time grows, including the functions that it calls: "
+            f"exponent 1 is linear, and 2 is quadratic. {_describe_step_limit(result.spec)}"
         )
-        blocks.append(Text(explanation, "quiet"))
+        blocks += [Text("Predicted for the target size", "heading"), Text(explanation, "quiet")]
         for sampled in at_largest_size:
             blocks += _target_blocks(sampled, result.figures, result.spec)
-    blocks.append(Text("As sampled, at the largest size:", "quiet"))
+    blocks.append(Text("Measured at the largest size that ran", "heading"))
     used = {
         _package(frame, sampled)
         for sampled in at_largest_size
@@ -132,7 +132,9 @@ def _describe_step_limit(spec: ProfileSpec) -> str:
         steps = spec.real_run_spec(max(spec.n)).steps
     except UsageError:  # the user's own plan or cluster cannot be found from this directory
         return ""
-    return "" if steps is None else f"What AllGathers call counts for all steps; {steps} were run."
+    if steps is None:
+        return ""
+    return f"The AllGathers ran {steps} steps, and their time is scaled up to all steps."
 
 
 def _seconds_by_stack(sampled: RoleSamples) -> list[float]:
@@ -174,17 +176,17 @@ def _target_blocks(
     role, target = sampled.role, spec.target
     growth = growth_by_function(role, sampled.n, figures)
     if not growth:
-        return [Text(f"{role}: no law is known of any of its functions.", "quiet")]
+        return [Text(f"There is no prediction, as no function of the {role} has a known growth.", "quiet")]
     counts = counts_for_all_steps(sampled)
     seconds = [count * seconds_per_sample(sampled) for count in counts]
     # Functions whose growth is unknown grow as the whole role does, or else not at all.
-    default_growth, assumption = UNKNOWN_GROWTH, f"they are as wide as at {sampled.n:,} ranks"
+    default_growth, assumption = UNKNOWN_GROWTH, f"keep their time at {sampled.n:,} ranks"
     # The figure of a program's ranks is only their own code's CPU, and not all that was sampled.
     has_total = spec.program is None or role != "rank"
     if has_total and (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
         measured_s, at_target_s = role_cpu
         default_growth = FunctionGrowth(factor=at_target_s / measured_s, exponent=None)
-        assumption = f"they are taken to grow as all CPU of {role} does"
+        assumption = f"grow like the {role}'s total CPU time"
         # The role's total is known more exactly than the sum of its functions, so scale to it.
         # Node 0 of a tree is its root, which has that sum.
         unscaled = build_tree(role, sampled.stacks, seconds, growth, default_growth)
@@ -192,18 +194,18 @@ def _target_blocks(
     flame = prune_tree(
         build_tree(role, sampled.stacks, seconds, growth, default_growth), MIN_SHARE_ON_PAGE
     )
-    owner = f"one {role}" if role == "rank" or sampled.roots > 1 else f"the {role}"
+    owner = f"One {role}" if role == "rank" or sampled.roots > 1 else f"The {role}"
     caption = (
-        f"{role} at {target:,} ranks: {format_seconds(flame.total_s[0])} of CPU of {owner}, by the "
-        f"laws of its functions ({sum(sampled.counts):,} samples at {sampled.n:,} ranks)"
+        f"{owner} would use {format_seconds(flame.total_s[0])} of CPU time at {target:,} ranks "
+        f"(extrapolated from {sum(sampled.counts):,} samples at {sampled.n:,} ranks)"
     )
     blocks: list[Block] = [flame_chart(f"scaling-{role}", flame, exponent_colours(flame), caption)]
     if sum(sampled.counts) < _MIN_SAMPLES:
-        note = f"So few samples tell little of how a function of {role} grows: see its exponent's"
-        blocks.append(Text(f"{note} range under All figures before you believe a width.", "quiet"))
+        note = "With so few samples, the widths are uncertain. The table “All figures” has the"
+        blocks.append(Text(f"{note} range of each function's exponent.", "quiet"))
     if (unknown := unknown_growth_share(sampled.stacks, counts, growth)) > _NEGLIGIBLE_SHARE:
-        note = f"{unknown:.0%} of the samples of {role} are in functions of which no law is known"
-        blocks.append(Text(f"{note}: {assumption}.", "quiet"))
+        note = f"{unknown:.0%} of the samples are in functions whose growth is not known."
+        blocks.append(Text(f"{note} The chart assumes that they {assumption}.", "quiet"))
     return blocks
 
 
@@ -250,7 +252,7 @@ def flame_chart(name: str, flame: CallTree, marker: Json, caption: str) -> Chart
     """Return a call tree as a flame graph with its root on top. `marker` colours its bars."""
     root_s = flame.total_s[0] or 1.0  # a divisor, so never 0
     hover_texts = [
-        f"{format_seconds(total_s)}, {total_s / root_s:.1%}; itself {format_seconds(self_s)}"
+        f"{format_seconds(total_s)}, {total_s / root_s:.1%}; self time {format_seconds(self_s)}"
         + ("" if exponent is None else f"; exponent {exponent:.2f}")
         for total_s, self_s, exponent in zip(
             flame.total_s, flame.own_s, flame.exponents, strict=True

@@ -16,9 +16,9 @@ _SYMBOLS = ("circle", "square", "diamond", "cross", "triangle-up", "star")
 _TITLES = {
     "total_s": "Total time",
     "formation_s": "Ring formation (bootstrap)",
-    "rss_bytes_per_rank": "Memory of a rank",
-    "library.cpu_s": "CPU time of a rank",
-    "library.peak_rss_bytes": "Peak memory of a rank",
+    "rss_bytes_per_rank": "Memory per rank",
+    "library.cpu_s": "CPU time per rank",
+    "library.peak_rss_bytes": "Peak memory per rank",
 }
 _ROLES = {"ranks": "all ranks", "store": "the store", "root": "the root"}
 _QUANTITIES = {"cpu_s": "CPU time", "bytes": "Traffic", "syscalls": "System calls"}
@@ -31,10 +31,10 @@ def sweep_page(result: SweepResult) -> Page:
     assert spec is not None, "a sweep that has run has a spec"
     sections = [verdict_section(answer(result))]
     if failures := page_blocks(_failures_table(result, spec).unless_empty()):
-        sections.append(Section("fails", "Where it breaks", failures))
+        sections.append(Section("fails", "Failed runs", failures))
     # A metric that is 0 at every size cannot be shown on logarithmic axes.
     if fits := [fit for fit in result.laws if any(value > 0 for value in fit.values)]:
-        sections.append(Section("picture", "Over the sizes", _metric_charts(fits)))
+        sections.append(Section("picture", "Growth with the number of ranks", _metric_charts(fits)))
     tables = page_blocks(
         report.library_lines(result.points),
         report.points_tables(spec, result.points),
@@ -44,8 +44,8 @@ def sweep_page(result: SweepResult) -> Page:
             for of in dict.fromkeys(line.of for line in result.lines)
         ],
     )
-    note = Text("The median of the repeats, and how far off the furthest is.", "quiet")
-    sections.append(Section("numbers", "In numbers", [note if spec.repeat > 1 else None, *tables]))
+    note = Text("Each value is the median of the repeats. ± is their largest deviation.", "quiet")
+    sections.append(Section("numbers", "Tables", [note if spec.repeat > 1 else None, *tables]))
     title = f"A sweep of {pluralize(len(result.points), 'run')}"
     return Page(title, [*sections, environment_section(result)])
 

@@ -46,7 +46,7 @@ def test_a_job_that_survived(tmp_path: Path) -> None:
     assert (report.of, report.sections, report.missing) == ("emucoll.ft/1", SECTIONS, [])
     assert report.bytes is not None and report.bytes < 6_000_000
     text = words(tmp_path)
-    assert "The job survived the loss of a replica: 20 of 20 steps in " in text
+    assert "The job survived the loss of a replica. It ran 20 of 20 steps in " in text
     assert "is lost" in text
     figure = read(tmp_path).figures["replicas"]
     lost = next(trace for trace in figure["data"] if trace["name"] == "is lost")
@@ -63,7 +63,7 @@ def test_a_job_that_lost_all_its_replicas(tmp_path: Path) -> None:
     assert not job_in(tmp_path, *faults, min_replicas=1).ok
     assert write_report(str(tmp_path)).sections == SECTIONS
     text = words(tmp_path)
-    assert "The job did not come to its end: " in text
+    assert "The job did not finish. It ran " in text
     assert "FAILED: all replicas are lost" in text
 
 
@@ -90,7 +90,7 @@ def test_a_job_of_many_failures_stays_readable(tmp_path: Path) -> None:
     write_report(str(tmp_path))
     text = words(tmp_path)
     assert "the costliest 16 of 50" in text
-    assert "1,000 views, of which the first 100 are here" in text
+    assert "1,000 views. The first 100 are listed here" in text
     assert re.search(r"1\d\d of 1,000 views are marked", text)
     figures = read(tmp_path).figures
     assert figures["failures"]["data"][0]["y"][0] == "replica 1, lost at 34 s", "in order of time"
