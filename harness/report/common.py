@@ -82,9 +82,7 @@ def environment_section(
     return Section(name="environment", title="Warnings, limits and environment", blocks=blocks)
 
 
-def chart_sections(
-    charts: Sequence[Block], text: str, title: str = "Over the sizes"
-) -> list[Section]:
+def chart_sections(charts: Sequence[Block], text: str, title: str) -> list[Section]:
     """Return a section with the charts, if there are any, and one with a command's text output."""
     numbers = Section(name="numbers", title="Tables", blocks=[Text(text, look="lines")])
     return [Section(name="picture", title=title, blocks=charts), numbers] if charts else [numbers]
