@@ -75,7 +75,9 @@ def environment_section(
         (entry.name, entry.origin, entry.because, f"{entry.value:g} {entry.unit or ''}".rstrip())
         for entry in inputs
     ]
-    blocks.append(Table(("input", "origin", "reason", "value"), rows, text_columns=3).unless_empty())
+    blocks.append(
+        Table(("input", "origin", "reason", "value"), rows, text_columns=3).unless_empty()
+    )
     if result.spec is not None:
         spec = msgspec.json.format(msgspec.json.encode(result.spec)).decode()
         blocks.append(Folded("All options, including the defaults", spec))

@@ -78,7 +78,9 @@ def _verdict_text(result: RunResult) -> str:
         which = "the AllGather" if len(result.allgathers) == 1 else longest.phase or longest.name
         text = f"Only {longest.steps:,} of the {longest.of_steps:,} steps of {which} ran"
         if len(shortened) > 1:
-            text += f", and --steps also shortened {pluralize(len(shortened) - 1, 'other AllGather')}"
+            text += (
+                f", and --steps also shortened {pluralize(len(shortened) - 1, 'other AllGather')}"
+            )
         sentences.append(f"{text}. A whole initialization would take longer.")
     verified = (gather for gather in result.allgathers if gather.wrong is not None)
     if result.program is not None:
@@ -215,7 +217,9 @@ def program_section(program: ProgramResult) -> Section:
     caption = "Totals of all ranks. A retry is a call that came too early or lost a race."
     table = Table((*head, "sent", "received", "mean wait"), rows, text_columns=3, caption=caption)
     cpu = f"The program's own code used {format_seconds(program.cpu_s)} of CPU time (measured)."
-    return Section("program", "Calls by source line", [table.unless_empty(), Text(cpu, look="quiet")])
+    return Section(
+        "program", "Calls by source line", [table.unless_empty(), Text(cpu, look="quiet")]
+    )
 
 
 def counts_section(result: RunResult | None, command: str) -> Section | Missing:

@@ -204,7 +204,9 @@ def _lines_section(result: DiagnoseResult) -> Section | None:
     ]
     if not blocks:
         return None
-    return Section("lines", "Log lines behind the verdict", [*blocks, _note_on_rest(len(result.lines))])
+    return Section(
+        "lines", "Log lines behind the verdict", [*blocks, _note_on_rest(len(result.lines))]
+    )
 
 
 def _files_section(result: DiagnoseResult) -> Section | None:
@@ -219,7 +221,9 @@ def _files_section(result: DiagnoseResult) -> Section | None:
         Text(count_files(result)),
         Table(("file", "why"), reasons, 2, caption="Not fully read").unless_empty(),
         _note_on_rest(len(incomplete)),
-        Table(("file", "kind", "lines"), sizes, 2, f"Files read{first}", is_folded=True).unless_empty(),
+        Table(
+            ("file", "kind", "lines"), sizes, 2, f"Files read{first}", is_folded=True
+        ).unless_empty(),
     ]
     return Section("files", "Files", blocks)
 

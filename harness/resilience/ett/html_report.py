@@ -55,7 +55,9 @@ def _gains_table(point: EttPoint, is_folded: bool) -> Table:
         f"The effect of each change by itself on {_title(point)}. Without a change, "
         f"{point.ett:.1%} of {point.job_length_s / 86_400:.3g} days is effective."
     )
-    return Table(("change", "effective time", "GPU-hours saved"), rows, 1, caption, is_folded=is_folded)
+    return Table(
+        ("change", "effective time", "GPU-hours saved"), rows, 1, caption, is_folded=is_folded
+    )
 
 
 def _points_table(result: EttResult) -> Table:

@@ -433,7 +433,9 @@ class Worker:
                 CPU: cpu_s(),
             },
             levels={MEMORY: rss_bytes()},
-            slowest=slowest_ranks(self._ranks, self._setup.first, self._trace, self._since_start_s()),
+            slowest=slowest_ranks(
+                self._ranks, self._setup.first, self._trace, self._since_start_s()
+            ),
         )
 
     async def _report_progress(self) -> None:

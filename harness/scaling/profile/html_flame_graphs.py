@@ -176,7 +176,11 @@ def _target_blocks(
     role, target = sampled.role, spec.target
     growth = growth_by_function(role, sampled.n, figures)
     if not growth:
-        return [Text(f"There is no prediction, as no function of the {role} has a known growth.", "quiet")]
+        return [
+            Text(
+                f"There is no prediction, as no function of the {role} has a known growth.", "quiet"
+            )
+        ]
     counts = counts_for_all_steps(sampled)
     seconds = [count * seconds_per_sample(sampled) for count in counts]
     # Functions whose growth is unknown grow as the whole role does, or else not at all.

@@ -288,7 +288,9 @@ def _findings_table(findings: Sequence[Finding]) -> Table:
         details = format_growth(finding), finding.kind, advice, format_exponent(finding)
         amount = format_metric(finding.at_target, UNITS.get(finding.resource, ""))
         rows.append((*subject, *details, amount, _format_shares(finding)))
-    return Table(head, rows, text_columns=6, caption="Findings, ordered by their cost at the target")
+    return Table(
+        head, rows, text_columns=6, caption="Findings, ordered by their cost at the target"
+    )
 
 
 def _format_shares(finding: Finding) -> str | None:
