@@ -16,7 +16,7 @@ Colours: TypeAlias = Mapping[str, str]
 
 PHASE_PALETTE = (*PALETTE, *(f"var(--c{number})" for number in range(len(PALETTE), 24)))
 _FIXED = (
-    # Each entry has the phases with the colour of its index. These never occur in the same run.
+    # Each entry has the phases with the colour of its index. They rarely meet on one page.
     ("bootstrap.ring", "program.wait", "in a step"),
     ("bootstrap.accept", "program.get", "repeating a step"),
     ("bootstrap.barrier", "program.set", "returning"),
@@ -30,13 +30,13 @@ _FIXED = (
     ("allgathers.peer_info",),
     ("connections.tables",),
     ("bootstrap.send",),
-    ("bootstrap.set_key",),
+    ("bootstrap.set_key", "bootstrap.proxy"),
     ("rest.same_process",),
     ("allgathers.duplicate_gpu",),
     ("bootstrap", "program"),
     ("bootstrap.create",),
     ("admission",),
-    ("start-skew",),
+    ("start-skew", "bootstrap.uds"),
 )
 _FIXED_COLOURS = {
     **{phase: PHASE_PALETTE[index] for index, phases in enumerate(_FIXED) for phase in phases},
@@ -74,5 +74,7 @@ def _preferences(phase: str) -> list[str]:
 
 
 def phase_of(entity: str, phase: str) -> str:
-    """Return the name under which a phase of a `rank`, a `root` or the `store` gets its colour."""
-    return phase if entity == "rank" else f"{entity} {phase}"
+    """Return the name under which a phase of a `rank`, a `root` or the `store` gets its colour. A
+    server that works for a rank is in that rank's phase.
+    """
+    return f"{entity} {phase}" if phase in ("serve", "all") else phase

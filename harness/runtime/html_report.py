@@ -33,8 +33,12 @@ _SATURATED_NOTE = (
 )
 _MAX_NAME_LENGTH = 32
 """The most characters of a phase's name that the chart shows; the table shows the whole name."""
-_STATISTIC_SYMBOLS = {"p50": "line-ns-open", "p99": "diamond-open", "max": "x-thin-open"}
-"""The symbol that marks each statistic on a phase's bar. Colours are kept for the phases."""
+_STATISTIC_SYMBOLS = {
+    "p50": ("line-ns-open", 18),  # taller than the bar, so that it shows on a dark one
+    "p99": ("diamond-open", 10),
+    "max": ("x-thin-open", 10),
+}
+"""The symbol that marks each statistic on a phase's bar, and its size. Colours are for phases."""
 
 
 def longest_phases(*runs: RunResult | None) -> list[str]:
@@ -163,10 +167,10 @@ def _phases_chart(phases: list[Phase], all_names: set[str], colours: Colours) ->
             hovertemplate="%{y}: mean %{x:.4g} s<extra></extra>",
         )
     ]
-    for name, symbol in _STATISTIC_SYMBOLS.items():
+    for name, (symbol, size) in _STATISTIC_SYMBOLS.items():
         x = [getattr(phase, f"{name}_s") for phase in phases]
         outline = {"color": charts.TEXT, "width": 1.5}
-        marker = {"symbol": symbol, "size": 10, "color": charts.TEXT, "line": outline}
+        marker = {"symbol": symbol, "size": size, "color": charts.TEXT, "line": outline}
         hover = f"%{{y}}: {name} %{{x:.4g}} s<extra></extra>"
         traces.append(
             charts.scatter("markers", name=name, x=x, y=rows, marker=marker, hovertemplate=hover)

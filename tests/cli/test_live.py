@@ -179,7 +179,7 @@ def test_a_late_start_is_the_slowest_in_virtual_time() -> None:
 
 def test_a_lost_replica_is_the_slowest_though_others_have_been_silent_for_longer() -> None:
     board = Board()
-    publisher = LivePagePublisher(board, FtSpec(replicas=3, ranks_per_replica=1))
+    publisher = LivePagePublisher(board, FtSpec(replicas=3, ranks_per_replica=1, steps=5))
     for replica in range(3):
         publisher.set_activity(replica, "in a step", now_s=1.0)
     publisher.set_activity(1, "out", now_s=2.0)

@@ -121,7 +121,7 @@ def _verdict_text(result: FtResult) -> str:
     else:
         text = "The job did not finish"
     steps = f"{format_count(result.steps)} of {format_count(result.spec.steps)} steps"
-    text += f". It ran {steps} in {format_seconds(result.wall_s)}."
+    text += f". It ran {steps} in {format_seconds(result.wall_s)} ({result.kind})."
     text += f" The effective training time was {result.ett or 0:.1%}."
     if losses and did_all_steps:
         stalls_s = [failure.stall_s for failure in result.failures]

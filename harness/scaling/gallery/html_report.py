@@ -51,7 +51,7 @@ def _story_figure(story: StoryResult) -> Json:
     sizes = sorted({point.n for point in (*story.own, *story.published)})
     return charts.NO_TOOLBAR | charts.figure(
         traces,
-        "n",
+        "ranks",
         "seconds",
         xaxis={"type": "log", "tickvals": sizes, "tickformat": ",d"},
         yaxis={"type": "log", "dtick": 1, "exponentformat": "none"},

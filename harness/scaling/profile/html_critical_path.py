@@ -54,7 +54,7 @@ def critical_path_section(
     if isinstance(result, RunResult):
         origin = "" if result.kind is None else f"Its times are {result.kind}."
     explanation = "This chain of ranks and servers decided when the last rank finished."
-    phases = path_phases(path)
+    phases = _seconds_by(path, _phase)
     legend = [(phase, colours[phase]) for phase in phases if phase in colours]
     if len(legend) < len(phases):
         legend.append(("other phases", charts.OTHER))
@@ -75,7 +75,8 @@ def critical_path_section(
 
 def path_phases(path: Sequence[PathSegment] | Missing) -> list[str]:
     """Return the phases on the path, the longest first, by the names that their colours have."""
-    return [] if isinstance(path, Missing) else list(_seconds_by(path, _phase))
+    phases = {} if isinstance(path, Missing) else _seconds_by(path, _phase)
+    return [phase for phase in phases if phase != "several"]  # that of merged short segments
 
 
 def _role(segment: PathSegment) -> str:

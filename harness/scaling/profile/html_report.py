@@ -68,7 +68,8 @@ def profile_verdict_section(result: ProfileResult) -> Section:
 
 def growth_phases(result: ProfileResult) -> list[str]:
     """Return the phases that the charts of `growth_section` show, the most important first."""
-    series = [figure for figures in _series_by_unit(result).values() for figure in figures]
+    by_unit = _series_by_unit(result).values()
+    series = [figure for figures in by_unit for figure in figures[:_MAX_VISIBLE_SERIES]]
     return [series_phase(figure) for figure in (*_stacked_phases(result), *series)]
 
 
@@ -225,6 +226,7 @@ def growth_chart(unit: str, series: Sequence[GrowthFigure], target: int, colours
         updatemenus=[_button_row(buttons)],
         margin={"t": 50},
         shapes=[charts.vertical_line(target)],
+        legend={"tracegroupgap": 0},  # each series is a group; with gaps the legend would scroll
     )
     # The chart grows with its legend, which has a line for each series.
     return Chart(name, chart, height_px=max(380, 130 + 19 * len(series)), caption=caption)
@@ -267,6 +269,8 @@ def _traces(figure: GrowthFigure, index: int, target: int, colour: str, symbol: 
 
 
 def _series_name(figure: GrowthFigure) -> str:
+    if figure.function is None and _phase_and_line(figure) == "all":  # in all phases together
+        return charts.escape_label(figure.entity)
     return charts.escape_label(figure.function or f"{figure.entity} {_phase_and_line(figure)}")
 
 
@@ -280,7 +284,7 @@ def _phase_and_line(figure: GrowthFigure) -> str:
 def _findings_table(findings: Sequence[Finding]) -> Table:
     """Return a row for each finding: how it grows, how to avoid it, and its size at the target."""
     head = ["who", "phase", "resource", "growth", "kind", "location and known fix", "exponent"]
-    head += ["at the target", "share at the target"]
+    head += ["at the\ntarget", "share at\nthe target"]
     rows = []
     for finding in findings:
         subject = finding.entity, finding.phase, finding.resource

@@ -109,7 +109,9 @@ def _metric_charts(fits: Sequence[Law]) -> list[Block]:
 def _series_line(fit: Law, index: int) -> Json:
     """Return the line of series number `index`. Its hover text names the fitted growth."""
     colour = charts.cycle_colour(index)
-    symbol = _SYMBOLS[index // len(charts.PALETTE) % len(_SYMBOLS)]  # changes when colours repeat
+    # Open symbols of different shapes show both of two lines that coincide. When the colours
+    # repeat, they get other symbols.
+    symbol = f"{_SYMBOLS[(index + index // len(charts.PALETTE)) % len(_SYMBOLS)]}-open"
     # `laws` are the complexity classes that fit. If there are none, `law` says why.
     growth = f"grows as {' or '.join(fit.laws)}" if fit.laws else fit.law
     return charts.scatter(
@@ -117,7 +119,7 @@ def _series_line(fit: Law, index: int) -> Json:
         name=charts.escape_label(fit.of),
         x=fit.sizes,
         y=fit.values,
-        marker={"color": colour, "symbol": symbol, "size": 7},
+        marker={"color": colour, "symbol": symbol, "size": 9},
         line={"color": colour},
         hovertemplate=f"%{{x:,}} ranks: %{{y:.4g}} {fit.unit}<br>{charts.escape_label(growth)}"
         "<extra>%{fullData.name}</extra>",

@@ -77,7 +77,7 @@ def _growth_section(result: ProfileResult, target: int, command: str) -> Section
         replace(
             growth_chart("s", figures, target, colours),
             name=f"growth-{kind}s",
-            caption=f"CPU time per rank, by {kind}. Points are measured, dashed lines extrapolated.",
+            caption=f"CPU time per rank by {kind} (points: measured, dashed: extrapolated)",
         )
         for kind, figures in kinds.items()
         if figures

@@ -47,6 +47,7 @@ def test_a_job_that_survived(tmp_path: Path) -> None:
     assert report.bytes is not None and report.bytes < 6_000_000
     text = words(tmp_path)
     assert "The job survived the loss of a replica. It ran 20 of 20 steps in " in text
+    assert " s (simulated). The effective training time was " in text
     assert "is lost" in text
     figure = read(tmp_path).figures["replicas"]
     lost = next(trace for trace in figure["data"] if trace["name"] == "is lost")

@@ -38,7 +38,7 @@ def drawn_phases(name: str, figure: dict[str, Any]) -> Iterator[tuple[str, str]]
         elif name == "path":
             for text, colour in zip(trace["text"], trace["marker"]["color"], strict=True):
                 phase, _, who = text.partition("<br>")
-                yield phase if who.startswith("rank") else f"{who.split()[0]} {phase}", colour
+                yield f"{who.split()[0]} {phase}" if phase == "serve" else phase, colour
         elif name.endswith(("lanes", "stacked", "growth-seconds")) and "marker" in trace:
             yield trace["name"].removeprefix("rank ").partition(",")[0], trace["marker"]["color"]
 
