@@ -69,7 +69,7 @@ def library_section(result: RunResult) -> Section | None:
         return None
     calls = [(function, format_count(count)) for function, count in library.gpu_calls.items()]
     blocks: list[Block] = [
-        Text("\n".join(_details(library)), look="lines"),
+        Text("\n".join(_details(library)), look="code"),
         _allgathers_table(library).unless_empty(),
         Table(("function", "calls"), calls, caption="GPU calls of one rank", is_folded=True),
     ]

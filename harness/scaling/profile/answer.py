@@ -34,16 +34,7 @@ def render_short_profile(result: ProfileResult) -> str:
     """Return the answer for a terminal."""
     spec, verdict = result.spec, result.verdict
     assert spec is not None, "a profile that has begun has a spec"
-    statements = []
-    if verdict is not None:
-        text = f"At {spec.target:,} ranks, the bottleneck is {_name(verdict)}. "
-        statements += [
-            Statement("verdict", text + _describe_amount(result, verdict)),
-            *_describe_code(verdict),
-            *explanation_statements(verdict.known_fix),
-        ]
-        if (rival := result.fastest_growing) is not None:
-            statements.append(Statement("later", _describe_rival(result, spec, verdict, rival)))
+    statements = bottleneck_statements(result)
     statements.append(Statement("time", _describe_total(result, spec)))
     ran = f"emucoll ran {spec.label} on this machine at {describe_sizes(spec)}."
     if spec.launch is not None:
@@ -57,6 +48,22 @@ def render_short_profile(result: ProfileResult) -> str:
         statements.append(Statement("note", text))
     closing = closing_statements(result, spec.out, REPORT_FILE, _ROUTINE_WARNINGS, _PLAIN_WARNINGS)
     return render_answer(result, [*statements, *closing])
+
+
+def bottleneck_statements(result: ProfileResult) -> list[Statement]:
+    """Return what the bottleneck is, where it is and what helps; nothing if none was found."""
+    spec, verdict = result.spec, result.verdict
+    if spec is None or verdict is None:
+        return []
+    text = f"At {spec.target:,} ranks, the bottleneck is {_name(verdict)}. "
+    statements = [
+        Statement("verdict", text + _describe_amount(result, verdict)),
+        *_describe_code(verdict),
+        *explanation_statements(verdict.known_fix),
+    ]
+    if (rival := result.fastest_growing) is not None:
+        statements.append(Statement("later", _describe_rival(result, spec, verdict, rival)))
+    return statements
 
 
 def explanation_statements(known_fix: str | None) -> list[Statement]:
@@ -111,7 +118,9 @@ def _name(finding: Finding) -> str:
         case "memory":
             return "the memory of all ranks together"
         case _:
-            return _COUNTED[finding.resource] + (place or " of all ranks together")
+            # A result of a newer release may name a resource that this one does not know.
+            counted = _COUNTED.get(finding.resource, finding.resource)
+            return counted + (place or " of all ranks together")
 
 
 def _describe_amount(result: ProfileResult, finding: Finding) -> str:

@@ -8,10 +8,12 @@ from collections.abc import Mapping, Sequence
 
 from emucoll.harness.formatting import format_metric, format_seconds
 from emucoll.harness.report import charts
+from emucoll.harness.report.answer import verdict_section
 from emucoll.harness.report.failure import failure_blocks
-from emucoll.harness.report.model import Block, Chart, Json, Missing, Section, Table, Text
+from emucoll.harness.report.model import Block, Chart, Folded, Json, Missing, Section, Table, Text
 from emucoll.harness.report.phase_colours import Colours, phase_of
 from emucoll.harness.results.analysis.growth_curve import extrapolation_curve
+from emucoll.harness.scaling.profile.answer import bottleneck_statements
 from emucoll.harness.scaling.profile.report import (
     format_exponent,
     format_growth,
@@ -22,6 +24,7 @@ from emucoll.harness.scaling.profile.report import (
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
 
 GROWTH_TITLE = "Growth with the number of ranks"
+DETAILS_TITLE = "The exact figures, with their ranges"
 _OTHERS = "other phases"
 _MARKERS_NOTE = (
     "In the next charts, filled points were measured on this machine, and open points were "
@@ -49,20 +52,20 @@ _CHART_TEXTS_BY_UNIT = {
 
 def profile_verdict_section(result: ProfileResult) -> Section:
     """Return a profile's first section: the bottleneck, the time at the target, and any failure."""
-    blocks: list[Block] = []
-    if result.verdict is not None:
-        blocks.append(Text(result.verdict.text, "lead"))
-    if result.fastest_growing is not None:
-        blocks.append(Text(f"The cost that grows fastest: {result.fastest_growing.text}"))
+    blocks = list(verdict_section(bottleneck_statements(result)).blocks)
     if result.total_at_target_s is not None and result.spec is not None:
-        time = format_seconds(result.whole_at_target_s or result.total_at_target_s)
-        is_simulated = is_target_simulated(result)
-        method = "simulated" if is_simulated else "extrapolated from smaller sizes"
+        whole_s = result.whole_at_target_s or result.total_at_target_s
+        time, method = format_seconds(whole_s), "extrapolated from smaller sizes"
+        if is_target_simulated(result):  # measured CPU time may have been added to the simulation
+            method = "simulated" if whole_s == result.total_at_target_s else "projected"
         cluster = "" if result.cluster is None else f" The cluster: {result.cluster}."
         blocks.append(Text(f"{result.spec.target:,} ranks take {time} ({method}).{cluster}"))
     if is_sockets_only(result):
         note = "This code cannot run in virtual time, so the answer rests on runs over sockets."
         blocks.append(Text(note))
+    details = [finding.text for finding in (result.verdict, result.fastest_growing) if finding]
+    if details:
+        blocks.append(Folded(DETAILS_TITLE, "\n\n".join(details)))
     return Section("verdict", "Verdict", blocks + failure_blocks(result))
 
 
@@ -86,7 +89,7 @@ def growth_section(result: ProfileResult, colours: Colours, command: str) -> Sec
     blocks = [_stacked_phases_chart(result, target, colours), Text(_MARKERS_NOTE, "quiet")]
     for unit, series in _series_by_unit(result).items():
         blocks.append(growth_chart(unit, series, target, colours))
-    blocks.append(_findings_table(result.findings).unless_empty())
+    blocks += _findings_tables(result.findings)
     blocks.append(_figures_table(result.figures, sizes=(min(result.spec.n), max(result.spec.n))))
     return Section("time", GROWTH_TITLE, blocks)
 
@@ -281,20 +284,25 @@ def _phase_and_line(figure: GrowthFigure) -> str:
     return f"{figure.phase} at {os.path.basename(figure.location)}"
 
 
-def _findings_table(findings: Sequence[Finding]) -> Table:
-    """Return a row for each finding: how it grows, how to avoid it, and its size at the target."""
-    head = ["who", "phase", "resource", "growth", "kind", "location and known fix", "exponent"]
-    head += ["at the\ntarget", "share at\nthe target"]
-    rows = []
+def _findings_tables(findings: Sequence[Finding]) -> list[Block]:
+    """Return a table of how each finding grows, and one of its code and how to avoid it. As one
+    table they would be wider than the page.
+    """
+    amounts, remedies = [], []
     for finding in findings:
         subject = finding.entity, finding.phase, finding.resource
-        advice = " · ".join(filter(None, (finding.location, finding.known_fix))) or None
-        details = format_growth(finding), finding.kind, advice, format_exponent(finding)
+        growth = format_growth(finding), finding.kind, format_exponent(finding)
         amount = format_metric(finding.at_target, UNITS.get(finding.resource, ""))
-        rows.append((*subject, *details, amount, _format_shares(finding)))
-    return Table(
-        head, rows, text_columns=6, caption="Findings, ordered by their cost at the target"
+        amounts.append((*subject, *growth, amount, _format_shares(finding)))
+        if finding.location or finding.known_fix:
+            remedies.append((*subject, finding.location, finding.known_fix))
+    head = ("who", "phase", "resource")
+    numbers = (*head, "growth", "kind", "exponent", "at the target", "share at the target")
+    tables = (
+        Table(numbers, amounts, 5, caption="Findings, ordered by their cost at the target"),
+        Table((*head, "code", "known fix"), remedies, 5, caption="Where to look, and what helps"),
     )
+    return [table.unless_empty() for table in tables]
 
 
 def _format_shares(finding: Finding) -> str | None:

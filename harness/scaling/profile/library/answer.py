@@ -25,7 +25,7 @@ def render_short_library_profile(result: ProfileResult) -> str:
     assert spec and library and prediction, "a failed run leaves nothing to summarize"
     statements = []
     if result.verdict is not None:
-        statements += _describe_bottleneck(result, result.verdict, spec.target)
+        statements += describe_bottleneck(result, result.verdict, spec.target)
     channels = f" with {pluralize(library.channels, 'channel')}" if library.channels else ""
     ran = f"One real rank ran NCCL {library.version}{channels}, at {describe_sizes(spec)}."
     note = (
@@ -44,7 +44,8 @@ def render_short_library_profile(result: ProfileResult) -> str:
     return render_answer(result, statements)
 
 
-def _describe_bottleneck(result: ProfileResult, verdict: Finding, target: int) -> list[Statement]:
+def describe_bottleneck(result: ProfileResult, verdict: Finding, target: int) -> list[Statement]:
+    """Return which function or timer dominates at the target, and what helps."""
     text = f"At {target:,} ranks, the bottleneck is {_name(verdict)}"
     if caller := re.search(r", called by (.+?), (?:grows|does not grow)", verdict.text):
         text += f", which {caller[1]} calls"

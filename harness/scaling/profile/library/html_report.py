@@ -3,9 +3,10 @@
 from msgspec.structs import replace
 
 from emucoll.harness.report import charts
+from emucoll.harness.report.answer import verdict_section
 from emucoll.harness.report.common import environment_section
 from emucoll.harness.report.failure import failure_blocks
-from emucoll.harness.report.model import Block, Legend, Missing, Page, Section, Text
+from emucoll.harness.report.model import Block, Folded, Legend, Missing, Page, Section, Text
 from emucoll.harness.report.phase_colours import phase_colours
 from emucoll.harness.results.analysis.call_tree import UNKNOWN_GROWTH, build_tree, prune_tree
 from emucoll.harness.results.schema import RunResult
@@ -18,7 +19,13 @@ from emucoll.harness.scaling.profile.html_flame_graphs import (
     flame_chart,
     growth_by_function,
 )
-from emucoll.harness.scaling.profile.html_report import GROWTH_TITLE, growth_chart, series_phase
+from emucoll.harness.scaling.profile.html_report import (
+    DETAILS_TITLE,
+    GROWTH_TITLE,
+    growth_chart,
+    series_phase,
+)
+from emucoll.harness.scaling.profile.library.answer import describe_bottleneck
 from emucoll.harness.scaling.profile.library.prediction import OTHER_FUNCTIONS
 from emucoll.harness.scaling.profile.library.report import (
     describe_caveat,
@@ -45,7 +52,10 @@ def library_profile_page(
     """Return the page. `command` is how to repeat the profile, for a section that lacks data."""
     spec = result.spec
     assert spec is not None
-    verdict: list[Block] = [] if result.verdict is None else [Text(result.verdict.text, "lead")]
+    verdict: list[Block] = []
+    if result.verdict is not None:
+        verdict += verdict_section(describe_bottleneck(result, result.verdict, spec.target)).blocks
+        verdict.append(Folded(DETAILS_TITLE, result.verdict.text))
     verdict += map(Text, describe_prediction(result))
     if result.library is not None:
         verdict.append(Text(describe_runs(result), "quiet"))

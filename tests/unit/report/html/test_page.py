@@ -226,6 +226,7 @@ def test_a_profile_shows_a_run_of_its_largest_size(tmp_path: Path) -> None:
     assert [segment.who for segment in result.critical_path] == ["rank 9", "root 0"]
     text = "".join(read(tmp_path).words)
     assert "This section shows one run of 98,304 ranks on this machine." in text
+    assert "At 2,048 ranks, the bottleneck is " in text
     assert "Time on the path by phase, 2.5 s in total" in text
 
 
