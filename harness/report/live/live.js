@@ -23,17 +23,6 @@
     return `${Number((bytes / 1024 ** power).toPrecision(3))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
   }
 
-  // A phase keeps the colour that it got when it was first seen.
-  const colours = new Map([
-    ["admission", "var(--other)"], ["out", "var(--bad)"],
-    ["in a step", "var(--c2)"], ["repeating a step", "var(--c4)"],
-  ]);
-  let drawn = 0;
-  function colour(phase) {
-    if (!colours.has(phase)) colours.set(phase, `var(--c${drawn++ % 12})`);
-    return colours.get(phase);
-  }
-
   function showBars(bars) {
     byId("bars").replaceChildren(...bars.flatMap(({ text, share, left_s }) => {
       const left = left_s === null ? "" : `, about ${duration(Math.ceil(left_s))} left`;
@@ -43,7 +32,8 @@
   }
 
   // Draws the ranks over time as stacked areas, and the present numbers as their legend.
-  function showPhases(moments) {
+  function showPhases({ moments, colours }) {
+    const colour = (phase) => (Object.hasOwn(colours, phase) ? colours[phase] : "var(--other)");
     const counts = moments.map(([, phases]) => new Map(Object.entries(phases)));
     const names = [...new Set(counts.flatMap((each) => [...each.keys()]))];
     const [since, until] = [moments[0]?.[0] ?? 0, moments.at(-1)?.[0] ?? 0];
@@ -79,24 +69,37 @@
     return element("div", { className: "tiles" }, ...made);
   }
 
+  // The board lists only one kind of lateness at a time.
+  const explanations = {
+    absent: "These are not running, so the others may be waiting for them.",
+    busy: "These have been computing or sleeping the longest. Those that wait for them are not listed.",
+    waiting: "Nobody is late on their own. These have been waiting the longest.",
+    none: "Nobody stands out. Ranks that only wait for other ranks are not listed.",
+  };
+
+  function showSlowest(members) {
+    byId("lateness").textContent = explanations[members[0]?.at(-1) ?? "none"];
+    byId("slowest").replaceChildren(...members.map(([who, what, seconds]) => element("tr", {},
+      ...[who, what].map((each) => element("td", { className: "word" }, each)),
+      element("td", {}, `for ${duration(seconds)}`),
+    )));
+  }
+
   function show(state) {
     byId("title").textContent = state.title;
     document.title = `${Math.round(100 * (state.bars[0]?.share ?? 0))} % ${state.title}`;
     const kind = state.is_simulated
-      ? "Simulated: rates and the slowest are in virtual time."
-      : "Measured on this machine, whose cores all ranks share.";
+      ? "This run is simulated. The rates and the times under Slowest are in virtual time."
+      : "This run is measured on this machine, where all ranks share the cores.";
     const run = state.run ? `${state.run}. ${kind} ` : "";
     byId("status").textContent = `${run}Running for ${duration(state.elapsed_s)}.`;
     showBars(state.bars);
-    showPhases(state.moments);
+    showPhases(state);
     byId("rates").replaceChildren(tiles(state.ranks));
     byId("servers").replaceChildren(...Object.entries(state.servers).flatMap(
       ([name, figures]) => [element("h3", {}, name), tiles(figures)]));
-    byId("slowest").replaceChildren(...state.slowest.map(([who, what, seconds]) => element("tr", {},
-      ...[who, what].map((each) => element("td", { className: "word" }, each)),
-      element("td", {}, `for ${duration(seconds)}`),
-    )));
-    byId("cost").textContent = `To serve this page has taken ${duration(state.page_cpu_s)} of CPU.`;
+    showSlowest(state.slowest);
+    byId("cost").textContent = `Serving this page has used ${duration(state.page_cpu_s)} of CPU time.`;
   }
 
   // Returns the report; nothing if the command has ended without one.
@@ -116,7 +119,7 @@
     document.write(report);
     document.close();
   } else {
-    byId("status").textContent = "The command has ended without a report: see its terminal.";
+    byId("status").textContent = "The command ended without a report. Its terminal shows why.";
     byId("status").className = "bad";
   }
 })();
