@@ -112,6 +112,8 @@ def _describe_work(result: RunResult, spec: Spec) -> str:
         work = f"only the formation {spec.formation}"
     else:
         work = f"the formation {spec.formation} and the AllGather {spec.allgather}"
+    if result.error is not None and result.total_s is None:  # perhaps no rank has even started
+        return f"emucoll tried to run {work} {where}."
     return f"The ranks ran {work} {where}."
 
 

@@ -6,6 +6,7 @@ from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, NONE_FITS, N
 from emucoll.harness.results.analysis.growth import CONSTANT, MIN_SIZES, TERMS
 from emucoll.harness.results.storage import REPORT_FILE
 from emucoll.harness.runtime.answer import PLAIN_WARNINGS
+from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.scaling.profile.explanations import explain
 from emucoll.harness.scaling.profile.findings import REAL_SERVER_OPTIONS
 from emucoll.harness.scaling.profile.known_bottlenecks import MERGED_GATHERS
@@ -156,7 +157,7 @@ def _describe_code(finding: Finding) -> list[Statement]:
         return []
     # Only the finding's text has the source of a program's line.
     source = finding.text.partition(f"See {finding.location}: ")[2]
-    text = f"The code is at {finding.location}"
+    text = f"The code is at {short_path(finding.location)}"
     return labelled("code", [f"{text}:", source] if source else [f"{text}."])
 
 
@@ -171,7 +172,9 @@ def _describe_rival(
         text = f"In a large enough job, the bottleneck will instead be {name}."
     amount = _describe_amount(result, rival)
     text += " " + amount.replace(", and reaches", f", and at {spec.target:,} ranks it reaches")
-    return text if rival.location is None else f"{text} Its code is at {rival.location}."
+    if rival.location is None:
+        return text
+    return f"{text} Its code is at {short_path(rival.location)}."
 
 
 def _describe_total(result: ProfileResult, spec: ProfileSpec) -> str:

@@ -20,6 +20,10 @@ from emucoll.harness.scaling.project.report import failure_size
 from emucoll.harness.scaling.project.schema import Advice, Failure, ProjectedPlan, ProjectResult
 
 _ROUTINE_WARNINGS = ("extrapolated", "assumed", "group-of-one", "fails")
+_PLAIN_WARNINGS = {
+    "validation-borrowed": "The simulation of this AllGather has not been compared with real runs. "
+    "It is assumed to be as accurate as that of bruck. `emucoll validate` makes the comparison."
+}
 _MAX_ADVICE = 2
 _MAX_SETTING_CHARACTERS = 100
 """A longer setting is left to the tables."""
@@ -30,7 +34,7 @@ def render_short_project(result: ProjectResult) -> str:
     out = None if result.spec is None else result.spec.out
     statements = [
         *answer(result, with_comparison=True),
-        *closing_statements(result, out, PROJECTION_FILE, _ROUTINE_WARNINGS),
+        *closing_statements(result, out, PROJECTION_FILE, _ROUTINE_WARNINGS, _PLAIN_WARNINGS),
         *next_question(result),
     ]
     return render_statements(statements)
