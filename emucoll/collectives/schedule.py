@@ -150,8 +150,8 @@ class Schedule(Protocol):
         """
 
     def reach(self, n: int, rounds: int) -> tuple[int, int]:
-        """Return how many blocks a rank has received in the first `rounds` rounds, as a pair. The
-        first number counts blocks from the ranks before it, and the second from those after it.
+        """Return a pair `(a, b)` that describes the progress after `rounds` rounds. By then, rank r
+        has received the blocks r - a to r + b.
         """
 
     def exchanges(self, n: int, step: int) -> tuple[Exchange, ...]:

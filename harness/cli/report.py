@@ -66,8 +66,10 @@ def _render_summary(result: ReportResult) -> str:
     lines.append(
         Reworded(contents, f"The report has these sections: {', '.join(result.sections)}.")
     )
-    for section in result.missing:
-        lines.append(Line(f"MISSING {section.what}: {section.why}; {section.next}"))
+    if result.missing:
+        notes = [Line(f"MISSING {note.what}: {note.why}; {note.next}") for note in result.missing]
+        names = ", ".join(note.what for note in result.missing)
+        lines.append(Reworded(notes, f"There was no data for these sections: {names}."))
     lines += [Line(f"beside it: {file}") for file in result.beside]
     megabytes = (result.bytes or 0) / 1e6
     decimals = 1 if megabytes >= 0.1 else 2  # a page without charts has about 0.01 MB

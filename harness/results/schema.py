@@ -212,8 +212,9 @@ class Phase(msgspec.Struct, frozen=True, kw_only=True):
     time it is always `simulated`.
     """
     within: str | None = None
-    """The phase that contains this phase. It is None for a top-level phase, and `run` for time
-    outside a rank's own total. The means of the top-level phases add up to `mean_total_s`.
+    """The phase that contains this phase. It is None for the top-level phases, whose means add
+    up to `mean_total_s`. The special value `"run"` marks phases that are not part of that total,
+    such as a rank's wait before it starts.
     """
 
 

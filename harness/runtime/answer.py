@@ -27,6 +27,11 @@ _NOTES = {
     "time when the CPUs are the limit, so use few ranks and --hop-delay to see the gain.",
     "no-barrier": "The barrier among the ranks of each host was skipped, because the steps that "
     "ran did not deliver their addresses.",
+    **{
+        f"backlog_{server}": f"More ranks could connect to the {server} at once than its accept "
+        "queue holds, so some may have had to retry. Raise net.core.somaxconn to avoid that."
+        for server in ("store", "root")
+    },
     "store-not-kept": "The ranks closed their connections to the store early, because this "
     "machine does not allow the store enough open files.",
 }
@@ -181,7 +186,7 @@ def _notes(result: RunResult, spec: Spec) -> Iterator[str]:
                 f"Each rank waited {format_duration(result.charged_s)} in place of a computation "
                 "that was timed beforehand (charged)."
             )
-    if any(gather.flow == "cut-through" for gather in result.allgathers):
+    if spec.nranks > 2 and any(gather.flow == "cut-through" for gather in result.allgathers):
         yield (
             "The AllGather merged many blocks into each message. To send them one by one, as NCCL "
             "does, use --allgather ring."

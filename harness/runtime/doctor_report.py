@@ -2,11 +2,15 @@
 not suffice and their remedies, then the estimate.
 """
 
+from emucoll.harness.formatting import format_bytes
 from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.model import Line, Part, Reworded, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.schema import DoctorResult
 from emucoll.harness.runtime.preflight.choose_layout import Layout, explain_blocking_limits
+
+_UNLIMITED = 2**62
+"""The kernel reports a limit that is not set as a number near 2^63."""
 
 
 def render_doctor(result: DoctorResult, layout: Layout) -> str:
@@ -16,7 +20,7 @@ def render_doctor(result: DoctorResult, layout: Layout) -> str:
     window = "all ranks start together"
     if layout.window is not None:  # the start window limits how many ranks bootstrap at once
         window = f"{layout.window} in formation at once per worker"
-    rows, remedies = [], []
+    rows, readable_rows, remedies = [], [], []
     for limit in layout.limits:
         verdict = "ok" if limit.ok else "REFUSED"
         # The conclusion explains the limits that block the run. The others get their remedy here.
@@ -27,12 +31,23 @@ def render_doctor(result: DoctorResult, layout: Layout) -> str:
         have = "unknown" if limit.have is None else f"{limit.have:,.0f}"
         unit = f" {limit.unit}" if limit.unit else ""
         rows.append((limit.name, f"{have}{unit}", f"{limit.need:,.0f}{unit}", verdict))
+        amounts = (_format_amount(amount, limit.unit) for amount in (limit.have, limit.need))
+        readable_rows.append((limit.name, *amounts, "" if limit.have is None else verdict))
+    head = ("limit", "have", "need", "")
     return render_text(
         f"{layout.nranks} ranks on {layout.workers} workers; {window}",
-        Table(("limit", "have", "need", ""), rows),
+        Reworded(Table(head, rows), Table(head, readable_rows)),
         *remedies,
         _conclusion(result, layout),
     )
+
+
+def _format_amount(amount: float | None, unit: str | None) -> str:
+    if amount is None:
+        return "unknown"
+    if amount >= _UNLIMITED:
+        return "unlimited"
+    return format_bytes(int(amount)) if unit == "bytes" else f"{amount:,.0f} {unit or ''}".rstrip()
 
 
 def _conclusion(result: DoctorResult, layout: Layout) -> Part:

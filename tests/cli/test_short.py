@@ -107,3 +107,12 @@ def test_doubling_series() -> None:
 def test_what_is_no_series(text: str) -> None:
     with pytest.raises(UsageError):
         parse_counts(text)
+
+
+def test_a_best_choice_below_its_own_bound_is_pointed_out(emucoll: Commands) -> None:
+    job = ("--replicas", 3, "--ranks-per-replica", 1, "--steps", 4, "--step-time", "8s")
+    pause = ("--inject", "replica=1:pause@10s,back=3s", "--heartbeat-timeout", "1s,2s")
+    ended = emucoll.on_terminal("ft", "run", "--world", "virtual", *job, *pause)
+    answer = " ".join(ended.out.decode().split())
+    assert "Even so, raise --heartbeat-timeout above the bound" in answer
+    assert "--heartbeat-timeout must exceed 3s" in answer

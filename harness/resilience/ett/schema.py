@@ -113,8 +113,8 @@ class EttPoint(msgspec.Struct, frozen=True, kw_only=True):
     stops the whole job.
     """
     replicas: int | None = None
-    """The number of replicas that is assumed for isolation. It is also set if isolation only
-    appears as a change in `worth`.
+    """The number of replicas that is assumed for isolation. For a job without isolation, this
+    number is used to estimate what isolation would gain.
     """
     ett: float
     """The effective training time according to the exact formula."""

@@ -149,6 +149,14 @@ def _describe_best(result: GridResult) -> Statement:
     ]
     choice = f", with {join_words(settings)}" if settings else ""
     text = f"The best choice is row {result.best + 1}{choice}. It needs the fewest GPU-hours."
+    too_short = [
+        bound.timeout
+        for bound in result.musts
+        if (value := getattr(best, f"{bound.timeout[2:].replace('-', '_')}_s")) is not None
+        and value <= bound.exceed_s
+    ]
+    if too_short:
+        text += f" Even so, raise {join_words(too_short)} above the bound that is given below."
     return Statement("verdict", text)
 
 

@@ -11,9 +11,12 @@ from emucoll.harness.report.answer import (
     render_statements,
     warning_statements,
 )
+from emucoll.harness.report.model import Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.scaling.check.report import gates_table, listed_gates
 from emucoll.harness.scaling.check.schema import COMPARISON_GATE, CheckResult
+
+_WARNINGS = {"dirty": "The working tree has uncommitted changes, and the check includes them."}
 
 
 def render_short_check(result: CheckResult, show_passed: bool, has_baseline: bool) -> str:
@@ -25,7 +28,7 @@ def render_short_check(result: CheckResult, show_passed: bool, has_baseline: boo
     sides += (
         "." if result.base is None else f", and the base is {result.base.removesuffix(' of -')}."
     )
-    about_sides = [Statement("checked", sides), *warning_statements(result.warnings)]
+    about_sides = [Statement("checked", sides), *warning_statements(result.warnings, _WARNINGS)]
     if result.gates[0].output is not None:  # the error has what the failed build has printed
         return render_answer(result, about_sides)
     gates = listed_gates(result, show_passed)
@@ -34,7 +37,15 @@ def render_short_check(result: CheckResult, show_passed: bool, has_baseline: boo
     if not result.ok:
         statements.append(Statement("next", _advise(result, has_baseline)))
     answer = render_statements(statements)
-    return render_text(gates_table(gates)) + "\n" + answer if gates else answer
+    return render_text(_verdicts_first(gates_table(gates))) + "\n" + answer if gates else answer
+
+
+def _verdicts_first(table: Table) -> Table:
+    """Move the verdicts to the front, so that a narrow terminal does not separate them from the
+    gates.
+    """
+    head, *rows = ((row[-1], *row[:-1]) for row in (table.head, *table.cells))
+    return Table(head, rows, text_columns=table.text_columns + 1)
 
 
 def _describe_verdict(result: CheckResult) -> Statement:
