@@ -58,8 +58,7 @@ class Job:
     store: Address | None = None
     """The address of the store; None without one."""
     roots: tuple[UniqueId, ...] = ()
-    """For each root, its address and the magic number that it expects in a greeting.
-    """
+    """For each root, its address and the magic number that a rank must send when it connects."""
     check_in: CheckInLayout | None = None
     """The format in which ranks check in with the roots; None without a root."""
     uid_stagger_rate: float = 7000.0

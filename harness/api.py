@@ -247,9 +247,9 @@ def check(
     **hosts: Option,
 ) -> CheckResult:
     """Run a check file, as `emucoll check` does. The result's `verdict` is `pass`, `fail` or
-    `inconclusive`. `base` is the git revision to compare with. Without it, the stored baseline is
-    used, and its times are compared only with `force`. To use several hosts, pass `launcher` and
-    its related options.
+    `inconclusive`. `base` is the git revision to compare with. Without `base`, the check compares
+    with the stored baseline, and skips measured times unless you set `force`. To use several hosts,
+    pass `launcher` and its related options.
 
         result = check("checks/mine.toml", base="main")
         failed = [gate.name for gate in result.gates if gate.verdict == "fail"]

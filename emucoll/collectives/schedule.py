@@ -139,7 +139,9 @@ class Schedule(Protocol):
 
     @property
     def lanes(self) -> int:
-        """The number of lanes, which is usually 1. Lanes go through the rounds independently."""
+        """The number of lanes, which is usually 1. A lane is a sequence of transfers that can go on
+        to its next round without waiting for the other lanes.
+        """
 
     def rounds(self, n: int) -> int:
         """Return the number of rounds of a whole collective of `n` ranks."""

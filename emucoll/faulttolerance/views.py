@@ -53,7 +53,7 @@ class Member:
     failures: int = 0
     """The number of steps in a row that the replica failed to commit."""
     epoch: int = 0
-    """The epoch of the last view that the replica was in, or 0 if it was in none."""
+    """The `View.epoch` of the last view that included the replica, or 0 if there was none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class ViewRequest:
 
     member: Member
     since_s: float
-    """When the replica first asked in this round."""
+    """When the replica first asked for this view."""
     waits: bool = True
     """False if the replica has given up waiting. Its request still stands."""
     again_s: float | None = None
@@ -71,7 +71,9 @@ class ViewRequest:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The members that train together, in order, until the next view."""
+    """The ordered list of replicas that train together until the next view. `epoch` is a counter
+    that increases when the members change, and after a failed step.
+    """
 
     epoch: int
     members: tuple[Member, ...]

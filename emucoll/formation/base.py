@@ -122,7 +122,7 @@ async def connect_bootstrap(
 ) -> Channel:
     """Connect to another rank and send NCCL's 12-byte greeting, which contains a magic number.
 
-    By default the number is that of the job, and a failed connection is retried as in NCCL 2.24.
+    `magic` defaults to the job's magic number. A failed connection is retried as in NCCL 2.24.
     """
     channel = await connect(rank, address, job, backoff)
     await channel.send(pack_hello(job.magic if magic is None else magic, SocketType.BOOTSTRAP))

@@ -51,7 +51,9 @@ class LocalWork:
     text: str
     """A description in one line."""
     iterations: Callable[[Extent], int]
-    """A function that returns the number of iterations in one call. This is the call's cost."""
+    """A function that returns the number of loop iterations in one call of `code`, as a measure of
+    its cost.
+    """
     data: Callable[[Extent], Data]
     """A function that returns the arrays that the code works on, including scratch space. All ranks
     get the same arrays.

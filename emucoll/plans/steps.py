@@ -104,8 +104,8 @@ class Gather:
 
 @dataclass(frozen=True)
 class Lookup:
-    """A step in which each rank asks the store for the addresses of its peers. It prepares the
-    AllGathers that are written as coroutines.
+    """A step in which each rank asks the store for the addresses of its peers. An AllGather that is
+    an `async def` function uses these addresses to connect.
     """
 
     phase: str
@@ -137,8 +137,9 @@ class Barrier:
 class HostGather:
     """A ring AllGather among the ranks of each host, over a new connection for each rank.
 
-    Its records take megabytes, which is too much for thousands of ranks on one machine. They are
-    therefore neither sent nor counted. Every rank is charged the time that the largest host needs.
+    The records are several megabytes each, which is too much for thousands of ranks on one machine.
+    emucoll therefore does not send or count them. Instead, every rank is charged the time that this
+    AllGather would take on the host with the most ranks.
     """
 
     phase: str

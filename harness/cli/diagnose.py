@@ -31,9 +31,10 @@ def diagnose(
     """Find the rank that made a real job crash or hang.
 
     The command names the first cause, its rank and host, and what to do next. Each PATH is a file,
-    a directory, an archive, or `-` for stdin. Give it all files from one attempt of the job, though
-    stderr alone is often enough. It also reads the output of `dmesg` and `ncclras`, the logs of
-    NCCL and RCCL, and PyTorch's flight-recorder dumps. It never executes code from a pickled dump.
+    a directory, an archive, or `-` for stdin. Pass all files from one attempt of the job, though
+    stderr alone is often enough. The command also reads the output of `dmesg` and `ncclras`, the
+    logs of NCCL and RCCL, and PyTorch's flight-recorder dumps. It never executes code from a
+    pickled dump.
 
         emucoll diagnose slurm-1234.out nccl-logs/
 

@@ -46,7 +46,7 @@ def export(invocation: Invocation, **options: Any) -> Output:
     """Export a run to Perfetto, or an AllGather to LogGOPSim.
 
     With --perfetto, the command writes a timeline of the ranks and servers of a saved run. You can
-    open this trace at `ui.perfetto.dev`. The run must have been saved without --no-record.
+    open this trace at `ui.perfetto.dev`. A run that was saved with --no-record cannot be exported.
 
         emucoll export --perfetto run.pftrace --from out/mine
 

@@ -91,7 +91,7 @@ _OPTIONS = {
         Option(
             "--validation FILE",
             "Result of `emucoll validate --out FILE`. You need it to project an algorithm of your "
-            "own, except for an AllGather that is written as a coroutine.",
+            "own. An AllGather that is an `async def` function needs no validation.",
             multiple=True,
         ),
     ],

@@ -90,8 +90,8 @@ class LineChange(msgspec.Struct, frozen=True, kw_only=True):
     candidate: float
     """The value in the candidate."""
     location: str
-    """The line that changed most, as `file:line`. It refers to the base only if the candidate has
-    no such line.
+    """The line that changed most, as `file:line` in the candidate. For a line that was removed, it
+    is the position in the base.
     """
     code: str | None = None
     """The text of the line."""

@@ -64,7 +64,9 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     worker: int | None = None
     """The number of the worker process that is involved."""
     waiting: list[Waiting] = []
-    """Up to 1,000 ranks that were still waiting. The ranks that waited for `rank` come first."""
+    """Up to 1,000 ranks that were still waiting. Ranks that were waiting for the faulty rank are
+    listed first.
+    """
     ranks: list[int] = []
     """All ranks that caused the failure, if there are several. `rank` is the first of them."""
     host: str | None = None
@@ -195,7 +197,7 @@ class WrongBlock(msgspec.Struct, frozen=True, kw_only=True):
 
 class Phase(msgspec.Struct, frozen=True, kw_only=True):
     """The time that the ranks spent in one phase. The mean, the median, the 99th percentile and the
-    maximum are taken over all ranks except external ranks.
+    maximum are taken over all ranks that emucoll ran itself.
     """
 
     name: str
@@ -333,7 +335,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     workers: int
     """The number of workers on this host."""
     start_window: int | None
-    """The number of ranks in each of these workers that could form the ring at the same time."""
+    """The most ranks in each worker that were allowed to form the ring at the same time."""
     has_servers: bool
     """True if the root or the store ran on this host."""
     clock_uncertainty_s: float
@@ -374,10 +376,11 @@ class LibraryAllGather(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Library(msgspec.Struct, frozen=True, kw_only=True):
-    """What a real NCCL did to initialize the communicator of all ranks. In such a run, `phases`
-    contains NCCL's timers, and `total_s` is the wall time including process groups. `work.ranks`
-    covers only the real ranks. It counts their bootstrap messages, and all their TCP bytes and
-    connections except those of NCCL's RAS subsystem.
+    """What a real NCCL did to initialize the communicator of all ranks. In a run with `--library`,
+    `phases` contains NCCL's timers, and `total_s` includes the time to create process groups.
+    `work.ranks` covers only the ranks that ran the real library. There, `messages` counts only
+    bootstrap messages. `bytes` and `connections` count all TCP traffic except that of NCCL's RAS
+    subsystem.
     """
 
     version: str
@@ -438,8 +441,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     as `NCCL 2.32.3`, or `at HOST:PORT`.
     """
     start_window: int | None = None
-    """The number of ranks in each worker that could form the ring at the same time. It is None if
-    all ranks started together.
+    """The most ranks in each worker that were allowed to form the ring at the same time. It is None
+    if all ranks started together.
     """
     total_s: float | None = None
     """The time from the start of the ranks until the last rank had finished. Starting the processes
@@ -478,8 +481,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     memory: Memory = Memory()
     descriptors: Descriptors = Descriptors()
     restarts: list[BringUp] = []
-    """With `--restarts`, every initialization in order. `wrong` and the work of the servers then
-    cover all initializations, and the other keys describe the last one.
+    """With `--restarts`, every initialization in order. The run's other keys describe only the last
+    initialization. The exceptions are `wrong` and the work of the servers, which cover all of them.
     """
     groups: list[Group] = []
     """With `--groups`, one entry for each kind of process group."""
@@ -496,8 +499,10 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     hosts: list[Host] = []
     """With `--launcher`, the hosts in the order of their ranks."""
     resolution_s: float | None = None
-    """With `--launcher`, wall times are rounded to this step, because the clocks of the hosts
-    differ. Rates are calculated before the rounding.
+    """With `--launcher`, wall times are rounded to a multiple of this value, because the clocks of
+    the hosts differ.
+
+    Rates are calculated before the rounding.
     """
     repeats: list[Repeat] = []
     """With `--repeat` or `--warmup`, every run that was not a warm-up. The other keys describe the
@@ -544,7 +549,7 @@ class Estimate(msgspec.Struct, frozen=True, kw_only=True):
     workers: int | None = None
     """The number of worker processes that emucoll would start."""
     start_window: int | None = None
-    """The number of ranks in each worker that could form the ring at the same time."""
+    """The most ranks in each worker that would be allowed to form the ring at the same time."""
     transfers: int | None = None
     """The number of blocks that all ranks would receive."""
     bytes: int | None = None

@@ -39,10 +39,12 @@ class Stacks(msgspec.Struct, frozen=True, kw_only=True):
     the last waits for the first.
     """
     cycle_is_guessed: bool = False
-    """True if emucoll had to guess which rank sets a store key. It assumes that the last number in
-    the key is that rank.
+    """True if `cycle` rests on a guess about which rank should set a store key. For example,
+    emucoll guesses that the key `addr-7` is set by rank 7.
+
+    The guess is the last number in the key.
     """
     variables: dict[int, dict[str, str]] = {}
-    """The local integer variables of the first ranks in `cycle`, by rank."""
+    """The local integer variables of the first few ranks in `cycle`, by rank."""
     silent: list[str] = []
     """The workers that did not report their stacks."""

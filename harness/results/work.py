@@ -18,7 +18,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The size of these messages, without TCP and IP headers."""
     connections: int | None = None
     """Ranks count the connections that they tried to open, and a store counts those that it
-    accepted. A root counts both.
+    accepted. A root counts the sum of its outgoing and incoming connections.
     """
     retries: int | None = None
     """The number of times that a connection attempt or a handshake had to be repeated."""

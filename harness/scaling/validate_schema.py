@@ -136,8 +136,8 @@ class PublishedRow(msgspec.Struct, frozen=True, kw_only=True):
     fitted: bool
     """True if the parameter was fitted at this size."""
     basis: Basis | None = None
-    """A figure is `reconstructed` if the published time was known when the model's inputs were
-    chosen. Only a `predicted` figure can validate the model.
+    """It is `reconstructed` if the published time was already known when the model's inputs were
+    chosen, and `predicted` otherwise. Only `predicted` is an independent test of the model.
     """
     based_on: str | None = None
     """The inputs of the projection, in words."""

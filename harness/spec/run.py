@@ -66,7 +66,8 @@ AnyFault = TypeVar("AnyFault", bound=Fault)
 class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that is needed to repeat a run, and nothing about the machine. With a plan,
     `formation` names the plan's formation. With `--library` or `--program`, `formation` is the word
-    `library` or `program`. In these three cases, `allgather` and `record_bytes` are None.
+    `library` or `program`. `allgather` and `record_bytes` are None in a run of a plan, a library or
+    a program.
 
     The fields follow the options of `emucoll run`, with times in seconds and sizes in bytes. If
     `workers` or `start_window` is None, the harness chooses. If `steps` is None, all steps run. A

@@ -105,8 +105,9 @@ class FileRead(msgspec.Struct, frozen=True, kw_only=True):
     is the number of communicators.
     """
     unread: int = 0
-    """The number of lines that were cut off or corrupt. It is at least 1 if there is a `why`,
-    unless the file was skipped for being hidden.
+    """The number of lines that were cut off or corrupt.
+
+    It is at least 1 if there is a `why`, unless the file was skipped for being hidden.
     """
     why: str | None = None
     """The reason why the file was not read, or not read to its end."""

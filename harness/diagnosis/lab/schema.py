@@ -46,10 +46,11 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     """The fault that was put into the job."""
     outcome: Outcome
-    """`right` means that the detector named exactly the faulty ranks, or found no hang in a healthy
-    job. `partly` means that it was certain about only some of the faulty ranks. `unsure` means that
-    it was certain about no rank. `wrong` means that it was certain about an innocent rank, or
-    reported a hang in a healthy job. `failed` means that the detector itself failed.
+    """A detector marks each rank that it names as certain or unsure. `right` means that it named
+    exactly the faulty ranks, or found no hang in a healthy job. `partly` means that it marked only
+    some of the faulty ranks as certain. `unsure` means that it marked no rank as certain. `wrong`
+    means that it marked an innocent rank as certain, or reported a hang in a healthy job. `failed`
+    means that the detector itself failed.
     """
     includes: bool
     """True if the job hung and all faulty ranks were among the ranks that the detector named."""

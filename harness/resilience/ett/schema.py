@@ -53,17 +53,17 @@ class ChangeGain(msgspec.Struct, frozen=True, kw_only=True):
     """What one change to the job would gain, if nothing else changes."""
 
     change: str
-    """A name for scripts to check. It is `interval-best`, `isolation`, `no-isolation`, or a name
-    such as `init-half` or `init-none`. In place of `init`, such a name can have `write`,
-    `detection`, `restart` or `stall`.
+    """A name for scripts to check. It is `interval-best`, `isolation`, `no-isolation`, `COST-half`
+    or `COST-none`. The last two halve or remove a cost, where COST is `init`, `write`, `detection`,
+    `restart` or `stall`.
     """
     text: str
     """The change in words."""
     ett: float
     """The effective training time with this change."""
     gpu_hours_saved: float
-    """The GPU-hours that the change saves on the work of a job of length `job_length_s`. The value
-    is negative if the change costs GPU-hours.
+    """The GPU-hours that the change saves, for the amount of training that the unchanged job does
+    in `job_length_s`. The value is negative if the change costs GPU-hours.
     """
 
 
@@ -113,8 +113,8 @@ class EttPoint(msgspec.Struct, frozen=True, kw_only=True):
     stops the whole job.
     """
     replicas: int | None = None
-    """The number of replicas that is assumed for isolation. For a job without isolation, this
-    number is used to estimate what isolation would gain.
+    """The number of replicas in the job. Without `--isolation`, it serves only to estimate the gain
+    if a failure stopped just one replica.
     """
     ett: float
     """The effective training time according to the exact formula."""

@@ -144,8 +144,8 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     until_s: float
     """When the job ended."""
     merged_below_s: float
-    """A period shorter than this was merged with the next period. A merged period is named after
-    its longest activity.
+    """In the timeline, a period shorter than this was merged with the next period. The merged
+    period shows the activity that took longest.
     """
     seconds: dict[Activity, float]
     """The total time of each activity in all replicas, including those that are not listed."""
@@ -318,8 +318,9 @@ class GridResult(Document, kw_only=True, tag="emucoll.ft-grid/1"):
     """How long the whole job would take without failures."""
     rows: list[GridRow] = msgspec.field(default_factory=list)
     best: int | None = None
-    """The index of the recommended row, if there is one. It has the fewest GPU-hours among the jobs
-    that completed with equal states. A job that keeps dropping healthy replicas ranks last.
+    """The index of the recommended row, if there is one. It is the row with the fewest GPU-hours
+    whose job completed without diverging. A job that keeps dropping healthy replicas is recommended
+    only as a last resort.
     """
     musts: list[TimeoutBound] = msgspec.field(default_factory=list)
     """The lower bounds for the timeouts."""

@@ -80,8 +80,8 @@ class CheckResult(Document, kw_only=True, tag="emucoll.check/1"):
 
     spec: CheckSpec | None = None  # type: ignore[assignment]
     verdict: CheckVerdict | None = None
-    """The worst verdict of any gate. `--inconclusive` does not change this key, but it changes `ok`
-    and the exit code.
+    """The worst verdict of any gate. The option `--inconclusive` affects only `ok` and the exit
+    code, not this key.
     """
     gates: list[GateResult] = msgspec.field(default_factory=list)
     """The results of the gates, the failed ones first."""

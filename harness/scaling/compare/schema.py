@@ -48,7 +48,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     inside the bootstrap, it is a fraction of the bootstrap.
     """
     candidate_share: float | None = None
-    """The corresponding fraction in the candidate."""
+    """Like `base_share`, but for the candidate."""
     base_kind: Kind | None = None
     """How the time of the base was obtained."""
     communicator: int | None = None
@@ -109,8 +109,8 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
 
 class CompareResult(Document, kw_only=True, tag="emucoll.compare/1"):
     """A comparison of a base with a candidate, or an analysis of one job's logs. When a run is
-    compared with logs, the run is the base. `kind`, `spec`, `environment` and `seed` are copied
-    from the run, or from the candidate if both sides are runs. `ok` is False if nothing could be
+    compared with logs, the run is the base, and supplies `kind`, `spec`, `environment` and `seed`.
+    When two runs are compared, the candidate supplies these keys. `ok` is False if nothing could be
     compared.
     """
 

@@ -27,7 +27,9 @@ class RoleSamples(msgspec.Struct, frozen=True, kw_only=True):
     bring_ups: int
     """The number of initializations that ran during the sampling."""
     steps: float = 1.0
-    """The number of steps in the whole AllGathers, divided by the number of steps that ran."""
+    """The factor that scales the samples of shortened AllGathers up to their full length. For
+    example, it is 4 if only a quarter of the steps ran.
+    """
     every_s: float
     """The CPU time that one sample represents."""
     stacks: list[list[str]]
@@ -39,8 +41,9 @@ class RoleSamples(msgspec.Struct, frozen=True, kw_only=True):
     counts: list[int]
     """How often each entry of `stacks` was sampled."""
     allgather_counts: list[int] | None = None
-    """For each entry of `stacks`, how many of its samples were taken inside an AllGather. It is
-    None if the stacks are complete.
+    """For each entry of `stacks`, how many of its samples were taken inside an AllGather.
+
+    It is None if the stacks are complete, and so show this themselves.
     """
     by_line: bool = False
     """True if the stacks begin at your own code, and each frame names the line that was running."""

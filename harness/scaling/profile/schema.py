@@ -43,22 +43,24 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     high: float | None = None
     """The upper end of the exponent's range."""
     share_at_target: float | None = None
-    """The fraction of `whole_at_target_s` that this finding accounts for. It is None for memory. It
-    is also None for counts, except for the costliest count at each line of your program.
+    """The fraction of `whole_at_target_s` that this finding accounts for. It is None if no time is
+    attributed to the finding, as with memory and most counts.
+
+    The only count that has a share is the costliest count at each line of a program.
     """
     share: float | None = None
-    """The corresponding fraction at the largest size that was run."""
+    """The finding's fraction of the total time at the largest size that was run."""
     shares_by_law: dict[str, float] = {}
     """If several laws fit, the `share_at_target` that follows from each of them."""
     at_target: float
-    """The amount at the target size. A time is for one rank or one server. Other amounts are for
-    all ranks together, or for one server.
+    """The amount at the target size. For ranks, a time is per rank, and any other amount is the sum
+    over all ranks. For servers, every amount is per server.
     """
     per_rank_at_target: float | None = None
     """The amount for one rank."""
     in_total_at_target: float | None = None
-    """The amount for all ranks together. A time is multiplied by the number of ranks, because all
-    ranks wait for it.
+    """The amount for all ranks together. For a time, this is `at_target` multiplied by the number
+    of ranks, since a delay holds up every rank.
     """
     at_target_low: float | None = None
     """The lower end of the 90 % interval of `at_target`. It is None if the amount was not
@@ -99,8 +101,8 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     sizes: list[int]
     """The numbers of ranks."""
     values: list[float]
-    """The median over the repeats, for each entry of `sizes`. A time is for one rank or one server.
-    Other amounts are for all ranks together, or for one server.
+    """The median over the repeats, for each entry of `sizes`. For ranks, a time is per rank, and
+    any other amount is the sum over all ranks. For servers, every amount is per server.
     """
     law: str
     """The growth that fits best. With `--library`, it is the fastest-growing term of the fit, and
@@ -166,9 +168,8 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     fastest_growing: Finding | None = None
     """The finding that will overtake the verdict at some larger size, if there is one."""
     findings: list[Finding] = msgspec.field(default_factory=list)
-    """The findings, starting with the worst at the target size. With `--library`, the C++ functions
-    come first and NCCL's timers follow. The functions and the timers are two breakdowns of the same
-    CPU time.
+    """The findings, starting with the worst at the target size. With `--library`, the list breaks
+    the same CPU time down twice: first by C++ function, and then by NCCL's timers.
     """
     figures: list[GrowthFigure] = msgspec.field(default_factory=list)
     """Every quantity that was measured or simulated."""
@@ -179,8 +180,9 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     None if your code cannot run in virtual time.
     """
     whole_at_target_s: float | None = None
-    """`total_at_target_s`, plus any measured CPU time that the simulation underestimates. With
-    `--library`, it equals `prediction.cpu_s`.
+    """The total time to which the findings' shares refer. It is `total_at_target_s` plus any CPU
+    time that the measurements show but the simulation lacks. With `--library`, it equals
+    `prediction.cpu_s`.
     """
     cluster: str | None = None
     """The description of the simulated cluster."""

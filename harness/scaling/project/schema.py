@@ -70,8 +70,8 @@ class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
     high_s: float | None = None
     """The upper end of that interval."""
     held_out_error: float | None = None
-    """The model's median relative error in validation runs, for the part of the plan with the
-    largest error. It is None if the error is not known.
+    """The model's median relative error in validation runs. The formation and each AllGather have
+    their own error, and this is the largest of them. It is None if the error is not known.
     """
     largest_phase: str
     """The longest phase, among the phases that contain no other phase."""
@@ -217,7 +217,9 @@ class ProjectResult(Document, kw_only=True, tag="emucoll.project/1"):
     left_out: list[str] = msgspec.field(default_factory=list)
     """The phases of a real NCCL initialization that at least one of the plans lacks."""
     carried: list[CarriedPhase] = msgspec.field(default_factory=list)
-    """The times that a cluster file from `emucoll calibrate --from-logs` adds to the first plan."""
+    """Times from a real job's logs that were added to the first plan. They come from a cluster file
+    that `emucoll calibrate --from-logs` wrote.
+    """
     advice: list[Advice] = msgspec.field(default_factory=list)
     """Changes that would speed up the first plan at the largest size. The largest saving comes
     first.

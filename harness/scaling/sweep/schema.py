@@ -58,8 +58,8 @@ class SweepResult(Document, kw_only=True, tag="emucoll.sweep/1"):
     spec: SweepSpec | None = None  # type: ignore[assignment]
 
     points: list[RunResult] = msgspec.field(default_factory=list)
-    """All runs, including the failed ones. The first repeat comes first, in the order of
-    `spec.runs`, and the other repeats follow.
+    """All runs, including the failed ones, in the order of `spec.runs`. With `--repeat`, the
+    further repeats follow at the end.
     """
     laws: list[Law] = msgspec.field(default_factory=list)
     """The growth of each metric."""

@@ -173,8 +173,8 @@ RUN_OPTIONS: OptionGroups = {
             "--serve",
             "How a worker schedules its ranks in a ring AllGather. With `message-a-visit`, a rank "
             "handles one message and then the next rank runs. With `in-ring-order`, a rank handles "
-            "all messages that have arrived. That is faster, but the kernel merges messages, so "
-            "the CPU time is lower than on a cluster. Default: `message-a-visit`.",
+            "all messages that have arrived. `in-ring-order` is faster, but it understates a "
+            "cluster's CPU time, because the kernel merges messages. Default: `message-a-visit`.",
             click.Choice(["message-a-visit", "in-ring-order"], case_sensitive=False),
             only_in="loopback",
             rare=True,
@@ -207,7 +207,7 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--steps S",
             "Run only the first S steps of each AllGather. The result then covers only these "
-            "steps. An AllGather that is written as a coroutine always runs to its end. "
+            "steps. This does not shorten your own AllGather if it is an `async def` function. "
             "Default: all steps.",
             COUNT,
         ),
@@ -220,8 +220,8 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--channels C",
-            f"Number of NCCL channels in a plan, at most {MAX_CHANNELS}. Each rank checks the ring "
-            "once for each channel. By default, the plan chooses the number as NCCL does, which "
+            f"Number of NCCL channels in a plan, at most {MAX_CHANNELS}. More channels cost each "
+            "rank more CPU time. By default, the plan chooses the number as NCCL does, which "
             "gives 16 on hosts with 8 GPUs.",
             COUNT,
             rare=True,
@@ -295,11 +295,12 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--group-init HOW",
-            "How each group gets its communicator. Three values follow PyTorch and run a whole "
-            "initialization: `new_group` runs it when the group is created, `first_use` when the "
-            "group is first used, and `split_group` splits the parent communicator. Three values "
-            "run only the formation and the AllGathers: `new` uses a root for each group, `split` "
-            "uses the parent, and `ncclx` uses a TCPStore. A PyTorch plan defaults to the behavior "
+            "How each group gets its communicator. The first three values follow PyTorch, and run "
+            "a whole initialization for each group. `new_group` initializes a group when it is "
+            "created, and `first_use` when it is first used. `split_group` splits the parent "
+            "communicator. The other three values run only the formation and the AllGathers. To "
+            "form a group's ring, `new` uses a root for each group, `split` uses the parent "
+            "communicator, and `ncclx` uses a TCPStore. A PyTorch plan defaults to the behavior "
             "of its release. Other plans need this option.",
             click.Choice(GROUP_INITS, case_sensitive=False),
         ),
@@ -345,7 +346,8 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--unique-id FILE",
             "File with the 128-byte `ncclUniqueId` of the root that `--root HOST:PORT` names. By "
-            "default, emucoll assumes that this root was started with `NCCL_COMM_ID`.",
+            "default, emucoll assumes that this root was started with `NCCL_COMM_ID`, in which "
+            "case its address is enough.",
             in_sweep={"hidden": True},  # a root that runs already serves a single run only
             rare=True,
         ),

@@ -15,8 +15,8 @@ Limit: TypeAlias = Literal["view", "heartbeat", "time", "process"]
 
 
 class Round(msgspec.Struct, frozen=True, kw_only=True):
-    """The measurements of one round. In a round, all replicas ask for a view, and the ranks that
-    have a real manager vote.
+    """The measurements of one round. In a round, all replicas ask for a view. In each replica with
+    a real manager, the ranks then vote on whether to commit the step.
     """
 
     round_s: float
@@ -72,10 +72,12 @@ class MetricGrowth(Law, frozen=True, kw_only=True):
     """
 
     by: Literal["replicas", "ranks"]
-    """Which of the two numbers varies. `sizes` contains the values of that number."""
+    """Whether `sizes` contains numbers of replicas, or numbers of ranks in each replica."""
     last_exponent: float | None = None
-    """The exponent of the growth between the two largest sizes. It is available even if no law
-    fits, unless one of the two values is 0.
+    """The exponent of the growth between the two largest sizes. It is None if the metric is 0 at
+    either size.
+
+    It is available even if no law fits.
     """
 
 
@@ -108,4 +110,4 @@ class CoordinationResult(Document, kw_only=True, tag="emucoll.ft-coordinator/1")
     points: list[Point] = msgspec.field(default_factory=list)
     laws: list[MetricGrowth] = msgspec.field(default_factory=list)
     breaks: BreakingPoint | None = None
-    """The first limit. It is None if these sizes reveal no limit."""
+    """The first limit that a growing job reaches. It is None if these sizes reveal no limit."""
