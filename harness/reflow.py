@@ -21,13 +21,15 @@ _PHRASE = re.compile(
         | emucoll\ (?:show|report)\ {_VALUE}
         | sysctl\ -w\ {_VALUE}
         | \S*`[^`]+`\S*
+        | not\ certain\S*
+        | \d+\ ×\ \S+
         | \S*\d\ (?:[nµm]?s|min|h|[KMGT]iB)\b\S*
         | \S+
     )""",
     re.VERBOSE,
 )
-"""A word, or words that should stay on one line: a command within a sentence, or a number with its
-unit.
+"""A word, or words that should stay on one line: a command within a sentence, a number with its
+unit, or a verdict whose second half alone would say the opposite.
 """
 _ARGUMENT = re.compile(rf"( *)(-{_VALUE} (?!-){_VALUE}|{_VALUE})")
 """An option with its value, or another word of a command."""

@@ -32,7 +32,7 @@ def render_short_check(result: CheckResult, show_passed: bool, has_baseline: boo
     if result.gates[0].output is not None:  # the error has what the failed build has printed
         return render_answer(result, about_sides)
     gates = listed_gates(result, show_passed)
-    notes = (as_sentence(f"for {gate.name}: {gate.note}") for gate in gates if gate.note)
+    notes = (_describe_note(gate.name, gate.note) for gate in gates if gate.note)
     statements = [_describe_verdict(result), *labelled("detail", notes), *about_sides]
     if not result.ok:
         statements.append(Statement("next", _advise(result, has_baseline)))
@@ -46,6 +46,16 @@ def _verdicts_first(table: Table) -> Table:
     """
     head, *rows = ((row[-1], *row[:-1]) for row in (table.head, *table.cells))
     return Table(head, rows, text_columns=table.text_columns + 1)
+
+
+def _describe_note(gate_name: str, note: str) -> str:
+    """Return a gate's note as sentences. Of a line that it blames, only the place is kept."""
+    amounts, names_line, place = note.partition(", most at ")
+    if not names_line:
+        return as_sentence(f"for {gate_name}: {note}")
+    if growth := amounts.rpartition("; ")[0]:
+        return f"For {gate_name}: {growth}. The largest increase is at {place}"
+    return f"For {gate_name}, the largest increase is at {place}"
 
 
 def _describe_verdict(result: CheckResult) -> Statement:

@@ -83,7 +83,8 @@ def read_job(paths: Sequence[str], progress: Callable[[float], None]) -> LoggedJ
         diagnosis = diagnose_files(files, logs)
     inits = [init for communicator in logs.matched if (init := _logged_init(communicator))]
     warnings = []
-    if diagnosis.outcome in ("crash", "hang"):
+    # Without a line of NCCL, nothing shows whether the job failed early or late.
+    if diagnosis.outcome in ("crash", "hang") and any(file.nccl_lines for file in logs.files):
         what = "crashed" if diagnosis.outcome == "crash" else "hung"
         command = f"emucoll diagnose {shlex.join(paths)}"
         members = (member for comm in logs.matched for member in comm.members.values())

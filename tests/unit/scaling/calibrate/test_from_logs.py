@@ -207,6 +207,14 @@ def test_unusable_logs_leave_the_old_file(tmp_path: Path, case: str, message: st
     assert out.read_text() == "hosts = 1\n"
 
 
+def test_a_crash_without_logs_of_nccl_is_not_said_to_be_early(tmp_path: Path) -> None:
+    (log := tmp_path / "stderr").write_text(
+        "[rank3]: torch.OutOfMemoryError: CUDA out of memory.\n"
+    )
+    with pytest.raises(UsageError, match="no whole `Init timings` line"):
+        calibrate(log, tmp_path / "mine.toml")
+
+
 def test_hosts_that_differ_from_the_base_are_warned_of(tmp_path: Path) -> None:
     logs = write_logs(tmp_path / "logs")
     (base := tmp_path / "base.toml").write_text('extends = "h100-roce-16k"\ngpus_per_host = 4\n')
