@@ -145,7 +145,7 @@ class _Reference:
         base = self._described_base(cls)
         if base is not None and base is not Document:
             link = f"[{self._headings[base]}](#{_slug(self._headings[base])})"
-            summary += f" It has the keys below in addition to those of {link}."
+            summary += f" This object has all keys of {link}, and also the keys below."
         blocks.append(summary)
 
         struct, fields = _struct(cls), self._own_fields(cls)

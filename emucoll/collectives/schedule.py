@@ -85,7 +85,8 @@ class Schedule(Protocol):
 
     A schedule consists of rounds, which run in order. A round consists of exchanges, which also run
     in order. An exchange is a tuple of transfers that run at the same time. Peers and blocks are
-    given as offsets from the rank's own number. The offset of a peer has the type `Line`.
+    given as offsets from the rank's own number. For example, the peer `PREV` is -1.
+    The signatures call such an offset `Line`, which is another name for `int`.
 
     Any object with the following attributes and methods is a schedule. Each message to one of
     `peers` opens a new connection, unless the schedule sets `keeps_connections = True`.

@@ -14,7 +14,7 @@ from emucoll.code_cache import WARNING_CODE, describe_ignored_files
 from emucoll.errors import EmucollError
 from emucoll.harness.cli.decorator import Command, failure_document
 from emucoll.harness.cli.forkserver import UnwindAfterFork
-from emucoll.harness.cli.help import DocumentedGroup, Entry
+from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedGroup, Entry
 from emucoll.harness.cli.output import finish, is_stdout_broken, write_stderr
 from emucoll.harness.exit_codes import USAGE, exit_code_for_error
 from emucoll.harness.report.failure import render_failure
@@ -116,7 +116,7 @@ this help uses are defined in docs/concepts.md.
 @click.group(
     cls=_Commands,
     epilog=_EPILOG,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
+    context_settings=HELP_SETTINGS,
 )
 @click.version_option(__version__, prog_name="emucoll")
 def commands() -> None:

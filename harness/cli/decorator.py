@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from emucoll.errors import HarnessError, Undecided, UsageError
-from emucoll.harness.cli.help import DocumentedCommand
+from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedCommand
 from emucoll.harness.cli.output import finish, write_stderr
 from emucoll.harness.exit_codes import OK
 from emucoll.harness.report.failure import render_failure
@@ -139,7 +139,8 @@ def command(
             _run_and_exit(function, document, values)
 
         params = [option for group in click_groups.values() for option in group]
-        click_command = click.command(cls=Command, params=params)(callback)
+        make_command = click.command(cls=Command, params=params, context_settings=HELP_SETTINGS)
+        click_command = make_command(callback)
         click_command.document, click_command.groups = document, click_groups
         return click_command
 

@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 import click
 
+HELP_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
+"""Every command has these, since click keeps the help option of a command's first context."""
 _MAX_TERM_WIDTH = 22
 """A longer term has its text on the next line, so that all texts keep a readable width."""
 

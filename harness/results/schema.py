@@ -143,7 +143,7 @@ class AllGather(msgspec.Struct, frozen=True, kw_only=True):
     transfers_per_s: float | None = None
     """`transfers` divided by `seconds`."""
     algbw: float | None = None
-    """The size of one rank's result divided by `seconds`. The unit is 10⁹ bytes per second, as in
+    """The size of one rank's gathered blocks, divided by `seconds`. The unit is 10⁹ bytes per second, as in
     nccl-tests.
     """
     busbw: float | None = None

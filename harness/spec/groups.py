@@ -145,7 +145,7 @@ class Mesh(
     within: tuple[Axis, ...]
     """The dimensions along which the ranks of one group lie."""
     across: tuple[Axis, ...]
-    """The dimensions along which the first ranks of the groups lie."""
+    """The dimensions that lead from the first rank of one group to the first rank of the next."""
     backend: Backend = "nccl"
     """PyTorch's backend for these groups. The key is absent for `nccl`.
 

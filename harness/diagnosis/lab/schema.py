@@ -47,10 +47,10 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     """The fault that was put into the job."""
     outcome: Outcome
     """A detector marks each rank that it names as certain or unsure. `right` means that it named
-    exactly the faulty ranks, or found no hang in a healthy job. `partly` means that it marked only
-    some of the faulty ranks as certain. `unsure` means that it marked no rank as certain. `wrong`
-    means that it marked an innocent rank as certain, or reported a hang in a healthy job. `failed`
-    means that the detector itself failed.
+    exactly the faulty ranks, or found no hang in a healthy job. `partly` means that it was
+    certain of some faulty ranks, but its list was not exactly right. `unsure` means that it marked
+    no rank as certain. `wrong` means that it marked an innocent rank as certain, or reported a hang
+    in a healthy job. `failed` means that the detector itself failed.
     """
     includes: bool
     """True if the job hung and all faulty ranks were among the ranks that the detector named."""

@@ -113,8 +113,8 @@ class EttPoint(msgspec.Struct, frozen=True, kw_only=True):
     stops the whole job.
     """
     replicas: int | None = None
-    """The number of replicas in the job. Without `--isolation`, it serves only to estimate the gain
-    if a failure stopped just one replica.
+    """The number of replicas in the job. Without `--isolation`, this number is used only to
+    estimate how much isolation would help.
     """
     ett: float
     """The effective training time according to the exact formula."""
@@ -162,9 +162,9 @@ class EttResult(Document, kw_only=True, tag="emucoll.ett/1"):
 
     spec: EttSpec | None = None  # type: ignore[assignment]  # nothing is run: another spec
     profile: str | None = None
-    """The description of the failure profile, if one was used."""
+    """The description of the training profile, if one was used."""
     inputs: list[Input] = msgspec.field(default_factory=list)
     """The values that went into the calculation."""
     causes: dict[str, int] = msgspec.field(default_factory=dict)
-    """The number of failures for each cause, as the failure profile states them."""
+    """The number of failures for each cause, as the training profile states them."""
     points: list[EttPoint] = msgspec.field(default_factory=list)

@@ -37,12 +37,12 @@ _RUN_DEFAULTS = Spec(nranks=1)
 
 
 class EttSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of `emucoll ett`. A value that comes from the failure profile is None here, and
+    """The options of `emucoll ett`. A value that comes from the training profile is None here, and
     appears in `inputs`.
     """
 
     n: tuple[int, ...] = ()
-    """The numbers of GPUs, from `-np`. If the list is empty, the size in the failure profile is
+    """The numbers of GPUs, from `-np`. If the list is empty, the size in the training profile is
     used.
     """
     profile: str | None = None

@@ -360,7 +360,7 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--uid-stagger-rate R",
-            "Number of ranks per second that the stagger lets check in with a root, like "
+            "Rate at which staggered ranks check in with a root, in ranks per second, like "
             "`NCCL_UID_STAGGER_RATE`. A rate of 0 turns the stagger off. This option applies to "
             "NCCL 2.23 and later. Default: 7000.",
             NUMBER,

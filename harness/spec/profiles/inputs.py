@@ -20,7 +20,7 @@ class Input(msgspec.Struct, frozen=True, kw_only=True):
     unit: str | None = None
     origin: Origin
     """Where the value came from. `flag` means an option, and `profile` means a cluster file or a
-    failure profile.
+    training profile.
     """
     because: str
     """The source, the assumption or the calculation behind the value."""
