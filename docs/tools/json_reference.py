@@ -30,9 +30,10 @@ This page lists the keys of every JSON document that emucoll prints or stores. \
 [warning codes](output.md#warnings).
 
 Times are in seconds and sizes are in bytes, unless a key's description names another unit. A \
-*map* is a JSON object whose keys depend on the data. Each nested object has a table of its own, \
-under the first key that contains it. In the heading of such a table, `[]` marks the entries of a \
-list. Keys whose names explain them have no description."""
+*map* is a JSON object whose keys depend on the data. Each nested object has a table of its own. \
+If several keys contain the same type of object, they all link to one table. In the heading of a \
+table, `[]` marks the entries of a list. \
+Keys whose names explain them have no description."""
 SPEC_INTRODUCTION = """\
 ## The `spec` key
 

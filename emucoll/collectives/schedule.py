@@ -86,10 +86,11 @@ class Schedule(Protocol):
     A schedule consists of rounds, which run in order. A round consists of exchanges, which also run
     in order. An exchange is a tuple of transfers that run at the same time. Peers and blocks are
     given as offsets from the rank's own number. For example, the peer `PREV` is -1.
-    The signatures call such an offset `Line`, which is another name for `int`.
+    In the type hints, a peer's offset has the type `Line`, which is an alias of `int`.
 
-    Any object with the following attributes and methods is a schedule. Each message to one of
-    `peers` opens a new connection, unless the schedule sets `keeps_connections = True`.
+    Any object with the following attributes and methods is a schedule. The method `peers` lists
+    the peers outside the ring. Each message to such a peer opens a new connection, unless the
+    schedule sets `keeps_connections = True`.
 
     Example, a ring in which blocks travel backward, without their sizes:
 
@@ -140,8 +141,8 @@ class Schedule(Protocol):
 
     @property
     def lanes(self) -> int:
-        """The number of lanes, which is usually 1. A lane is a sequence of transfers that can go on
-        to its next round without waiting for the other lanes.
+        """The number of lanes, which is usually 1. Each transfer belongs to one lane. A lane can
+        begin its next round without waiting for the other lanes.
         """
 
     def rounds(self, n: int) -> int:

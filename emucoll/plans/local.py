@@ -26,7 +26,7 @@ Data = tuple[npt.NDArray[Any], ...]
 
 
 class Extent(NamedTuple):
-    """The numbers on which the length of a rank's loops depends."""
+    """The size of a job, which determines how many iterations a rank's loops have."""
 
     nranks: int
     ranks_per_host: RanksPerHost

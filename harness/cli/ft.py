@@ -206,7 +206,7 @@ def run(
 ) -> Output:
     r"""Run a training job in which replicas fail, and measure the cost.
 
-    Each replica is a copy of the model with its own ranks. Before each step, a coordinator chooses
+    Each replica is a copy of the model with its own ranks. In each step, a coordinator chooses
     the replicas that train together. This set is the quorum, which the output calls a view. The
     command reports how long each failure stalls the job, and verifies that all replicas keep the
     same state.

@@ -21,8 +21,9 @@ _OPTIONS = {
         Option("--seed S", "Random seed of the first job. Default: 1.", COUNT, rare=True),
         Option(
             "-np, --nranks N,…",
-            "Numbers of ranks for the synthetic jobs, in multiples of 64. Each size in the list "
-            "gets about half as many jobs as the size before it. Default: `64..4096`.",
+            "Numbers of ranks for the synthetic jobs, in multiples of 64. The jobs are divided "
+            "among these sizes. Each size gets about half as many jobs as the size before it. "
+            "Default: `64..4096`.",
             COUNTS,
             dest="n",
         ),

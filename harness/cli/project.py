@@ -91,7 +91,7 @@ _OPTIONS = {
         Option(
             "--validation FILE",
             "Result of `emucoll validate --out FILE`. You need it to project an algorithm of your "
-            "own. An AllGather that is an `async def` function needs no validation.",
+            "own, unless that algorithm is an AllGather written as an `async def` function.",
             multiple=True,
         ),
     ],

@@ -90,8 +90,8 @@ class LineChange(msgspec.Struct, frozen=True, kw_only=True):
     candidate: float
     """The value in the candidate."""
     location: str
-    """The line that changed most, as `file:line` in the candidate. For a line that was removed, it
-    is the position in the base.
+    """The line, as `file:line` in the candidate, or in the base if the line was removed. If several
+    lines of the function make this call, it is the line whose value changed most.
     """
     code: str | None = None
     """The text of the line."""

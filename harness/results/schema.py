@@ -143,8 +143,8 @@ class AllGather(msgspec.Struct, frozen=True, kw_only=True):
     transfers_per_s: float | None = None
     """`transfers` divided by `seconds`."""
     algbw: float | None = None
-    """The size of one rank's gathered blocks, divided by `seconds`. The unit is 10⁹ bytes per second, as in
-    nccl-tests.
+    """The size of one rank's gathered blocks, divided by `seconds`. The unit is 10⁹ bytes per
+    second, as in nccl-tests.
     """
     busbw: float | None = None
     """Like `algbw`, but without the rank's own record. For a whole AllGather it equals `algbw` × (n
@@ -457,8 +457,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     charged.
     """
     plan_revision: int | None = None
-    """The revision of the built-in plans that ran. It is None if no built-in plan ran, and in
-    stored results of revision 1.
+    """The revision of the built-in plans that ran. It is None if no built-in plan ran. It is
+    also None in old results that were made with revision 1.
     """
     formation: Formation | None = None
     """How the ring formed. It is None in a run with `--program`."""

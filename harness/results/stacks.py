@@ -33,7 +33,9 @@ class Stacks(msgspec.Struct, frozen=True, kw_only=True):
     """Where all unfinished ranks of a run are at one moment."""
 
     places: list[Place] = []
-    """Lines of your own code come first, starting with the line that has the fewest ranks."""
+    """The lines at which ranks are waiting. Lines of your own code come first. Among those, the
+    line with the fewest ranks comes first.
+    """
     cycle: list[int] = []
     """The ranks of a deadlock in your own code. Each rank waits for the next one in the list, and
     the last waits for the first.

@@ -247,7 +247,7 @@ class ScoreSummary(msgspec.Struct, frozen=True, kw_only=True):
     figures: int
     """The number of real times."""
     predicted: int
-    """The number of real times that have a projection with the basis `predicted`."""
+    """The number of real times that are an independent test: their `basis` is `predicted`."""
     misses: int
     """The number of real times with the verdict `miss`."""
     left_out: int

@@ -143,9 +143,9 @@ class Mesh(
 
     name: str
     within: tuple[Axis, ...]
-    """The dimensions along which the ranks of one group lie."""
+    """The dimensions within one group. For example, `[4, 2]` means 4 ranks that are 2 apart."""
     across: tuple[Axis, ...]
-    """The dimensions that lead from the first rank of one group to the first rank of the next."""
+    """The remaining dimensions of the grid. There is one group for each position along them."""
     backend: Backend = "nccl"
     """PyTorch's backend for these groups. The key is absent for `nccl`.
 

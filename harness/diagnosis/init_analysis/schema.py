@@ -84,7 +84,7 @@ class LateGroup(msgspec.Struct, frozen=True, kw_only=True):
     ranks: list[list[int]]
     """The ranks, as ranges of the form [first, last]."""
     unseen_ranks: list[list[int]] = []
-    """The ranges of these ranks that have no line in the logs."""
+    """The late ranks that have no line in the logs, as ranges of the form [first, last]."""
     late_s: float
     """The delay of the latest of these ranks."""
     cause: str | None = None

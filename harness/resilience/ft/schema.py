@@ -282,7 +282,9 @@ class GridRow(msgspec.Struct, frozen=True, kw_only=True):
     was committed.
     """
     ett: float | None = None
-    """The effective training time at the given failure rate. Spares are not counted."""
+    """The effective training time at the given failure rate. It does not count the time of the
+    spares as lost.
+    """
     gpu_hours: float | None = None
     """The GPU-hours that the whole job needs at the given failure rate, including the spares."""
     error: str | None = None
@@ -290,8 +292,8 @@ class GridRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TimeoutBound(msgspec.Struct, frozen=True, kw_only=True):
-    """A lower bound for one timeout. It is the longest wait that was observed in healthy
-    replicas.
+    """A lower bound for one timeout. With a shorter timeout, a healthy replica could have timed out
+    in the simulated jobs.
     """
 
     timeout: str
@@ -318,9 +320,9 @@ class GridResult(Document, kw_only=True, tag="emucoll.ft-grid/1"):
     """How long the whole job would take without failures."""
     rows: list[GridRow] = msgspec.field(default_factory=list)
     best: int | None = None
-    """The index of the recommended row, if there is one. It is the row with the fewest GPU-hours
-    whose job completed without diverging. A job that keeps dropping healthy replicas is recommended
-    only as a last resort.
+    """The index of the recommended row, if there is one. Only jobs that completed without
+    diverging can be recommended. Among these, the job with the fewest GPU-hours is chosen. A job
+    that keeps dropping healthy replicas is recommended only as a last resort.
     """
     musts: list[TimeoutBound] = msgspec.field(default_factory=list)
     """The lower bounds for the timeouts."""

@@ -74,7 +74,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LineRow(LineChange, frozen=True, kw_only=True):
-    """A line whose traffic differs between two programs, at the largest size that both have run."""
+    """A call whose traffic differs between two programs, at the largest size that both have run."""
 
     of: str
     """The name of the runs."""

@@ -21,7 +21,7 @@ class RoleSamples(msgspec.Struct, frozen=True, kw_only=True):
     n: int
     """The number of ranks."""
     roots: int = 1
-    """The number of roots that the sampled process serves."""
+    """The number of roots that run in the sampled process."""
     real_ranks: int | None = None
     """With `--library`, the number of ranks that were sampled. Otherwise all ranks were sampled."""
     bring_ups: int

@@ -53,14 +53,15 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     shares_by_law: dict[str, float] = {}
     """If several laws fit, the `share_at_target` that follows from each of them."""
     at_target: float
-    """The amount at the target size. For ranks, a time is per rank, and any other amount is the sum
-    over all ranks. For servers, every amount is per server.
+    """The amount at the target size. If `entity` is `rank`, a time applies to one rank, while a
+    count or an amount of memory is the sum over all ranks. For a root or a store, the amount
+    applies to one server.
     """
     per_rank_at_target: float | None = None
     """The amount for one rank."""
     in_total_at_target: float | None = None
     """The amount for all ranks together. For a time, this is `at_target` multiplied by the number
-    of ranks, since a delay holds up every rank.
+    of ranks. That also holds for a server's time, because every rank waits for the server.
     """
     at_target_low: float | None = None
     """The lower end of the 90 % interval of `at_target`. It is None if the amount was not
@@ -85,9 +86,9 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     """Who uses the resource, as in `findings`."""
     phase: str
     resource: str
-    """What is used, such as `cpu` or `requests`. The `memory` of ranks is what they add to idle
-    workers. With `--library`, `memory` is a rank's peak, and there are also `gpu-memory` and
-    `gpu-calls`.
+    """What is used, such as `cpu` or `requests`. For ranks, `memory` is the workers' memory minus
+    what the workers used before any rank started. With `--library`, `memory` is the peak memory of
+    one rank, and the resource can also be `gpu-memory` or `gpu-calls`.
     """
     function: str | None = None
     """The function whose sampled CPU time this entry describes. `phase` is then empty. For a
@@ -101,8 +102,9 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     sizes: list[int]
     """The numbers of ranks."""
     values: list[float]
-    """The median over the repeats, for each entry of `sizes`. For ranks, a time is per rank, and
-    any other amount is the sum over all ranks. For servers, every amount is per server.
+    """The median over the repeats, for each entry of `sizes`. If `entity` is `rank`, a time
+    applies to one rank, while a count or an amount of memory is the sum over all ranks. For a root
+    or a store, each value applies to one server.
     """
     law: str
     """The growth that fits best. With `--library`, it is the fastest-growing term of the fit, and
@@ -194,6 +196,6 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     prediction: Prediction | None = None
     """With `--library`, the CPU time of a rank at the target size."""
     held_out: Prediction | None = None
-    """With `--library`, a test of the method. It predicts the largest size that was run from the
-    smaller sizes alone.
+    """With `--library`, a test of the method. It uses only the smaller sizes to predict the CPU
+    time at the largest size of `-np`.
     """

@@ -59,7 +59,7 @@ class SweepResult(Document, kw_only=True, tag="emucoll.sweep/1"):
 
     points: list[RunResult] = msgspec.field(default_factory=list)
     """All runs, including the failed ones, in the order of `spec.runs`. With `--repeat`, the
-    further repeats follow at the end.
+    list has the first repeat of every run, then the second repeat of every run, and so on.
     """
     laws: list[Law] = msgspec.field(default_factory=list)
     """The growth of each metric."""

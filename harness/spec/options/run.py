@@ -173,8 +173,9 @@ RUN_OPTIONS: OptionGroups = {
             "--serve",
             "How a worker schedules its ranks in a ring AllGather. With `message-a-visit`, a rank "
             "handles one message and then the next rank runs. With `in-ring-order`, a rank handles "
-            "all messages that have arrived. `in-ring-order` is faster, but it understates a "
-            "cluster's CPU time, because the kernel merges messages. Default: `message-a-visit`.",
+            "all messages that have arrived. `in-ring-order` is faster, because the kernel merges "
+            "messages. The ranks then use less CPU time than they would on a cluster. Default: "
+            "`message-a-visit`.",
             click.Choice(["message-a-visit", "in-ring-order"], case_sensitive=False),
             only_in="loopback",
             rare=True,
