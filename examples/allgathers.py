@@ -29,7 +29,7 @@ async def hierarchical(comm: Comm) -> None:
         return
     for rank in others:
         await comm.recv(rank)
-    # Bruck's algorithm: a leader has the blocks of `distance` hosts from its own on.
+    # Bruck's algorithm: a leader has the blocks of `distance` hosts, starting with its own host.
     nhosts, distance = len(comm.hosts), 1
     while distance < nhosts:
         count = min(distance, nhosts - distance)

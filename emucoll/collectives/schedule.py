@@ -86,11 +86,11 @@ class Schedule(Protocol):
     A schedule consists of rounds, which run in order. A round consists of exchanges, which also run
     in order. An exchange is a tuple of transfers that run at the same time. Peers and blocks are
     given as offsets from the rank's own number. For example, the peer `PREV` is -1.
-    In the type hints, a peer's offset has the type `Line`, which is an alias of `int`.
+    The type `Line` in the signatures is simply an `int` that holds a peer's offset.
 
     Any object with the following attributes and methods is a schedule. The method `peers` lists
-    the peers outside the ring. Each message to such a peer opens a new connection, unless the
-    schedule sets `keeps_connections = True`.
+    the peers other than a rank's two neighbours in the ring. Each message to such a peer opens a
+    new connection, unless the schedule sets `keeps_connections = True`.
 
     Example, a ring in which blocks travel backward, without their sizes:
 
@@ -141,16 +141,17 @@ class Schedule(Protocol):
 
     @property
     def lanes(self) -> int:
-        """The number of lanes, which is usually 1. Each transfer belongs to one lane. A lane can
-        begin its next round without waiting for the other lanes.
+        """The number of lanes, which is usually 1. A lane is an independent sequence of transfers,
+        such as one direction of a two-way ring. A lane can begin its next round without waiting for
+        the other lanes.
         """
 
     def rounds(self, n: int) -> int:
         """Return the number of rounds of a whole collective of `n` ranks."""
 
     def peers(self, n: int) -> tuple[Line, ...]:
-        """Return the offsets of the peers that a rank reaches outside the ring. If there are any,
-        emucoll gathers their addresses first.
+        """Return the offsets of a rank's peers, other than its two neighbours in the ring. If there
+        are any, emucoll gathers their addresses first.
         """
 
     def reach(self, n: int, rounds: int) -> tuple[int, int]:

@@ -51,8 +51,8 @@ def export(invocation: Invocation, **options: Any) -> Output:
         emucoll export --perfetto run.pftrace --from out/mine
 
     With --goal, the command writes the messages of an AllGather and their dependencies in GOAL,
-    which is the input format of the network simulator LogGOPSim. The AllGathers `bruck` and
-    `ring-pipelined` cannot be exported in this format.
+    which is the input format of the network simulator LogGOPSim. Only rings that forward whole
+    blocks can be exported, such as `ring` and `ring-bidir`.
 
         emucoll export --goal -np 64 --allgather ring-bidir --out ring.goal
     """

@@ -155,6 +155,8 @@ def _longest_phase(result: RunResult) -> list[Statement]:
         )
     else:
         text = f"The longest phase was {phase.name}, with {time} or {share:.0%} of a rank's time."
+        if any(part.within == phase.name for part in result.phases):
+            text += " That does not include the phases within it."
     return [Statement("longest", text)]
 
 

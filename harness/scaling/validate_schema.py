@@ -200,7 +200,7 @@ class ScoredFigure(msgspec.Struct, frozen=True, kw_only=True):
     phase: str
     real_s: float
     bound: Literal["below", "above"] | None = None
-    """This key is set if the real time is only known to be below or above `real_s`."""
+    """If the source gives only a bound, whether the real time is `below` or `above` `real_s`."""
     projected_s: float | None
     """The projected time. It is None if the plan lacks this phase."""
     ratio: float | None
@@ -262,8 +262,8 @@ class ScoreSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 class ValidateResult(Document, kw_only=True, tag="emucoll.validate/1"):
     """A comparison of emucoll's model with runs on this machine, or with published times. With
-    `--published`, the keys from `published` to `scoreboard_summary` are filled instead of `points`
-    and `ratios`.
+    `--published`, `points` and `ratios` are empty. The results are then in the keys whose names
+    begin with `published` or `scoreboard`.
     """
 
     schema: ClassVar[str] = "emucoll.validate/1"

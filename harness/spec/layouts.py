@@ -35,8 +35,8 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     growing: str = "dp"
     """The dimension that grows with the number of ranks."""
     is_open: bool = True
-    """True if the growing dimension takes all remaining ranks, regardless of its entry in
-    `sizes`.
+    """True if the size of the dimension `growing` is calculated from the number of ranks. Its
+    entry in `sizes` is then ignored.
     """
     gloo: bool | UnsetType = UNSET
     """Whether gloo groups are made. The key is absent if the framework's default applies."""

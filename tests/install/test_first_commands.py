@@ -69,7 +69,7 @@ def lowest_versions(requirements: Iterable[str]) -> dict[str, str]:
 
 def assert_starts(installed: Installed) -> None:
     """The README's first command, the help of every command, and a usage error."""
-    first = re.search(r"^emucoll [^#]*", (CHECKOUT / "README.md").read_text(), re.MULTILINE)
+    first = re.search(r"^emucoll run [^#]*", (CHECKOUT / "README.md").read_text(), re.MULTILINE)
     assert first is not None
     result = json.loads(installed(*first[0].split(), "--json"))
     assert (result["ok"], result["wrong"]) == (True, 0)

@@ -135,12 +135,12 @@ class LogCommunicator(msgspec.Struct, frozen=True, kw_only=True):
     child_count: int | None = None
     """NCCL's sequence number for this split among the splits of its parent."""
     generation: int = 0
-    """A counter that starts at 0. It increases each time that the job was restarted with the same
-    `commId`.
+    """Which attempt of the job this communicator belongs to, counted from 0. It is above 0 only if
+    a restarted job used the same `commId` again.
     """
     named: bool = True
-    """False if no line identifies the communicator. Lines are then grouped by the communicator size
-    that they mention.
+    """False if no log line identifies the communicator. emucoll then assumes that lines with the
+    same number of ranks belong to one communicator.
     """
     seen: int
     """The number of ranks that have lines in the logs."""

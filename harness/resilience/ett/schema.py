@@ -62,8 +62,8 @@ class ChangeGain(msgspec.Struct, frozen=True, kw_only=True):
     ett: float
     """The effective training time with this change."""
     gpu_hours_saved: float
-    """How many fewer GPU-hours the changed job needs to do the same training as the unchanged job,
-    which runs for `job_length_s`. The value is negative if the changed job needs more.
+    """The GPU-hours that the change saves on a fixed amount of training. That amount is what the
+    unchanged job completes in `job_length_s`. The value is negative if the change costs GPU-hours.
     """
 
 

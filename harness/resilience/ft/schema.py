@@ -282,8 +282,8 @@ class GridRow(msgspec.Struct, frozen=True, kw_only=True):
     was committed.
     """
     ett: float | None = None
-    """The effective training time at the given failure rate. It does not count the time of the
-    spares as lost.
+    """The effective training time at the given failure rate. Spares do not count as lost capacity
+    here, but `gpu_hours` includes their cost.
     """
     gpu_hours: float | None = None
     """The GPU-hours that the whole job needs at the given failure rate, including the spares."""

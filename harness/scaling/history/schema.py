@@ -47,6 +47,6 @@ class HistoryResult(Document, kw_only=True, tag="emucoll.history/1"):
     unit: str = ""
     """The unit of the metric, such as `s` or `B`. It is empty for counts."""
     series: list[Series] = msgspec.field(default_factory=list)
-    """The series with the most recent run comes last."""
+    """One entry for each set of comparable runs. The set with the most recent run comes last."""
     file: str | None = None
     """The HTML page that `--out` wrote."""

@@ -61,7 +61,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The amount for one rank."""
     in_total_at_target: float | None = None
     """The amount for all ranks together. For a time, this is `at_target` multiplied by the number
-    of ranks. That also holds for a server's time, because every rank waits for the server.
+    of ranks. A server's time is multiplied in the same way, because every rank waits that long.
     """
     at_target_low: float | None = None
     """The lower end of the 90 % interval of `at_target`. It is None if the amount was not
@@ -86,9 +86,9 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     """Who uses the resource, as in `findings`."""
     phase: str
     resource: str
-    """What is used, such as `cpu` or `requests`. For ranks, `memory` is the workers' memory minus
-    what the workers used before any rank started. With `--library`, `memory` is the peak memory of
-    one rank, and the resource can also be `gpu-memory` or `gpu-calls`.
+    """What is used, such as `cpu` or `requests`. For ranks, `memory` is how much the workers'
+    memory grew after the ranks started. With `--library`, `memory` is the peak memory of one rank,
+    and the resource can also be `gpu-memory` or `gpu-calls`.
     """
     function: str | None = None
     """The function whose sampled CPU time this entry describes. `phase` is then empty. For a
@@ -168,7 +168,7 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     verdict: Finding | None = None
     """The main bottleneck. It is None if the runs did not reveal one."""
     fastest_growing: Finding | None = None
-    """The finding that will overtake the verdict at some larger size, if there is one."""
+    """The finding that will become the main bottleneck at some larger size, if there is one."""
     findings: list[Finding] = msgspec.field(default_factory=list)
     """The findings, starting with the worst at the target size. With `--library`, the list breaks
     the same CPU time down twice: first by C++ function, and then by NCCL's timers.

@@ -296,10 +296,10 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--group-init HOW",
-            "How each group gets its communicator. The first three values follow PyTorch, and run "
-            "a whole initialization for each group. `new_group` initializes a group when it is "
-            "created, and `first_use` when it is first used. `split_group` splits the parent "
-            "communicator. The other three values run only the formation and the AllGathers. To "
+            "How each group gets its communicator. Three values follow PyTorch, and run "
+            "a whole initialization for each group: `new_group` initializes a group when it is "
+            "created, `first_use` does so when it is first used, and `split_group` splits the "
+            "parent communicator. Three more values run only the formation and the AllGathers. To "
             "form a group's ring, `new` uses a root for each group, `split` uses the parent "
             "communicator, and `ncclx` uses a TCPStore. A PyTorch plan defaults to the behavior "
             "of its release. Other plans need this option.",
@@ -346,9 +346,8 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--unique-id FILE",
-            "File with the 128-byte `ncclUniqueId` of the root that `--root HOST:PORT` names. By "
-            "default, emucoll assumes that this root was started with `NCCL_COMM_ID`, in which "
-            "case its address is enough.",
+            "File with the 128-byte `ncclUniqueId` of the root that `--root HOST:PORT` names. "
+            "You do not need this file if the root was started with `NCCL_COMM_ID` set.",
             in_sweep={"hidden": True},  # a root that runs already serves a single run only
             rare=True,
         ),
