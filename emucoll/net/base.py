@@ -43,7 +43,7 @@ class Channel(Protocol):
     """
 
     def send(self, data: Buffer, messages: int = 1) -> Awaitable[None]:
-        """Queue all of `data` for sending. `messages` is how many messages this counts as.
+        """Queue all of `data` for sending. The run's message count increases by `messages`.
 
         The returned awaitable is back-pressure only: it suspends while more bytes are queued than
         the channel's `bound`. A sender that reads before it sends again need not await it. Raises

@@ -85,7 +85,7 @@ _OPTIONS = {
         ),
         Option(
             "--record-bytes B",
-            "Bytes that each rank contributes to these AllGathers. Default: 28.",
+            "Bytes that each rank contributes to the AllGathers of `--allgather`. Default: 28.",
             SIZE,
         ),
         Option(

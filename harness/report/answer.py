@@ -17,6 +17,13 @@ from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document, RunWarning
 
 LABEL_COLUMNS = 9
+_PLAIN_PHRASES = {
+    "nothing is under way at": "the run got stuck at",
+    "no rank has done in time what it waited for": "the rank timed out while it waited for others",
+    "each waits for something that the next would do only afterwards": "each of these ranks waits "
+    "for the next one, so none can continue",
+}
+"""How a terminal words the parts of errors that pipes and JSON keep for the sake of scripts."""
 _LOWERCASE_NAMES = ("emucoll", "perf", "torchft", "torchrun")
 
 
@@ -64,8 +71,15 @@ def render_answer(result: Document, statements: Sequence[Statement]) -> Reflowab
             text += f" The evidence above points to rank {error.rank}."
         statements = [Statement("FAILED", text, is_failure=True), *statements]
     if error.stacks is not None:  # the stacks show the waiting ranks in fewer lines
-        result = replace(result, error=replace(error, waiting=[]))
-    return render_failure(result) + "\n" + render_statements(statements)
+        error = replace(error, waiting=[])
+    error = replace(error, what=_reword(error.what), cause=error.cause and _reword(error.cause))
+    return render_failure(replace(result, error=error)) + "\n" + render_statements(statements)
+
+
+def _reword(text: str) -> str:
+    for phrase, plain_phrase in _PLAIN_PHRASES.items():
+        text = text.replace(phrase, plain_phrase)
+    return text
 
 
 def labelled(label: str, texts: Iterable[str]) -> list[Statement]:

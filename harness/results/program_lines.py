@@ -90,9 +90,7 @@ class LineChange(msgspec.Struct, frozen=True, kw_only=True):
     candidate: float
     """The value in the candidate."""
     location: str
-    """The line, as `file:line` in the candidate, or in the base if the line was removed. If several
-    lines of the function make this call, it is the line whose value changed most.
-    """
+    """The line, as `file:line` in the candidate, or in the base if the line was removed."""
     code: str | None = None
     """The text of the line."""
 

@@ -249,8 +249,8 @@ class HotKey(msgspec.Struct, frozen=True, kw_only=True):
 
     key: str
     requests: int
-    """The number of GET and ADD requests for the key. A MULTI_GET counts for the first key in its
-    list.
+    """The number of GET and ADD requests for the key, plus the MULTI_GET requests that begin
+    with this key.
     """
 
 
@@ -378,9 +378,9 @@ class LibraryAllGather(msgspec.Struct, frozen=True, kw_only=True):
 class Library(msgspec.Struct, frozen=True, kw_only=True):
     """What a real NCCL did to initialize the communicator of all ranks. In a run with `--library`,
     `phases` contains NCCL's timers, and `total_s` includes the time to create process groups.
-    `work.ranks` covers only the ranks that ran the real library. There, `messages` counts only
-    bootstrap messages. `bytes` and `connections` count all TCP traffic except that of NCCL's RAS
-    subsystem.
+    `work.ranks` covers only the ranks that ran the real library. Its key `messages` counts only
+    bootstrap messages. Its keys `bytes` and `connections` count all TCP traffic except that of
+    NCCL's RAS subsystem.
     """
 
     version: str
@@ -457,8 +457,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     charged.
     """
     plan_revision: int | None = None
-    """The revision of the built-in plans that ran. It is None if no built-in plan ran. It is
-    also None in old results that were made with revision 1.
+    """The revision of the built-in plans that ran. It is None if no built-in plan ran, or if the
+    result is older than this key.
     """
     formation: Formation | None = None
     """How the ring formed. It is None in a run with `--program`."""
@@ -469,7 +469,7 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     was verified.
     """
     wrong_blocks: list[WrongBlock] = []
-    """Up to 16 wrong blocks. The blocks that were closest to the source of the error come first."""
+    """Up to 16 wrong blocks. They are sorted by AllGather and by step, the earliest first."""
     phases: list[Phase] = []
     """The time spent in each phase."""
     work: WorkByRole = WorkByRole()

@@ -109,8 +109,9 @@ class RatioPoint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PublishedRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A published initialization time, compared with the model's projection. One parameter of the
-    model was fitted to the smallest published size.
+    """A published initialization time, compared with the model's projection. The projection
+    includes one fitted parameter, which is a constant time for the work on the GPU. Its value was
+    chosen to match the published time at the smallest size.
     """
 
     system: str

@@ -62,8 +62,8 @@ class ChangeGain(msgspec.Struct, frozen=True, kw_only=True):
     ett: float
     """The effective training time with this change."""
     gpu_hours_saved: float
-    """The GPU-hours that the change saves on a fixed amount of training. That amount is what the
-    unchanged job completes in `job_length_s`. The value is negative if the change costs GPU-hours.
+    """How many fewer GPU-hours the changed job needs to do the same training as the unchanged job.
+    The unchanged job runs for `job_length_s`. The value is negative if the change costs GPU-hours.
     """
 
 

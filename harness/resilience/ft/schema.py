@@ -160,7 +160,7 @@ class Divergence(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int
     """The first epoch in which this happened."""
     step: int
-    """The number of steps after which the states differed."""
+    """The number of steps that were complete when the states first differed."""
     replicas: list[list[int]]
     """The replicas, in groups that have the same state."""
     disjoint_epoch: int | None = None

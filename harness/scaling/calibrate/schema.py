@@ -56,8 +56,9 @@ class CalibratedValue(msgspec.Struct, frozen=True, kw_only=True):
     high: float
     """The upper end of the value's range. For a cost of this machine, it is the highest repeat."""
     unit: str
-    """A unit such as `s/message` means seconds of CPU time for each message. `share` is a fraction
-    of the cores' time. With `--from-logs`, the unit is `s`, `count`, `factor` or `text`.
+    """A unit such as `s/message` means seconds of CPU time for each message. The unit `share`
+    means a fraction of the available CPU time. With `--from-logs`, the unit is `s`, `count`,
+    `factor` or `text`.
     """
     source: str
     """How the value was measured."""

@@ -53,15 +53,14 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     shares_by_law: dict[str, float] = {}
     """If several laws fit, the `share_at_target` that follows from each of them."""
     at_target: float
-    """The amount at the target size. If `entity` is `rank`, a time applies to one rank, while a
-    count or an amount of memory is the sum over all ranks. For a root or a store, the amount
-    applies to one server.
+    """The amount at the target size. If `entity` is `rank`, times are per rank, but counts and
+    memory are summed over all ranks. For a root or a store, the amount is per server.
     """
     per_rank_at_target: float | None = None
     """The amount for one rank."""
     in_total_at_target: float | None = None
     """The amount for all ranks together. For a time, this is `at_target` multiplied by the number
-    of ranks. A server's time is multiplied in the same way, because every rank waits that long.
+    of ranks. This also applies to a server's time, because every rank waits for the server.
     """
     at_target_low: float | None = None
     """The lower end of the 90 % interval of `at_target`. It is None if the amount was not

@@ -99,8 +99,8 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--ranks-per-host H[,H…]",
             "Number of ranks on each emulated host. A list such as `7,8,8` gives hosts of "
-            "different sizes, and is repeated for further hosts. Default: the number of GPUs per "
-            "host of the cluster, or 8 without a cluster.",
+            "different sizes. If there are more hosts than entries, the list repeats. Default: "
+            "the number of GPUs per host of the cluster, or 8 without a cluster.",
             ParsedType("numbers", _parse_ranks_per_host, remark_on_numbers),
             default=None,
         ),
