@@ -36,7 +36,7 @@ PREV: Line = -1
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """One message that every rank sends, and one that every rank receives.
+    """Each rank sends one message to a peer, and receives one message from a peer.
 
     A message contains `blocks` consecutive blocks. The message that a rank sends goes to
     `rank + to`, and begins with block `rank + sends`. The message that it receives comes from

@@ -145,7 +145,9 @@ class Mesh(
     within: tuple[Axis, ...]
     """The dimensions within one group. For example, `[4, 2]` means 4 ranks that are 2 apart."""
     across: tuple[Axis, ...]
-    """The remaining dimensions of the grid. There is one group for each position along them."""
+    """The remaining dimensions of the grid, which determine the first rank of each group. For
+    example, `[3, 8]` means 3 groups that begin at ranks 0, 8 and 16.
+    """
     backend: Backend = "nccl"
     """PyTorch's backend for these groups. The key is absent for `nccl`.
 

@@ -60,7 +60,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The amount for one rank."""
     in_total_at_target: float | None = None
     """The amount for all ranks together. For a time, this is `at_target` multiplied by the number
-    of ranks. This also applies to a server's time, because every rank waits for the server.
+    of ranks. For example, if 1,000 ranks all wait while the store works for 2 s, the value is
+    2,000 s.
     """
     at_target_low: float | None = None
     """The lower end of the 90 % interval of `at_target`. It is None if the amount was not
