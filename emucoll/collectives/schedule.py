@@ -38,9 +38,12 @@ PREV: Line = -1
 class Transfer:
     """Each rank sends one message to a peer, and receives one message from a peer.
 
-    A message contains `blocks` consecutive blocks. The message that a rank sends goes to
-    `rank + to`, and begins with block `rank + sends`. The message that it receives comes from
-    `rank - to`, and begins with block `rank + receives`. All these numbers are taken modulo n.
+    The fields `to`, `sends` and `receives` are offsets from the rank's own number, modulo n. The
+    field `blocks` is the number of consecutive blocks in a message.
+
+    Take `Transfer(to=2, sends=-1, receives=-3, blocks=2)` as an example. Rank 5 sends the blocks
+    4 and 5 to rank 7. It receives the blocks 2 and 3 from rank 3, because a rank always receives
+    from `rank - to`.
     """
 
     to: Line

@@ -201,7 +201,9 @@ class ScoredFigure(msgspec.Struct, frozen=True, kw_only=True):
     phase: str
     real_s: float
     bound: Literal["below", "above"] | None = None
-    """If the source gives only a bound, whether the real time is `below` or `above` `real_s`."""
+    """Whether `real_s` is only a bound. If the source says "less than 2 s", then `real_s` is 2 and
+    this key is `below`. For "more than 2 s" it is `above`. It is None for an exact time.
+    """
     projected_s: float | None
     """The projected time. It is None if the plan lacks this phase."""
     ratio: float | None

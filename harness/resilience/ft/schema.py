@@ -282,8 +282,9 @@ class GridRow(msgspec.Struct, frozen=True, kw_only=True):
     was committed.
     """
     ett: float | None = None
-    """The effective training time at the given failure rate. Spares do not count as lost capacity
-    here, but `gpu_hours` includes their cost.
+    """The effective training time at the given failure rate. It ignores the cost of spares. For
+    example, with 12 replicas and 1 spare, `ett` counts the GPUs of 12 replicas, and `gpu_hours`
+    counts those of all 13.
     """
     gpu_hours: float | None = None
     """The GPU-hours that the whole job needs at the given failure rate, including the spares."""
