@@ -188,7 +188,8 @@ def _notes(result: RunResult, spec: Spec) -> Iterator[str]:
                 f"Each rank waited {format_duration(result.charged_s)} in place of a computation "
                 "that was timed beforehand (charged)."
             )
-    if spec.nranks > 2 and any(gather.flow == "cut-through" for gather in result.allgathers):
+    # Earlier AllGathers may only prepare the last one, as that of the addresses does for bruck.
+    if spec.nranks > 2 and any(gather.flow == "cut-through" for gather in result.allgathers[-1:]):
         yield (
             "The AllGather merged many blocks into each message. To send them one by one, as NCCL "
             "does, use --allgather ring."

@@ -39,7 +39,8 @@ def _match_nearest_release(wanted: str, names: Iterable[str]) -> list[str]:
     """
     if not parse_release(wanted):
         return []
-    family = [name for name in names if without_release(name) == without_release(wanted)]
+    pattern = without_release(wanted).replace("-", "")  # people also type nccl2.27
+    family = [name for name in names if without_release(name).replace("-", "") == pattern]
     nearest = nearest_release(parse_release(wanted), family)
     return [] if nearest is None else [nearest]
 

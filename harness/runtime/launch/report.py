@@ -1,11 +1,11 @@
 """Formats how the ranks of a run are distributed over hosts."""
 
 from emucoll.harness.formatting import format_bytes
-from emucoll.harness.report.model import Table
+from emucoll.harness.report.model import Reworded, Table
 from emucoll.harness.runtime.launch.placement import Distribution
 
 
-def distribution_table(distribution: Distribution) -> Table:
+def distribution_table(distribution: Distribution) -> Reworded:
     """Return a table with a line for each host: its hardware, its capacity and its ranks."""
     head = ("host", "address", "cores", "memory", "holds", "by its", "ranks", "workers", "window")
     rows = []
@@ -20,4 +20,7 @@ def distribution_table(distribution: Distribution) -> Table:
         servers = "servers" if host is distribution.servers_on else ""
         rows.append((host.name, address, *hardware, *capacity, *assigned, servers))
     # The last column has no heading. The first two hold words, and are flush left.
-    return Table((*head, ""), rows, text_columns=2)
+    in_pipe = Table((*head, ""), rows, text_columns=2)
+    # A narrow terminal would move that column into a table of its own, so the mark joins the name.
+    marked = [(f"{name} ({mark})" if mark else name, *cells) for name, *cells, mark in rows]
+    return Reworded(in_pipe, Table(head, marked, text_columns=2))

@@ -27,8 +27,9 @@ class ProjectedPhase(msgspec.Struct, frozen=True, kw_only=True):
     high_s: float | None = None
     """The upper end of that interval."""
     law: str
-    """How the phase grows, as a sum of terms such as `n² + n`. The largest term comes first. It can
-    also be `0`, `none fits` or `not enough sizes`.
+    """How the phase grows, as a sum of terms such as `n² + n`. The term `1` is a constant, and
+    the term that contributes most comes first. The value can also be `0`, `none fits` or
+    `not enough sizes`.
     """
     within: str | None = None
     """The phase that contains this phase. It is None for a top-level phase."""

@@ -27,3 +27,8 @@ def test_releases_are_read_from_versions() -> None:
     assert parse_release("RCCL 2.21.5-HEAD:0a1b2c3") == (2, 21, 5)
     assert parse_release("ring") == ()
     assert nearest_release((2, 3), ["ring"]) is None
+
+
+def test_a_release_is_suggested_although_the_hyphen_is_missing() -> None:
+    suggestion = suggest_name("nccl2.27", ["nccl-2.22.3", "nccl-2.27.7", "nccl-2.32.7"])
+    assert suggestion.startswith("did you mean 'nccl-2.27.7'?")
