@@ -70,7 +70,7 @@ def validate(invocation: Invocation, **options: Any) -> Output:
     look_in_working_folder()  # lets the user's own module:name be imported from there
     spec = ValidateSpec(**options)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
-    if (out := spec.out) is not None:
+    if out := spec.out:  # an empty one is refused with the other options
         check_file_writable(out)
     result = validate_model(spec, invocation.progress)
     exit_code = OK

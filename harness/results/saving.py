@@ -20,6 +20,8 @@ def lock_directory(directory: str | os.PathLike[str] | None) -> Iterator[None]:
 
     Raises UsageError if another command has locked the folder, or if it cannot be written to.
     """
+    if directory == "":
+        raise UsageError("--out is empty: expected a directory ('.' for this one)")
     with ExitStack() as stack:
         if directory is not None:
             check_writable(directory)
