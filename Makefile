@@ -5,12 +5,15 @@
 #   make demo-nccl     the real NCCL as one rank among 98,304, without a GPU; result and page in out/demo-nccl
 #   make nccl          fetches Debian's build of NCCL for --library, and prints its path (DEBIAN_SUITE=sid: a newer one;
 #                      DEBIAN_MIRROR=URL on other systems than Debian)
-#   make test          unit, conformance, agreement and command-line tests
-#   make test-scale    thousands of ranks, and more cases of what `make test` checks (SCALE=ci: a bounded part)
-#   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P (SCALE=ci: likewise)
-#   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root (SCALE=ci: likewise)
-#   make test-install  the oldest allowed dependencies, and installing from a ZIP; needs the package index (SCALE=ci: likewise)
-#   make test-all      all of the above: every test, for hours
+#   make test          the quick tests: every module, sockets against virtual time, and every command
+#   make test-ci       the tests that CI adds: 98,304 ranks, planted bottlenecks, the real NCCL and PyTorch, several hosts
+#   make test-all      every test, and `make lint`
+#   make test-scale    the slower tests that need nothing but this checkout
+#   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P
+#   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root
+#   make test-install  the oldest allowed dependencies, and installing from a ZIP; needs the package index
+#                      With SCALE=ci, these four run only the tests that CI runs.
+#   make gates         emucoll check of emucoll itself, against its baseline and against the merge base (or BASE=REF)
 #   make lint          ruff (checks and format), mypy --strict, import-linter
 #   make docs          builds the manual as a site in build/site, with MkDocs in strict mode
 #   make reference     regenerates the pages in docs/reference from the code
@@ -22,6 +25,7 @@
 PYTHON ?= python3
 SCALE ?= $(EMUCOLL_SCALE)
 PYTEST_ARGS ?=
+BASE ?=
 BENCH_ARGS ?=
 export EMUCOLL_CACHE ?= $(HOME)/.cache/emucoll
 
@@ -31,17 +35,20 @@ PIP = $(VENV)/bin/python -m pip --disable-pip-version-check --cache-dir "$(EMUCO
 INSTALL = $(PIP) install -qq -c constraints.txt
 PYTEST = $(VENV)/bin/python -m pytest
 FETCH_NCCL = $(VENV)/bin/python -m emucoll.harness.runtime.library.debian
-IF_ANY = test $$? -eq 5  # pytest's exit code where the arguments leave it no test
-SMALL_TESTS := tests --ignore tests/scale --ignore tests/interop --ignore tests/cluster --ignore tests/install
+# 5 is pytest's exit code where the arguments leave it no test.
+IF_ANY = test $$? -eq 5
+SELF_CONTAINED_TESTS := tests --ignore tests/interop --ignore tests/cluster --ignore tests/install
+QUICK_TESTS := $(SELF_CONTAINED_TESTS) --ignore tests/scale
+SLOW_TIERS = $(if $(filter ci,$(SCALE)),ci and not full,ci or full)
 CC ?= cc
 CFLAGS ?= -O2
 WARNINGS := -std=gnu11 -Wall -Wextra
 
 # Tests start emucoll thousands of times: it is compiled once, whatever the environment says.
-test test-scale test-interop test-cluster test-install bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
+test test-ci test-all test-scale test-interop test-cluster test-install gates bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
 
 .DELETE_ON_ERROR:
-.PHONY: help demo demo-nccl nccl test test-all test-scale test-interop test-cluster test-install lint docs reference bench clean
+.PHONY: help demo demo-nccl nccl test test-ci test-all test-scale test-interop test-cluster test-install gates lint docs reference bench clean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -57,37 +64,43 @@ demo-nccl: $(VENV)/.installed
 	library=$$($(FETCH_NCCL)) && $(VENV)/bin/emucoll run -np 98304 --library "$$library" --real one --out out/demo-nccl
 	$(VENV)/bin/emucoll report out/demo-nccl
 
-# In the order of their files: those of the command take longest, and no process may have them left at the end.
+# $(call run_tests,PATHS,MARKERS) runs tests side by side, and then those that need the machine to themselves.
 # Four processes fill two cores, since many tests wait for a deadline.
-test: $(VENV)/.compiled
-	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not scale and not interop and not cluster and not install and not alone" $(PYTEST_ARGS) || $(IF_ANY)
-	$(PYTEST) -m "alone and not scale" tests/cli tests/unit/net $(PYTEST_ARGS) || $(IF_ANY)
+define run_tests
+@failed=0; \
+$(PYTEST) -n 4 --dist worksteal -m "($(2)) and not alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
+$(PYTEST) -m "($(2)) and alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
+exit $$failed
+endef
 
-# The tests in tests/scale need the whole machine, so they run one at a time.
+test: $(VENV)/.compiled
+	$(PYTEST) -n 3 --dist worksteal -m "not ci and not full" $(QUICK_TESTS) $(PYTEST_ARGS) || $(IF_ANY)
+
+test-ci: $(VENV)/.compiled $(VENV)/.installed-ray
+	$(call run_tests,tests,ci and not full)
+
+test-all: lint $(VENV)/.compiled $(VENV)/.installed-ray
+	$(call run_tests,tests,ci or not ci)
+
 test-scale: $(VENV)/.compiled
-ifneq ($(SCALE),ci)
-	$(PYTEST) -o faulthandler_timeout=3600 -n 3 -m "scale and not alone" $(SMALL_TESTS) $(PYTEST_ARGS) || $(IF_ANY)
-	$(PYTEST) -m "scale and alone" $(SMALL_TESTS) $(PYTEST_ARGS) || $(IF_ANY)
-endif
-	EMUCOLL_SCALE=$(SCALE) $(PYTEST) -o faulthandler_timeout=3600 -m scale tests/scale $(PYTEST_ARGS) || $(IF_ANY)
+	$(call run_tests,$(SELF_CONTAINED_TESTS),$(SLOW_TIERS))
 
 # The [interop] extra stays out: the tests fetch single wheels into EMUCOLL_CACHE and load libnccl from there.
 test-interop: $(VENV)/.installed-dev
-	EMUCOLL_SCALE=$(SCALE) $(PYTEST) -n 3 -o faulthandler_timeout=3600 -m interop tests/interop $(PYTEST_ARGS)
+	$(call run_tests,tests/interop,$(SLOW_TIERS))
 
 # Slurm comes from the system's packages (slurm-wlm, munge): its tests are skipped without.
 test-cluster: $(VENV)/.installed-ray
-	EMUCOLL_SCALE=$(SCALE) $(PYTEST) $(if $(filter ci,$(SCALE)),-n 3 --dist loadfile) -m cluster tests/cluster $(PYTEST_ARGS)
+	$(call run_tests,tests/cluster,$(SLOW_TIERS))
 
 # EMUCOLL_OTHER_PYTHON names another interpreter to install into, such as the newest release.
 test-install: $(VENV)/.installed-dev
-	EMUCOLL_SCALE=$(SCALE) $(PYTEST) -o faulthandler_timeout=3600 -m install tests/install $(PYTEST_ARGS)
+	$(call run_tests,tests/install,$(SLOW_TIERS))
 
-# One target after the other, also under -j, since some tests assert times. A failure does not hide later ones.
-test-all:
-	@failed=; for target in test test-scale test-interop test-cluster test-install; do \
-	    $(MAKE) --no-print-directory SCALE= $$target || failed="$$failed $$target"; done; \
-	test -z "$$failed" || { echo "failed:$$failed" >&2; exit 1; }
+# The baseline also catches a regression that came in before the previous commit.
+gates: $(VENV)/.compiled
+	$(VENV)/bin/emucoll check profiles/checks/premerge.toml --inconclusive pass --quiet
+	$(VENV)/bin/python .ci/gates.py profiles/checks/premerge.toml $(BASE)
 
 lint: $(VENV)/.installed-dev
 	$(VENV)/bin/ruff check --output-format=concise .
@@ -116,12 +129,12 @@ $(VENV)/.created:
 	    echo "'$(PYTHON) -m venv' failed: on Debian and Ubuntu, install python3-venv" >&2; exit 1; }
 	@touch $@
 
-$(VENV)/.installed: pyproject.toml constraints.txt $(VENV)/.created
+$(VENV)/.installed: pyproject.toml emucoll/former_name.py constraints.txt $(VENV)/.created
 	@echo "Installing emucoll into $(VENV)" >&2
 	@$(INSTALL) -e .
 	@touch $@
 
-$(VENV)/.installed-dev: pyproject.toml constraints.txt $(VENV)/.created
+$(VENV)/.installed-dev: pyproject.toml emucoll/former_name.py constraints.txt $(VENV)/.created
 	@echo "Installing emucoll and its development tools into $(VENV)" >&2
 	@$(INSTALL) --no-compile -e '.[dev]'  # half the time: what is imported is compiled then
 	@touch $@ $(VENV)/.installed

@@ -6,7 +6,7 @@ lines after it are what a terminal of 100 columns shows. A command that fails en
 `examples/` and `profiles/`. An HTML comment on the line before a block says more about it:
 
     <!-- file: mine.py -->           the block is saved under this name
-    <!-- example: slow -->           it takes many seconds, so only `make test-scale` runs it
+    <!-- example: slow -->           it takes many seconds, so only `make test-all` runs it
     <!-- example: varies -->         its words depend on timing, so only the first is compared
     <!-- example: slow, varies -->   both
 
@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from emucoll.harness.runtime import state_machine as lifecycle
+from tests.private_network import private_network
 from tests.screen import Screen, run_on_terminal
 
 CHECKOUT = Path(__file__).resolve().parents[1]
@@ -129,7 +130,9 @@ def follow(
         elif re.fullmatch(r"cd \S+", step.command):
             folder = (folder / step.arguments[0]).resolve(strict=True)
         elif with_slow or not step.is_slow:
-            screen = run_on_terminal(["bash", "-c", step.command], COLUMNS, folder, environment)
+            prefix = private_network() if "--launcher" in step.command else ()
+            command = [*prefix, "bash", "-c", step.command]
+            screen = run_on_terminal(command, COLUMNS, folder, environment)
             yield step, screen._replace(text=screen.text.replace(f"{folder}/", ""))
 
 

@@ -34,7 +34,7 @@ _SPECIAL_TEXT = re.compile(
 
 def render() -> str:
     """Return the page."""
-    root = click.Context(commands, info_name="emucoll")
+    root = click.Context(commands, info_name="emucoll", **commands.context_settings)
     blocks = [INTRODUCTION, *_index_blocks(root)]
     contexts = list(walk_commands(root))
     run = next(context for context in contexts if context.command_path == "emucoll run")

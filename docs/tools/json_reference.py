@@ -206,7 +206,7 @@ class _Reference:
 
 def _all_commands(group: click.Group, prefix: str = "") -> Iterator[tuple[str, Command]]:
     """Yield the commands that print a document, with names such as `run` and `ft fuzz`."""
-    context = click.Context(group)
+    context = click.Context(group, **group.context_settings)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         if isinstance(command, click.Group):

@@ -7,7 +7,6 @@ import pytest
 from emucoll.harness.cli.project import project as project_command
 from emucoll.harness.runtime.simulation.run import run
 from emucoll.harness.scaling.project.projection import project
-from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.options.grids import expand_options
 
@@ -29,8 +28,10 @@ def full_run_s(command: str) -> float:
     return result.total_s
 
 
-def check_advice(options: str, expected: str) -> ProjectResult:
-    """Assert that a job gets the `expected` change, and that all its advice keeps its promise."""
+def check_advice(options: str, expected: str) -> float:
+    """Assert that a job gets the `expected` change, and that all its advice keeps its promise.
+    Return the largest relative error of a promise.
+    """
     result = project(parse_project(f"emucoll project {options} --draws 0"))
     assert any(expected in advice.change for advice in result.advice), result.advice
     savings_s = [advice.saves_s for advice in result.advice]
@@ -48,4 +49,4 @@ def check_advice(options: str, expected: str) -> ProjectResult:
             f"{advice.change}: {advice.saves_s:.4f} s promised, {saved_s[advice.change]:.4f} saved"
         )
     assert saved_s == pytest.approx(promised_s, rel=0.1)
-    return result
+    return max(abs(saved_s[change] / promised_s[change] - 1) for change in promised_s)

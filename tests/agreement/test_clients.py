@@ -40,9 +40,11 @@ def seconds(n: int, cluster: str, **costs: float | None) -> tuple[dict[str, np.n
 @pytest.mark.parametrize(
     ("n", "cluster", "costs"),
     [
-        (129, "h100-roce-98k", {}),
+        pytest.param(129, "h100-roce-98k", {}, marks=pytest.mark.full),
         (700, "h100-roce-98k", {}),
-        (700, "h100-roce-98k", {"latency_s": 3e-3, "byte_s": 1e-7}),
+        pytest.param(
+            700, "h100-roce-98k", {"latency_s": 3e-3, "byte_s": 1e-7}, marks=pytest.mark.full
+        ),
         (700, "h100-roce-98k", {"handshake_latency_s": 1e-4, "accept_s": 1e-3}),
         (700, "h100-roce-98k", {"somaxconn": 128}),
         (700, "h100-roce-98k", {"store_read_s": None}),

@@ -1,6 +1,7 @@
 """The critical path through computed phases is the one that ranks record when they run them."""
 
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from emucoll.harness.scaling.profile.simulate import TimeBreakdown, simulate_breakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import Cluster, Setting, find_cluster
+from tests.cases import covering_pairs
 
 NEGLIGIBLE_S = 1e-12
 """Ranks find their sleep as a difference of times, which leaves pieces of a rounding error."""
@@ -51,10 +53,17 @@ def test_the_path_is_that_of_running_ranks(
     assert_same_path(n, runs_no_rank, **algorithm)
 
 
-@pytest.mark.broad
-@pytest.mark.parametrize("n", [16, 61, 300, 700])
-@pytest.mark.parametrize("cluster", ["h100-roce-98k", "ethernet-64+hosts=99"])
-@pytest.mark.parametrize("plan", ["nccl-2.22.3", "nccl-2.30.7", "nccl-2.30.7+multiroot"])
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("n", "cluster", "plan"),
+    covering_pairs(
+        product(
+            [16, 61, 300, 700],
+            ["h100-roce-98k", "ethernet-64+hosts=99"],
+            ["nccl-2.22.3", "nccl-2.30.7", "nccl-2.30.7+multiroot"],
+        )
+    ),
+)
 def test_the_path_is_that_of_running_ranks_at_more_sizes(plan: str, cluster: str, n: int) -> None:
     assert_same_path(n, True, plan=plan, cluster=cluster)
 

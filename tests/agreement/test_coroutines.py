@@ -56,7 +56,7 @@ def assert_all_three_agree(n: int, **options: Any) -> None:
         assert counts(simulate(n, as_ranges, **options)) == counts(measured)
 
 
-@pytest.mark.broad
+@pytest.mark.full
 @pytest.mark.parametrize("allgather", BUILT_IN)
 @pytest.mark.parametrize("n", [*range(1, 71), 257])
 def test_every_n_has_equal_counts_in_both_worlds(allgather: str, n: int) -> None:
@@ -65,9 +65,10 @@ def test_every_n_has_equal_counts_in_both_worlds(allgather: str, n: int) -> None
 
 def case(n: int, broad: bool = True, **options: Any) -> object:
     name = "-".join(map(str, options.values())).replace(f"{PLANTED}:", "")
-    return pytest.param(n, options, marks=[pytest.mark.broad] if broad else [], id=name)
+    return pytest.param(n, options, marks=[pytest.mark.full] if broad else [], id=name)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("n", "options"),
     [

@@ -12,7 +12,16 @@ from emucoll.wire.nccl import HELLO_BYTES
 from tests.agreement.measure import Counts, expected, form, gather, measure
 from tests.worlds import Sent, World
 
-CASES = [(1, 28), (2, 0), (3, 1), (5, 120), (8, 2320), (15, 28), (64, 120), (257, 28)]
+CASES = [
+    (1, 28),
+    (2, 0),
+    (3, 1),
+    (5, 120),
+    (8, 2320),
+    (15, 28),
+    (64, 120),
+    pytest.param(257, 28, marks=pytest.mark.full),
+]
 """Ranks and bytes of a record."""
 
 
@@ -31,7 +40,17 @@ async def test_every_count_is_the_formula(
 
 
 @pytest.mark.parametrize(
-    ("n", "nroots"), [(1, 1), (2, 2), (3, 2), (8, 8), (15, 4), (64, 3), (257, 1), (257, 16)]
+    ("n", "nroots"),
+    [
+        (1, 1),
+        (2, 2),
+        (3, 2),
+        (8, 8),
+        (15, 4),
+        (64, 3),
+        pytest.param(257, 1, marks=pytest.mark.full),
+        pytest.param(257, 16, marks=pytest.mark.ci),
+    ],
 )
 async def test_every_count_with_several_roots(world: World, n: int, nroots: int) -> None:
     counts = await measure(world, "nccl-multiroot", "ring-pipelined", n, 28, nroots)

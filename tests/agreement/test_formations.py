@@ -105,7 +105,7 @@ def draw_costs(draws: random.Random, coincide: bool) -> Costs:
 
 @pytest.mark.parametrize("plan", PLAYED)
 @pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.broad) for seed in range(3, 60))]
+    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 60))]
 )
 def test_times_are_equal_for_drawn_costs_and_sizes(plan: str, seed: int) -> None:
     draws = random.Random(f"{plan} {seed}")

@@ -48,12 +48,23 @@ def seen(history: History) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize("policy", ["torchft", "strict"])
+ONE_RETURNS = ("replica=1:kill@step2,back=600ms",)
+TWO_ARE_LOST = ("replica=3:kill@step1", "replica=0:kill@step3")
+
+
 @pytest.mark.parametrize(
-    "faults",
-    [(), ("replica=1:kill@step2,back=600ms",), ("replica=3:kill@step1", "replica=0:kill@step3")],
+    ("policy", "faults"),
+    [
+        # The returning replica joins at the same step only if its process starts at once.
+        pytest.param("torchft", ONE_RETURNS, marks=[pytest.mark.ci, pytest.mark.alone]),
+        ("strict", TWO_ARE_LOST),
+        pytest.param("torchft", TWO_ARE_LOST, marks=pytest.mark.full),
+        pytest.param("strict", ONE_RETURNS, marks=[pytest.mark.full, pytest.mark.alone]),
+        pytest.param("torchft", (), marks=pytest.mark.full),
+        pytest.param("strict", (), marks=pytest.mark.full),
+    ],
 )
-def test_both_worlds_do_the_same(policy: str, faults: tuple[str, ...]) -> None:
+def test_a_job_has_the_same_history_in_both_worlds(policy: str, faults: tuple[str, ...]) -> None:
     spec = replace(PLAIN, policy=policy, inject=tuple(map(parse_fault, faults)))
     real = asyncio.run(JobController(spec, Silent()).run())
     played = VirtualJob(spec, find_cluster(spec.cluster, 12)).run()

@@ -17,7 +17,7 @@ from emucoll.harness.resilience.ft.spec import (
     parse_fault,
 )
 
-SEEDS_PER_TEST = 50
+SEEDS_PER_SAMPLE = 50
 
 
 def varied_job(seed: int) -> FtSpec:
@@ -64,16 +64,15 @@ def simulate(spec: FtSpec) -> FtResult:
     return result
 
 
-@pytest.mark.parametrize(
-    "first",
-    [
-        pytest.param(first, marks=pytest.mark.broad if first else ())
-        for first in range(0, 2000, SEEDS_PER_TEST)
-    ],
-)
-def test_work_is_steps_times_step_time(first: int) -> None:
+@pytest.mark.ci
+def test_work_is_steps_times_step_time() -> None:
+    """This is the first sample of the study `ft-accounting`."""
+    assert_times_add_up(first=0)
+
+
+def assert_times_add_up(first: int) -> None:
     with_stall = 0
-    for spec in map(varied_job, range(first, first + SEEDS_PER_TEST)):
+    for spec in map(varied_job, range(first, first + SEEDS_PER_SAMPLE)):
         result, command = simulate(spec), format_command_line(spec)
         assert not [text for text in result.broken if "add up" in text], command
         if not result.steps:
@@ -85,7 +84,7 @@ def test_work_is_steps_times_step_time(first: int) -> None:
         assert abs(work_s / result.steps - spec.step_time_s) <= messages_s + 1e-5, command
         assert work_s + result.parts.stall == pytest.approx(result.wall_s), command
         with_stall += result.parts.stall > spec.step_time_s
-    assert with_stall > SEEDS_PER_TEST / 2
+    assert with_stall > SEEDS_PER_SAMPLE / 2
 
 
 JOB = FtSpec(replicas=4, ranks_per_replica=2, steps=25, world="virtual")

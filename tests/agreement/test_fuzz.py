@@ -32,8 +32,9 @@ FIRST = {
 QUICK = "nobody-heals", "kept-before-the-verdict", "waiting-counts-as-work"
 
 
-def test_nothing_is_broken() -> None:
-    """With the first few seeds; tests/scale plays ten thousand."""
+@pytest.mark.ci
+def test_the_first_seeds_violate_no_invariant() -> None:
+    """With the first few seeds; the study `ft-invariants` simulates ten thousand."""
     assert [
         seed for seed in range(40) if first_violation(with_random_faults(JOB, seed)) is not None
     ] == []
@@ -63,7 +64,7 @@ def found(first: int) -> FtSpec:
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=() if name in QUICK else pytest.mark.broad, id=name)
+        pytest.param(name, marks=() if name in QUICK else pytest.mark.full, id=name)
         for name in PLANTS
     ],
 )

@@ -7,6 +7,7 @@ import pytest
 
 from emucoll.harness.results.schema import RunResult
 from tests.agreement.commands import emucoll_run
+from tests.cases import in_full_tier
 
 REQUESTS = {"new": 0, "split": 0, "ncclx": 5}
 """To the store, a member: VALIDATE, PING, SET, WAIT, GET."""
@@ -32,10 +33,10 @@ def check_groups(result: RunResult, init: str, members: int) -> None:
     ("init", "what"),
     [
         ("new", "--formation tcpstore"),
-        pytest.param("new", "--plan nccl-2.22.3", marks=pytest.mark.broad),
-        ("split", "--formation nccl-root-2.22"),
-        pytest.param("split", "--plan nccl-2.22.3", marks=pytest.mark.broad),
-        ("split", "--plan nccl-2.27.7"),
+        pytest.param("new", "--plan nccl-2.22.3", marks=pytest.mark.full),
+        pytest.param("split", "--formation nccl-root-2.22", marks=pytest.mark.full),
+        pytest.param("split", "--plan nccl-2.22.3", marks=pytest.mark.full),
+        pytest.param("split", "--plan nccl-2.27.7", marks=pytest.mark.full),
         ("ncclx", "--plan nccl-2.27.7"),
     ],
 )
@@ -73,7 +74,9 @@ def test_several_kinds_several_times() -> None:
     assert root.connections == 3 * (24 * 3 + 3 + 24 * 3), "check-ins and answers of all bring-ups"
 
 
-@pytest.mark.parametrize("formation", ["tcpstore", "nccl-root", "nccl-root-2.22", "nccl-multiroot"])
+@pytest.mark.parametrize(
+    "formation", ["tcpstore", *in_full_tier("nccl-root", "nccl-root-2.22", "nccl-multiroot")]
+)
 def test_restarts(formation: str) -> None:
     result = emucoll_run("-np", 20, "--formation", formation, "--restarts", 3, "--workers", 2)
     assert result.ok, result.error

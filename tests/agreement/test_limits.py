@@ -96,7 +96,7 @@ def test_many_groups_exhaust_the_descriptors_of_ranks() -> None:
     assert "descriptors" in error.what
 
 
-@pytest.mark.scale
+@pytest.mark.full
 def test_the_meshes_of_gloo_exhaust_the_descriptors_of_ranks_before_the_store() -> None:
     groups = parse_grouping("megatron-0.19:tp=1,pp=1")
     first = project_on(f"{CLUSTER}+nofile=120", "pytorch-2.13", 8, groups=groups).fails[0]
@@ -106,7 +106,7 @@ def test_the_meshes_of_gloo_exhaust_the_descriptors_of_ranks_before_the_store() 
     assert error is not None and error.rank is not None and "descriptors" in error.what
 
 
-@pytest.mark.scale
+@pytest.mark.full
 def test_an_overloaded_root_is_estimated_from_small_sizes() -> None:
     changes = "+somaxconn=256+syn_retries=1+connect_retries=0+between_hosts=1ms"
     (failure,) = project_on(CLUSTER + changes, "nccl-2.30.7", 512).fails
@@ -124,7 +124,7 @@ def test_the_command_of_a_later_failure_lifts_the_earlier_limit() -> None:
     confirm(result.fails[1], "timeout=")
 
 
-@pytest.mark.scale
+@pytest.mark.full
 def test_the_command_states_a_default_that_the_cluster_leaves_open() -> None:
     first = project_on("ethernet-64", "pytorch-2.13", 16).fails[0]
     assert first.from_n == 1024

@@ -2,13 +2,14 @@
 some run, not all four together.
 """
 
-from itertools import combinations, product
+from itertools import product
 
 import pytest
 
 from emucoll.collectives import ALLGATHERS
 from emucoll.formation import FORMATIONS
 from tests.agreement.commands import emucoll_run
+from tests.cases import covering_pairs, in_full_tier, pairs_of
 
 SIZES = (1, 2, 3, 5, 8, 15, 64, 257, 1024)
 RECORDS = (0, 1, 28, 120, 2320, 1 << 20)
@@ -25,24 +26,9 @@ def possible() -> list[Case]:
     return [case for case in everything if case[2] <= 64 or case[3] < 1 << 20]
 
 
-def pairs_of(case: Case) -> set[tuple[int, int, object, object]]:
-    """Which two values of which two of the four meet in it."""
-    return {(i, j, case[i], case[j]) for i, j in combinations(range(len(case)), 2)}
-
-
-def covering(cases: list[Case]) -> list[Case]:
-    """Some of them in which all pairs meet: always the one with the most that have not yet."""
-    pairs = {case: pairs_of(case) for case in cases}
-    missing, chosen = set().union(*pairs.values()), []
-    while missing:
-        chosen.append(max(cases, key=lambda case: len(pairs[case] & missing)))
-        missing -= pairs[chosen[-1]]
-    return chosen
-
-
-CASES = covering(possible())
-AT_ONCE = [case for case in CASES if case[2] <= 64][::2]
-"""What `make test` runs; the others are for `make test-scale`."""
+CASES = covering_pairs(possible())
+SMALL = [case for case in CASES if case[2] <= 64][::2]
+QUICK = [case for case in SMALL if case[2] > 1 and case[2:] != (64, 1 << 20)]
 
 
 def test_all_pairs_meet() -> None:
@@ -54,20 +40,13 @@ def test_all_pairs_meet() -> None:
     }
 
 
-@pytest.mark.parametrize(("formation", "allgather", "n", "record_bytes"), AT_ONCE)
-def test_a_run(formation: str, allgather: str, n: int, record_bytes: int) -> None:
-    check(formation, allgather, n, record_bytes)
-
-
-@pytest.mark.broad
 @pytest.mark.parametrize(
-    ("formation", "allgather", "n", "record_bytes"), [case for case in CASES if case not in AT_ONCE]
+    ("formation", "allgather", "n", "record_bytes"),
+    [*QUICK, *in_full_tier(*(case for case in CASES if case not in QUICK))],
 )
-def test_the_other_runs(formation: str, allgather: str, n: int, record_bytes: int) -> None:
-    check(formation, allgather, n, record_bytes)
-
-
-def check(formation: str, allgather: str, n: int, record_bytes: int) -> None:
+def test_a_run_gathers_all_records_with_the_expected_counts(
+    formation: str, allgather: str, n: int, record_bytes: int
+) -> None:
     workers, schedule = min(n, 2), ALLGATHERS[allgather]
     peers = schedule.peers(n)
     steps = schedule.rounds(n)

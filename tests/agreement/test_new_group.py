@@ -35,7 +35,7 @@ WAYS = [
     {"plan": "ncclx-2026", "group_init": "new_group"},
     {"plan": "pytorch-2.13", "groups": "megatron-0.19:tp=2,ep=4", "used_groups": "tp"},
     *(
-        pytest.param({"np": 12, "groups": "megatron-0.19:pp=2"} | way, marks=pytest.mark.broad)
+        pytest.param({"np": 12, "groups": "megatron-0.19:pp=2"} | way, marks=pytest.mark.full)
         for way in (
             {"plan": "pytorch-2.13", "group_barrier": "on"},
             {"plan": "nccl-2.27.7", "group_init": "new"},
@@ -44,13 +44,13 @@ WAYS = [
             {"plan": "pytorch-2.15", "groups": "torchtitan-0.4:tp=2"},
         )
     ),
-    pytest.param({"plan": "nccl-2.22.3", "group_init": "first_use"}, marks=pytest.mark.broad),
+    pytest.param({"plan": "nccl-2.22.3", "group_init": "first_use"}, marks=pytest.mark.full),
     *(
-        pytest.param({"plan": "nccl-2.27.7", "group_init": init}, marks=pytest.mark.broad)
+        pytest.param({"plan": "nccl-2.27.7", "group_init": init}, marks=pytest.mark.full)
         for init in ("new", "split", "ncclx")
     ),
     pytest.param(
-        {"plan": "pytorch-2.15", "np": 260, "groups": "tp=2,dp=*"}, marks=pytest.mark.broad
+        {"plan": "pytorch-2.15", "np": 260, "groups": "tp=2,dp=*"}, marks=pytest.mark.full
     ),
 ]
 
@@ -100,15 +100,11 @@ def test_counts_by_formula() -> None:
     ("n", "sizes"),
     [
         (32, "tp=2"),
-        pytest.param(128, "tp=1", marks=pytest.mark.scale),
-        pytest.param(512, "tp=8,pp=2", marks=pytest.mark.scale),
+        pytest.param(128, "tp=1", marks=pytest.mark.full),
+        pytest.param(512, "tp=8,pp=2", marks=pytest.mark.full),
     ],
 )
-def test_aggregated_gloo_requests_take_as_long_as_single_ones(
-    n: int, sizes: str, bounded_scale: bool
-) -> None:
-    if bounded_scale and n > 32:
-        pytest.skip("not in CI")
+def test_aggregated_gloo_requests_take_as_long_as_single_ones(n: int, sizes: str) -> None:
     options = {"np": n, "plan": "pytorch-2.13", "groups": f"megatron-0.19:{sizes}"}
     (spec,) = expand_options(options | VIRTUAL | {"used_groups": "none"})
     virtual = run(spec)
@@ -158,7 +154,7 @@ def test_played_allgathers_of_groups_take_as_long_and_say_that_nothing_was_verif
     assert [each.wrong for each in played.groups] == [None, None]
 
 
-@pytest.mark.parametrize("n", [4, pytest.param(128, marks=pytest.mark.scale)])
+@pytest.mark.parametrize("n", [4, pytest.param(128, marks=pytest.mark.full)])
 def test_both_barriers_of_the_published_benchmark(n: int, tmp_path: Path) -> None:
     file = tmp_path / "pairs.json"
     file.write_text(json.dumps({kind.name: kind.groups for kind in three_pairings(n)}))

@@ -65,7 +65,7 @@ def test_computed_times_equal_those_of_events(
     assert_equal_to_events(setting, **options)
 
 
-@pytest.mark.broad
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(60))
 def test_computed_times_equal_those_of_events_at_any_costs(seed: int) -> None:
     """Costs are few multiples of a power of two, or zero, so that many events coincide."""

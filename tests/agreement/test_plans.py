@@ -1,5 +1,7 @@
 """Whole initializations by the command: every byte verified, what they sent as formulas say."""
 
+import re
+
 import msgspec
 import pytest
 
@@ -11,6 +13,7 @@ from emucoll.plans.steps import Barrier, Plan
 from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES
 from tests.agreement.commands import emucoll_run
 from tests.agreement.measure import expected
+from tests.cases import in_full_tier
 from tests.worlds import Sent
 
 NAMES = [*PLANS, "nccl-2.23.4+multiroot", "nccl-2.30.7+multiroot"]
@@ -108,24 +111,28 @@ def check(result: RunResult, name: str, n: int, steps: int | None = None) -> Non
     assert sum(means.values()) == pytest.approx(result.mean_total_s)
 
 
+LIKE_ANOTHER = [name for name in NAMES if re.search(r"nccl-2\.2[378]|multiroot", name)]
+
+
 @pytest.mark.parametrize(
     ("name", "n"),
     [
-        *(("nccl-2.22.3", 1), ("pytorch", 1), ("pytorch", 15), ("nccl-2.30.7", 15)),
-        *((name, 2) for name in NAMES),
+        *(("pytorch", 15), ("nccl-2.30.7", 15)),
+        *((name, 2) for name in NAMES if name not in LIKE_ANOTHER),
+        *in_full_tier(("nccl-2.22.3", 1), ("pytorch", 1), *((name, 2) for name in LIKE_ANOTHER)),
     ],
 )
 def test_a_whole_initialization(name: str, n: int) -> None:
     check(emucoll_run("-np", n, "--plan", name), name, n)
 
 
-@pytest.mark.broad
+@pytest.mark.full
 @pytest.mark.parametrize("name", NAMES)
 def test_a_whole_initialization_of_hosts_that_are_not_full(name: str) -> None:
     check(emucoll_run("-np", 15, "--plan", name), name, 15)
 
 
-@pytest.mark.parametrize(("n", "roots"), [(40, 7), (300, None), (129, None)])
+@pytest.mark.parametrize(("n", "roots"), [(300, None), *in_full_tier((40, 7), (129, None))])
 def test_pytorch_fetches_every_roots_id(n: int, roots: int | None) -> None:
     flags = () if roots is None else ("--roots", roots)
     result = emucoll_run("-np", n, "--plan", "pytorch", "--steps", 1, *flags)
@@ -151,7 +158,8 @@ def test_many_roots_and_ipv6() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "steps", "left_out"), [("nccl-2.27.7", 4, True), ("ncclx", 7, False)]
+    ("name", "steps", "left_out"),
+    [("nccl-2.27.7", 4, True), pytest.param("ncclx", 7, False, marks=pytest.mark.full)],
 )
 def test_the_first_steps_of_each_allgather(name: str, steps: int, left_out: bool) -> None:
     result = emucoll_run("-np", 32, "--plan", name, "--steps", steps)

@@ -28,8 +28,9 @@ def told(_: int) -> None:
     """Nobody looks."""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("plan", ["nccl-2.22.3", "ncclx"])
-def test_draws_at_few_ranks_say_what_draws_at_many_do(plan: str) -> None:
+def test_the_interval_from_a_small_job_matches_that_of_a_large_one(plan: str) -> None:
     few, many = 256, 1024
     spec = ProjectSpec(plan=(plan,), n=(many,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, many)
@@ -49,7 +50,8 @@ def test_draws_at_few_ranks_say_what_draws_at_many_do(plan: str) -> None:
     assert np.ptp(direct) > 0.2 * large[0].total_s or plan == "nccl-2.22.3"
 
 
-def test_processes_say_what_one_alone_does(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.ci
+def test_several_processes_project_the_same_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("emucoll.harness.scaling.project.simulate.MAX_RANKS_IN_PROCESS", 0)
     spec = ProjectSpec(plan=("ncclx",), n=(16,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, 16)
@@ -77,6 +79,7 @@ def test_parts_add_up_to_the_mean_of_the_totals() -> None:
     assert outermost == pytest.approx(times.total_s, rel=0.05)
 
 
+@pytest.mark.full
 def test_a_seed_repeats_and_low_is_below_high(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "GROWTH_SIZES", (48, 80, 96))
     spec = ProjectSpec(plan=("ncclx", "nccl-2.22.3"), n=(64, 128), cluster=CLUSTER, draws=9)
@@ -98,6 +101,7 @@ def test_a_seed_repeats_and_low_is_below_high(monkeypatch: pytest.MonkeyPatch) -
     assert laws["rest.same_process"] == "n²"
 
 
+@pytest.mark.full
 def test_a_size_has_its_interval_whatever_else_is_asked_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -5,6 +5,7 @@ and sends as much.
 import asyncio
 import random
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 import pytest
@@ -21,6 +22,7 @@ from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.network import Serial, VirtualWorld
 from emucoll.sim.rounds import Noise, Times, play, wires
 from emucoll.trace import Trace
+from tests.cases import covering_pairs
 
 US = 1e-6
 CLUSTER = Costs(
@@ -112,15 +114,19 @@ def by_rounds(
     return played.finish, played.messages, played.bytes
 
 
-@pytest.mark.parametrize("allgather", LOCKSTEP)
-@pytest.mark.parametrize("skew_s", [0.0, 200 * US])
+SHAPES = [(1, 28), (2, 0), (3, 1), (5, 120), (8, 2320), (15, 28), (64, 120), (257, 28)]
+"""The number of ranks, and the bytes of a record."""
+
+
 @pytest.mark.parametrize(
-    ("n", "record_bytes"),
-    [(1, 28), (2, 0), (3, 1), (5, 120), (8, 2320), (15, 28), (64, 120), (257, 28)],
+    ("allgather", "shape", "skew_s"),
+    covering_pairs(product(LOCKSTEP, SHAPES, [0.0, 200 * US])),
+    ids=str,
 )
 def test_rounds_take_as_long_as_events(
-    allgather: str, n: int, record_bytes: int, skew_s: float
+    allgather: str, shape: tuple[int, int], skew_s: float
 ) -> None:
+    n, record_bytes = shape
     starts = np.random.default_rng(n).uniform(0.0, skew_s, n)
     events = by_events(allgather, n, record_bytes, starts, CLUSTER)
     rounds = by_rounds(allgather, n, record_bytes, starts, CLUSTER)
@@ -189,10 +195,15 @@ def test_closed_forms(allgather: str, n: int, size: int) -> None:
     np.testing.assert_allclose(finish, closed_form(allgather, n, size, alike), rtol=1e-9)
 
 
-@pytest.mark.parametrize("allgather", [*LOCKSTEP, "ring-bidir-headerless"])
-@pytest.mark.parametrize("n", [256, 1000, 2048])
-@pytest.mark.parametrize("skew_s", [0.0, 1e-3, 10.0])
-def test_rounds_that_repeat_need_not_be_played(allgather: str, n: int, skew_s: float) -> None:
+@pytest.mark.parametrize(
+    ("allgather", "n", "skew_s"),
+    covering_pairs(
+        product([*LOCKSTEP, "ring-bidir-headerless"], [256, 1000, 2048], [0.0, 1e-3, 10.0])
+    ),
+)
+def test_skipping_repeated_rounds_gives_the_same_times(
+    allgather: str, n: int, skew_s: float
+) -> None:
     """Noise that is none makes all of them be played."""
     starts = np.random.default_rng(n).uniform(0.0, skew_s, n)
     none = Noise(np.zeros(2 * n), lambda _, count: np.zeros(count, dtype=np.int64))

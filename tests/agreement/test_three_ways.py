@@ -2,6 +2,8 @@
 them is noticed.
 """
 
+from itertools import product
+
 import numpy as np
 import pytest
 
@@ -50,9 +52,17 @@ def differing(allgather: str, n: int, record_bytes: int, more: dict[str, int]) -
     return {name for name, each in sent.items() if list(sent.values()).count(each) == 1}
 
 
-@pytest.mark.parametrize("allgather", PLAYED)
-@pytest.mark.parametrize(("n", "record_bytes"), CASES)
-def test_all_three_send_the_same(allgather: str, n: int, record_bytes: int) -> None:
+@pytest.mark.parametrize(
+    ("allgather", "n", "record_bytes"),
+    [
+        # Over sockets, 257 ranks in lockstep take seconds.
+        pytest.param(
+            name, n, size, marks=[pytest.mark.full] * (n == 257 and name != "ring-pipelined")
+        )
+        for name, (n, size) in product(PLAYED, CASES)
+    ],
+)
+def test_sockets_events_and_rounds_send_the_same(allgather: str, n: int, record_bytes: int) -> None:
     assert differing(allgather, n, record_bytes, {}) == set()
 
 

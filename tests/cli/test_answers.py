@@ -16,7 +16,8 @@ from emucoll.harness.scaling.project.schema import Advice, CarriedPhase, Failure
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.layouts import make_group_kinds, parse_grouping
 from tests.cli.command import Commands
-from tests.cli.test_ett import asked, refusal, the_point
+from tests.cli.in_process import refusal
+from tests.cli.test_ett import asked, the_point
 from tests.unit.report.html.test_size_charts import plan
 
 CLUSTER = ("--cluster", "h100-roce-16k")
@@ -87,6 +88,7 @@ def test_new_sections_add_only_comments_to_a_pipe() -> None:
     assert all(word in "".join(added) for word in ("A=1", "timeout=300", "kernels"))
 
 
+@pytest.mark.ci
 def test_the_last_line_of_project_is_a_working_command_of_ett(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -161,7 +163,7 @@ def test_a_replica_is_whole_copies_of_the_model(
     ],
 )
 def test_invalid_groups_are_usage_errors(flags: tuple[object, ...], message: str) -> None:
-    assert message in refusal(*flags)
+    assert message in refusal("ett", *flags)
 
 
 @pytest.mark.parametrize(
@@ -178,6 +180,7 @@ def test_the_verdict_has_both_training_times(stall: str, verdict: str) -> None:
     assert "600 s to restart (--restart)" in answer["restart"]
 
 
+@pytest.mark.ci
 def test_verbose_prints_on_a_terminal_what_a_pipe_gets(emucoll: Commands) -> None:
     flags = ("ett", "--profile", "ft-hsdp-98k", "--monte-carlo", 0)
     shown = emucoll.on_terminal(*flags, "-v", env={"COLUMNS": "1000"}).out

@@ -5,12 +5,10 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
-import click
 import msgspec
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.calibrate import calibrate as command
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.codec import decode, to_json
 from emucoll.harness.results.environment import read_environment
@@ -23,6 +21,7 @@ from emucoll.harness.scaling.calibrate.schema import CalibrateResult, CalibrateS
 from emucoll.harness.spec.run import Spec
 from tests import measured as known
 from tests.cli.command import Commands, Running, send
+from tests.cli.in_process import in_process, refusal
 from tests.cli.test_usage import allow_files
 
 VALUE = {"name", "value", "low", "high", "unit"}
@@ -47,6 +46,7 @@ SMALL = Sizes(
 )
 
 
+@pytest.mark.full
 def test_few_ranks_are_calibrated_too(tmp_path: Path) -> None:
     """For real, in this process."""
     file = tmp_path / "few.toml"
@@ -58,12 +58,10 @@ def test_few_ranks_are_calibrated_too(tmp_path: Path) -> None:
     assert find_host(str(file)).seconds("cpu.message") == costs["cpu.message"]
 
 
-@pytest.mark.scale
+@pytest.mark.full
 def test_what_is_measured_is_in_the_document_and_in_the_file(
-    emucoll: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounded_scale: bool
+    emucoll: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if bounded_scale:
-        pytest.skip("half a minute")
     ended = emucoll("calibrate", "--name", "mine", "--repeat", 1, "--json", cwd=tmp_path)
     document = ended.document
     assert (ended.exit_code, document["schema"]) == (0, "emucoll.calibrate/1")
@@ -317,18 +315,6 @@ def test_a_run_that_fails_ends_it_and_what_was_there_stays(
 # -- refusals
 
 
-def refusal(*flags: object) -> str:
-    try:
-        options = command.make_context("calibrate", [*map(str, flags)]).params
-        spec = CalibrateSpec(**{name: options[name] for name in ("name", "repeat", "out")})
-        calibrate(spec, Progress(enabled=False))
-    except click.ClickException as error:
-        return error.format_message()
-    except UsageError as error:
-        return str(error)
-    raise AssertionError(f"{flags} are taken")
-
-
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
@@ -360,13 +346,13 @@ def test_what_is_refused_is_refused_before_anything_is_measured(
     monkeypatch.setattr(engine, "BackgroundLoad", None)  # with it measuring begins
     (here / "file").write_text("kept")
     (here / "folder").mkdir()
-    assert says in refusal(*flags)
+    assert says in refusal("calibrate", *flags)
     assert sorted(os.listdir(here)) == ["file", "folder"]
 
 
-def test_a_refusal_is_a_document(emucoll: Commands) -> None:
-    ended = emucoll("calibrate", "--repeat", "0", "--json")
+def test_a_usage_error_prints_a_json_document() -> None:
+    ended = in_process("calibrate", "--repeat", "0", "--json")
     assert ended.exit_code == 2
     assert ended.document["schema"] == "emucoll.calibrate/1"
     assert ended.document["spec"]["repeat"] == 0
-    assert emucoll("calibrate", "--reapet", "1", "--json").document["spec"] is None
+    assert in_process("calibrate", "--reapet", "1", "--json").document["spec"] is None

@@ -114,7 +114,8 @@ def test_a_change_that_makes_more_work(check: Checking, repository: Path, tmp_pa
     assert told.err.count("::error title=emucoll check::") == len(failed)
 
 
-def test_a_change_that_does_not(check: Checking, repository: Path) -> None:
+@pytest.mark.ci
+def test_a_change_without_more_work_passes(check: Checking, repository: Path) -> None:
     changed(repository, "beyond", "after")
     told = check("--base", "HEAD")
     assert (told.exit_code, told.out.decode().splitlines()[-1]) == (
@@ -123,7 +124,8 @@ def test_a_change_that_does_not(check: Checking, repository: Path) -> None:
     )
 
 
-def test_against_a_stored_baseline(
+@pytest.mark.ci
+def test_a_check_compares_with_a_stored_baseline(
     check: Checking, repository: Path, baseline: tuple[Ended, Path]
 ) -> None:
     refused = check("--json")
@@ -142,7 +144,8 @@ def test_against_a_stored_baseline(
     assert "the baseline has no run '-np 7 --formation tcpstore'" in other.error["what"]
 
 
-def test_a_gate_that_the_baseline_was_not_made_for(
+@pytest.mark.ci
+def test_a_gate_that_the_baseline_lacks_is_refused(
     check: Checking, repository: Path, baseline: tuple[Ended, Path]
 ) -> None:
     shutil.copytree(baseline[1], repository / "baselines")
@@ -153,8 +156,10 @@ def test_a_gate_that_the_baseline_was_not_made_for(
     assert "the baseline has no metric rounds: the file has changed" in told.error["what"]
 
 
-@pytest.mark.parametrize("against", ["revision", "baseline"])
-def test_work_that_there_was_not(check: Checking, repository: Path, against: str) -> None:
+@pytest.mark.parametrize("against", ["revision", pytest.param("baseline", marks=pytest.mark.full)])
+def test_a_kind_of_work_that_the_base_lacks_fails_the_gate(
+    check: Checking, repository: Path, against: str
+) -> None:
     """Of none, any is more."""
     module = "from emucoll.formation.{} import {} as Ring\n\n\nclass Mine(Ring):\n    pass\n"
     (repository / "mine.py").write_text(module.format("nccl", "NcclRoot"))
@@ -171,7 +176,8 @@ def test_work_that_there_was_not(check: Checking, repository: Path, against: str
     assert (requests["verdict"], requests["base"]) == ("fail", 0)
 
 
-def test_a_baseline_gives_no_base_value_that_it_does_not_hold(
+@pytest.mark.ci
+def test_a_metric_that_the_baseline_lacks_is_not_compared(
     check: Checking, repository: Path, tmp_path: Path
 ) -> None:
     runs = SMALL.partition("[[gates]]")[0].replace("[5, 40]", "5")
@@ -186,7 +192,10 @@ def test_a_baseline_gives_no_base_value_that_it_does_not_hold(
     assert "→" not in junit.read_text() + ended.error["evidence"]
 
 
-def test_a_phase_that_was_called_otherwise(check: Checking, repository: Path) -> None:
+@pytest.mark.ci
+def test_a_renamed_phase_is_reported_as_missing_in_the_base(
+    check: Checking, repository: Path
+) -> None:
     """There is no comparing it, and noise has no part in that."""
     file = repository / "checks" / "small.toml"
     file.write_text(SMALL.replace('"formation_s"', '["formation_s", "*.mean_s"]'))
@@ -196,7 +205,8 @@ def test_a_phase_that_was_called_otherwise(check: Checking, repository: Path) ->
     assert "bootstrap.dial.mean_s of small" in told.warnings["new-metrics"]
 
 
-def test_a_wrong_byte(check: Checking, repository: Path) -> None:
+@pytest.mark.ci
+def test_a_wrong_byte_fails_the_check(check: Checking, repository: Path) -> None:
     """Who forms the ring in another order fails, whatever the gates are."""
     changed(repository, "in reversed(members)", "in members")
     told = check("--base", "HEAD", "--json")
@@ -206,6 +216,7 @@ def test_a_wrong_byte(check: Checking, repository: Path) -> None:
     assert "blocks arrived wrong" in first["note"]
 
 
+@pytest.mark.full
 def test_a_base_that_cannot_run(check: Checking, repository: Path) -> None:
     """Broken, it is no base; without what is new, nothing can be compared with it."""
     text = (repository / "treeboot.py").read_text()
@@ -222,6 +233,7 @@ def test_a_base_that_cannot_run(check: Checking, repository: Path) -> None:
     assert {"new-runs", "dirty"} <= told.warnings.keys()
 
 
+@pytest.mark.ci
 def test_a_renamed_module_does_not_hide_a_regression(check: Checking, repository: Path) -> None:
     changed(repository, *PUBLISHED_TWICE)
     git(repository, "mv", "treeboot.py", "renamed.py")
@@ -260,7 +272,7 @@ def test_a_base_that_fails_in_a_later_repeat_is_rejected(
     assert "FileExistsError" in str(ended.error)
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_candidate_that_fails_in_a_later_repeat_fails(
     check: Checking, repository: Path, tmp_path: Path
 ) -> None:
@@ -312,7 +324,7 @@ def test_what_cannot_be_had(check: Checking, tmp_path: Path) -> None:
         assert (told.exit_code, what in told.error["what"]) == (2, True), told.error
 
 
-@pytest.mark.broad
+@pytest.mark.full
 @pytest.mark.parametrize(("patch", "exit_code"), [("one-leader", 1), ("clearer-names", 0)])
 def test_the_tutorial(check: Checking, repository: Path, patch: str, exit_code: int) -> None:
     git(repository, "apply", f"changes/{patch}.patch")
@@ -320,7 +332,8 @@ def test_the_tutorial(check: Checking, repository: Path, patch: str, exit_code: 
     assert told.exit_code == exit_code, told.out.decode()
 
 
-def test_a_teams_own_tests(repository: Path) -> None:
+@pytest.mark.ci
+def test_the_example_of_a_teams_own_tests_passes(repository: Path) -> None:
     """The plugin, as the tutorial has it."""
     told = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
@@ -333,7 +346,8 @@ def test_a_teams_own_tests(repository: Path) -> None:
     assert "passed" in told.stdout
 
 
-def test_interrupted_it_leaves_no_verdict(emucoll: Commands, repository: Path) -> None:
+@pytest.mark.ci
+def test_an_interrupted_check_leaves_no_verdict(emucoll: Commands, repository: Path) -> None:
     junit = repository / "junit.xml"
     junit.write_text("all is well")
     command = "check", "checks/small.toml", "--base", "HEAD", "--junit", junit

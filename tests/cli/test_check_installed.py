@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.private_network import private_network
 from tests.repositories import commit, pip_install, project_file, write
 
 RANKS = 4
@@ -67,8 +68,9 @@ def set_up(top: Path, folder: str, how: str) -> None:
 
 
 def emucoll(top: Path, *words: str, exit_code: int = 0) -> dict[str, Any]:
+    prefix = private_network() if "--launcher" in words else ()
     ended = subprocess.run(
-        [top / "env/bin/python", "-P", "-m", "emucoll", *words, "--json"],
+        [*prefix, top / "env/bin/python", "-P", "-m", "emucoll", *words, "--json"],
         cwd=top,
         env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
         capture_output=True,
@@ -85,15 +87,18 @@ def added_requests(document: dict[str, Any]) -> float:
     return float(gate["candidate"] - gate["base"])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("folder", "how"),
     [
-        pytest.param(folder, how, marks=[] if folder and how == "copy" else pytest.mark.broad)
+        pytest.param(folder, how, marks=[] if folder and how == "copy" else pytest.mark.full)
         for folder in ("src/", "")
         for how in ("copy", "path", "finder", "not installed")
     ],
 )
-def test_a_change_is_seen(tmp_path: Path, folder: str, how: str) -> None:
+def test_a_change_is_seen_however_the_package_is_installed(
+    tmp_path: Path, folder: str, how: str
+) -> None:
     set_up(tmp_path, folder, how)
     document = emucoll(tmp_path, "check", "checks/premerge.toml", "--base", "main")
     assert added_requests(document) == 2 * RANKS
@@ -101,7 +106,7 @@ def test_a_change_is_seen(tmp_path: Path, folder: str, how: str) -> None:
     assert document["loaded"] == {"base": files, "candidate": files}
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_baseline_is_of_the_working_tree(tmp_path: Path) -> None:
     set_up(tmp_path, "src/", "copy")
     emucoll(tmp_path, "check", "checks/premerge.toml", "--update")
@@ -109,7 +114,7 @@ def test_a_baseline_is_of_the_working_tree(tmp_path: Path) -> None:
     assert added_requests(emucoll(tmp_path, "check", "checks/premerge.toml")) == 5 * RANKS
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_change_is_seen_on_launched_hosts(tmp_path: Path) -> None:
     set_up(tmp_path, "src/", "copy")
     write(tmp_path, {"checks/premerge.toml": CHECK.replace("workers = 1", "")})
@@ -125,7 +130,7 @@ def test_a_change_is_seen_on_launched_hosts(tmp_path: Path) -> None:
     assert "on the other hosts" in refused["error"]["what"]
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_two_revisions_are_compared(tmp_path: Path) -> None:
     set_up(tmp_path, "src/", "copy")
     commit(tmp_path, {".gitignore": "env\n"})

@@ -10,6 +10,7 @@ from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.schema import NamesResult
 from emucoll.harness.scaling.sweep.schema import SweepResult
 from tests.cli.command import CHECKOUT, Commands
+from tests.cli.in_process import in_process
 
 EXAMPLE = CHECKOUT / "examples" / "logs" / "late-node"
 
@@ -39,8 +40,8 @@ def example(pid: int) -> str:
     return file.read_text()
 
 
-def test_a_directory_of_files_beside_a_run(emucoll: Commands, run: Path) -> None:
-    document = emucoll("compare", run, EXAMPLE, "--json").document
+def test_a_directory_of_logs_is_compared_with_a_run(run: Path) -> None:
+    document = in_process("compare", run, EXAMPLE, "--json").document
     assert document["schema"] == "emucoll.compare/1"
     assert document["kind"] == "measured"
     assert document["spec"]["formation"] == "nccl-root"
@@ -69,17 +70,17 @@ def test_a_directory_of_files_beside_a_run(emucoll: Commands, run: Path) -> None
         assert {row["verdict"] for row in document["rows"]} <= {"noise", None}
 
 
-def test_the_result_may_be_its_file_or_its_document(emucoll: Commands, run: Path) -> None:
+def test_the_result_may_be_its_file_or_its_document(run: Path) -> None:
     first, *others = (
-        emucoll("compare", result, EXAMPLE, "--json").document["rows"]
+        in_process("compare", result, EXAMPLE, "--json").document["rows"]
         for result in (run, run / "result.json", run.parent / "document.json")
     )
     assert first
     assert all(rows == first for rows in others)
 
 
-def test_the_text_says_what_seconds_of_loopback_are_worth(emucoll: Commands, run: Path) -> None:
-    ended = emucoll("compare", run, EXAMPLE)
+def test_the_report_explains_the_limits_of_loopback_times(run: Path) -> None:
+    ended = in_process("compare", run, EXAMPLE)
     text = ended.out.decode()
     assert ended.exit_code == 0
     assert ended.err == ""
@@ -104,84 +105,84 @@ def test_what_the_run_was_put_through_is_said(emucoll: Commands, tmp_path: Path)
     )
 
 
-def test_a_result_that_is_cut(emucoll: Commands, run: Path, tmp_path: Path) -> None:
+def test_a_truncated_result_is_refused(run: Path, tmp_path: Path) -> None:
     cut = tmp_path / "cut.json"
     cut.write_bytes((run / "result.json").read_bytes()[:-20])
-    refused = emucoll("compare", cut, EXAMPLE, "--json")
+    refused = in_process("compare", cut, EXAMPLE, "--json")
     assert refused.exit_code == 2
     assert "begins as a document of emucoll, and is cut or broken" in refused.error["what"]
 
 
-def test_logs_alone_are_described(emucoll: Commands) -> None:
-    document = emucoll("compare", EXAMPLE / "nccl.gpu-01.4104", "--json").document
+def test_logs_alone_are_described() -> None:
+    document = in_process("compare", EXAMPLE / "nccl.gpu-01.4104", "--json").document
     assert document["rows"] == []
     assert document["kind"] is None
     assert document["communicators"][0]["seen"] == 1
 
 
-def test_a_file_that_is_given_twice_is_read_once(emucoll: Commands) -> None:
+def test_a_file_that_is_given_twice_is_read_once() -> None:
     link = EXAMPLE / ".." / "late-node" / "nccl.gpu-01.4104"
-    document = emucoll("compare", EXAMPLE, EXAMPLE / "nccl.gpu-01.4104", link, "--json").document
+    document = in_process("compare", EXAMPLE, EXAMPLE / "nccl.gpu-01.4104", link, "--json").document
     assert document["file_count"] == 6
 
 
 # -- bad input: what was found, what is missing, what to do
 
 
-def test_another_n(emucoll: Commands, run: Path, tmp_path: Path) -> None:
+def test_logs_of_another_size_are_reported(run: Path, tmp_path: Path) -> None:
     logs = write(tmp_path, a=example(4101).replace("nranks 8", "nranks 48"))
-    ended = emucoll("compare", run, logs, "--json")
+    ended = in_process("compare", run, logs, "--json")
     assert ended.exit_code == 4
     assert ended.error["what"] == "the run has 8 ranks, the logs' communicators have 48"
     assert "emucoll run -np 48 --plan nccl-" in ended.error["next"]
     assert ended.document["communicators"][0]["nranks"] == 48
-    text = emucoll("compare", run, logs)
+    text = in_process("compare", run, logs)
     assert text.exit_code == 4
     assert text.err.startswith("FAILED: the run has 8 ranks")
     assert b"nranks 48" in text.out
 
 
-def test_no_timing_lines(emucoll: Commands, run: Path, tmp_path: Path) -> None:
+def test_logs_without_timing_lines_are_reported(run: Path, tmp_path: Path) -> None:
     lines = [line for line in example(4101).splitlines() if "timings" not in line]
     logs = write(tmp_path, a="\n".join(lines))
-    ended = emucoll("compare", run, logs, "--json")
+    ended = in_process("compare", run, logs, "--json")
     assert ended.exit_code == 4
     assert "no timings line" in ended.error["what"]
     assert "2 Init START or COMPLETE lines" in ended.error["evidence"]
     assert "NCCL 2.27.3+cuda12.9" in ended.error["evidence"]
     assert "NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP" in ended.error["next"]
-    alone = emucoll("compare", logs, "--json")
+    alone = in_process("compare", logs, "--json")
     assert alone.exit_code == 0
     assert "NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP" in alone.warnings["no-timings"]
 
 
-def test_truncated(emucoll: Commands, run: Path, tmp_path: Path) -> None:
+def test_truncated_logs_are_reported(run: Path, tmp_path: Path) -> None:
     whole, cut = example(4101), example(4102)
     logs = write(tmp_path, a=whole, b=cut[: cut.index("topo")])
-    document = emucoll("compare", run, logs, "--json").document
+    document = in_process("compare", run, logs, "--json").document
     codes = {warning["code"]: warning["text"] for warning in document["warnings"]}
     assert codes["torn-lines"].startswith("1 line torn, 0 of them put together again")
     phases = {phase["name"]: phase for phase in document["communicators"][0]["phases"]}
     assert (phases["kernels"]["ranks"], phases["total"]["ranks"]) == (1, 2)
     started = cut[: cut.index("ncclCommInitRankConfig", cut.index("START"))]
     (logs / "b").write_text(started)
-    ended = emucoll("compare", run, logs, "--json")
+    ended = in_process("compare", run, logs, "--json")
     assert ended.exit_code == 0
     assert ended.warnings["incomplete"].startswith("found 1 initialization that started, missing")
     assert ended.document["communicators"][0]["incomplete_ranks"] == [[1, 1]]
 
 
-def test_mixed_versions(emucoll: Commands, run: Path, tmp_path: Path) -> None:
+def test_logs_of_mixed_versions_are_reported(run: Path, tmp_path: Path) -> None:
     old = example(4102).replace("2.27.3", "2.26.5")
-    ended = emucoll("compare", run, write(tmp_path, a=example(4101), b=old), "--json")
+    ended = in_process("compare", run, write(tmp_path, a=example(4101), b=old), "--json")
     assert ended.exit_code == 0
     said = ended.warnings["mixed-versions"]
     assert "NCCL 2.27.3+cuda12.9 (1 process), NCCL 2.26.5+cuda12.9 (1 process)" in said
     assert "which library each rank loads" in said
 
 
-def test_no_line_of_nccl(emucoll: Commands, run: Path, tmp_path: Path) -> None:
-    ended = emucoll("compare", run, write(tmp_path, a="epoch 1\nepoch 2\n", b=""), "--json")
+def test_a_file_without_nccl_lines_is_refused(run: Path, tmp_path: Path) -> None:
+    ended = in_process("compare", run, write(tmp_path, a="epoch 1\nepoch 2\n", b=""), "--json")
     assert ended.exit_code == 2
     assert "no line of NCCL in 2 files of 2 lines" in ended.error["what"]
     assert "NCCL_DEBUG=INFO" in ended.error["evidence"]
@@ -203,8 +204,8 @@ def test_no_line_of_nccl(emucoll: Commands, run: Path, tmp_path: Path) -> None:
         ([], "Missing argument"),
     ],
 )
-def test_what_cannot_be_compared(
-    emucoll: Commands, run: Path, tmp_path: Path, operands: list[str], says: str
+def test_invalid_operands_are_refused(
+    run: Path, tmp_path: Path, operands: list[str], says: str
 ) -> None:
     (tmp_path / "names.json").write_bytes(to_json(NamesResult(ok=True)))
     (tmp_path / "sweep.json").write_bytes(to_json(SweepResult(ok=True)))
@@ -219,7 +220,7 @@ def test_what_cannot_be_compared(
         "PACKED": tmp_path / "log.zst",
     }
     given = [places.get(operand, operand) for operand in operands]
-    ended = emucoll("compare", *given, "--json")
+    ended = in_process("compare", *given, "--json")
     assert ended.exit_code == 2
     assert ended.document["schema"] == "emucoll.compare/1"
     error = ended.error
@@ -244,8 +245,8 @@ def test_a_pipe_is_a_log(emucoll: Commands, name: str) -> None:
     assert document["files"][0]["lines"] == 7
 
 
-def test_bytes_that_are_no_text_are_read_past(emucoll: Commands, tmp_path: Path) -> None:
+def test_binary_data_in_a_log_is_skipped(tmp_path: Path) -> None:
     logs = tmp_path / "mixed.log"
     logs.write_bytes(b"\xff\xfe\x00" * 9000 + b"\n" + example(4101).encode() + b"\x80" * 20000)
-    document = emucoll("compare", logs, "--json").document
+    document = in_process("compare", logs, "--json").document
     assert document["communicators"][0]["seen"] == 1

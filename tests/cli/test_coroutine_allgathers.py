@@ -20,9 +20,9 @@ VIRTUAL = ("--world", "virtual", "--cluster", "h100-roce-98k")
         # These sizes are simulated by other processes.
         pytest.param(
             ("project", "-np", 2048, "--cluster", "h100-roce-98k", "--draws", 0),
-            marks=pytest.mark.broad,
+            marks=pytest.mark.full,
         ),
-        pytest.param(("profile", "-np", "8,16", "--target", 32), marks=pytest.mark.broad),
+        pytest.param(("profile", "-np", "8,16", "--target", 32), marks=pytest.mark.full),
     ],
     ids=str,
 )
@@ -43,7 +43,7 @@ def test_the_code_of_the_guide_is_that_of_the_examples() -> None:
         assert shown[shown.index("async def") :] in examples
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_restarts_delays_and_a_killed_worker(emucoll: Commands) -> None:
     run = ("run", "-np", 20, "--workers", 2, "--allgather", "hierarchical", "--json")
     restarted = emucoll(*run, "--restarts", 2, "--hop-delay", "2ms,intra-host=1ms").document
@@ -52,7 +52,7 @@ def test_restarts_delays_and_a_killed_worker(emucoll: Commands) -> None:
     assert (killed.exit_code, killed.document["error"]["worker"]) == (3, 1)
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_store_with_few_descriptors_is_asked_by_a_window(emucoll: Commands) -> None:
     def limit_descriptors() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (400, 400))
@@ -64,7 +64,7 @@ def test_a_store_with_few_descriptors_is_asked_by_a_window(emucoll: Commands) ->
     assert document["work"]["store"]["connections"] == 400 + 399
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_hang_shows_the_line_of_the_function(emucoll: Commands) -> None:
     flags = ("--allgather", "examples.allgathers:recursive_doubling", "--ranks-per-host", 2)
     flags += ("--record-bytes", "1MiB", "--inject", "link=0-1/2-3:cut@3ms", "--json")

@@ -8,6 +8,7 @@ import pytest
 from emucoll import api
 from emucoll.harness.results.storage import load
 from tests.cli.command import CHECKOUT, Commands
+from tests.cli.in_process import in_process
 
 SWEEP = "sweep --plan nccl-2.22.3 --world virtual --cluster h100-roce-16k --repeat 1 --json"
 
@@ -18,19 +19,19 @@ def stored(tmp_path: Path) -> Path:
     return Path(shutil.copytree(CHECKOUT / "tests" / "released" / "de2dbb6", tmp_path / "stored"))
 
 
-def test_a_stored_sweep_resumes_with_its_own_plan(emucoll: Commands, stored: Path) -> None:
+def test_a_stored_sweep_resumes_with_its_own_plan(stored: Path) -> None:
     resume = (*SWEEP.split(), "-np", "16,32", "--out", "sweep-plan", "--resume")
     (removed,) = stored.glob("sweep-plan/runs/*-32-*")
     before = load(removed)[0]
     shutil.rmtree(removed)
-    ended = emucoll(*resume, cwd=stored)
+    ended = in_process(*resume, cwd=stored)
     again = ended.document["points"][1]
     assert (again["total_s"], again["trace_hash"]) == (before.total_s, before.trace_hash)
     assert removed.is_dir()
     assert "has been corrected since" in ended.warnings["corrected-plan"]
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_new_sweep_has_the_corrected_plan(emucoll: Commands, stored: Path) -> None:
     for sizes in ("16", "16,32"):
         ended = emucoll(*SWEEP.split(), "-np", sizes, "--out", "new", "--resume", cwd=stored)
@@ -48,7 +49,7 @@ def test_a_stored_baseline_is_checked_with_its_own_plan(emucoll: Commands, store
     assert "--update takes the corrected one" in ended.warnings["corrected-plan"]
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_an_updated_baseline_has_the_corrected_plan(emucoll: Commands, stored: Path) -> None:
     assert emucoll("check", "checks/plans.toml", "--update", cwd=stored).exit_code == 0
     ended = emucoll("check", "checks/plans.toml", "--json", cwd=stored)

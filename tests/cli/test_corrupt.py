@@ -3,6 +3,7 @@
 import pytest
 
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process
 
 
 @pytest.mark.parametrize(
@@ -11,18 +12,18 @@ from tests.cli.command import Commands
         ("ring", 9, 3, "first", 8, (4, 3)),
         ("ring", 9, 3, "forwarded", 7, (4, 2)),
         ("ring", 9, 3, "last", 1, (4, 5)),
-        pytest.param("ring", 2, 1, "last", 1, (0, 1), marks=pytest.mark.broad),
+        pytest.param("ring", 2, 1, "last", 1, (0, 1), marks=pytest.mark.full),
         ("ring-pipelined", 9, 3, "first", 8, (4, 3)),
         ("ring-pipelined", 9, 3, "forwarded", 7, (4, 2)),
-        ("ring-pipelined", 9, 3, "last", 1, (4, 5)),
-        pytest.param("ring-pipelined", 2, 1, "first", 1, (0, 1), marks=pytest.mark.broad),
-        pytest.param("ring-pipelined", 3, 2, "forwarded", 1, (0, 1), marks=pytest.mark.broad),
+        pytest.param("ring-pipelined", 9, 3, "last", 1, (4, 5), marks=pytest.mark.full),
+        pytest.param("ring-pipelined", 2, 1, "first", 1, (0, 1), marks=pytest.mark.full),
+        pytest.param("ring-pipelined", 3, 2, "forwarded", 1, (0, 1), marks=pytest.mark.full),
         ("ring-bidir", 9, 3, "first", 4, (4, 3)),
         ("ring-bidir", 8, 3, "forwarded", 3, (4, 2)),
-        ("ring-bidir", 9, 3, "last", 1, (4, 0)),
+        pytest.param("ring-bidir", 9, 3, "last", 1, (4, 0), marks=pytest.mark.full),
         ("ring-bidir-headerless", 8, 3, "first", 4, (4, 3)),
         ("ring-bidir-headerless", 9, 3, "forwarded", 3, (4, 2)),
-        ("ring-bidir-headerless", 9, 3, "last", 1, (4, 0)),
+        pytest.param("ring-bidir-headerless", 9, 3, "last", 1, (4, 0), marks=pytest.mark.full),
     ],
 )
 def test_a_flipped_byte_is_found_wherever_it_goes(
@@ -52,7 +53,11 @@ def test_a_flipped_byte_is_found_wherever_it_goes(
 
 @pytest.mark.parametrize(
     ("what", "wrong", "at", "block", "step"),
-    [("first", {2, 0, 5, 7}, 2, 3, 0), ("forwarded", {1, 6}, 1, 4, 1), ("last", {4}, 4, 3, 3)],
+    [
+        pytest.param("first", {2, 0, 5, 7}, 2, 3, 0, marks=pytest.mark.full),
+        pytest.param("forwarded", {1, 6}, 1, 4, 1, marks=pytest.mark.full),
+        ("last", {4}, 4, 3, 3),
+    ],
 )
 def test_a_flipped_byte_goes_the_way_of_dissemination(
     emucoll: Commands, what: str, wrong: set[int], at: int, block: int, step: int
@@ -101,8 +106,8 @@ def test_at_a_workers_edge(emucoll: Commands, rank: int) -> None:
         (["-np", "4", "--inject", "rank=0:corrupt=last", "--record-bytes", "0"], "no byte to flip"),
     ],
 )
-def test_where_there_is_nothing_to_corrupt(emucoll: Commands, flags: list[str], says: str) -> None:
-    refused = emucoll("run", *flags, "--json")
+def test_corrupting_a_block_that_is_never_sent_is_refused(flags: list[str], says: str) -> None:
+    refused = in_process("run", *flags, "--json")
     assert (refused.exit_code, refused.document["wrong"]) == (2, None)
     assert says in refused.error["what"]
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process
 
 
 @pytest.fixture(scope="module")
@@ -17,7 +18,10 @@ def sweep(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "kept"
 
 
-def test_a_message_more_is_worse(emucoll: Commands, sweep: Path, tmp_path: Path) -> None:
+@pytest.mark.full
+def test_one_more_message_is_reported_as_worse(
+    emucoll: Commands, sweep: Path, tmp_path: Path
+) -> None:
     """One that a user's own formation sends, at every rank."""
     (tmp_path / "chatty.py").write_text(
         "from emucoll.formation.tcpstore import TcpStoreRing\n"
@@ -49,19 +53,19 @@ def test_a_message_more_is_worse(emucoll: Commands, sweep: Path, tmp_path: Path)
     assert "# +  ranks.connections" in text
 
 
-def test_a_run_beside_itself(emucoll: Commands, sweep: Path) -> None:
-    told = emucoll("compare", sweep, sweep, "--json").document
+def test_a_run_does_not_differ_from_itself(sweep: Path) -> None:
+    told = in_process("compare", sweep, sweep, "--json").document
     assert {row["verdict"] for row in told["rows"]} <= {"same", "noise"}
     run = next((sweep / "runs").iterdir())
-    told = emucoll("compare", run, run, "--json")
+    told = in_process("compare", run, run, "--json")
     assert "some were run 1 times" in told.warnings["few-runs"]
 
 
-def test_simulated_once_is_enough(emucoll: Commands, tmp_path: Path) -> None:
+def test_one_simulated_run_decides_a_comparison(tmp_path: Path) -> None:
     """There is no noise in it."""
     flags = "--world", "virtual", "--cluster", "ethernet-64", "--out", tmp_path / "run"
-    assert emucoll("run", "-np", 8, *flags).exit_code == 0
-    told = emucoll("compare", tmp_path / "run", tmp_path / "run", "--json")
+    assert in_process("run", "-np", 8, *flags).exit_code == 0
+    told = in_process("compare", tmp_path / "run", tmp_path / "run", "--json")
     assert {row["verdict"] for row in told.document["rows"]} == {"same"}
     assert "few-runs" not in told.warnings
 
@@ -74,25 +78,23 @@ def test_nothing_in_common(emucoll: Commands, sweep: Path, tmp_path: Path) -> No
     assert "ncclx of 5 ranks" in told.error["evidence"]
 
 
-def test_a_sweep_that_has_not_ended(emucoll: Commands, sweep: Path, tmp_path: Path) -> None:
+def test_an_unfinished_sweep_can_be_compared(sweep: Path, tmp_path: Path) -> None:
     shutil.copytree(sweep, tmp_path / "cut")
     (tmp_path / "cut" / "result.json").unlink()
     for operands in ((sweep, tmp_path / "cut"), (tmp_path / "cut", sweep)):
-        told = emucoll("compare", *operands, "--json")
+        told = in_process("compare", *operands, "--json")
         assert told.exit_code == 2
         assert "cut' is a sweep that has not ended" in told.error["what"]
         assert "--resume ends it" in told.error["evidence"]
 
 
-def test_seconds_of_another_machine_are_left_out(
-    emucoll: Commands, sweep: Path, tmp_path: Path
-) -> None:
+def test_seconds_of_another_machine_are_left_out(sweep: Path, tmp_path: Path) -> None:
     moved = tmp_path / "moved.json"
     text = (sweep / "result.json").read_text()
     moved.write_text(text.replace('"loop": "', '"loop": "another '))
-    told = emucoll("compare", sweep, moved, "--json")
+    told = in_process("compare", sweep, moved, "--json")
     assert "--force compares them" in told.warnings["other-machine"]
     assert "total_s" not in {row["metric"] for row in told.document["rows"]}
     assert "ranks.messages" in {row["metric"] for row in told.document["rows"]}
-    forced = emucoll("compare", sweep, moved, "--force", "--json").document
+    forced = in_process("compare", sweep, moved, "--force", "--json").document
     assert "total_s" in {row["metric"] for row in forced["rows"]}

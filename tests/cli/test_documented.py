@@ -25,6 +25,7 @@ def name_of(page: Path) -> str:
     return str(page.relative_to(CHECKOUT))
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", WITH_QUICK_EXAMPLES, ids=name_of)
 def test_examples_print_what_the_page_shows(page: Path, tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ RUN = ("run", "-np", 17, "--workers", 2, "--json")
 @pytest.mark.parametrize(
     ("formation", "allgather"),
     [
-        pytest.param(*pair, marks=() if pair == ("tcpstore", "ring") else pytest.mark.broad)
+        pytest.param(*pair, marks=() if pair == ("tcpstore", "ring") else pytest.mark.full)
         for pair in product(FORMATIONS, ALLGATHERS)
     ],
 )
@@ -52,6 +52,7 @@ def test_what_python_takes_over(
     assert (gather["driver"], gather["compiled_ranks"]) == (driver, compiled_ranks)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("machine", "says"),
     [
@@ -61,7 +62,7 @@ def test_what_python_takes_over(
         ("import os; os.environ.update(XDG_CACHE_HOME='', HOME='/proc')", "no folder can keep"),
     ],
 )
-def test_a_machine_without_the_engine(
+def test_runs_fall_back_to_python_without_the_compiled_engine(
     emucoll: Commands, tmp_path: Path, machine: str, says: str
 ) -> None:
     site = tmp_path / "site"

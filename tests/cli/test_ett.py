@@ -9,10 +9,8 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-import click
 import pytest
 
-from emucoll.errors import UsageError
 from emucoll.harness.cli.ett import ett, make_ett_spec
 from emucoll.harness.resilience.ett import start_up
 from emucoll.harness.resilience.ett import training_time as engine
@@ -24,6 +22,7 @@ from emucoll.harness.results.codec import decode, to_json
 from emucoll.harness.scaling.project import projection
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from tests.cli.command import CHECKOUT, Commands
+from tests.cli.in_process import in_process, refusal
 
 POINT = {
     *("n", "plan", "isolation", "ett", "low", "high", "first_order", "checkpoint_interval_s"),
@@ -60,8 +59,8 @@ def the_point(*flags: object) -> EttPoint:
 # -- by the real command
 
 
-def test_the_document(emucoll: Commands) -> None:
-    document = emucoll("ett", *LLAMA_10S, "--json").document
+def test_the_json_has_the_keys_of_the_contract() -> None:
+    document = in_process("ett", *LLAMA_10S, "--json").document
     assert document["schema"] == "emucoll.ett/1"
     assert document["kind"] == "projected"
     assert document["seed"] == document["spec"]["seed"] == 1
@@ -77,8 +76,8 @@ def test_the_document(emucoll: Commands) -> None:
     assert {each["change"] for each in point["worth"]} >= {"write-half", "restart-none"}
 
 
-def test_the_table(emucoll: Commands) -> None:
-    ended = emucoll("ett", *LLAMA_10S)
+def test_a_pipe_gets_the_table_of_the_estimate() -> None:
+    ended = in_process("ett", *LLAMA_10S)
     text = ended.out.decode()
     assert (ended.exit_code, ended.err) == (0, "")
     assert max(map(len, text.splitlines())) <= 100
@@ -89,9 +88,9 @@ def test_the_table(emucoll: Commands) -> None:
     assert "GPU-hours saved" in text
 
 
-def test_what_is_kept(emucoll: Commands, tmp_path: Path) -> None:
+def test_out_saves_the_result(tmp_path: Path) -> None:
     out = tmp_path / "kept"
-    ended = emucoll("ett", *LLAMA_10S, "--isolation", 4, "--out", out, "--json")
+    ended = in_process("ett", *LLAMA_10S, "--isolation", 4, "--out", out, "--json")
     assert (out / "result.json").read_bytes() == ended.out
     page = (out / "ett.html").read_text()
     assert page.count("<html") == page.count("</html>") == 1
@@ -109,17 +108,16 @@ def test_what_is_kept(emucoll: Commands, tmp_path: Path) -> None:
         (("-n", "x", "--json"), "'x': expected whole numbers"),
     ],
 )
-def test_a_refusal_is_one_document_too(
-    emucoll: Commands, flags: tuple[object, ...], what: str
-) -> None:
-    ended = emucoll("ett", *flags)
+def test_a_usage_error_prints_a_json_document(flags: tuple[object, ...], what: str) -> None:
+    ended = in_process("ett", *flags)
     assert ended.exit_code == 2
     assert ended.document["schema"] == "emucoll.ett/1"
     assert ended.document["points"] == []
     assert what in ended.error["what"]
 
 
-def test_what_a_plan_takes_is_projected(emucoll: Commands) -> None:
+@pytest.mark.full
+def test_the_start_up_time_of_a_plan_is_projected(emucoll: Commands) -> None:
     few = ("-n", 64, "--failures-per-1000-node-days", 3.79, "--monte-carlo", 0, "--json")
     ended = emucoll("ett", *few, "--plan", "ncclx,nccl-2.22.3", "--cluster", "ethernet-64")
     flags = ("--plan", "ncclx,nccl-2.22.3", "-np", 64, "--cluster", "ethernet-64", "--draws", 0)
@@ -136,10 +134,10 @@ def test_what_a_plan_takes_is_projected(emucoll: Commands) -> None:
     assert 0 < inits[0] - local_s[0] < inits[1] - local_s[1]
 
 
-def test_without_ground_it_does_not_say(emucoll: Commands, tmp_path: Path) -> None:
+def test_without_ground_it_does_not_say(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(OWN_PLAN)
     flags = ("--plan", "mine:PLAN", "--cluster", "ethernet-64")
-    ended = emucoll("ett", "-n", 64, *flags, "--json", cwd=tmp_path)
+    ended = in_process("ett", "-n", 64, *flags, "--json", cwd=tmp_path)
     assert (ended.exit_code, ended.document["ok"]) == (4, False)
     assert "was never checked against a run" in ended.document["error"]["what"]
 
@@ -429,16 +427,6 @@ def test_what_a_plan_takes_comes_from_one_place(monkeypatch: pytest.MonkeyPatch)
 # -- refusals
 
 
-def refusal(*flags: object) -> str:
-    try:
-        asked(*flags)
-    except click.ClickException as error:
-        return error.format_message()
-    except UsageError as error:
-        return str(error)
-    raise AssertionError(f"{flags} are taken")
-
-
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
@@ -493,19 +481,20 @@ def refusal(*flags: object) -> str:
     ],
 )
 def test_what_is_refused(flags: tuple[object, ...], says: str) -> None:
-    assert says in refusal(*flags)
+    assert says in refusal("ett", *flags)
 
 
-def test_a_place_that_cannot_be_written_is_told_before_anything_is_calculated(
-    emucoll: Commands, tmp_path: Path
+def test_an_unwritable_out_is_refused_before_the_calculation(
+    tmp_path: Path,
 ) -> None:
     (tmp_path / "file").touch()
-    ended = emucoll("ett", *LLAMA, "--out", tmp_path / "file", "--json")
+    ended = in_process("ett", *LLAMA, "--out", tmp_path / "file", "--json")
     assert ended.exit_code == 2
     assert "cannot write results to" in ended.error["what"]
 
 
-def test_without_plotly_the_numbers_still_come_and_the_picture_says_what_is_missing(
+@pytest.mark.ci
+def test_without_plotly_the_result_is_saved_without_its_chart(
     emucoll: Commands, tmp_path: Path
 ) -> None:
     (tmp_path / "plotly.py").write_text("raise ImportError('no plotly')")
@@ -516,21 +505,19 @@ def test_without_plotly_the_numbers_still_come_and_the_picture_says_what_is_miss
     assert "pip install plotly" in ended.error["what"]
 
 
-def test_what_a_job_measured_takes_the_place_of_assumptions(
-    emucoll: Commands, tmp_path: Path
-) -> None:
+def test_measured_costs_replace_assumptions(tmp_path: Path) -> None:
     """And a folder that has no such job is refused."""
     job = "--replicas 4 --ranks-per-replica 2 --steps 30 --step-time 1s --heartbeat-timeout 5s"
     fault = "--world virtual --inject replica=1:kill@5s,back=10s"
-    ran = emucoll("ft", "run", *job.split(), *fault.split(), "--out", tmp_path / "job", "--json")
+    ran = in_process("ft", "run", *job.split(), *fault.split(), "--out", tmp_path / "job", "--json")
     [failure] = ran.document["failures"]
     flags = ("-n", 4096, "--failures-per-1000-node-days", 6.5, "--monte-carlo", 0, "--json")
-    told = emucoll("ett", *flags, "--recovery", tmp_path / "job").document
+    told = in_process("ett", *flags, "--recovery", tmp_path / "job").document
     inputs = {each["name"]: each for each in told["inputs"]}
     assert inputs["isolation.stall"]["value"] == failure["stall_s"]
     assert inputs["recovery.restart"]["value"] == failure["out_s"]
     assert inputs["replicas"]["origin"] == "measured"
     assert told["points"][0]["isolation"] == 4
-    refused = emucoll("ett", *flags, "--recovery", tmp_path / "nothing")
+    refused = in_process("ett", *flags, "--recovery", tmp_path / "nothing")
     assert refused.exit_code == 2
     assert "emucoll ft run --out writes it" in refused.error["what"]

@@ -9,6 +9,7 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.cli.export import choose_format, export
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process
 from tests.unit.report.html.traces import Loaded
 
 
@@ -22,26 +23,27 @@ def kept(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "run"
 
 
-def test_a_schedule_on_stdout_and_in_a_file(emucoll: Commands, tmp_path: Path) -> None:
+def test_a_schedule_is_written_to_stdout_or_a_file(tmp_path: Path) -> None:
     flags = ("--goal", "-np", 8, "--allgather", "ring-bidir")
-    shown = emucoll("export", *flags)
+    shown = in_process("export", *flags)
     assert (shown.exit_code, shown.err) == (0, "")
     assert shown.out.startswith(b"num_ranks 8\n\nrank 0 {\nl1: send 4b to 1 tag 1\n")
-    document = emucoll("export", *flags, "--out", tmp_path / "ring.goal", "--json").document
+    document = in_process("export", *flags, "--out", tmp_path / "ring.goal", "--json").document
     assert (tmp_path / "ring.goal").read_bytes() == shown.out
     assert document["schema"] == "emucoll.export/1"
     assert (document["messages"], document["bytes"]) == (8 * 14, 8 * 7 * (4 + 120))
     assert shown.out.count(b": send ") == document["messages"]
 
 
-def test_a_run_for_perfetto(emucoll: Commands, kept: Path, tmp_path: Path) -> None:
+def test_a_run_is_exported_for_perfetto(kept: Path, tmp_path: Path) -> None:
     flags = ("--perfetto", tmp_path / "new" / "all.pftrace", "--from", kept)
-    document = emucoll("export", *flags, "--ranks", "0-23", "--json").document
+    document = in_process("export", *flags, "--ranks", "0-23", "--json").document
     assert (document["form"], document["kind"], document["nranks"]) == ("perfetto", "measured", 24)
     assert document["spec"]["formation"] == "nccl-root"
     assert [each["rank"] for each in document["ranks"]] == list(range(24))
     trace = Loaded((tmp_path / "new" / "all.pftrace").read_bytes())
-    totals = np.load(kept / "ranks.npz")["total"]
+    with np.load(kept / "ranks.npz") as ranks:
+        totals = ranks["total"]
     slowest = trace.named(document["ranks"][totals.argmax()]["name"])
     assert "slowest" in slowest.name
     for each in document["ranks"]:
@@ -51,7 +53,8 @@ def test_a_run_for_perfetto(emucoll: Commands, kept: Path, tmp_path: Path) -> No
         [waiting] = [one for one in slices if one.name == "bootstrap.recv"]
         assert waiting.parent is whole
         assert waiting.details["peer"] == (each["rank"] + 1) % 24
-    series = np.load(kept / "recording.npz")
+    with np.load(kept / "recording.npz") as recording:
+        series = dict(recording)
     accepted = series["series.root.connections"]
     rates = trace.children("root")["connections"].values
     assert list(document["counters"]) == ["root", "worker 0", "worker 1"]
@@ -64,9 +67,9 @@ def test_a_run_for_perfetto(emucoll: Commands, kept: Path, tmp_path: Path) -> No
     assert sum(last) == pytest.approx(accepted[-1] - accepted[-len(rates)], rel=1e-3)
 
 
-def test_ranks_worth_a_look(emucoll: Commands, kept: Path, tmp_path: Path) -> None:
+def test_notable_ranks_are_selected_for_a_trace(kept: Path, tmp_path: Path) -> None:
     file = tmp_path / "some.pftrace"
-    shown = emucoll("export", "--perfetto", file, "--from", kept)
+    shown = in_process("export", "--perfetto", file, "--from", kept)
     assert (shown.exit_code, shown.err) == (0, "")
     lines = shown.out.decode().splitlines()
     named = [line.rpartition(":")[0] for line in lines if line.startswith("rank ")]
@@ -74,7 +77,7 @@ def test_ranks_worth_a_look(emucoll: Commands, kept: Path, tmp_path: Path) -> No
     assert [each.name for each in threads] == ["run (measured)", *named, "root 0"]
     for note in ("slowest", "median", "fastest", "leader of host 2"):
         assert sum(note in name for name in named) == 1
-    again = emucoll("export", "--perfetto", tmp_path / "again", "--from", kept)
+    again = in_process("export", "--perfetto", tmp_path / "again", "--from", kept)
     assert again.exit_code == 0
     assert (tmp_path / "again").read_bytes() == file.read_bytes()
 
@@ -106,25 +109,27 @@ def test_flags_that_do_not_go_together(flags: tuple[str, ...], says: str) -> Non
         (("--goal", "-np", 8, "--out", "/none/x"), "--out /none/x: No such file"),
     ],
 )
-def test_what_cannot_be_exported(emucoll: Commands, flags: tuple[object, ...], says: str) -> None:
-    refused = emucoll("export", *flags)
+def test_invalid_exports_are_refused(flags: tuple[object, ...], says: str) -> None:
+    refused = in_process("export", *flags)
     assert (refused.exit_code, refused.out) == (2, b"")
     assert says in " ".join(refused.err.split())
 
 
-def test_a_schedule_and_a_document_do_not_share_stdout(emucoll: Commands) -> None:
-    assert "both want stdout" in emucoll("export", "--goal", "-np", 2, "--json").error["what"]
+def test_a_schedule_and_a_document_do_not_share_stdout() -> None:
+    assert "both want stdout" in in_process("export", "--goal", "-np", 2, "--json").error["what"]
 
 
-def test_ranks_and_places_that_are_none(emucoll: Commands, kept: Path, tmp_path: Path) -> None:
+def test_invalid_ranks_and_paths_are_refused(kept: Path, tmp_path: Path) -> None:
     file = tmp_path / "trace"
-    error = emucoll("export", "--perfetto", file, "--from", kept, "--ranks", "0,24", "--json").error
+    error = in_process(
+        "export", "--perfetto", file, "--from", kept, "--ranks", "0,24", "--json"
+    ).error
     assert error["what"] == "--ranks: there is no rank 24, expected 0 to 23"
     assert not file.exists()
     within = kept / "result.json" / "trace"
-    error = emucoll("export", "--perfetto", within, "--from", kept, "--json").error
+    error = in_process("export", "--perfetto", within, "--from", kept, "--json").error
     assert "choose another place with --perfetto" in error["what"]
-    error = emucoll("export", "--perfetto", tmp_path, "--from", kept, "--json").error
+    error = in_process("export", "--perfetto", tmp_path, "--from", kept, "--json").error
     assert "it is a folder" in error["what"]
-    error = emucoll("export", "--perfetto", file, "--from", tmp_path, "--json").error
+    error = in_process("export", "--perfetto", file, "--from", tmp_path, "--json").error
     assert "expected the directory that emucoll run --out wrote" in error["what"]

@@ -14,7 +14,7 @@ import pytest
 
 from emucoll.wire.nccl import DEFAULT_COMM_MAGIC, UniqueId
 from tests.cli.command import Commands, Running
-from tests.cli.refusals import refusal
+from tests.cli.in_process import in_process, refusal
 from tests.servers import serve_root, serve_store
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "external_rank.py"
@@ -46,8 +46,11 @@ def wait_for(running: Running, path: Path) -> dict[str, Any]:
     return rendezvous
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("formation", ["nccl-root", "nccl-root-2.22", "nccl-multiroot"])
-def test_a_rank_of_another_program(emucoll: Commands, tmp_path: Path, formation: str) -> None:
+def test_a_rank_of_another_program_joins_the_ring(
+    emucoll: Commands, tmp_path: Path, formation: str
+) -> None:
     out = tmp_path / "out"
     flags = ("--formation", formation, "--external-ranks", 3, "--out", out, "--workers", 2)
     with emucoll.start("run", "-np", 8, *flags, *RING) as running:
@@ -64,7 +67,8 @@ def test_a_rank_of_another_program(emucoll: Commands, tmp_path: Path, formation:
     assert sum(means) == pytest.approx(document["mean_total_s"])
 
 
-def test_four_ranks_among_1020(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.full
+def test_four_external_ranks_join_1020_emulated_ones(emucoll: Commands, tmp_path: Path) -> None:
     """They find id and environment on stderr and in the rendezvous."""
     out = tmp_path / "out"
     flags = ("--formation", "nccl-root", "--external-ranks", "0-3", "--out", out, "--steps", 20)
@@ -118,14 +122,16 @@ def test_a_record_that_changes_on_its_way_is_found(emucoll: Commands, tmp_path: 
         assert {wrong["block"] for wrong in ended.document["wrong_blocks"]} == {3}
 
 
-def test_one_that_never_comes(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_a_missing_external_rank_is_named(emucoll: Commands) -> None:
     flags = ("--formation", "nccl-root", "--external-ranks", 3, "--deadline", "10s")
     ended = emucoll("run", "-np", 8, *flags, *RING)
     assert (ended.error["rank"], ended.error["phase"]) == (3, "external")
     assert "its program has not connected" in ended.error["cause"]
 
 
-def test_one_with_a_wrong_magic(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.ci
+def test_an_external_rank_with_a_wrong_magic_is_named(emucoll: Commands, tmp_path: Path) -> None:
     """It is a stranger: dropped, and the rank has not come."""
     out = tmp_path / "out"
     flags = ("--formation", "nccl-root", "--external-ranks", 3, "--out", out, "--deadline", "10s")
@@ -175,7 +181,7 @@ def test_a_rank_taken_twice(emucoll: Commands, tmp_path: Path) -> None:
     ],
 )
 def test_what_cannot_be_external(flags: str, why: str) -> None:
-    assert why in refusal("-np", 8, *flags.split())
+    assert why in refusal("run", "-np", 8, *flags.split())
 
 
 # -- servers
@@ -216,15 +222,16 @@ def test_a_root_that_runs_already(emucoll: Commands, tmp_path: Path, given: str)
     assert document["servers"] == {"root": f"at {address}"}
 
 
-def test_nobody_at_that_address(emucoll: Commands) -> None:
+def test_an_unreachable_external_server_is_reported() -> None:
     with serve_store() as (address, _):
         pass
-    ended = emucoll("run", "-np", 2, "--store", address, "--json")
+    ended = in_process("run", "-np", 2, "--store", address, "--json")
     assert ended.exit_code == 2
     assert f"--store {address}: nobody listens there" in ended.error["what"]
 
 
-def test_one_that_stands_there_and_says_nothing(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_a_silent_external_rank_is_named(emucoll: Commands) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         ended = emucoll("run", "-np", 2, "--store", address, "--deadline", "10s", "--json")

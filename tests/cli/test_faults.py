@@ -73,8 +73,9 @@ def test_a_server_that_is_killed(emucoll: Commands, formation: str, server: str)
     assert (ended.error["peer"], ended.error["phase"]) == (server, "forming")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("victim", ["worker 0", "root"])
-def test_killed_from_outside_while_the_ring_forms(emucoll: Commands, victim: str) -> None:
+def test_a_process_killed_during_the_formation_is_named(emucoll: Commands, victim: str) -> None:
     with emucoll.start("run", *LONG_FORMATION, "--json") as running:
         running.until(lambda: forming(running))
         send(running.pids()[victim], signal.SIGKILL)
@@ -86,8 +87,9 @@ def test_killed_from_outside_while_the_ring_forms(emucoll: Commands, victim: str
     assert "kernel log" in ended.error["next"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("victim", ["worker 1", "store"])
-def test_killed_from_outside_in_the_allgather(
+def test_a_process_killed_during_the_allgather_is_named(
     emucoll: Commands, tmp_path: Path, victim: str
 ) -> None:
     out = tmp_path / "kept"
@@ -101,7 +103,8 @@ def test_killed_from_outside_in_the_allgather(
     assert (out / "result.json").read_bytes() == ended.out
 
 
-def test_a_server_killed_before_it_has_reported(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_a_server_killed_before_its_report_ends_the_run(emucoll: Commands) -> None:
     """Nobody waits for it till the deadline."""
     with emucoll.start("run", *LONG_ALLGATHER, "--steps", 200, "--json") as running:
         running.until(lambda: gathering(running))
@@ -127,16 +130,19 @@ def test_killed_while_the_processes_start(emucoll: Commands) -> None:
 # -- the deadline
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("formation", "phase", "rank"),
     [
-        ("tcpstore", "bootstrap.get_key", 5),
+        pytest.param("tcpstore", "bootstrap.get_key", 5, marks=pytest.mark.full),
         ("nccl-root", "bootstrap.recv", 5),
-        ("nccl-multiroot", "bootstrap.recv", 5),
+        pytest.param("nccl-multiroot", "bootstrap.recv", 5, marks=pytest.mark.full),
         ("tcpstore", "bootstrap.get_key", 0),
     ],
 )
-def test_a_rank_that_never_starts(emucoll: Commands, formation: str, phase: str, rank: int) -> None:
+def test_a_rank_that_never_starts_is_named_with_its_waiters(
+    emucoll: Commands, formation: str, phase: str, rank: int
+) -> None:
     n = 12
     flags = ("-np", n, "--formation", formation, "--workers", 2, "--deadline", "10s")
     ended = emucoll("run", *flags, "--inject", f"rank={rank}:never-start", "--json")
@@ -161,7 +167,8 @@ def test_a_rank_that_never_starts(emucoll: Commands, formation: str, phase: str,
     assert len(error["waiting"]) == n - 1
 
 
-def test_a_rank_that_never_starts_keeps_all_from_a_root_that_collects(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_a_missing_rank_is_named_when_the_root_waits_for_all(emucoll: Commands) -> None:
     flags = ("-np", 12, "--formation", "nccl-root-2.22", "--workers", 2, "--deadline", "10s")
     ended = emucoll("run", *flags, "--inject", "rank=5:never-start", "--json")
     error = ended.error
@@ -174,7 +181,8 @@ def test_a_rank_that_never_starts_keeps_all_from_a_root_that_collects(emucoll: C
     assert len(error["waiting"]) == 11
 
 
-def test_a_root_that_has_collected_all_and_answers_nobody(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_a_stopped_root_is_named_at_the_deadline(emucoll: Commands) -> None:
     """It stands still while the ranks check in: the kernel takes what they say. Meanwhile nothing
     moves, and a line of progress comes each five seconds all the same.
     """
@@ -190,7 +198,8 @@ def test_a_root_that_has_collected_all_and_answers_nobody(emucoll: Commands) -> 
     assert ended.err.count("bootstrap.recv 500") >= 1
 
 
-def test_the_only_rank_never_starts(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_the_only_rank_is_named_when_it_never_starts(emucoll: Commands) -> None:
     flags = ("-np", 1, "--deadline", "10s", "--inject", "rank=0:never-start")
     ended = emucoll("run", *flags)
     assert ended.exit_code == 3
@@ -215,6 +224,7 @@ def test_a_killed_controller_takes_its_processes_along(emucoll: Commands) -> Non
         running.nothing_left(within_s=10)
 
 
+@pytest.mark.ci
 def test_a_controller_killed_at_once_takes_its_processes_along(emucoll: Commands) -> None:
     """They have not reached it yet, and never will."""
     with emucoll.start("run", "-np", 8, "--workers", 4) as running:

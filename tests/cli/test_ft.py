@@ -4,31 +4,14 @@ import json
 import signal
 from pathlib import Path
 
-import click
 import pytest
 
-from emucoll.errors import UsageError
-from emucoll.harness.cli.ft import run
-from emucoll.harness.resilience.ft.spec import expand_choices
 from tests.cli.command import Commands, send
-from tests.cli.refusals import NOT_IN_A_SPEC
+from tests.cli.in_process import in_process, refusal
 
 SMALL = ("--replicas", 3, "--ranks-per-replica", 2, "--step-time", "50ms")
 QUICK = ("--heartbeat-timeout", "300ms", "--collective-timeout", "5s")
 VIRTUAL = ("--world", "virtual")
-
-
-def refusal(*flags: object) -> str:
-    """What `emucoll ft run` says to flags that it refuses; fails if it takes them."""
-    try:
-        options = run.make_context("run", [*map(str, flags)]).params
-        others = NOT_IN_A_SPEC | {"leave", "gpus", "failures_per_1000_node_days"}
-        expand_choices({name: options[name] for name in options.keys() - others})
-    except click.ClickException as error:
-        return error.format_message()
-    except UsageError as error:
-        return str(error)
-    raise AssertionError(f"{flags} are taken")
 
 
 @pytest.mark.parametrize(
@@ -53,21 +36,19 @@ def refusal(*flags: object) -> str:
     ],
 )
 def test_what_cannot_be_is_refused(flags: tuple[object, ...], says: str) -> None:
-    assert says in refusal(*SMALL, "--steps", 3, *flags)
+    assert says in refusal("ft", "run", *SMALL, "--steps", 3, *flags)
 
 
 @pytest.mark.parametrize(
     ("command", "schema"), [("run", "ft"), ("fuzz", "ft-fuzz"), ("torchft", "ft-coordinator")]
 )
-def test_each_command_fails_with_its_own_document(
-    emucoll: Commands, command: str, schema: str
-) -> None:
-    refused = emucoll("ft", command, "--jsn", "--json")
+def test_each_command_fails_with_its_own_document(command: str, schema: str) -> None:
+    refused = in_process("ft", command, "--jsn", "--json")
     assert (refused.exit_code, refused.document["schema"]) == (2, f"emucoll.{schema}/1")
 
 
-def test_a_path_without_a_lighthouse_is_refused(emucoll: Commands, tmp_path: Path) -> None:
-    refused = emucoll("ft", "run", *SMALL, "--steps", 3, "--coordinator", f"torchft:{tmp_path}")
+def test_a_path_without_a_lighthouse_is_refused(tmp_path: Path) -> None:
+    refused = in_process("ft", "run", *SMALL, "--steps", 3, "--coordinator", f"torchft:{tmp_path}")
     assert refused.exit_code == 2
     assert str(tmp_path) in refused.err.replace("\n", "")
 
@@ -87,38 +68,38 @@ def test_a_replica_is_killed_and_returns(emucoll: Commands, tmp_path: Path) -> N
     assert json.loads((out / "result.json").read_bytes()) == result
 
 
-def test_a_job_that_loses_everybody_needs_a_checkpoint(emucoll: Commands) -> None:
+def test_a_job_that_loses_everybody_needs_a_checkpoint() -> None:
     kills = [
         word
         for replica in range(3)
         for word in ("--inject", f"replica={replica}:kill@step7,back=100ms")
     ]
     job = (*SMALL, *QUICK, "--steps", 12, *kills, *VIRTUAL)
-    lost = emucoll("ft", "run", *job, "--json")
+    lost = in_process("ft", "run", *job, "--json")
     assert lost.exit_code == 3
     assert lost.error["what"]
-    kept = emucoll("ft", "run", *job, "--checkpoint-every", 5, "--json").document
+    kept = in_process("ft", "run", *job, "--checkpoint-every", 5, "--json").document
     [restore] = kept["restores"]
     assert (restore["to_step"], restore["lost_steps"]) == (5, 2)
     assert kept["steps"] == 12
 
 
-def test_replicas_that_train_apart_are_named(emucoll: Commands) -> None:
+def test_replicas_that_train_apart_are_named() -> None:
     late = "ranks:2=170ms,3=170ms,4=170ms"
     job = (
         *("--replicas", 5, "--ranks-per-replica", 2, "--min-replicas", 2, "--steps", 12),
         *("--step-time", "300ms", "--join-timeout", "30ms", "--start-skew", late, *VIRTUAL),
     )
-    apart = emucoll("ft", "run", *job)
+    apart = in_process("ft", "run", *job)
     assert apart.exit_code == 1
     assert b"trained together from different states" in apart.out
-    together = emucoll("ft", "run", *job, "--join-timeout", "1s", "--json")
+    together = in_process("ft", "run", *job, "--join-timeout", "1s", "--json")
     assert together.document["divergence"] is None
 
 
-def test_a_fault_that_never_came_is_told(emucoll: Commands) -> None:
+def test_a_fault_that_never_happened_is_reported() -> None:
     late = ("--inject", "replica=1:kill@step20", "--inject", "replica=2:kill@1h")
-    warnings = emucoll("ft", "run", *SMALL, "--steps", 5, *late, *VIRTUAL, "--json").warnings
+    warnings = in_process("ft", "run", *SMALL, "--steps", 5, *late, *VIRTUAL, "--json").warnings
     assert "replica 1, 2;" in warnings["fault-missed"]
 
 
@@ -137,13 +118,13 @@ def test_a_closed_terminal_leaves_no_checkpoint(emucoll: Commands, tmp_path: Pat
     assert not any(tmp_path.rglob("checkpoint.npz"))
 
 
-def test_lists_are_played_one_by_one(emucoll: Commands) -> None:
+def test_each_value_of_a_list_is_simulated() -> None:
     job = (
         *("--replicas", "4,8", "--spares", "0,1", "--ranks-per-replica", 2, "--steps", 14),
         *("--step-time", "20s", "--heartbeat-timeout", "5s", "--collective-timeout", "600s"),
         *("--inject", "replica=1:kill@50s,back=60s", "--gpus", 98_304, *VIRTUAL),
     )
-    result = emucoll("ft", "run", *job, "--json").document
+    result = in_process("ft", "run", *job, "--json").document
     choices = [(row["replicas"], row["spares"]) for row in result["rows"]]
     assert choices == [(4, 0), (4, 1), (8, 0), (8, 1)]
     assert all(0 < row["ett"] < 1 and row["states_equal"] for row in result["rows"])
@@ -161,8 +142,8 @@ def test_lists_are_played_one_by_one(emucoll: Commands) -> None:
     "cost",
     [("--failures-per-1000-node-days", 0), ("--failures-per-1000-node-days", "nan"), ("--gpus", 0)],
 )
-def test_costs_that_cannot_be_are_refused(emucoll: Commands, cost: tuple[str, object]) -> None:
-    refused = emucoll("ft", "run", *SMALL, "--steps", 3, "--spares", "0,1", *cost, *VIRTUAL)
+def test_impossible_costs_are_refused(cost: tuple[str, object]) -> None:
+    refused = in_process("ft", "run", *SMALL, "--steps", 3, "--spares", "0,1", *cost, *VIRTUAL)
     assert refused.exit_code == 2
     assert cost[0] in refused.err
     assert f"{cost[1]}" in refused.err
@@ -170,20 +151,20 @@ def test_costs_that_cannot_be_are_refused(emucoll: Commands, cost: tuple[str, ob
 
 
 @pytest.mark.parametrize("flag", ["--failures-per-1000-node-days", "--gpus"])
-def test_costs_of_one_choice_are_refused_rather_than_ignored(emucoll: Commands, flag: str) -> None:
-    refused = emucoll("ft", "run", *SMALL, "--steps", 3, flag, 0)
+def test_costs_of_one_choice_are_refused_rather_than_ignored(flag: str) -> None:
+    refused = in_process("ft", "run", *SMALL, "--steps", 3, flag, 0)
     assert refused.exit_code == 2
     assert f"{flag} 0 is for several choices" in refused.err
 
 
-def test_who_returns_initializes_by_a_plan(emucoll: Commands) -> None:
+def test_a_returning_replica_initializes_by_a_plan() -> None:
     """And takes longer for it, by as much as `emucoll project` says."""
     job = (
         *("--replicas", 2, "--ranks-per-replica", 64, "--steps", 4, "--step-time", "20s"),
         *("--gradient-elements", 3, "--inject", "replica=1:kill@30s,back=5s", *VIRTUAL),
     )
     bare, planned = (
-        emucoll("ft", "run", *job, *flags, "--json").document
+        in_process("ft", "run", *job, *flags, "--json").document
         for flags in ((), ("--plan", "nccl-2.28.9"))
     )
     took_s = planned["spec"]["init_s"]
@@ -192,7 +173,7 @@ def test_who_returns_initializes_by_a_plan(emucoll: Commands) -> None:
     assert later_s == pytest.approx(took_s, rel=0.01)
 
 
-def test_a_state_that_crosses_the_wrong_network(emucoll: Commands) -> None:
+def test_a_state_that_crosses_the_wrong_network() -> None:
     """torchft issue 329: of 948 s from the fault to the recovery, 800 s went into a state that took
     the Ethernet.
     """
@@ -201,14 +182,15 @@ def test_a_state_that_crosses_the_wrong_network(emucoll: Commands) -> None:
         *("--step-time", "20s", "--collective-timeout", "1000s", "--init", "120s"),
         *("--inject", "replica=1:kill@30s,back=10s", "--state-size", "100GB", *VIRTUAL),
     )
-    slow = emucoll("ft", "run", *job, "--heal-bandwidth", "125MB/s", "--json").document
+    slow = in_process("ft", "run", *job, "--heal-bandwidth", "125MB/s", "--json").document
     [failure] = slow["failures"]
     assert failure["parts"]["heal"] == pytest.approx(800, rel=0.01)
     assert failure["out_s"] == pytest.approx(948, rel=0.03)
-    fast = emucoll("ft", "run", *job, "--heal-bandwidth", "5GB/s", "--json").document
+    fast = in_process("ft", "run", *job, "--heal-bandwidth", "5GB/s", "--json").document
     assert fast["failures"][0]["parts"]["heal"] == pytest.approx(20, rel=0.05)
 
 
+@pytest.mark.full
 def test_what_isolation_is_worth_at_98304_gpus(emucoll: Commands, tmp_path: Path) -> None:
     """FT-HSDP (arXiv 2602.00277): with a failure every 18 minutes 44 % of the time trains, and with
     12 replicas 80 %. That is for a stall of 180 s and a replica that is out for 600 s.

@@ -29,6 +29,7 @@ def test_a_failing_policy_is_a_violation(emucoll: Commands, name: str) -> None:
     assert place_of_mistake(name) in violation["what"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("name", "seeds"), [("loops", 1000), ("sleeps", 1)])
 def test_a_policy_that_does_not_return_ends_the_fuzzing(
     emucoll: Commands, name: str, seeds: int
@@ -40,13 +41,15 @@ def test_a_policy_that_does_not_return_ends_the_fuzzing(
     assert place_of_mistake(name) in violation["what"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["exits", "loops"])
-def test_over_sockets_the_line_is_named_too(emucoll: Commands, name: str) -> None:
+def test_a_failing_policys_line_is_named_over_sockets(emucoll: Commands, name: str) -> None:
     failed = emucoll("ft", "run", *JOB, *policy(name), "--json")
     assert failed.exit_code == 3
     assert place_of_mistake(name) in failed.error["what"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "command",
     [("fuzz", "--seeds", 1), ("run", *JOB, "--world", "virtual", "--spares", "0,1")],

@@ -13,10 +13,15 @@ from emucoll.harness.scaling.gallery.scenarios import Timing
 from emucoll.harness.scaling.gallery.schema import GallerySpec, Point
 from emucoll.harness.scaling.gallery.stories import STORIES
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process, refusal
 
 
-def test_the_list(emucoll: Commands) -> None:
-    stories = emucoll("gallery", "--json").document["stories"]
+def test_an_empty_out_is_refused() -> None:
+    assert "--out is empty" in refusal("gallery", "elastic", "--out", "")
+
+
+def test_the_stories_are_listed() -> None:
+    stories = in_process("gallery", "--json").document["stories"]
     assert sum(bool(each["published"]) for each in stories) >= 8
     assert all(each["mechanism"].count(". ") == 1 and not each["own"] for each in stories)
     # Every replay was written with its story's published times known.
@@ -32,7 +37,7 @@ def test_each_change_helps(name: str) -> None:
     assert point.before_s > 1.05 * point.after_s > 0
 
 
-@pytest.mark.scale
+@pytest.mark.full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", STORIES)
 def test_each_story_whole_and_varied(name: str, emucoll: Commands) -> None:
@@ -41,8 +46,8 @@ def test_each_story_whole_and_varied(name: str, emucoll: Commands) -> None:
             assert running.end(within_s=400).document["ok"]
 
 
-def test_a_story_with_its_picture(emucoll: Commands, tmp_path: Path) -> None:
-    ended = emucoll("gallery", "Open_MPI", "--out", tmp_path / "story")
+def test_a_story_is_saved_with_its_chart(tmp_path: Path) -> None:
+    ended = in_process("gallery", "Open_MPI", "--out", tmp_path / "story")
     rows = [line.split() for line in ended.out.decode().splitlines() if not line.startswith("#")]
     published, own, low, high = map(float, rows[0][3:7])
     assert (published, low < own < high) == (0.18, True)
@@ -83,16 +88,16 @@ def test_a_story_too_large_for_the_machine() -> None:
         ("run -np 98304 --plan pytorch --groups tp=8,dp=* --group-barrier on", "emucoll project"),
     ],
 )
-def test_refusals(words: str, why: str, emucoll: Commands) -> None:
-    ended = emucoll(*words.split(), "--json")
+def test_invalid_options_are_refused(words: str, why: str) -> None:
+    ended = in_process(*words.split(), "--json")
     assert ended.exit_code == 2
     assert why in ended.error["what"]
 
 
-def test_a_projection_names_the_dominant_kind_and_the_laws(emucoll: Commands) -> None:
+def test_a_projection_names_the_dominant_kind_and_the_laws() -> None:
     words = "--plan pytorch-2.15 -np 256 --groups tp=2,dp=128 --group-barrier on --draws 0 --json"
     words += " --no-advice"
-    (plan,) = emucoll("project", "--cluster", "h100-roce-16k", *words.split()).document["plans"]
+    (plan,) = in_process("project", "--cluster", "h100-roce-16k", *words.split()).document["plans"]
     many, few = (each["laws"] for each in plan["groups"])
     assert (plan["dominant_kind"], plan["group_init"]) == ("tp", "new_group")
     assert (many["requests"], few["requests"], many["descriptors"]) == ("n²", "n", "n")

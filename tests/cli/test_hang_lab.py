@@ -11,6 +11,7 @@ import pytest
 from emucoll.harness.diagnosis.lab.schema import LabResult
 from emucoll.harness.diagnosis.lab.torchrun_plans import sample_plan
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process
 
 RUN = "run -np 24 --plan pytorch-2.15 --world virtual --cluster ethernet-64"
 
@@ -45,31 +46,31 @@ def test_what_a_run_leaves_is_diagnosed(
     )
 
 
-def test_a_good_day_beside_a_bad_one(emucoll: Commands, tmp_path: Path) -> None:
+def test_a_good_day_beside_a_bad_one(tmp_path: Path) -> None:
     good, bad = tmp_path / "good", tmp_path / "bad"
-    emucoll(*RUN.split(), "--leave", good)
-    emucoll(*RUN.split(), "--leave", bad, "--start-skew", "ranks:9=5s")
-    found = emucoll("compare", good, bad, "--json").document
+    in_process(*RUN.split(), "--leave", good)
+    in_process(*RUN.split(), "--leave", bad, "--start-skew", "ranks:9=5s")
+    found = in_process("compare", good, bad, "--json").document
     verdicts = {row["metric"]: row["verdict"] for row in found["rows"]}
     assert (verdicts["bootstrap"], verdicts["allgathers"]) == ("worse", "same")
     assert [each["rank"] for each in found["ranks"] if each["candidate_s"] < 1] == [9]
     assert found["troubles"][0]["what"].startswith("in the candidate, ")
     of_one_job = sorted((good / "logs").iterdir())[:2]
-    assert emucoll("compare", *of_one_job, "--json").document["ranks"] == []
-    assert "is not empty" in emucoll(*RUN.split(), "--leave", good, "--json").error["what"]
+    assert in_process("compare", *of_one_job, "--json").document["ranks"] == []
+    assert "is not empty" in in_process(*RUN.split(), "--leave", good, "--json").error["what"]
 
 
-def test_text_stays_text(emucoll: Commands, tmp_path: Path) -> None:
+def test_text_stays_text(tmp_path: Path) -> None:
     log, page, markdown = (tmp_path / name for name in ("log", "page.html", "page.md"))
     log.write_text("wait timeout after 5ms, keys: <u id=x>[a](b)\x1b[2J\n")
-    ended = emucoll("diagnose", log, "--html", page, "--markdown", markdown)
+    ended = in_process("diagnose", log, "--html", page, "--markdown", markdown)
     assert b"<u id=x>[a](b)\\x1b[2J" in b" ".join(ended.out.split())
     assert "&lt;u id=x&gt;" in page.read_text() and "<u id=x>" not in page.read_text()
     assert not set("<[\x1b") & set(markdown.read_text())
 
 
-def test_a_folder_of_something_else(emucoll: Commands, repository: Path) -> None:
-    ended = emucoll("diagnose", repository / "profiles" / "clusters", "--json")
+def test_a_folder_without_job_files_is_refused(repository: Path) -> None:
+    ended = in_process("diagnose", repository / "profiles" / "clusters", "--json")
     assert (ended.exit_code, {each["kind"] for each in ended.document["read"]}) == (2, {"other"})
     assert "TORCH_FR_BUFFER_SIZE" in ended.error["next"]
 
@@ -131,10 +132,10 @@ def test_real_and_scripted_scores_are_apart(emucoll: Commands, tmp_path: Path) -
         ("--kept broken", "answer.json"),
     ],
 )
-def test_bad_lab_options(words: str, cause: str, emucoll: Commands, tmp_path: Path) -> None:
+def test_invalid_lab_options_are_refused(words: str, cause: str, tmp_path: Path) -> None:
     (tmp_path / "broken" / "whole-1").mkdir(parents=True)
     (tmp_path / "broken" / "whole-1" / "answer.json").write_text("{")
-    ended = emucoll("lab", *words.split(), "--json", cwd=tmp_path)
+    ended = in_process("lab", *words.split(), "--json", cwd=tmp_path)
     assert ended.exit_code == 2 and cause in ended.error["what"]
 
 
@@ -163,8 +164,8 @@ def test_real_jobs_vary_the_culprits_position() -> None:
     assert {plan.hosts for plan in plans} == {1, 2}
 
 
-def test_a_report_does_not_replace_a_log(emucoll: Commands, tmp_path: Path) -> None:
+def test_a_report_does_not_replace_a_log(tmp_path: Path) -> None:
     log, text = tmp_path / "job.log", "[rank1]: KeyError: 1\n"
     log.write_text(text)
-    assert emucoll("diagnose", tmp_path, "--markdown", log).exit_code == 2
+    assert in_process("diagnose", tmp_path, "--markdown", log).exit_code == 2
     assert log.read_text() == text

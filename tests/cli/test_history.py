@@ -27,7 +27,8 @@ def commit(folder: Path, source: str, subject: str) -> str:
     return printed.strip()
 
 
-def test_a_metric_over_the_algorithms_commits(
+@pytest.mark.ci
+def test_history_follows_a_metric_over_commits(
     emucoll: Commands, state: Path, tmp_path: Path
 ) -> None:
     def run() -> None:

@@ -3,14 +3,14 @@
 import pytest
 
 from tests.cli.command import Commands
-from tests.cli.refusals import refusal
+from tests.cli.in_process import in_process, refusal
 from tests.noise import least
-
-pytestmark = pytest.mark.alone
 
 HOP_S = 0.02
 
 
+@pytest.mark.ci
+@pytest.mark.alone
 @pytest.mark.parametrize(
     ("allgather", "n", "hops"),
     [
@@ -22,7 +22,7 @@ HOP_S = 0.02
         ("bruck", 8, 3),
     ],
 )
-def test_as_many_hops_as_depend_on_each_other(
+def test_an_allgather_takes_as_long_as_its_dependent_hops(
     emucoll: Commands, allgather: str, n: int, hops: int
 ) -> None:
     flags = ("--allgather", allgather, "--hop-delay", f"{HOP_S}s", "--json")
@@ -37,6 +37,8 @@ def test_as_many_hops_as_depend_on_each_other(
     assert hops * HOP_S <= least(seconds, most_s) < most_s
 
 
+@pytest.mark.ci
+@pytest.mark.alone
 def test_within_a_host_hops_are_shorter(emucoll: Commands) -> None:
     """Four ranks a host: of every block's way round, two hops of eight are between hosts."""
     delay = f"{10 * HOP_S}s,intra-host={HOP_S / 10}s"
@@ -48,8 +50,10 @@ def test_within_a_host_hops_are_shorter(emucoll: Commands) -> None:
     assert document["spec"]["intra_host_delay_s"] == pytest.approx(HOP_S / 10)
 
 
+@pytest.mark.ci
+@pytest.mark.alone
 @pytest.mark.parametrize("formation", ["tcpstore", "nccl-root"])
-def test_formations_are_late_as_well(emucoll: Commands, formation: str) -> None:
+def test_the_delay_also_applies_to_formations(emucoll: Commands, formation: str) -> None:
     """Store: PING and its echo, WAIT, GET and their answers: six hops; the hello is the seventh.
     Root: check-in, its answer, the hello.
     """
@@ -63,7 +67,8 @@ def test_formations_are_late_as_well(emucoll: Commands, formation: str) -> None:
     assert hops * HOP_S <= least(seconds, most_s) < most_s
 
 
-def test_too_much_for_the_cores_is_said(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_a_run_that_is_bound_by_cpu_gets_a_warning(emucoll: Commands) -> None:
     flags = ("--allgather", "ring", "--steps", 100, "--hop-delay", "100us", "--json")
     warnings = emucoll("run", "-np", 512, *flags).warnings
     assert "take fewer ranks or a longer delay" in warnings["not-latency-bound"]
@@ -81,25 +86,25 @@ def test_too_much_for_the_cores_is_said(emucoll: Commands) -> None:
         ("1ms,intra-host=5ms", "0.005 s within a host is more than 0.001 s between hosts"),
     ],
 )
-def test_what_it_takes(text: str, says: str) -> None:
-    assert says in refusal("-np", 4, "--hop-delay", text)
+def test_an_invalid_delay_is_refused(text: str, says: str) -> None:
+    assert says in refusal("run", "-np", 4, "--hop-delay", text)
 
 
-def test_the_estimate_counts_with_it(emucoll: Commands) -> None:
+def test_the_estimate_includes_the_delay() -> None:
     flags = ("-np", 64, "--allgather", "ring", "--json")
-    at_once = emucoll("doctor", *flags).document["estimate"]["seconds"]
-    late = emucoll("doctor", *flags, "--hop-delay", "1s").document["estimate"]["seconds"]
+    at_once = in_process("doctor", *flags).document["estimate"]["seconds"]
+    late = in_process("doctor", *flags, "--hop-delay", "1s").document["estimate"]["seconds"]
     assert late >= 2 * 63
     assert at_once < 60
 
 
-def test_the_estimate_knows_hosts_and_their_barrier(emucoll: Commands) -> None:
+def test_the_estimate_knows_hosts_and_their_barrier() -> None:
     """One host of 8: three AllGathers of seven steps, two hops each, and a barrier of three hops,
     none of them between hosts. Of two hosts: an eighth of 30 hops is, rounded down.
     """
     flags = ("--plan", "nccl-2.27.7", "--hop-delay", "9s,intra-host=1s", "--json")
     for n, gather_s in ((8, 14), (16, 3 * 9 + 27)):
-        estimate = emucoll("doctor", "-np", n, *flags).document["estimate"]
+        estimate = in_process("doctor", "-np", n, *flags).document["estimate"]
         assert estimate["low_s"] == 3 + 3 * gather_s + 3
 
 

@@ -2,13 +2,16 @@
 
 import re
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.documented import file_in
 from tests.installed import CHECKOUT, Installed, build_wheel, copy_sources, new_environment
+from tests.repositories import project_file, write
 
+pytestmark = pytest.mark.ci
 TAKEN_NAMES = ("harness", "profiles", "tests")
 FORMATION = """
 from emucoll.formation.tcpstore import TcpStoreRing
@@ -45,7 +48,7 @@ def as_repository(folder: Path) -> str:
     return f"git+file://{folder}"
 
 
-@pytest.fixture(scope="module", params=["folder", "git-url"])
+@pytest.fixture(scope="module", params=["folder", pytest.param("git-url", marks=pytest.mark.full)])
 def installed(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Installed:
@@ -77,7 +80,7 @@ def test_a_formation_of_a_harness_of_ones_own(
 
 def test_programs_may_import_the_interface_by_its_former_name(installed: Installed) -> None:
     program = """
-import harness.api
+import harness.api, harness.cli.main
 from harness import plugin
 import emucoll.harness.api, emucoll.harness.plugin
 
@@ -98,12 +101,43 @@ def test_a_users_own_package_has_no_modules_of_emucolls(installed: Installed) ->
     assert installed("python", "-c", program) == "none\n"
 
 
-def test_other_programs_do_not_load_it(installed: Installed) -> None:
-    """The link that finds the former name is there in every Python of the environment."""
-    program = "import sys; print([name for name in sys.modules if 'emucoll' in name])"
-    assert installed("python", "-c", program) == "[]\n"
+@pytest.mark.parametrize("how", ["folder", "folder without __init__", "copy", "path", "hook"])
+def test_a_users_own_harness_is_not_hidden(installed: Installed, tmp_path: Path, how: str) -> None:
+    """It is in the working directory, or installed as a copy, or as an editable project."""
+    files = {"harness/api.py": "OWNER = 'the user'", "harness/__main__.py": "print('started')"}
+    if how != "folder without __init__":
+        files["harness/__init__.py"] = "print('initialized')"
+    write(tmp_path, files | {"pyproject.toml": project_file("harness", finder=how == "hook")})
+    user = installed._replace(folder=tmp_path)
+    with ExitStack() as cleanup:
+        if not how.startswith("folder"):
+            editable = [] if how == "copy" else ["--editable"]
+            installed.install("--no-deps", "--no-build-isolation", *editable, str(tmp_path))
+            cleanup.callback(installed, "python", "-m", "pip", "uninstall", "--yes", "my-boot")
+            user = installed._replace(folder=installed.environment)
+        initialized = "initialized\n" * ("harness/__init__.py" in files)
+        program = "from harness.api import OWNER; print(OWNER)"
+        assert user("python", "-c", program) == f"{initialized}the user\n"
+        assert user("python", "-m", "harness") == f"{initialized}started\n"
+    installed._replace(folder=installed.environment)("python", "-c", "from harness.api import run")
 
 
+def test_a_formation_is_found_in_a_harness_without_init(
+    installed: Installed, tmp_path: Path
+) -> None:
+    write(tmp_path, {"harness/bootstrap.py": FORMATION})
+    words = ("run", "-np", "4", "--formation", "harness.bootstrap:Mine", "--quiet")
+    assert "harness.bootstrap:Mine: 4 ranks" in installed._replace(folder=tmp_path)(
+        "emucoll", *words
+    )
+
+
+def test_other_programs_get_no_module_and_no_import_hook(installed: Installed) -> None:
+    program = "import sys; print(list(sys.modules), sys.meta_path)"
+    assert "emucoll" not in installed("python", "-c", program).lower()
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("installed", ["folder"], indirect=True)
 def test_the_first_hour(installed: Installed, tmp_path: Path, state: Path) -> None:
     """With nothing but the wheel, the guide's formation, and a check file."""

@@ -16,8 +16,6 @@ from emucoll.harness.runtime.tcp.controller import Controller
 from tests.cli.command import Commands, Running, send
 from tests.cli.test_faults import GATHERING, LONG_ALLGATHER, LONG_FORMATION, forming, gathering
 
-pytestmark = pytest.mark.alone
-
 SOON_S = 4.0
 """Less than the time after which a process that does not stop is killed."""
 
@@ -35,6 +33,8 @@ def starting(running: Running) -> bool:
     return len(running.processes()) > 2
 
 
+@pytest.mark.ci
+@pytest.mark.alone
 @pytest.mark.parametrize(
     ("signals", "flags", "moment", "doing"),
     [
@@ -49,7 +49,7 @@ def starting(running: Running) -> bool:
         (BOTH, LONG_ALLGATHER, gathering, GATHERING),
     ],
 )
-def test_interrupted(
+def test_a_signal_ends_a_run_soon_in_every_stage(
     emucoll: Commands,
     signals: tuple[signal.Signals, ...],
     flags: tuple[object, ...],

@@ -5,7 +5,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from tests.cli.command import CHECKOUT, Commands
+from tests.cli.command import CHECKOUT
+from tests.cli.in_process import in_process
 
 COMMON = "keys-in-every-document"
 COMMANDS = (
@@ -54,10 +55,10 @@ def undocumented(value: Any, words: str, path: str, sections: Types) -> Iterator
                 yield f"{path}.{key}"
 
 
-def test_the_reference_has_every_key_of_real_documents(emucoll: Commands) -> None:
+def test_the_reference_has_every_key_of_real_documents() -> None:
     stored = sorted((CHECKOUT / "tests/released").rglob("*.json"))
     documents = [json.loads(file.read_text()) for file in stored if "speedscope" not in file.name]
-    documents += [emucoll(*command.split(), "--json").document for command in COMMANDS]
+    documents += [in_process(*command.split(), "--json").document for command in COMMANDS]
     assert len({document["schema"] for document in documents}) >= 10
     assert all(document["ok"] for document in documents[-len(COMMANDS) :])
 

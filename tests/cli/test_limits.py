@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.command import CHECKOUT, Commands
+from tests.cli.command import CHECKOUT
+from tests.cli.in_process import in_process
 
 THOUSAND = ",".join(map(str, range(28, 1028)))
 VIRTUAL = "--world", "virtual"
@@ -28,15 +29,15 @@ def huge_cluster(tmp_path: Path) -> Path:
         ("ett", "--plan", "nccl-2.27.7", "--failures-per-1000-node-days", 6.5),
     ],
 )
-def test_too_many_ranks_to_simulate(
-    emucoll: Commands, huge_cluster: Path, command: tuple[object, ...]
+def test_too_many_simulated_ranks_are_refused(
+    huge_cluster: Path, command: tuple[object, ...]
 ) -> None:
-    ended = emucoll(*command, "-np", "1e9", "--cluster", huge_cluster, "--json")
+    ended = in_process(*command, "-np", "1e9", "--cluster", huge_cluster, "--json")
     assert ended.exit_code == 2
     assert "at most 33,554,432 ranks" in ended.error["what"]
 
 
-def test_too_many_runs(emucoll: Commands, tmp_path: Path) -> None:
+def test_too_many_runs_are_refused(tmp_path: Path) -> None:
     """In the files no single table is too large."""
     table = f"[[runs]]\nnp = [{THOUSAND}]\nrecord-bytes = {list(range(28, 128))}\n"
     sweep, check = tmp_path / "sweep.toml", tmp_path / "check.toml"
@@ -47,13 +48,13 @@ def test_too_many_runs(emucoll: Commands, tmp_path: Path) -> None:
         (("sweep", sweep, "--repeat", 2), "100000 specs × 2 repeats"),
         (("check", check), "300000 specs"),
     ):
-        ended = emucoll(*command, "--json")
+        ended = in_process(*command, "--json")
         assert ended.exit_code == 2
         assert f"{count}: expected at most 100000 runs" in ended.error["what"]
 
 
-def test_records_that_no_machine_has_the_memory_for(emucoll: Commands, huge_cluster: Path) -> None:
+def test_records_that_exceed_the_memory_are_refused(huge_cluster: Path) -> None:
     sizes = "-np", 100_000, "--record-bytes", "2e9", "--steps", 1  # 200 TB
-    ended = emucoll("run", *sizes, *VIRTUAL, "--cluster", huge_cluster, "--json")
+    ended = in_process("run", *sizes, *VIRTUAL, "--cluster", huge_cluster, "--json")
     assert ended.exit_code == 2
     assert "GiB of memory" in ended.error["what"]

@@ -39,8 +39,9 @@ def get(url: str) -> tuple[int, bytes]:
         return answer.status, answer.read()
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")
-def test_it_shows_the_run_and_ends_as_the_report(
+def test_the_live_page_shows_the_run_and_becomes_its_report(
     emucoll: Commands, state: Path, tmp_path: Path
 ) -> None:
     command = ("run", "-np", 16, "--formation", "tests.planted.deadlocks:Gated", "--live", "--json")
@@ -91,7 +92,7 @@ def test_loopback_a_token_and_a_port_that_is_taken(emucoll: Commands) -> None:
     [
         (("sweep", *HANGING), "store"),
         pytest.param(
-            ("profile", "-np", "2K,4K", "--target", "4K"), "store", marks=pytest.mark.broad
+            ("profile", "-np", "2K,4K", "--target", "4K"), "store", marks=pytest.mark.full
         ),
         (
             ("ft", "run", "--replicas", 2, "--ranks-per-replica", 2, "--steps", 10_000),
@@ -117,6 +118,7 @@ def test_other_commands(
         assert running.end().exit_code == 130
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "late", "waiting"),
     [

@@ -51,8 +51,9 @@ def test_an_output_folder_that_goes_away_costs_no_result(emucoll: Commands, tmp_
     assert (ended.document["wrong"], ended.document["allgathers"][0]["transfers"]) == (0, 240)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("flags", "code"), [([], 0), (["--inject", "rank=1:corrupt=first"], 1)])
-def test_a_reader_that_leaves_early(emucoll: Commands, flags: list[str], code: int) -> None:
+def test_a_reader_may_close_the_pipe_early(emucoll: Commands, flags: list[str], code: int) -> None:
     with emucoll.start("run", "-np", 4, *flags, "--json", stdout=subprocess.PIPE) as running:
         assert running.process.stdout is not None
         running.process.stdout.close()
@@ -62,7 +63,8 @@ def test_a_reader_that_leaves_early(emucoll: Commands, flags: list[str], code: i
     assert "Exception" not in ended.err
 
 
-def test_closed_streams(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.ci
+def test_a_run_works_with_closed_standard_streams(emucoll: Commands, tmp_path: Path) -> None:
     """No socket takes the number of a closed stream, so no peer gets what is printed."""
     for count, descriptors in enumerate([(1,), (0, 1, 2)]):
         out = tmp_path / f"kept-{count}"
@@ -74,7 +76,8 @@ def test_closed_streams(emucoll: Commands, tmp_path: Path) -> None:
     assert (without_stderr.exit_code, without_stderr.error["rank"]) == (1, 1)
 
 
-def test_a_full_disk(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_a_full_disk_is_reported(emucoll: Commands) -> None:
     with open("/dev/full", "wb") as full:
         no_stdout = emucoll("run", "-np", 4, "--json", stdout=full)
         no_stderr = emucoll("run", "-np", 4, "--inject", "rank=1:raise", stderr=full)

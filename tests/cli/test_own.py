@@ -10,7 +10,8 @@ from tests.documented import CHECKOUT, file_in
 GUIDE = "guides/write-a-formation.md"
 
 
-def test_the_formation_of_the_guide_as_shown(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.ci
+def test_the_formation_of_the_guide_runs_as_shown(emucoll: Commands, tmp_path: Path) -> None:
     code = file_in(GUIDE, "backward.py")
     assert (CHECKOUT / "examples" / "backward.py").read_text().endswith(code)
     assert len(code.splitlines()) <= 40
@@ -90,7 +91,8 @@ class Nothing(Formation):
 """
 
 
-def test_a_schedule_that_does_not_bring_every_block(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.ci
+def test_an_incomplete_schedule_is_reported(emucoll: Commands, tmp_path: Path) -> None:
     """What verification could not see: every byte is as the formulas promise."""
     (tmp_path / "unsound.py").write_text(UNSOUND)
     for name, why in (
@@ -125,7 +127,8 @@ class Late(NcclRoot222):
 """
 
 
-def test_ones_own_choice_of_roots(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.full
+def test_a_users_formation_chooses_its_roots(emucoll: Commands, tmp_path: Path) -> None:
     """What a formation says of its roots reaches them and the limits, by a dotted path too."""
     (tmp_path / "rooted.py").write_text(ROOTED)
     flags = ("-np", 64, "--workers", 2, "--json")
@@ -142,7 +145,7 @@ def test_ones_own_choice_of_roots(emucoll: Commands, tmp_path: Path) -> None:
     assert (refused.exit_code, "has one root" in refused.error["what"]) == (2, True)
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_the_roots_of_the_guide_as_shown(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "roots.py").write_text(file_in(GUIDE, "roots.py"))
     flags = ("--formation", "roots:FewerRoots", "--world", "virtual", "--cluster", "h100-roce-16k")

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process
 from tests.plan_files import plan_file
 
 CLUSTER = "--cluster h100-roce-16k"
@@ -34,18 +35,18 @@ def test_ranks_on_real_sockets_are_charged_the_measured_work(
     assert "far-target" not in ended.warnings
 
 
-def test_a_projection_lays_it_beside_a_built_in_plan(emucoll: Commands, tmp_path: Path) -> None:
+def test_a_plan_file_is_projected_beside_a_built_in_plan(tmp_path: Path) -> None:
     plan_file(tmp_path)
     words = f"project --plan plan.toml,nccl-2.29.7 -np 128 {CLUSTER} --draws 0 --json"
     own, built_in = (
         {phase["name"]: phase["seconds"] for phase in plan["phases"]}
-        for plan in emucoll(*words.split(), cwd=tmp_path).document["plans"]
+        for plan in in_process(*words.split(), cwd=tmp_path).document["plans"]
     )
     assert own["bootstrap"] == pytest.approx(built_in["bootstrap"])
     assert own["rest.local"] == pytest.approx(128**2 * 2e-6)
 
 
-@pytest.mark.broad
+@pytest.mark.full
 @pytest.mark.parametrize(
     "command",
     [
@@ -61,7 +62,7 @@ def test_other_commands_take_it(emucoll: Commands, tmp_path: Path, command: str)
     assert (ended.exit_code, ended.document["ok"]) == (0, True), ended.err
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_sweep_runs_again_when_the_file_has_changed(emucoll: Commands, tmp_path: Path) -> None:
     words = f"sweep -np 8,16 --plan plan.toml --world virtual {CLUSTER} --out kept --resume --json"
     totals_s = []
@@ -73,7 +74,7 @@ def test_a_sweep_runs_again_when_the_file_has_changed(emucoll: Commands, tmp_pat
     assert "others-kept" in ended.warnings
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_check_fails_when_the_file_has_more_work(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "checks").mkdir()
     (tmp_path / "checks" / "plan.toml").write_text(CHECK)

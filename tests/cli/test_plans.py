@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.command import Commands
-from tests.cli.refusals import refusal
+from tests.cli.in_process import in_process, refusal
 from tests.documented import file_in
 
 
@@ -23,7 +23,7 @@ def test_the_plan_of_the_docs_as_shown(emucoll: Commands, tmp_path: Path) -> Non
     assert document["formation"]["name"] == "tcpstore"
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_the_plan_with_coroutines_as_shown(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "leaders.py").write_text(file_in("guides/write-an-allgather.md", "leaders.py"))
     (tmp_path / "leader_plan.py").write_text(file_in("topics/plans.md", "leader_plan.py"))
@@ -57,12 +57,12 @@ def test_the_plan_with_coroutines_as_shown(emucoll: Commands, tmp_path: Path) ->
     ],
 )
 def test_what_is_refused(flags: str, why: str) -> None:
-    assert why in refusal("-np", 8, *flags.split())
+    assert why in refusal("run", "-np", 8, *flags.split())
 
 
 @pytest.mark.parametrize("flags", ["--plan nccl-2.27.8", "--plan nccl-2.22.3 --start-window 5"])
-def test_what_is_refused_ends_the_command(emucoll: Commands, flags: str) -> None:
-    ended = emucoll("run", "-np", 8, *flags.split(), "--json")
+def test_what_is_refused_ends_the_command(flags: str) -> None:
+    ended = in_process("run", "-np", 8, *flags.split(), "--json")
     assert ended.exit_code == 2
     assert ended.error["what"]
 
@@ -138,9 +138,10 @@ def test_mistakes_in_ones_own(
     (tmp_path / "mistaken.py").write_text(MISTAKEN)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "mistaken", raising=False)
-    assert why in refusal("-np", 4, "--plan", f"mistaken:{name}")
+    assert why in refusal("run", "-np", 4, "--plan", f"mistaken:{name}")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "exit_code", "why"),
     [
@@ -148,7 +149,7 @@ def test_mistakes_in_ones_own(
         ("STRANGE", 2, "numba cannot compile it"),
     ],
 )
-def test_local_work_of_ones_own(
+def test_a_users_plan_may_have_local_work(
     emucoll: Commands, tmp_path: Path, name: str, exit_code: int, why: str
 ) -> None:
     (tmp_path / "mistaken.py").write_text(MISTAKEN)
@@ -157,19 +158,19 @@ def test_local_work_of_ones_own(
     assert why in ended.error["what"] + (ended.error["evidence"] or "")
 
 
-def test_plans_are_listed(emucoll: Commands) -> None:
-    shown = emucoll("plans").out.decode()
-    document = emucoll("plans", "--json").document
+def test_plans_are_listed() -> None:
+    shown = in_process("plans").out.decode()
+    document = in_process("plans", "--json").document
     assert document["schema"] == "emucoll.names/1"
     names = {name["name"]: name["does"] for name in document["names"]}
     assert {"nccl-2.27.7", "ncclx", "pytorch"} <= names.keys()
     assert all(f"    {line}\n" in shown for does in names.values() for line in does)
 
 
-def test_doctor_counts_a_plan(emucoll: Commands) -> None:
+def test_doctor_counts_a_plan() -> None:
     """All its AllGathers, and five descriptors a rank."""
     flags = ("-np", 4096, "--steps", 16, "--json")
-    plan = emucoll("doctor", "--plan", "nccl-2.30.7", *flags).document
+    plan = in_process("doctor", "--plan", "nccl-2.30.7", *flags).document
     assert plan["estimate"]["transfers"] == 3 * 4096 * 32
     assert plan["estimate"]["bytes"] == 4096 * 32 * (120 + 144 + 2320)
     [descriptors] = [limit for limit in plan["limits"] if limit["name"].startswith("descriptors")][

@@ -28,8 +28,9 @@ class Looks(TcpStoreRing):
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("command", [("run",), ("sweep", "--repeat", 2, "--out", "swept")])
-def test_they_load_nothing_for_people_and_draw_by_themselves(
+def test_workers_load_no_report_library_and_have_their_own_seeds(
     emucoll: Commands, tmp_path: Path, command: tuple[object, ...]
 ) -> None:
     (tmp_path / "sees.py").write_text(LOOKS)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.command import CHECKOUT, Commands, send
+from tests.cli.in_process import in_process
 from tests.unit.report.html.test_page import run_in
 from tests.unit.report.text.results import whole_run
 
@@ -27,6 +28,7 @@ def fails_where(condition: str, folder: Path) -> None:
     )
 
 
+@pytest.mark.full
 def test_the_table_begins_with_the_verdict(emucoll: Commands, tmp_path: Path) -> None:
     told = emucoll(
         "profile", "--plan", "nccl-2.22.3", "-np", "8,16,32,64,132", "--target", 256, "--repeat", 1,
@@ -57,9 +59,8 @@ def test_virtual_time_alone_answers_where_sizes_are_too_few(emucoll: Commands) -
     assert "too-few-sizes" in [each["code"] for each in document["warnings"]]
 
 
-def test_a_loop_that_no_cluster_knows_costs_what_it_takes_here(
-    emucoll: Commands, tmp_path: Path
-) -> None:
+@pytest.mark.ci
+def test_a_users_loop_is_charged_at_its_measured_time(emucoll: Commands, tmp_path: Path) -> None:
     """Each of its iterations is a thousand of what a cluster charges."""
     (tmp_path / "own.py").write_text(
         "from dataclasses import replace\n"
@@ -91,12 +92,10 @@ def test_a_loop_that_no_cluster_knows_costs_what_it_takes_here(
     assert verdict["at_target"] == pytest.approx(1024**2 * timed["value"], rel=0.01)
 
 
-def test_what_does_not_fit_is_refused_before_anything_is_lost(
-    emucoll: Commands, tmp_path: Path
-) -> None:
+def test_what_does_not_fit_is_refused_before_anything_is_lost(tmp_path: Path) -> None:
     (tmp_path / "result.json").touch()
     sizes = ("-np", "16,32,64,128,2000000", "--target", 4_000_000)
-    refused = emucoll("profile", *sizes, "--cluster", "ideal", "--out", tmp_path, "--json")
+    refused = in_process("profile", *sizes, "--cluster", "ideal", "--out", tmp_path, "--json")
     assert refused.exit_code == 2, refused.error
     assert (tmp_path / "result.json").is_file()
 
@@ -136,8 +135,8 @@ def test_virtual_time_answers_when_a_run_failed(emucoll: Commands, tmp_path: Pat
     assert (tmp_path / "kept" / "report.html").is_file()
 
 
-@pytest.mark.parametrize("n", [24, 512])
-def test_what_was_measured_is_told_when_it_is_interrupted(
+@pytest.mark.parametrize("n", [24, pytest.param(512, marks=pytest.mark.full)])
+def test_an_interrupted_profile_reports_its_measurements(
     emucoll: Commands, tmp_path: Path, n: int
 ) -> None:
     """In the last of its runs, and in virtual time."""
@@ -182,12 +181,12 @@ def test_what_was_measured_is_told_when_it_is_interrupted(
     ],
 )
 def test_what_cannot_be_profiled_is_refused(
-    emucoll: Commands, tmp_path: Path, flags: tuple[object, ...], says: str
+    tmp_path: Path, flags: tuple[object, ...], says: str
 ) -> None:
     """And what an earlier one has kept stays."""
     (tmp_path / "result.json").touch()
     out = () if "--out" in flags else ("--out", tmp_path)
-    refused = emucoll("profile", *flags, *out, "--json")
+    refused = in_process("profile", *flags, *out, "--json")
     assert (tmp_path / "result.json").is_file()
     assert refused.exit_code == 2
     assert refused.document["schema"] == "emucoll.profile/1"

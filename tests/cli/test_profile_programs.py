@@ -52,7 +52,7 @@ def test_options_that_do_not_go_together_are_refused(
     assert says in refused.error["what"]
 
 
-@pytest.mark.scale
+@pytest.mark.full
 def test_a_program_that_fails_only_at_a_larger_size_has_an_error_and_a_verdict(
     emucoll: Commands,
 ) -> None:
@@ -62,7 +62,7 @@ def test_a_program_that_fails_only_at_a_larger_size_has_an_error_and_a_verdict(
     assert source_of(ended.document["verdict"]).endswith("# all_read_all")
 
 
-@pytest.mark.scale
+@pytest.mark.full
 def test_a_formation_with_a_thread_is_answered_from_sockets_alone(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -87,14 +87,15 @@ def test_a_formation_with_a_thread_is_answered_from_sockets_alone(
     assert verdict["location"].startswith("threaded.py:")
 
 
-@pytest.mark.scale
+@pytest.mark.ci
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("name", "entity"), [("pairs", "rank"), ("leader", "rank 0")])
+@pytest.mark.parametrize(
+    ("name", "entity"),
+    [("pairs", "rank"), pytest.param("leader", "rank 0", marks=pytest.mark.full)],
+)
 def test_samples_find_the_line_that_computes(
-    emucoll: Commands, tmp_path: Path, name: str, entity: str, bounded_scale: bool
+    emucoll: Commands, tmp_path: Path, name: str, entity: str
 ) -> None:
-    if bounded_scale and name != "pairs":
-        pytest.skip("one case is enough for CI")
     sizes = ("-np", "8,16,32,48,64", "--target", 98_304, "--repeat", 1, "--out", tmp_path)
     with emucoll.start("profile", *program(name), *sizes, "--json", cwd=CHECKOUT) as running:
         ended = running.end(800)

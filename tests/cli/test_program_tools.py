@@ -19,6 +19,7 @@ from emucoll.harness.scaling.compare.report import render_differences
 from emucoll.harness.scaling.sweep.growth import fit_metric
 from emucoll.harness.scaling.sweep.report import render_sweep
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process
 from tests.planted import startups
 from tests.repositories import commit, write
 
@@ -36,6 +37,7 @@ def assert_no_word_of_rings(text: str) -> None:
     assert not {"formation", "formation_s", "ring", "formed", "blocks"} & set(text.split()), text
 
 
+@pytest.mark.ci
 def test_a_sweep_names_the_line_that_grows(tmp_path: Path) -> None:
     specs = api.specs(np="4..64", program=[startups.neighbour, startups.everybody], **VIRTUAL)
     result = api.sweep(specs, tmp_path)
@@ -128,6 +130,7 @@ def test_a_gate_that_cannot_apply_is_refused(tmp_path: Path, rest: str, cause: s
         read_check(str(tmp_path / "check.toml"))
 
 
+@pytest.mark.full
 def test_check_names_the_line_in_an_imported_module(emucoll: Commands, tmp_path: Path) -> None:
     top = tmp_path / "repository"
     gates = '[[gates]]\nexact = "store.requests"\n[[gates]]\nlaw = "store.requests"\nat-most = "n"'
@@ -156,6 +159,6 @@ def test_doctor_examines_virtual_time(emucoll: Commands) -> None:
     )
 
 
-def test_project_says_what_takes_a_program(emucoll: Commands) -> None:
-    ended = emucoll("project", "-np", 8, "--program", "mine:main", "--json")
+def test_project_says_what_takes_a_program() -> None:
+    ended = in_process("project", "-np", 8, "--program", "mine:main", "--json")
     assert ended.exit_code == 2 and "emucoll profile --program" in ended.error["next"]

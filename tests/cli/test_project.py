@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.command import CHECKOUT, Commands
+from tests.cli.in_process import in_process
 
 PLAN = {"name", "n", "total_s", "low_s", "high_s", "held_out_error", "phases"}
 """CONTRACT.md, emucoll.project/1."""
@@ -24,9 +25,9 @@ PLAN = replace(BASE, name="mine", steps=(BASE.steps[0], Gather("topo.xml", ALLGA
 """
 
 
-def test_the_document_and_what_is_kept(emucoll: Commands, tmp_path: Path) -> None:
+def test_the_json_is_printed_and_saved(tmp_path: Path) -> None:
     out = tmp_path / "kept"
-    ended = emucoll("project", *FEW, "--out", out, "--json")
+    ended = in_process("project", *FEW, "--out", out, "--json")
     document = ended.document
     assert (ended.exit_code, document["schema"], document["ok"]) == (0, "emucoll.project/1", True)
     assert (document["kind"], document["seed"]) == ("projected", 1)
@@ -59,10 +60,10 @@ def test_the_document_and_what_is_kept(emucoll: Commands, tmp_path: Path) -> Non
     assert "Left out of topo, connections: the work of GPUs" in picture
 
 
-def test_what_is_left_out_depends_on_the_plan(emucoll: Commands, tmp_path: Path) -> None:
+def test_what_is_left_out_depends_on_the_plan(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(OWN_PLAN)
     flags = ("--plan", "mine:PLAN,pytorch", "-np", 8, "--cluster", "ethernet-64", "--draws", 0)
-    document = emucoll("project", *flags, "--json", cwd=tmp_path).document
+    document = in_process("project", *flags, "--json", cwd=tmp_path).document
     assert [plan["left_out"] for plan in document["plans"]] == [
         ["kernels", "alloc", "allgathers", "graphs", "connections"],
         GPU_PHASES,
@@ -70,7 +71,8 @@ def test_what_is_left_out_depends_on_the_plan(emucoll: Commands, tmp_path: Path)
     assert document["left_out"] == ["kernels", "alloc", "allgathers", "graphs", "connections"]
 
 
-def test_the_table(emucoll: Commands) -> None:
+@pytest.mark.full
+def test_a_pipe_gets_the_table_of_a_projection(emucoll: Commands) -> None:
     ended = emucoll("project", *FEW, "--quiet")
     text = ended.out.decode()
     assert (ended.exit_code, ended.err) == (0, "")
@@ -87,6 +89,7 @@ def test_the_table(emucoll: Commands) -> None:
     assert "take most of the time" in words
 
 
+@pytest.mark.full
 def test_without_draws_there_is_no_interval(emucoll: Commands) -> None:
     flags = ("--plan", "ncclx", "-np", 16, "--cluster", "ethernet-64", "--draws", 0, "--json")
     document = emucoll("project", *flags).document
@@ -108,10 +111,10 @@ def test_without_draws_there_is_no_interval(emucoll: Commands) -> None:
     ],
     ids=str,
 )
-def test_what_is_refused(emucoll: Commands, flags: tuple[object, ...], what: str) -> None:
+def test_invalid_options_are_refused(flags: tuple[object, ...], what: str) -> None:
     few = dict(zip(FEW[::2], FEW[1::2], strict=True)) | {flags[0]: flags[1]}
     words = [word for pair in few.items() for word in pair]
-    ended = emucoll("project", *words, "--json")
+    ended = in_process("project", *words, "--json")
     assert (ended.exit_code, ended.document["ok"]) == (2, False)
     assert what in ended.document["error"]["what"]
 
@@ -136,12 +139,10 @@ def test_what_is_refused(emucoll: Commands, flags: tuple[object, ...], what: str
         ),
     ],
 )
-def test_a_cluster_file_that_is_wrong(
-    emucoll: Commands, tmp_path: Path, old: str, new: str, says: str
-) -> None:
+def test_an_invalid_cluster_file_is_refused(tmp_path: Path, old: str, new: str, says: str) -> None:
     path = tmp_path / "mine.toml"
     path.write_text(CLUSTER.replace(old, new, 1))
-    ended = emucoll("project", "--plan", "ncclx", "-np", 8, "--cluster", path, "--json")
+    ended = in_process("project", "--plan", "ncclx", "-np", 8, "--cluster", path, "--json")
     assert ended.exit_code == 2
     assert str(path) in ended.document["error"]["what"]
     assert says in ended.document["error"]["what"]

@@ -19,7 +19,8 @@ from tests.cli.command import CHECKOUT, Commands, send
 from tests.cli.test_external import RECORD, be, wait_for
 
 
-def test_interrupted_system_calls_are_made_again(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_interrupted_system_calls_are_retried(emucoll: Commands) -> None:
     """nccl #1757: accept failed with EINTR. A process that is stopped and goes on has its waits
     interrupted so.
     """
@@ -41,9 +42,14 @@ def test_interrupted_system_calls_are_made_again(emucoll: Commands) -> None:
     assert document["work"]["ranks"]["retries"] == 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("n", "host"), [(15, 8), (15, 7), (17, 8), (9, 8)])
-@pytest.mark.parametrize("plan", ["nccl-2.22.3", "nccl-2.30.7"])
-def test_uneven_hosts(emucoll: Commands, plan: str, n: int, host: int) -> None:
+@pytest.mark.parametrize(
+    "plan", [pytest.param("nccl-2.22.3", marks=pytest.mark.full), "nccl-2.30.7"]
+)
+def test_plans_run_on_hosts_of_unequal_size(
+    emucoll: Commands, plan: str, n: int, host: int
+) -> None:
     """nccl #2385: 7 + 8 ranks on two nodes deadlocked. Barrier and node numbering take any host."""
     flags = ("--plan", plan, "--ranks-per-host", host, "--workers", 2, "--json")
     document = emucoll("run", "-np", n, *flags).document
@@ -71,6 +77,7 @@ class Counted(Formation):
 """
 
 
+@pytest.mark.ci
 def test_keys_that_diverged_are_named(emucoll: Commands, tmp_path: Path) -> None:
     """torchcomms #3093: some ranks skipped a communicator and a per-process counter made keys
     differ. Which keys are stuck, and how many wait, is told.
@@ -130,7 +137,8 @@ def test_ports_that_run_out_are_told_before_the_run(tmp_path: Path) -> None:
     assert "most that fits" in done.stdout
 
 
-def test_a_dropped_connection_is_tried_again_and_has_a_deadline(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_a_dropped_connection_is_retried_until_the_deadline(emucoll: Commands) -> None:
     """nccl #1618: a connect error was not retried, and 1,024 ranks hung. A root that goes away
     before anybody has come is tried again, until the deadline says who waits for what.
     """

@@ -110,6 +110,7 @@ def test_a_command_on_what_was_kept(
     assert {file: file.stat().st_mtime_ns for file in before} == stood, "it was run again"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "program",
     [
@@ -118,7 +119,7 @@ def test_a_command_on_what_was_kept(
     ],
     ids=["interface", "plugin"],
 )
-def test_a_program_of_theirs(theirs: Path, program: list[str]) -> None:
+def test_programs_for_the_first_release_still_run(theirs: Path, program: list[str]) -> None:
     done = subprocess.run(
         [sys.executable, *program],
         cwd=theirs,

@@ -14,6 +14,7 @@ import pytest
 from emucoll.harness.cli.html_report.schema import ReportResult
 from emucoll.harness.results.codec import decode
 from tests import browser
+from tests.cases import in_full_tier
 from tests.cli.command import CHECKOUT, Commands
 from tests.unit.report.html.test_job import job_in
 from tests.unit.report.html.test_page import profile_in, run_in
@@ -138,6 +139,7 @@ def test_what_is_refused(
     assert says in ended.error["what"]
 
 
+@pytest.mark.full
 def test_templates_are_found_where_the_packages_are_installed(tmp_path: Path) -> None:
     """As a wheel holds them, in whole folders, and not by way of the checkout."""
     installed, elsewhere = tmp_path / "installed", tmp_path / "elsewhere"
@@ -156,9 +158,10 @@ def test_templates_are_found_where_the_packages_are_installed(tmp_path: Path) ->
     assert "<style>" in (elsewhere / "report.html").read_text()
 
 
+@pytest.mark.ci
 @needs_chromium
-@pytest.mark.parametrize("of", ["run", "profile", "job"])
-def test_a_browser_draws_it_in_light_and_in_dark(tmp_path: Path, of: str) -> None:
+@pytest.mark.parametrize("of", ["run", *in_full_tier("profile", "job")])
+def test_a_browser_renders_every_chart_in_light_and_dark_mode(tmp_path: Path, of: str) -> None:
     from emucoll.harness.cli.html_report.build import write_report
 
     directory = tmp_path / "kept"
@@ -170,6 +173,7 @@ def test_a_browser_draws_it_in_light_and_in_dark(tmp_path: Path, of: str) -> Non
     check_page(tmp_path, directory)
 
 
+@pytest.mark.ci
 @needs_chromium
 def test_a_page_without_plotly_has_no_script_error(tmp_path: Path) -> None:
     from emucoll.harness.cli.html_report.build import write_report
@@ -185,7 +189,7 @@ def test_a_page_without_plotly_has_no_script_error(tmp_path: Path) -> None:
 
 
 @needs_chromium
-@pytest.mark.broad
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_a_page_about_98304_ranks(emucoll: Commands, tmp_path: Path) -> None:
     out = tmp_path / "kept"

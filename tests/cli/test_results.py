@@ -13,6 +13,7 @@ from emucoll.harness.results.codec import decode
 from emucoll.harness.results.schema import DoctorResult, NamesResult, RunResult
 from emucoll.harness.results.storage import load
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process
 
 EVERYWHERE = {"schema", "kind", "spec", "environment", "seed", "ok", "warnings", "error"}
 RUN = {
@@ -113,8 +114,8 @@ def test_a_failed_run_has_every_key_too(emucoll: Commands) -> None:
 
 
 @pytest.mark.parametrize("command", ["formations", "allgathers"])
-def test_names(emucoll: Commands, command: str) -> None:
-    ended = emucoll(command, "--json")
+def test_algorithms_are_listed_by_name(command: str) -> None:
+    ended = in_process(command, "--json")
     names = {name.name for name in decode(ended.out, NamesResult).names}
     assert (
         names
@@ -126,12 +127,12 @@ def test_names(emucoll: Commands, command: str) -> None:
             },
         }[command]
     )
-    table = emucoll(command)
+    table = in_process(command)
     assert {line.split()[0] for line in table.out.decode().splitlines()} == names
 
 
-def test_doctor_has_the_keys_of_the_contract(emucoll: Commands) -> None:
-    ended = emucoll("doctor", "-np", 8, "--formation", "nccl-root", "--json")
+def test_doctor_has_the_keys_of_the_contract() -> None:
+    ended = in_process("doctor", "-np", 8, "--formation", "nccl-root", "--json")
     assert ended.document.keys() >= EVERYWHERE | {"fits", "limits"}
     assert decode(ended.out, DoctorResult).kind == "projected"
 
@@ -163,10 +164,10 @@ def test_one_and_two_ranks_and_records_of_no_bytes(
     ("formation", "n"),
     [
         ("tcpstore", 5),
-        ("tcpstore", 64),
+        pytest.param("tcpstore", 64, marks=pytest.mark.full),
         ("nccl-root", 5),
-        ("nccl-root", 64),
-        ("nccl-root-2.22", 64),
+        pytest.param("nccl-root", 64, marks=pytest.mark.full),
+        pytest.param("nccl-root-2.22", 64, marks=pytest.mark.full),
     ],
 )
 def test_ipv6(emucoll: Commands, formation: str, n: int) -> None:
@@ -175,7 +176,14 @@ def test_ipv6(emucoll: Commands, formation: str, n: int) -> None:
     assert ended.document["spec"]["ip"] == "6"
 
 
-@pytest.mark.parametrize(("n", "roots"), [(5, 5), (64, 3), (300, None)])
+@pytest.mark.parametrize(
+    ("n", "roots"),
+    [
+        pytest.param(5, 5, marks=pytest.mark.full),
+        (64, 3),
+        pytest.param(300, None, marks=pytest.mark.full),
+    ],
+)
 def test_what_several_roots_did_is_one_sum(emucoll: Commands, n: int, roots: int | None) -> None:
     asked = () if roots is None else ("--roots", roots)
     flags = ("-np", n, "--formation", "nccl-multiroot", *asked)
@@ -191,7 +199,8 @@ def test_what_several_roots_did_is_one_sum(emucoll: Commands, n: int, roots: int
     assert f" ranks/s, {count} roots\n" in table
 
 
-def test_asyncio_does_where_uvloop_is_missing(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.ci
+def test_asyncio_replaces_a_missing_uvloop(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "uvloop.py").write_text("raise ImportError('not installed')\n")
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     without = {"env": {"PYTHONPATH": path}}
@@ -201,7 +210,8 @@ def test_asyncio_does_where_uvloop_is_missing(emucoll: Commands, tmp_path: Path)
     assert doctor.document["environment"]["loop"] == "asyncio"
 
 
-def test_two_runs_at_once(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_two_runs_at_once_do_not_disturb_each_other(emucoll: Commands) -> None:
     flags = ("-np", 256, "--record-bytes", 64, "--json")
     with (
         emucoll.start("run", *flags, "--formation", "tcpstore") as one,

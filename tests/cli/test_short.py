@@ -21,7 +21,7 @@ def answer_of(emucoll: Commands, *arguments: object, **popen: Path) -> dict[str,
 
 
 @pytest.mark.parametrize(
-    "nranks", [8, *(pytest.param(n, marks=pytest.mark.broad) for n in (256, 4096))]
+    "nranks", [8, *(pytest.param(n, marks=pytest.mark.full) for n in (256, 4096))]
 )
 def test_the_first_run_has_no_warning_and_no_process_ids(nranks: int) -> None:
     screen = run_on_terminal([sys.executable, "-m", "emucoll", "run", "-np", str(nranks)], 100)
@@ -67,7 +67,8 @@ def test_the_best_choice_is_named_by_its_options(emucoll: Commands) -> None:
     assert answer["timeouts"].count("must exceed") == 4
 
 
-def test_the_profile_of_a_formation_alone(emucoll: Commands) -> None:
+@pytest.mark.full
+def test_a_formation_can_be_profiled_without_an_allgather(emucoll: Commands) -> None:
     sizes = ("-np", "4..64", "--target", 128, "--repeat", 1, "--no-sample")
     answer = answer_of(emucoll, "profile", *sizes, "--allgather", "none")
     assert answer["verdict"].startswith("At 128 ranks, the bottleneck is ")

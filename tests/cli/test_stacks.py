@@ -20,8 +20,11 @@ def planted(name: str, nranks: int) -> tuple[object, ...]:
     return ("run", "-np", nranks, "--formation", f"tests.planted.deadlocks:{name}")
 
 
+@pytest.mark.ci
 @in_both_worlds
-def test_a_wrong_parent_in_a_tree(emucoll: Commands, world: tuple[object, ...]) -> None:
+def test_a_wrong_parent_in_a_tree_is_shown_as_a_cycle(
+    emucoll: Commands, world: tuple[object, ...]
+) -> None:
     ended = emucoll(*WRONG_PARENT, *world, "--json")
     error, stacks = ended.error, ended.error["stacks"]
     source = [line.strip() for line in (CHECKOUT / "examples/tree.py").read_text().splitlines()]
@@ -40,6 +43,7 @@ def test_a_wrong_parent_in_a_tree(emucoll: Commands, world: tuple[object, ...]) 
     assert stacks["variables"]["5"]["parent"] == "47"
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_a_late_child_is_no_deadlock(emucoll: Commands, world: tuple[object, ...]) -> None:
     error = emucoll(*planted("LateChild", 3), *world, "--json").error

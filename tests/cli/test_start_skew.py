@@ -5,8 +5,7 @@ import pytest
 from emucoll.harness.spec.skew import NormalSkew, UniformSkew
 from emucoll.harness.spec.start_times import start_delay_s
 from tests.cli.command import Commands
-
-pytestmark = pytest.mark.alone
+from tests.cli.in_process import in_process
 
 ROUNDED_S = 0.002
 """Event loops round their timers to a millisecond."""
@@ -18,6 +17,7 @@ def phase(document: dict, name: str) -> dict:  # type: ignore[type-arg]
     return found
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("formation", FORMATIONS)
 def test_a_straggler_delays_and_does_not_break(emucoll: Commands, formation: str) -> None:
     flags = ("--formation", formation, "--start-skew", "ranks:5=1500ms", "--workers", 2)
@@ -33,14 +33,15 @@ def test_a_straggler_delays_and_does_not_break(emucoll: Commands, formation: str
     assert document["mean_total_s"] > 15 / 16 * 1.4, "all the others waited for it"
 
 
-def test_the_estimate_and_the_deadline_know_it(emucoll: Commands) -> None:
+def test_the_estimate_and_the_deadline_include_the_skew() -> None:
     flags = ("-np", 32, "--start-skew", "ranks:3=700s", "--json")
-    document = emucoll("doctor", *flags).document
+    document = in_process("doctor", *flags).document
     assert document["estimate"]["low_s"] >= 700
     assert document["warnings"][0]["code"] == "deadline"
 
 
-def test_the_one_that_is_waited_for_is_named(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_the_late_rank_is_named_at_the_deadline(emucoll: Commands) -> None:
     flags = ("--start-skew", "ranks:5=50s", "--deadline", "5s", "--json")
     ended = emucoll("run", "-np", 16, *flags)
     assert (ended.exit_code, ended.error["rank"]) == (3, 5)
@@ -76,7 +77,7 @@ def test_distributions(emucoll: Commands, skew: str) -> None:
         ("normal:1s:1x", "no unit 'x'"),
     ],
 )
-def test_what_it_takes(emucoll: Commands, text: str, says: str) -> None:
-    refused = emucoll("run", "-np", 16, "--start-skew", text, "--json")
+def test_an_invalid_skew_is_refused(text: str, says: str) -> None:
+    refused = in_process("run", "-np", 16, "--start-skew", text, "--json")
     assert refused.exit_code == 2
     assert says in refused.error["what"]

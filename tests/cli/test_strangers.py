@@ -89,7 +89,15 @@ def scan_tcpstore(running: Running, scanner: Scanner) -> None:
         scanner.visit(running, {"controller": 1, "store": 1, "worker 0": 64})
 
 
-@pytest.mark.parametrize("manner", ["close", "rubbish", "silence"])
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "manner",
+    [
+        pytest.param("close", marks=pytest.mark.full),
+        "rubbish",
+        "silence",
+    ],
+)
 @pytest.mark.parametrize(
     ("flags", "scan"),
     [
@@ -98,7 +106,7 @@ def scan_tcpstore(running: Running, scanner: Scanner) -> None:
         (("-np", 40, "--formation", "nccl-multiroot", "--roots", 2, *STAGGER), scan_two_roots),
     ],
 )
-def test_a_scanner_at_every_listener(
+def test_a_port_scanner_does_not_disturb_a_run(
     emucoll: Commands,
     flags: tuple[object, ...],
     scan: Callable[[Running, Scanner], None],
@@ -124,7 +132,8 @@ def only_listener(running: Running, pid: int) -> tuple[str, int]:
     return address
 
 
-def test_a_stranger_that_speaks_to_the_store_is_told_of(emucoll: Commands) -> None:
+@pytest.mark.ci
+def test_an_unexpected_client_of_the_store_is_reported(emucoll: Commands) -> None:
     """It asks for what a rank would ask for: nothing about it is wrong but who it is."""
     late = ("--start-skew", "ranks:3=2s")  # nobody has formed before its worker stands still
     with emucoll.start("run", "-np", 4, "--workers", 2, *late, "--json") as running:
@@ -143,7 +152,7 @@ def test_a_stranger_that_speaks_to_the_store_is_told_of(emucoll: Commands) -> No
     assert "2 requests" in said
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_silent_stranger_at_the_root_is_the_cause(emucoll: Commands) -> None:
     """The last rank checks in behind it, and waits for its neighbours as these do for it."""
     late = ("--start-skew", "ranks:5=5s", "--deadline", "9s")
@@ -189,7 +198,8 @@ def hello(token: str, process: str) -> bytes:
     return m.encode(m.Hello(protocol=m.PROTOCOL, token=token, process=process, host="x", loop="y"))
 
 
-def test_whoever_has_no_token_is_ignored_by_the_controller(
+@pytest.mark.ci
+def test_the_controller_ignores_clients_without_the_token(
     emucoll: Commands, tmp_path: Path
 ) -> None:
     failed = m.RankFailed(rank=1, phase="x", peer=-1, kind="raised", what="a lie")
@@ -221,7 +231,8 @@ def test_whoever_has_no_token_is_ignored_by_the_controller(
     assert ended.warnings["controller-strangers"].startswith(f"{len(frames)} messages")
 
 
-def test_the_token_is_not_to_be_seen(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.ci
+def test_the_token_is_not_visible_to_other_processes(emucoll: Commands, tmp_path: Path) -> None:
     with waiting_run(emucoll, tmp_path) as (running, _):
         for pid in running.processes():
             for shown in ("cmdline", "environ"):

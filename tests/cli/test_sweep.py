@@ -15,6 +15,7 @@ from emucoll.harness.results.schema import failure_result
 from emucoll.harness.scaling.sweep.store import RunLibrary
 from emucoll.harness.spec.run import Spec
 from tests.cli.command import CHECKOUT, Commands, Ended
+from tests.cli.in_process import in_process
 from tests.noise import least
 
 GRID = "-np", "2,5", "--formation", "tcpstore,nccl-root", "--allgather", "ring", "--repeat", 2
@@ -32,9 +33,7 @@ def swept(emucoll_once: Commands, tmp_path_factory: pytest.TempPathFactory) -> t
     return emucoll_once("sweep", *GRID, "--out", out, "--json"), out
 
 
-def test_every_combination_is_run_and_found_again(
-    emucoll: Commands, swept: tuple[Ended, Path]
-) -> None:
+def test_every_combination_is_run_and_found_again(swept: tuple[Ended, Path]) -> None:
     told, out = swept
     assert told.exit_code == 0
     points = [(each["nranks"], each["spec"]["formation"]) for each in told.document["points"]]
@@ -47,13 +46,13 @@ def test_every_combination_is_run_and_found_again(
     assert messages["sizes"] == [2, 5]
     assert messages["values"] == [6 * 2 + 2 * 2 * 1, 6 * 5 + 2 * 5 * 4]
     assert (out / "sweep.html").stat().st_size > 1000
-    listed = emucoll("runs", "--in", out, "-np", 5, "--formation", "tcpstore", "--json").document
+    listed = in_process("runs", "--in", out, "-np", 5, "--formation", "tcpstore", "--json").document
     assert (len(listed["runs"]), listed["of"]) == (2, 8)
     run = listed["runs"][0]
-    shown = emucoll("show", run["id"], "--in", out, "--json").document
+    shown = in_process("show", run["id"], "--in", out, "--json").document
     assert (shown["schema"], shown["nranks"]) == ("emucoll.run/1", 5)
     assert shown["total_s"] == run["total_s"]
-    assert emucoll("runs", "--in", out, "--failed").out.endswith(
+    assert in_process("runs", "--in", out, "--failed").out.endswith(
         f"# 0 of 8 runs in {out}\n".encode()
     )
 
@@ -70,7 +69,8 @@ def test_more_sizes(emucoll: Commands, tmp_path: Path) -> None:
     assert "others-kept" not in whole.warnings
 
 
-def test_a_file_says_the_same(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.full
+def test_a_sweep_file_equals_its_flags(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "grid.toml").write_text(
         'repeat = 2\n[[runs]]\nnp = 2\nallgather = "ring"\nrecord-bytes = ["8", "1KiB"]\n'
         'world = "virtual"\ncluster = "ethernet-64"\n'
@@ -90,16 +90,17 @@ def test_a_file_says_the_same(emucoll: Commands, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("flags", "seed"), [((), 7), (("--seed", 1), 1)])
 def test_the_command_lines_seed_replaces_the_files(
-    emucoll: Commands, tmp_path: Path, flags: tuple[object, ...], seed: int
+    tmp_path: Path, flags: tuple[object, ...], seed: int
 ) -> None:
     (tmp_path / "grid.toml").write_text(
         'seed = 7\n[[runs]]\nnp = 2\nworld = "virtual"\ncluster = "ethernet-64"\n'
     )
-    assert emucoll("sweep", "grid.toml", *flags, "--json", cwd=tmp_path).document["seed"] == seed
+    assert in_process("sweep", "grid.toml", *flags, "--json", cwd=tmp_path).document["seed"] == seed
 
 
-@pytest.mark.parametrize("repeat", [3, pytest.param(15, marks=pytest.mark.broad)])
-def test_killed_three_times_it_goes_on(emucoll: Commands, tmp_path: Path, repeat: int) -> None:
+@pytest.mark.ci
+@pytest.mark.parametrize("repeat", [3, pytest.param(15, marks=pytest.mark.full)])
+def test_a_killed_sweep_resumes(emucoll: Commands, tmp_path: Path, repeat: int) -> None:
     """None is lost, and none run twice."""
     out, count = tmp_path / "kept", 4 * repeat
     command = "sweep", *GRID[:-1], repeat, "--out", out, "--resume"
@@ -133,7 +134,8 @@ def test_interrupted_it_says_how_to_go_on(emucoll: Commands, tmp_path: Path) -> 
     assert "--resume" in told.error["next"]
 
 
-def test_one_that_fails_does_not_stop_the_others(emucoll: Commands, tmp_path: Path) -> None:
+@pytest.mark.full
+def test_a_failed_run_does_not_stop_the_sweep(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "raises.py").write_text(
         "from emucoll.formation.tcpstore import TcpStoreRing\n"
         "class Raises(TcpStoreRing):\n"
@@ -168,32 +170,28 @@ def test_one_that_fails_does_not_stop_the_others(emucoll: Commands, tmp_path: Pa
         (("value.toml",), "value.toml: run 1: "),
     ],
 )
-def test_what_cannot_be_swept_is_refused(
-    emucoll: Commands, tmp_path: Path, flags: tuple[object, ...], says: str
-) -> None:
+def test_invalid_options_are_refused(tmp_path: Path, flags: tuple[object, ...], says: str) -> None:
     (tmp_path / "grid.toml").write_text('[[runs]]\nnp = 2\nform = "tcpstore"\n')
     (tmp_path / "other.toml").write_text("repeats = 2\n[[runs]]\nnp = 2\n")
     (tmp_path / "value.toml").write_text('[[runs]]\nnp = "many"\n')
-    refused = emucoll("sweep", *flags, "--json", cwd=tmp_path)
+    refused = in_process("sweep", *flags, "--json", cwd=tmp_path)
     assert refused.exit_code == 2
     assert refused.document["schema"] == "emucoll.sweep/1"
     assert says in refused.error["what"]
 
 
-def test_an_option_that_virtual_time_rejects_is_a_usage_error(
-    emucoll: Commands, tmp_path: Path
-) -> None:
+def test_an_option_that_virtual_time_rejects_is_a_usage_error(tmp_path: Path) -> None:
     simulated = "--world", "virtual", "--cluster", "ethernet-64"
-    refused = emucoll("sweep", "-np", "2,4", *simulated, "--workers", 2, "--json", cwd=tmp_path)
+    refused = in_process("sweep", "-np", "2,4", *simulated, "--workers", 2, "--json", cwd=tmp_path)
     assert refused.exit_code == 2
     assert "--workers needs real processes" in refused.error["what"]
     assert kept(tmp_path / "out" / "sweep") == {}
 
 
-def test_what_is_there_is_not_written_over(emucoll: Commands, swept: tuple[Ended, Path]) -> None:
+def test_a_stored_sweep_is_not_overwritten(swept: tuple[Ended, Path]) -> None:
     _, out = swept
     before = kept(out)
-    refused = emucoll("sweep", *GRID, "--out", out, "--json")
+    refused = in_process("sweep", *GRID, "--out", out, "--json")
     assert refused.exit_code == 2
     assert "holds 8 runs already: go on with --resume" in refused.error["what"]
     assert kept(out) == before
@@ -210,14 +208,15 @@ def test_an_index_of_an_earlier_release_takes_runs_of_a_library(tmp_path: Path) 
     assert [run.library for run in stored.find({"ok": [False]})[0]] == ["lib.so"]
 
 
-def test_no_stored_runs(emucoll: Commands, tmp_path: Path) -> None:
+def test_a_folder_without_stored_runs_is_refused(tmp_path: Path) -> None:
     for command in (("runs",), ("show", "x")):
-        refused = emucoll(*command, "--in", tmp_path / "none", "--json")
+        refused = in_process(*command, "--in", tmp_path / "none", "--json")
         assert refused.exit_code == 2
         assert "holds no stored runs" in refused.error["what"]
     assert not (tmp_path / "none").exists()
 
 
+@pytest.mark.ci
 @pytest.mark.alone
 def test_ten_thousand_are_looked_through_at_once(emucoll: Commands, tmp_path: Path) -> None:
     """In hardly more time than a hundred."""

@@ -5,46 +5,40 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.command import Commands
+from tests.cli.in_process import in_process
 
 PROJECT = ("project", "--plan", "ncclx", "--cluster", "ethernet-64", "--draws", 0)
 
 
-def test_a_comma_that_may_part_thousands_is_told_with_both_readings(
-    emucoll: Commands, tmp_path: Path
-) -> None:
-    ended = emucoll(*PROJECT, "-np", "8,016", "--out", tmp_path, "--json")
+def test_an_ambiguous_comma_is_reported_with_both_readings(tmp_path: Path) -> None:
+    ended = in_process(*PROJECT, "-np", "8,016", "--out", tmp_path, "--json")
     assert "-np 8,016 is taken for one number, 8016" in ended.err
     assert ended.exit_code == 2, "there are 64 places"
-    ended = emucoll(*PROJECT, "-np", "8,160", "--json")
+    ended = in_process(*PROJECT, "-np", "8,160", "--json")
     assert [ended.document["spec"]["n"], ended.exit_code] == [[8, 160], 2]
     both = "-np 8,160 is taken for 2 numbers, 8 and 160; if 8160 is meant, leave the comma out"
     assert both in ended.err
     assert ended.warnings["reading"] == both
 
 
-def test_what_a_number_is_taken_for_is_kept_with_the_result(
-    emucoll: Commands, tmp_path: Path
-) -> None:
+def test_the_reading_of_an_ambiguous_number_is_saved(tmp_path: Path) -> None:
     flags = ("-n", "16K", "--restart", "5m", "--out", tmp_path, "--json")
-    ended = emucoll("ett", *flags)
+    ended = in_process("ett", *flags)
     assert ended.document["spec"]["n"] == [16_384]
     assert ended.document["spec"]["restart_s"] == 300
     assert ended.warnings["reading"] == "-n 16K is taken for 16,384: K is 1,024"
     assert json.loads((tmp_path / "result.json").read_bytes()) == ended.document
 
 
-def test_where_one_number_is_meant_commas_part_thousands(emucoll: Commands) -> None:
-    ended = emucoll("doctor", "-np", "1,024", "--record-bytes", "64K", "--json")
+def test_commas_separate_thousands_in_a_single_number() -> None:
+    ended = in_process("doctor", "-np", "1,024", "--record-bytes", "64K", "--json")
     spec = ended.document["spec"]
     assert (spec["nranks"], spec["record_bytes"]) == (1024, 65_536)
 
 
 @pytest.mark.parametrize("flag", ["-n", "-np", "--nranks"])
-def test_numbers_of_gpus_go_by_every_name_that_commands_have_for_them(
-    emucoll: Commands, flag: str
-) -> None:
-    assert emucoll("ett", flag, 8, "--json").document["spec"]["n"] == [8]
+def test_numbers_of_gpus_go_by_every_name_that_commands_have_for_them(flag: str) -> None:
+    assert in_process("ett", flag, 8, "--json").document["spec"]["n"] == [8]
 
 
 TOO_LONG = "x" * 300
@@ -63,15 +57,15 @@ TOO_LONG = "x" * 300
     ],
     ids=lambda words: words[0],
 )
-def test_a_name_that_is_too_long_is_told(emucoll: Commands, words: tuple[object, ...]) -> None:
-    refused = emucoll(*words, "--json")
+def test_a_name_that_is_too_long_is_refused(words: tuple[object, ...]) -> None:
+    refused = in_process(*words, "--json")
     assert refused.exit_code == 2
     assert "File name too long" in refused.error["what"]
 
 
-def test_help_of_a_sweep_has_what_applies_to_many_runs(emucoll: Commands) -> None:
-    shown = emucoll("sweep", "--help").out.decode()
-    assert "--external-ranks" in emucoll("run", "--help").out.decode()
+def test_help_of_a_sweep_has_what_applies_to_many_runs() -> None:
+    shown = in_process("sweep", "--help").out.decode()
+    assert "--external-ranks" in in_process("run", "--help").out.decode()
     assert "--external-ranks" not in shown
     assert "--unique-id" not in shown
     assert "Keep all runs in this directory" in shown

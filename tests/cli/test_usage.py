@@ -15,6 +15,7 @@ from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.tcp import loopback
 from emucoll.harness.spec.run import Spec
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process
 
 
 def allow_files(hard: int) -> Callable[[], None]:
@@ -65,34 +66,34 @@ def allow_files(hard: int) -> Callable[[], None]:
         (["-np", "1", "--inject", "worker=0:kill"], "no block arrives"),
     ],
 )
-def test_what_cannot_be_run_is_said(emucoll: Commands, flags: list[str], says: str) -> None:
-    refused = emucoll("run", *flags, "--json")
+def test_invalid_options_are_refused_with_their_cause(flags: list[str], says: str) -> None:
+    refused = in_process("run", *flags, "--json")
     assert refused.exit_code == 2
     assert says in refused.error["what"]
     assert refused.document["schema"] == "emucoll.run/1"
 
 
 @pytest.mark.parametrize("command", ["doctor", "compare", "formations", "allgathers"])
-def test_each_command_fails_with_its_own_document(emucoll: Commands, command: str) -> None:
-    refused = emucoll(command, "--jsn", "--json")
+def test_each_command_fails_with_its_own_document(command: str) -> None:
+    refused = in_process(command, "--jsn", "--json")
     assert refused.exit_code == 2
     assert "Did you mean '--json'?" in refused.error["what"]
     own = {"doctor": "emucoll.doctor/1", "compare": "emucoll.compare/1"}
     assert refused.document["schema"] == own.get(command, "emucoll.names/1")
 
 
-def test_without_json_the_error_is_on_stderr_alone(emucoll: Commands) -> None:
+def test_without_json_the_error_is_on_stderr_alone() -> None:
     for flags in (["-np", "0"], ["-np", "abc"], ["-np", "4", "--formation", "tcpstor"]):
-        refused = emucoll("run", *flags)
+        refused = in_process("run", *flags)
         assert refused.exit_code == 2
         assert refused.out == b""
         assert "Traceback" not in refused.err
         assert refused.err.strip()
-    unknown = emucoll("rum")
+    unknown = in_process("rum")
     assert unknown.exit_code == 2
     assert "Did you mean 'run'?" in unknown.err
-    assert emucoll().exit_code == 2
-    assert emucoll("--help").exit_code == 0
+    assert in_process().exit_code == 2
+    assert in_process("--help").exit_code == 0
 
 
 # -- what does not fit
@@ -136,6 +137,7 @@ def test_a_limit_too_small_for_even_one_rank(emucoll: Commands) -> None:
     assert "not even one rank fits" in refused.error["evidence"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("n", [400_000, 2_147_483_647])
 def test_huge_numbers_are_refused_by_arithmetic(emucoll: Commands, n: int) -> None:
     few = {"preexec_fn": allow_files(4096)}
@@ -146,8 +148,8 @@ def test_huge_numbers_are_refused_by_arithmetic(emucoll: Commands, n: int) -> No
     assert "is the most that fits" in refused.error["evidence"]
 
 
-def test_doctor_tells_every_limit_with_its_arithmetic(emucoll: Commands) -> None:
-    document = emucoll("doctor", "-np", 64, "--json").document
+def test_doctor_shows_every_limit_with_its_arithmetic() -> None:
+    document = in_process("doctor", "-np", 64, "--json").document
     assert document["schema"] == "emucoll.doctor/1"
     assert document["fits"] is True
     limits = document["limits"]
@@ -174,12 +176,12 @@ def test_tcp_mem_too_small_is_refused_with_the_sysctl(monkeypatch: pytest.Monkey
 # -- the real root
 
 
-def test_a_root_that_is_not_there_names_the_extra(emucoll: Commands) -> None:
+def test_a_root_that_is_not_there_names_the_extra() -> None:
     try:
         pytest.skip(f"this machine has {find_library()}")
     except UsageError:
         pass
-    refused = emucoll("run", "-np", 4, "--formation", "nccl-root", "--root", "libnccl", "--json")
+    refused = in_process("run", "-np", 4, "--formation", "nccl-root", "--root", "libnccl", "--json")
     assert refused.exit_code == 2
     assert "pip install nvidia-nccl-cu12" in refused.error["what"]
 

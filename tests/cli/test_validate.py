@@ -2,17 +2,13 @@
 
 from pathlib import Path
 
-import click
 import pytest
 
-from emucoll.errors import UsageError
-from emucoll.harness.cli.validate import validate
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.scaling.calibrate.host_profile import as_toml, to_host_machine
-from emucoll.harness.scaling.validate.spec import check
-from emucoll.harness.scaling.validate_schema import ValidateSpec
 from emucoll.harness.spec.profiles.loader import Value
 from tests.cli.command import Commands
+from tests.cli.in_process import in_process, refusal
 from tests.unit.scaling.validate.test_predict import COSTS
 
 POINT = {
@@ -58,7 +54,8 @@ LOOPS = [
 ]
 
 
-def test_a_formation_of_ones_own_is_checked_and_then_projected(
+@pytest.mark.full
+def test_a_users_formation_is_validated_and_then_projected(
     emucoll: Commands, tmp_path: Path, calibration: Path
 ) -> None:
     (tmp_path / "mine.py").write_text(OWN)
@@ -89,15 +86,6 @@ def test_a_formation_of_ones_own_is_checked_and_then_projected(
     assert ("validation-undecided" in codes) is not document["decided"]
 
 
-def refusal(*flags: object) -> str:
-    options = validate.make_context("validate", [*map(str, flags)]).params
-    try:
-        check(ValidateSpec(**{k: v for k, v in options.items() if k not in ("as_json", "quiet")}))
-    except (UsageError, click.ClickException) as error:
-        return str(error)
-    raise AssertionError(f"{flags} are taken")
-
-
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
@@ -109,10 +97,10 @@ def refusal(*flags: object) -> str:
     ],
 )
 def test_what_there_is_not(flags: tuple[object, ...], says: str) -> None:
-    assert says in refusal(*flags)
+    assert says in refusal("validate", *flags)
 
 
-def test_without_a_calibration_it_names_the_command(emucoll: Commands, tmp_path: Path) -> None:
-    ended = emucoll("validate", *QUICK, "--calibration", "nowhere", "--json", cwd=tmp_path)
+def test_without_a_calibration_it_names_the_command(tmp_path: Path) -> None:
+    ended = in_process("validate", *QUICK, "--calibration", "nowhere", "--json", cwd=tmp_path)
     assert ended.exit_code == 2
     assert "emucoll calibrate" in ended.document["error"]["what"]

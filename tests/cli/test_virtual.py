@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.cli.command import CHECKOUT, Commands
-from tests.cli.refusals import refusal
+from tests.cli.in_process import in_process, refusal
 
 VIRTUAL = ("--world", "virtual", "--cluster", "ethernet-64", "--json")
 CLUSTER = (CHECKOUT / "profiles" / "clusters" / "ethernet-64.toml").read_text()
@@ -33,7 +33,7 @@ def groups_without_times(document: dict[str, Any]) -> list[dict[str, Any]]:
         ("--formation", "nccl-root-2.22", "--allgather", "bruck"),
         ("--groups", "tp=8,pp=2,dp=2", "--group-init", "split"),
         *(
-            pytest.param(flags, marks=pytest.mark.broad)
+            pytest.param(flags, marks=pytest.mark.full)
             for flags in (
                 ("--plan", "nccl-2.22.3"),
                 ("--plan", "nccl-2.28.9+multiroot", "--roots", 3),
@@ -61,6 +61,7 @@ def test_it_sends_what_is_sent_over_tcp(emucoll: Commands, flags: tuple[object, 
     assert (virtual["memory"]["peak_rss_bytes"], virtual["saturated"]) == (None, None)
 
 
+@pytest.mark.ci
 def test_a_seed_replays(emucoll: Commands, tmp_path: Path) -> None:
     """Whatever Python's own hashes are."""
     jittery = tmp_path / "jittery.toml"
@@ -76,9 +77,9 @@ def test_a_seed_replays(emucoll: Commands, tmp_path: Path) -> None:
     assert hashes[0] == hashes[1] != hashes[2]
 
 
-def test_a_deadlock_is_told_at_once_with_who_waits_for_whom(emucoll: Commands) -> None:
+def test_a_deadlock_is_reported_at_once_with_its_waits() -> None:
     flags = ("-np", 12, "--formation", "nccl-root", "--inject", "rank=5:never-start")
-    ended = emucoll("run", *flags, *VIRTUAL)
+    ended = in_process("run", *flags, *VIRTUAL)
     error = ended.error
     assert (ended.exit_code, error["rank"]) == (3, 5)
     assert error["what"].startswith("nothing is under way at ")
@@ -87,44 +88,46 @@ def test_a_deadlock_is_told_at_once_with_who_waits_for_whom(emucoll: Commands) -
     assert {"rank": 4, "phase": "bootstrap.recv", "for": 5} in error["waiting"]
 
 
-def test_a_deadline_is_one_of_virtual_time(emucoll: Commands) -> None:
+def test_the_deadline_counts_virtual_time() -> None:
     flags = ("-np", 64, "--start-skew", "ranks:7=20s")
-    error = emucoll("run", *flags, "--deadline", "3s", *VIRTUAL).error
+    error = in_process("run", *flags, "--deadline", "3s", *VIRTUAL).error
     assert error["what"].startswith("the deadline of 3 s passed while the ring was forming")
     assert error["rank"] == 7
-    assert 20 < emucoll("run", *flags, "--deadline", "21s", *VIRTUAL).document["total_s"] < 21
+    assert 20 < in_process("run", *flags, "--deadline", "21s", *VIRTUAL).document["total_s"] < 21
 
 
-def test_a_slow_rank_is_slow_there(emucoll: Commands) -> None:
+def test_a_slow_rank_delays_the_run() -> None:
     """Ten times: its writes and reads, of which it has four a step, take nine times 5 us longer."""
     flags = ("-np", 16, "--allgather", "ring", *VIRTUAL)
-    usual = emucoll("run", *flags).document["allgathers"][0]["seconds"]
-    slow = emucoll("run", *flags, "--inject", "rank=7:slow=10").document["allgathers"][0]["seconds"]
+    usual = in_process("run", *flags).document["allgathers"][0]["seconds"]
+    slow = in_process("run", *flags, "--inject", "rank=7:slow=10").document["allgathers"][0][
+        "seconds"
+    ]
     assert slow - usual == pytest.approx(15 * 4 * 9 * 5e-6, rel=0.35)
 
 
-def test_the_loops_of_a_slow_host_are_slow_too(emucoll: Commands) -> None:
+def test_the_loops_of_a_slow_host_are_slow_too() -> None:
     """They are charged, and not run."""
     flags = ("-np", 32, "--plan", "nccl-2.22.3", "--inject", "host=1:slow=10", *VIRTUAL)
-    phases = {each["name"]: each for each in emucoll("run", *flags).document["phases"]}
+    phases = {each["name"]: each for each in in_process("run", *flags).document["phases"]}
     check = phases["allgathers.ring_check"]
     assert check["max_s"] == pytest.approx(10 * check["p50_s"])
 
 
-def test_flipped_bytes_are_found_there(emucoll: Commands) -> None:
+def test_flipped_bytes_are_found() -> None:
     flags = ("-np", 8, "--allgather", "ring", "--inject", "rank=3:corrupt=last")
-    ended = emucoll("run", *flags, *VIRTUAL)
+    ended = in_process("run", *flags, *VIRTUAL)
     assert (ended.exit_code, ended.document["wrong"]) == (1, 1)
 
 
-def test_what_raises_there(emucoll: Commands) -> None:
-    failed = emucoll("run", "-np", 8, "--inject", "rank=3:raise", *VIRTUAL)
+def test_an_exception_names_its_rank() -> None:
+    failed = in_process("run", "-np", 8, "--inject", "rank=3:raise", *VIRTUAL)
     assert (failed.exit_code, failed.error["rank"]) == (1, 3)
 
 
-def test_a_large_allgather_is_played_and_says_so(emucoll: Commands) -> None:
+def test_a_large_allgather_is_vectorized_with_a_warning() -> None:
     flags = ("-np", 2048, "--plan", "nccl-2.30.7", "--world", "virtual")
-    document = emucoll("run", *flags, "--cluster", "h100-roce-16k", "--json").document
+    document = in_process("run", *flags, "--cluster", "h100-roce-16k", "--json").document
     for gather in document["allgathers"]:
         assert gather["wrong"] is None
         assert "no block was sent" in gather["note"]
@@ -134,18 +137,18 @@ def test_a_large_allgather_is_played_and_says_so(emucoll: Commands) -> None:
 
 
 def test_too_small_a_cluster_and_none() -> None:
-    assert "8 hosts × 8 GPUs = 64 places" in refusal("-np", 65, *VIRTUAL[:-1])
-    missing = refusal("-np", 4, "--world", "virtual")
+    assert "8 hosts × 8 GPUs = 64 places" in refusal("run", "-np", 65, *VIRTUAL[:-1])
+    missing = refusal("run", "-np", 4, "--world", "virtual")
     assert "--cluster is missing: ethernet-64, h100-roce-16k, h100-roce-98k" in missing
     assert "did you mean 'ethernet-64'?" in refusal(
-        "-np", 4, "--world", "virtual", "--cluster", "ethernet"
+        "run", "-np", 4, "--world", "virtual", "--cluster", "ethernet"
     )
-    assert "it needs --world virtual" in refusal("-np", 4, "--cluster", "ethernet-64")
+    assert "it needs --world virtual" in refusal("run", "-np", 4, "--cluster", "ethernet-64")
     assert "expected at most 8 on ethernet-64" in refusal(
-        "-np", 4, *VIRTUAL[:-1], "--ranks-per-host", 9
+        "run", "-np", 4, *VIRTUAL[:-1], "--ranks-per-host", 9
     )
     assert "64 ranks need 22 hosts, and ethernet-64 has 8" in refusal(
-        "-np", 64, *VIRTUAL[:-1], "--ranks-per-host", 3
+        "run", "-np", 64, *VIRTUAL[:-1], "--ranks-per-host", 3
     )
 
 
@@ -154,7 +157,7 @@ def test_too_small_a_cluster_and_none() -> None:
     ["--workers 2", "--hop-delay 1ms", "--store torch", "--restarts 1", "--inject store:kill"],
 )
 def test_what_is_real_is_not_there(flags: str) -> None:
-    said = refusal("-np", 4, *flags.split(), *VIRTUAL[:-1])
+    said = refusal("run", "-np", 4, *flags.split(), *VIRTUAL[:-1])
     assert "needs real processes and sockets" in said
 
 
@@ -177,7 +180,7 @@ def test_a_file_that_is_wrong(tmp_path: Path, old: str, new: str, says: str) -> 
     assert old in CLUSTER
     file = tmp_path / "mine.toml"
     file.write_text(CLUSTER.replace(old, new, 1))
-    said = refusal("-np", 4, "--world", "virtual", "--cluster", file)
+    said = refusal("run", "-np", 4, "--world", "virtual", "--cluster", file)
     assert said.startswith(f"{file}: ")
     assert says in said
 
@@ -185,52 +188,48 @@ def test_a_file_that_is_wrong(tmp_path: Path, old: str, new: str, says: str) -> 
 # -- faults of hosts and links
 
 
-def test_a_process_that_crashes_is_noticed(emucoll: Commands) -> None:
+def test_a_process_that_crashes_is_noticed() -> None:
     flags = ("-np", 16, "--allgather", "ring", "--record-bytes", 120)
-    failed = emucoll("run", *flags, "--inject", "rank=5:crash@1ms", *VIRTUAL)
+    failed = in_process("run", *flags, "--inject", "rank=5:crash@1ms", *VIRTUAL)
     assert failed.exit_code == 1
     assert failed.error["what"].startswith("rank 5 crashed: rank ")
     assert failed.error["rank"] == 5, "and not who noticed it"
     assert failed.error["cause"] == "injected: --inject rank=5:crash@0.001s"
-    unharmed = emucoll("run", *flags, "--inject", "rank=5:crash@1h", *VIRTUAL)
+    unharmed = in_process("run", *flags, "--inject", "rank=5:crash@1h", *VIRTUAL)
     assert unharmed.document["ok"] is True
     assert "the run had ended by then" in unharmed.warnings["fault-too-late"]
 
 
 @pytest.mark.parametrize("formation", ["tcpstore", "nccl-root", "nccl-multiroot"])
-def test_a_partition_while_the_ring_forms_ends_with_named_ranks(
-    emucoll: Commands, formation: str
-) -> None:
+def test_a_partition_while_the_ring_forms_ends_with_named_ranks(formation: str) -> None:
     """Hosts 0 to 3 and 4 to 7 do not hear each other: nobody is told, and nothing more happens."""
     flags = ("-np", 64, "--formation", formation, "--inject", "link=0-3/4-7:cut@0s")
-    failed = emucoll("run", *flags, *VIRTUAL)
+    failed = in_process("run", *flags, *VIRTUAL)
     assert failed.exit_code in (1, 3)
     assert failed.error["rank"] is not None
     assert failed.error["cause"] == "injected: --inject link=0-3/4-7:cut@0s"
 
 
-def test_a_dead_host_and_who_waits_for_it(emucoll: Commands) -> None:
+def test_a_dead_host_is_named_with_its_waiters() -> None:
     flags = ("-np", 32, "--plan", "nccl-2.30.7", "--inject", "host=2:dead@5ms")
-    error = emucoll("run", *flags, *VIRTUAL).error
+    error = in_process("run", *flags, *VIRTUAL).error
     assert error["what"].startswith("nothing is under way at ")
     assert error["cause"] == "injected: --inject host=2:dead@0.005s"
     assert error["waiting"]
 
 
 @pytest.mark.parametrize("formation", ["tcpstore", "nccl-root"])
-def test_a_dead_host_is_the_cause_whoever_does_not_answer(
-    emucoll: Commands, formation: str
-) -> None:
+def test_a_dead_host_is_the_cause_whoever_does_not_answer(formation: str) -> None:
     flags = ("-np", 64, "--formation", formation, "--inject", "host=3:dead@1ms")
-    error = emucoll("run", *flags, *VIRTUAL).error
+    error = in_process("run", *flags, *VIRTUAL).error
     assert error["cause"] == "injected: --inject host=3:dead@0.001s"
     assert error["next"] == "leave --inject out"
 
 
-def test_a_host_that_is_cut_off_is_named_and_no_server(emucoll: Commands) -> None:
+def test_a_host_that_is_cut_off_is_named_and_no_server() -> None:
     """The store answers all others."""
     flags = ("-np", 64, "--formation", "tcpstore", "--inject", "host=2:dead@1ms")
-    error = emucoll("run", *flags, *VIRTUAL).error
+    error = in_process("run", *flags, *VIRTUAL).error
     assert 16 <= error["rank"] < 24
     assert error["what"].endswith(": host 2 is dead")
 
@@ -247,10 +246,8 @@ def test_a_host_that_is_cut_off_is_named_and_no_server(emucoll: Commands) -> Non
         ("rank=3:never-start --inject rank=4:never-start", ": ranks 3 and 4 never came"),
     ],
 )
-def test_the_fault_is_blamed_and_not_who_notices_it_first(
-    emucoll: Commands, flags: str, says: str
-) -> None:
-    failed = emucoll("run", "-np", 16, *VIRTUAL, "--inject", *flags.split())
+def test_the_fault_is_blamed_and_not_who_notices_it_first(flags: str, says: str) -> None:
+    failed = in_process("run", "-np", 16, *VIRTUAL, "--inject", *flags.split())
     assert failed.exit_code == 3
     assert says in failed.error["what"]
     assert "injected: --inject" in failed.error["cause"]
@@ -261,10 +258,10 @@ def test_the_fault_is_blamed_and_not_who_notices_it_first(
     ("at", "end"),
     [("2ms", ";"), ("2ms-1h", ";"), ("4ms", ", which is done: what it sent")],
 )
-def test_who_waits_across_a_cut_is_named(emucoll: Commands, at: str, end: str) -> None:
+def test_who_waits_across_a_cut_is_named(at: str, end: str) -> None:
     """Later all ranks wait in a circle, or for what was lost of one that is done."""
     flags = ("-np", 64, "--allgather", "ring", "--inject", f"link=0/1:cut@{at}")
-    error = emucoll("run", *flags, *VIRTUAL).error
+    error = in_process("run", *flags, *VIRTUAL).error
     assert error["rank"] == 8
     assert f"waits for rank 7{end}" in error["evidence"]
 
@@ -274,28 +271,26 @@ def test_who_waits_across_a_cut_is_named(emucoll: Commands, at: str, end: str) -
     [
         ("host=1:slow=20", (1.5, 50)),
         ("link=0/1:delay=10ms", (5, 1000)),
-        ("link=0-3/0-3:loss=0.05", (5, 10_000)),
+        pytest.param("link=0-3/0-3:loss=0.05", (5, 10_000), marks=pytest.mark.full),
         ("link=0/1:cut@1ms-50ms", (5, 1000)),
     ],
 )
-def test_what_only_delays_does_not_break(
-    emucoll: Commands, fault: str, slower: tuple[float, float]
+def test_slow_hosts_and_links_delay_a_run_without_failing_it(
+    fault: str, slower: tuple[float, float]
 ) -> None:
     flags = ("-np", 32, "--allgather", "ring")
-    usual = emucoll("run", *flags, *VIRTUAL).document["total_s"]
-    document = emucoll("run", *flags, "--inject", fault, *VIRTUAL).document
+    usual = in_process("run", *flags, *VIRTUAL).document["total_s"]
+    document = in_process("run", *flags, "--inject", fault, *VIRTUAL).document
     assert (document["ok"], document["wrong"]) == (True, 0)
     low, high = slower
     assert low * usual <= document["total_s"] <= high * usual
 
 
-def test_a_short_accept_queue_is_blamed_and_not_the_store(
-    emucoll: Commands, tmp_path: Path
-) -> None:
+def test_a_short_accept_queue_is_blamed_and_not_the_store(tmp_path: Path) -> None:
     cluster, out = tmp_path / "short.toml", tmp_path / "out"
     cluster.write_text(CLUSTER.replace("somaxconn = { value = 4096", "somaxconn = { value = 4"))
     flags = ("--world", "virtual", "--cluster", cluster, "--out", out, "--quiet")
-    ran, reported = emucoll("run", "-np", 64, *flags), emucoll("report", out)
+    ran, reported = in_process("run", "-np", 64, *flags), in_process("report", out)
     for said in (ran.out.decode(), reported.out.decode()):
         said = " ".join(said.replace("\n#", "").split())
         assert "the accept queue of the store is 4 long (net.core.somaxconn)" in said

@@ -98,8 +98,9 @@ def assert_fits(screen: Screen) -> None:
     assert [line for line in too_long if len(words_of(line)) > 1] == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
-    "arguments", [*QUICK, *(pytest.param(line, marks=pytest.mark.broad) for line in BROAD)]
+    "arguments", [*QUICK, *(pytest.param(line, marks=pytest.mark.full) for line in BROAD)]
 )
 def test_a_narrow_terminal_shows_the_words_of_a_wide_one(arguments: str, tmp_path: Path) -> None:
     narrow, wide = (show(arguments, columns, tmp_path) for columns in (NARROW, WIDE))
@@ -110,7 +111,7 @@ def test_a_narrow_terminal_shows_the_words_of_a_wide_one(arguments: str, tmp_pat
     assert set(words_of(shape_of(narrow.text))) == set(words_of(shape_of(wide.text)))
 
 
-@pytest.mark.broad
+@pytest.mark.full
 @pytest.mark.parametrize("arguments", RUN_ONCE)
 def test_measured_and_slow_output_fits(arguments: str, tmp_path: Path) -> None:
     screen = show(arguments, NARROW, tmp_path)
@@ -120,7 +121,7 @@ def test_measured_and_slow_output_fits(arguments: str, tmp_path: Path) -> None:
 
 def test_no_command_is_missing() -> None:
     lines = [f"emucoll {arguments} " for arguments in (*QUICK, *BROAD, *RUN_ONCE)]
-    context = click.Context(commands)
+    context = click.Context(commands, **commands.context_settings)
     for name in commands.list_commands(context):
         command = commands.get_command(context, name)
         subcommands = command.commands if isinstance(command, click.Group) else [""]
@@ -128,7 +129,7 @@ def test_no_command_is_missing() -> None:
             assert any(f"{call} " in line for line in lines), call
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_json_and_files_on_a_terminal_stay_valid(tmp_path: Path) -> None:
     for arguments in ("formations --json", "export --goal -np 4"):
         piped = subprocess.check_output([sys.executable, "-m", "emucoll", *arguments.split()])

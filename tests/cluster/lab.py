@@ -18,14 +18,13 @@ from typing import Any
 import psutil
 import pytest
 
+from tests.cases import in_full_tier
 from tests.cli.command import PATIENCE_S, Commands, Running, send
 
 HEAD, HOSTS = "head", ("n1", "n2", "n3")
 ADDRESSES = {name: f"10.77.{number}.1" for number, name in enumerate((HEAD, *HOSTS))}
-IS_BOUNDED = os.environ.get("EMUCOLL_SCALE") == "ci"
-unbounded = pytest.mark.skipif(IS_BOUNDED, reason="others of its kind are run")
-NRANKS = 96 if IS_BOUNDED else 12_288
-FORMATIONS = ["tcpstore", pytest.param("nccl-root", marks=unbounded)]
+JOBS = [("tcpstore", 96), *in_full_tier(("tcpstore", 12_288), ("nccl-root", 12_288))]
+"""The formations and numbers of ranks that each launcher has to run."""
 NAMED_WITHIN_S, GONE_WITHIN_S = 10.0, 30.0
 FORMING = ("run", "-np", 48, "--start-skew", "ranks:20=1h")
 """A run whose ring does not form for a long time."""
@@ -132,17 +131,17 @@ def lab_in(folder: Path) -> Iterator[Lab]:
 
 
 def assert_same_as_alone(
-    emucoll: Commands, formation: str, *flags: object, **popen: Any
+    emucoll: Commands, formation: str, nranks: int, *flags: object, **popen: Any
 ) -> dict[str, Any]:
     """Run a spec on three hosts and on this machine, compare their work, and return the first."""
-    command = ("run", "-np", NRANKS, "--formation", formation, "--json")
+    command = ("run", "-np", nranks, "--formation", formation, "--json")
     spread, alone = emucoll(*command, *flags, **popen).document, emucoll(*command).document
     assert spread["error"] is None
     assert spread.keys() == alone.keys()
     for role in ("ranks", "store" if formation == "tcpstore" else "root"):
         for count in ("messages", "bytes", "connections", "requests"):
             assert spread["work"][role][count] == alone["work"][role][count], (role, count)
-    assert (spread["wrong"], spread["allgathers"][0]["transfers"]) == (0, NRANKS * (NRANKS - 1))
+    assert (spread["wrong"], spread["allgathers"][0]["transfers"]) == (0, nranks * (nranks - 1))
     assert [(h["name"], h["addresses"]) for h in spread["hosts"]] == [
         (n, [ADDRESSES[n]]) for n in HOSTS
     ]

@@ -12,28 +12,29 @@ from emucoll.harness.results.recording import load_recording
 from tests.cli.command import CHECKOUT, Commands
 from tests.cluster.lab import (
     ADDRESSES,
-    FORMATIONS,
     FORMING,
     HEAD,
     HOSTS,
+    JOBS,
     NAMED_WITHIN_S,
     Lab,
     assert_ends,
     assert_same_as_alone,
-    unbounded,
 )
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.ci
 SMALL = ("run", "-np", 48)
 
 
-@pytest.mark.parametrize("formation", FORMATIONS)
-def test_the_same_work_on_one_clock_beside_strangers(
-    emucoll: Commands, lab: Lab, formation: str, tmp_path: Path
+@pytest.mark.parametrize(("formation", "nranks"), JOBS)
+def test_hosts_do_the_same_work_on_one_clock_despite_unexpected_clients(
+    emucoll: Commands, lab: Lab, formation: str, nranks: int, tmp_path: Path
 ) -> None:
     lab.start("n3", sys.executable, "-m", "tests.cluster.strangers", ADDRESSES[HEAD], 7447)
     flags = ("--control-port", 7447, "--servers-on", "n2", "--out", tmp_path / "out")
-    result = assert_same_as_alone(emucoll, formation, *lab.flags, *flags, prefix=lab.enter(HEAD))
+    result = assert_same_as_alone(
+        emucoll, formation, nranks, *lab.flags, *flags, prefix=lab.enter(HEAD)
+    )
     assert [each["code"] for each in result["warnings"]].count("controller-strangers") == 1
     assert [host["has_servers"] for host in result["hosts"]] == [False, True, False]
     step_s = result["resolution_s"]
@@ -48,7 +49,7 @@ def test_the_same_work_on_one_clock_beside_strangers(
     assert spans.end.max() <= result["total_s"] + step_s < 1000
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize(
     "flags",
     [
@@ -72,7 +73,7 @@ def test_what_else_runs(emucoll: Commands, lab: Lab, flags: str) -> None:
     assert (result["error"], result["wrong"]) == (None, 0)
 
 
-@unbounded
+@pytest.mark.full
 def test_other_commands(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
     def on_hosts(*command: object) -> dict:
         ended = emucoll(*command, *lab.flags, "--json", prefix=lab.enter(HEAD), cwd=tmp_path)
@@ -108,14 +109,14 @@ def test_other_commands(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
     assert lab.start(HEAD, sys.executable, "-c", program).wait() == 0
 
 
-@unbounded
+@pytest.mark.full
 def test_a_deadlock_across_hosts(emucoll: Commands, lab: Lab) -> None:
     command = ("run", "-np", 64, "--formation", "examples.tree:WrongParent", "--deadline", "4s")
     error = emucoll(*command, *lab.flags, "--json", prefix=lab.enter(HEAD)).error
     assert (error["stacks"]["cycle"], error["host"]) == ([5, 47, 23, 11], "n1")
 
 
-@unbounded
+@pytest.mark.full
 def test_hosts_that_attach(emucoll: Commands, lab: Lab) -> None:
     def attach(name: str, secret: str):
         return lab.start(
@@ -132,7 +133,7 @@ def test_hosts_that_attach(emucoll: Commands, lab: Lab) -> None:
     hosts = [attach(HEAD, secret[::-1]), *(attach(name, secret) for name in HOSTS)]
     flags = ("--launcher", "attach:3", "--control-port", 7447)
     assert_same_as_alone(
-        emucoll, "tcpstore", *flags, prefix=lab.enter(HEAD), env={"EMUCOLL_SECRET": secret}
+        emucoll, "tcpstore", 12_288, *flags, prefix=lab.enter(HEAD), env={"EMUCOLL_SECRET": secret}
     )
     assert [host.wait(10) for host in hosts] == [3, 0, 0, 0]
     assert "other keys" in (lab.folder / f"{HEAD}.log").read_text()
@@ -149,7 +150,7 @@ def test_a_silent_host_is_named(emucoll: Commands, lab: Lab) -> None:
         assert "host n3 was lost" in running.err
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("host", ["n1", "n2"], ids=["of the servers", "another"])
 @pytest.mark.parametrize("stage", ["forming", "gathering"])
 def test_a_host_is_cut_off(emucoll: Commands, lab: Lab, stage: str, host: str) -> None:
@@ -160,7 +161,7 @@ def test_a_host_is_cut_off(emucoll: Commands, lab: Lab, stage: str, host: str) -
         assert_ends(running, lab, 3, f"host {host} was lost")
 
 
-@unbounded
+@pytest.mark.full
 def test_a_host_is_cut_off_at_the_end(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
     """When all results are in, the workers of n2 take its link down as they exit."""
     (tmp_path / "last.py").write_text(
@@ -174,7 +175,7 @@ def test_a_host_is_cut_off_at_the_end(emucoll: Commands, lab: Lab, tmp_path: Pat
         assert_ends(running, lab, 3, "host n2 was lost while the run was closing")
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("moment", ["waiting for the hosts", "forming"])
 @pytest.mark.parametrize(
     ("number", "exit_code", "says"), [(signal.SIGINT, 130, "interrupted"), (signal.SIGKILL, -9, "")]
@@ -199,7 +200,7 @@ def refusal(emucoll: Commands, lab: Lab, *flags: object) -> str:
         return " ".join(running.err.split())
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
@@ -217,7 +218,7 @@ def test_what_is_refused(emucoll: Commands, lab: Lab, flags: str, says: str) -> 
     assert says in refusal(emucoll, lab, *flags.split())
 
 
-@unbounded
+@pytest.mark.full
 def test_a_program_must_be_the_same_on_all_hosts(
     emucoll: Commands, lab: Lab, tmp_path: Path
 ) -> None:
@@ -239,7 +240,7 @@ def test_a_program_must_be_the_same_on_all_hosts(
     assert "another version of your module steps" in refused.error["what"]
 
 
-@unbounded
+@pytest.mark.full
 def test_another_version(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
     shutil.copytree(CHECKOUT / "emucoll", tmp_path / "emucoll")
     with (tmp_path / "emucoll/__init__.py").open("a") as source:
@@ -253,7 +254,7 @@ def test_another_version(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
     )
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("blocked", "says"),
     [
@@ -266,13 +267,13 @@ def test_a_firewall(emucoll: Commands, lab: Lab, blocked: str, says: str) -> Non
     assert says in refusal(emucoll, lab)
 
 
-@unbounded
+@pytest.mark.full
 def test_a_launcher_that_only_echoes(emucoll: Commands, lab: Lab) -> None:
     said = refusal(emucoll, lab, "--launcher", "sh -c 'head -n 1' {host} {command}")
     assert "try the launcher by hand" in said and '"credentials":"… … …"' in said
 
 
-@unbounded
+@pytest.mark.full
 def test_a_path_that_breaks_during_the_run(emucoll: Commands, lab: Lab) -> None:
     command = (*SMALL, "--start-skew", "ranks:20=4s", "--deadline", "8s", *lab.flags)
     with emucoll.start(*command, prefix=lab.enter(HEAD)) as running:
@@ -282,7 +283,7 @@ def test_a_path_that_breaks_during_the_run(emucoll: Commands, lab: Lab) -> None:
         assert "host n2 cannot connect to host n3, as it could" in " ".join(running.err.split())
 
 
-@unbounded
+@pytest.mark.full
 def test_a_sweep_stops_at_a_bad_host(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
     command = ("sweep", "-np", "8,16", *lab.flags, "--hosts", "n1,n9")
     with emucoll.start(*command, prefix=lab.enter(HEAD), cwd=tmp_path) as running:
@@ -290,7 +291,7 @@ def test_a_sweep_stops_at_a_bad_host(emucoll: Commands, lab: Lab, tmp_path: Path
         running.nothing_left(3 * NAMED_WITHIN_S)
 
 
-@unbounded
+@pytest.mark.full
 def test_one_of_several_runs_waits_for_ports(emucoll: Commands, lab: Lab) -> None:
     lab.shell("n1", "echo 40000 40599 >/proc/sys/net/ipv4/ip_local_port_range")  # for 200 ranks
     command = ("run", "-np", 150, *lab.flags, "--hosts", "n1")
@@ -302,7 +303,7 @@ def test_one_of_several_runs_waits_for_ports(emucoll: Commands, lab: Lab) -> Non
             assert waiting.process.wait() == 0
 
 
-@unbounded
+@pytest.mark.full
 def test_untrusted_compiled_code_on_the_hosts_is_reported_once(emucoll: Commands, lab: Lab) -> None:
     file = lab.folder / "cache/emucoll/loop.machine"
     file.parent.mkdir(parents=True)

@@ -9,19 +9,19 @@ import pytest
 from tests.cli.command import Commands
 from tests.cluster.lab import (
     ADDRESSES,
-    FORMATIONS,
     FORMING,
     HOSTS,
+    JOBS,
     Lab,
     assert_ends,
     assert_same_as_alone,
-    unbounded,
     wait_until,
 )
 
 RAY = Path(sys.executable).with_name("ray")
 pytestmark = [
-    pytest.mark.cluster,
+    pytest.mark.ci,
+    pytest.mark.alone,  # Ray starts dozens of processes
     pytest.mark.timeout(300),
     pytest.mark.skipif(not RAY.exists(), reason="install the extra [ray]"),
 ]
@@ -56,13 +56,17 @@ def ray(lab: Lab) -> dict[str, str]:
     return variables | {"RAY_ADDRESS": head}
 
 
-@pytest.mark.parametrize("formation", FORMATIONS)
-def test_the_same_work(emucoll: Commands, lab: Lab, ray: dict[str, str], formation: str) -> None:
-    assert_same_as_alone(emucoll, formation, "--launcher", "ray", prefix=lab.enter("n1"), env=ray)
+@pytest.mark.parametrize(("formation", "nranks"), JOBS)
+def test_several_hosts_do_the_same_work_as_one(
+    emucoll: Commands, lab: Lab, ray: dict[str, str], formation: str, nranks: int
+) -> None:
+    assert_same_as_alone(
+        emucoll, formation, nranks, "--launcher", "ray", prefix=lab.enter("n1"), env=ray
+    )
     wait_until(lambda: not lab.processes(*HOSTS, running="ray::HostActor"))
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["cut", "actor killed"])
 def test_a_loss(emucoll: Commands, lab: Lab, ray: dict[str, str], how: str) -> None:
     with emucoll.start(*FORMING, "--launcher", "ray", prefix=lab.enter("n1"), env=ray) as running:
@@ -74,7 +78,7 @@ def test_a_loss(emucoll: Commands, lab: Lab, ray: dict[str, str], how: str) -> N
         assert_ends(running, lab, 3, "host n2 was lost")
 
 
-@unbounded
+@pytest.mark.full
 def test_a_wrong_token(emucoll: Commands, lab: Lab, ray: dict[str, str]) -> None:
     wrong = ray | {"RAY_AUTH_TOKEN": "wrong"}
     ended = emucoll(
@@ -91,7 +95,7 @@ def test_a_wrong_token(emucoll: Commands, lab: Lab, ray: dict[str, str]) -> None
     assert ended.exit_code in (2, 3) and "RAY_AUTH_TOKEN" in ended.err, ended.err
 
 
-@unbounded
+@pytest.mark.full
 def test_no_cluster(emucoll: Commands, lab: Lab) -> None:
     nowhere = {"RAY_TMPDIR": str(lab.folder), "RAY_ADDRESS": ""}
     ended = emucoll("run", "-np", 8, "--launcher", "ray", prefix=lab.enter("n1"), env=nowhere)

@@ -11,20 +11,19 @@ import pytest
 from tests.cli.command import Commands
 from tests.cluster.lab import (
     ADDRESSES,
-    FORMATIONS,
     FORMING,
     HEAD,
     HOSTS,
+    JOBS,
     Lab,
     assert_ends,
     assert_same_as_alone,
-    unbounded,
     wait_until,
 )
 from tests.documented import file_in
 
 pytestmark = [
-    pytest.mark.cluster,
+    pytest.mark.ci,
     pytest.mark.skipif(not shutil.which("slurmctld"), reason="install slurm-wlm and munge"),
 ]
 SMALL_RUN = ("run", "-np", "32", "--launcher", "slurm", "--json")
@@ -81,14 +80,16 @@ def hosts_of(document: dict[str, Any]) -> list[str]:
     return [host["name"] for host in document["hosts"] if host["ranks"]]
 
 
-@pytest.mark.parametrize("formation", FORMATIONS)
-def test_the_same_work(emucoll: Commands, lab: Lab, slurm: dict[str, str], formation: str) -> None:
+@pytest.mark.parametrize(("formation", "nranks"), JOBS)
+def test_several_hosts_do_the_same_work_as_one(
+    emucoll: Commands, lab: Lab, slurm: dict[str, str], formation: str, nranks: int
+) -> None:
     """The allocation asks for GPUs, as nearly all do."""
     job = allocation(lab, slurm, "-N3 --exclusive --gpus=6 --ntasks-per-gpu=1")
-    assert_same_as_alone(emucoll, formation, "--launcher", "slurm", **job)
+    assert_same_as_alone(emucoll, formation, nranks, "--launcher", "slurm", **job)
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize(
     "options",
     [
@@ -107,7 +108,7 @@ def test_the_step_does_not_inherit_the_jobs_request(
     assert hosts_of(emucoll(*SMALL_RUN, **allocation(lab, slurm, options)).document) == ["n1", "n2"]
 
 
-@unbounded
+@pytest.mark.full
 def test_the_users_defaults_for_srun_are_ignored(
     emucoll: Commands, lab: Lab, slurm: dict[str, str]
 ) -> None:
@@ -123,7 +124,7 @@ def test_the_users_defaults_for_srun_are_ignored(
     assert hosts_of(emucoll(*SMALL_RUN, **job).document) == ["n1", "n2"]
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "hosts"),
     [
@@ -140,7 +141,7 @@ def test_batch_jobs(lab: Lab, slurm: dict[str, str], options: str, hosts: list[s
     assert sorted(hosts_of(json.loads((lab.folder / "result.json").read_text()))) == hosts
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("flags", "hosts"), [((), ["n1", "n2", "n3"]), (("--hosts", "n3,n2"), ["n3", "n2"])]
 )
@@ -151,7 +152,7 @@ def test_a_heterogeneous_job(
     assert hosts_of(emucoll(*SMALL_RUN, *flags, **job).document) == hosts
 
 
-@unbounded
+@pytest.mark.full
 def test_some_hosts_of_a_large_allocation(
     emucoll: Commands, lab: Lab, slurm: dict[str, str]
 ) -> None:
@@ -160,7 +161,7 @@ def test_some_hosts_of_a_large_allocation(
     assert hosts_of(emucoll(*SMALL_RUN, "--hosts", "n1,n3", **job).document) == ["n1", "n3"]
 
 
-@unbounded
+@pytest.mark.full
 def test_the_manuals_batch_script(lab: Lab, slurm: dict[str, str]) -> None:
     script = file_in("guides/use-several-hosts.md", "job.sh")
     (lab.folder / "job.sh").write_text(script.replace("98304", "96"))
@@ -169,13 +170,13 @@ def test_the_manuals_batch_script(lab: Lab, slurm: dict[str, str]) -> None:
     assert "values : 0 OK" in (lab.folder / "job.out").read_text()
 
 
-@unbounded
+@pytest.mark.full
 def test_an_allocation_of_one_node(emucoll: Commands, lab: Lab, slurm: dict[str, str]) -> None:
     ended = emucoll("run", "-np", 8, "--launcher", "slurm", **allocation(lab, slurm, "-N1"))
     assert ended.exit_code == 2 and "has one node, n1" in ended.err
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("script", "says"),
     [

@@ -17,10 +17,7 @@ from packaging.requirements import Requirement
 from tests.documented import follow, is_current
 from tests.installed import CHECKOUT, Installed, build_wheel, copy_sources, new_environment
 
-pytestmark = [pytest.mark.install, pytest.mark.timeout(900), pytest.mark.usefixtures("environment")]
-unbounded = pytest.mark.skipif(
-    os.environ.get("EMUCOLL_SCALE") == "ci", reason="it installs all dependencies"
-)
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900), pytest.mark.usefixtures("environment")]
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
 OLDEST_PYTHON = PROJECT["project"]["requires-python"].removeprefix(">=")
 OTHER_PYTHON = os.environ.get("EMUCOLL_OTHER_PYTHON", "")
@@ -90,6 +87,7 @@ def assert_works(installed: Installed) -> None:
     assert "plotly" in (installed.folder / "report.html").read_text()
 
 
+@pytest.mark.full
 def test_the_oldest_click(tmp_path: Path) -> None:
     pin = lowest_versions(PROJECT["project"]["dependencies"])["click"]
     installed = new_environment(tmp_path, borrow_packages=True)
@@ -99,7 +97,7 @@ def test_the_oldest_click(tmp_path: Path) -> None:
     assert_starts(installed)
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.skipif(
     not sys.version.startswith(f"{OLDEST_PYTHON}."),
     reason=f"the oldest releases have wheels for Python {OLDEST_PYTHON}",
@@ -113,7 +111,7 @@ def test_the_oldest_of_all_dependencies(tmp_path: Path) -> None:
     assert_works(installed)
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.skipif(not OTHER_PYTHON, reason="name an interpreter in EMUCOLL_OTHER_PYTHON")
 def test_another_python(tmp_path: Path) -> None:
     installed = new_environment(tmp_path, borrow_packages=False, python=OTHER_PYTHON)
@@ -122,7 +120,7 @@ def test_another_python(tmp_path: Path) -> None:
     assert_works(installed)
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("flags", [(), ("--editable",)], ids=["plain", "editable"])
 def test_sources_without_links(tmp_path: Path, flags: tuple[str, ...]) -> None:
     sources = copy_sources(tmp_path / "sources", links_as_text=True)
@@ -134,7 +132,7 @@ def test_sources_without_links(tmp_path: Path, flags: tuple[str, ...]) -> None:
     )
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("source", ["wheel", "git"])
 def test_the_readme_without_a_checkout(tmp_path: Path, source: str) -> None:
     installed = new_environment(tmp_path, borrow_packages=True)
@@ -149,7 +147,7 @@ def test_the_readme_without_a_checkout(tmp_path: Path, source: str) -> None:
         assert is_current(example, screen), f"`{example.command}` printed:\n{screen.text}"
 
 
-@unbounded
+@pytest.mark.full
 def test_the_commands_of_the_page_on_ci(tmp_path: Path) -> None:
     page = (CHECKOUT / "docs/guides/gate-pull-requests.md").read_text()
     (build,) = re.findall(r"^pip wheel .*", page, re.MULTILINE)

@@ -16,7 +16,7 @@ import pytest
 from tests.installed import CHECKOUT, Installed, build_wheel, new_environment
 from tests.real_nccl import debian_nccl
 
-pytestmark = [pytest.mark.install, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 NOBODY = 65534
 AS_USER: dict[str, Any] = {}
 if os.geteuid() == 0:

@@ -9,7 +9,7 @@ from tests.cli.command import Commands
 from tests.interop.fetch import FetchError, fetch_old_barrier, fetch_torch
 from tests.repositories import commit, write
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 PROGRAM = """
 import inspect
@@ -40,7 +40,7 @@ projection = "total_s"
 """
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_the_old_barrier_fails_against_todays(tmp_path: Path) -> None:
     try:
         torch, old = fetch_torch(), fetch_old_barrier().read_text()

@@ -43,11 +43,9 @@ from tests.growing import (
 )
 from tests.interop.fetch import FetchError, fetch_extrap
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 MODELS = Path(__file__).with_name("extrap_models.py")
-SEEDS = (1, 2, 3, 4, 5)
-"""Each makes 60 series."""
 MISFIT = 10.0
 """Of SMAPE in %: from here on Extra-P is taken to say that its model does not fit."""
 NEAR = 0.1
@@ -112,8 +110,13 @@ def models(python: Path, many: list[Series], options: dict[str, str]) -> list[Mo
     ]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_laws_are_right_at_least_as_often_as_extra_ps(python: Path, seed: int) -> None:
+def test_growth_is_right_at_least_as_often_as_with_extra_p(python: Path) -> None:
+    """This is the first sample of the study `growth`."""
+    compare_with_extra_p(python, seed=1)
+
+
+def compare_with_extra_p(python: Path, seed: int) -> dict[str, float]:
+    """Assert that we do no worse on a seed's 60 series, and return the shares of right answers."""
     many = list(series(seed))
     assert len(many) == 60
     told = [fit_growth(each.sizes, each.samples) for each in many]
@@ -134,6 +137,8 @@ def test_laws_are_right_at_least_as_often_as_extra_ps(python: Path, seed: int) -
     assert sum(rights[OURS]) >= sum(rights[AS_IT_COMES]), table
     assert sum(rights[OURS]) >= sum(rights[OUR_TERMS]), table
     assert sum(covered) >= 0.9 * len(covered), table
+    answers = rights | {"intervals": covered}
+    return {name: sum(right) / len(right) for name, right in answers.items()}
 
 
 def _rights(many: list[Series], told: list[Growth]) -> dict[str, list[bool]]:

@@ -9,7 +9,7 @@ from tests.cli.command import Commands, send, sockets
 from tests.cli.test_strangers import Scanner
 from tests.interop.fetch import FetchError, fetch_nccl
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 
 SLOW = ("--uid-stagger-threshold", 1, "--uid-stagger-rate", 16)
 """Rank r checks in after r / 16 s."""

@@ -1,38 +1,46 @@
-"""NVIDIA's own root of each release under its plan: 1,024 ranks, a whole communicator init
-(with EMUCOLL_SCALE=ci the first steps of its AllGathers).
-"""
+"""NVIDIA's own root of each release under its plan, with 1,024 ranks."""
 
 import pytest
 
 from emucoll.loading import find_plan
+from tests.cases import in_full_tier
 from tests.cli.command import Commands
 from tests.interop.fetch import FetchError, fetch_nccl
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
+RELEASES = ("2.22.3", "2.23.4", "2.27.7", "2.28.9", "2.30.7")
 NEWEST = ("2.29.7", "2.31.2", "2.32.7")
+"""CI does not download these, which are another gigabyte."""
 NRANKS = 1024
 FEW_STEPS = 16
 LONGEST_S = 800
 """Whole AllGathers take half a minute on two cores of their own, and more beside others."""
 
 
-@pytest.mark.parametrize("version", ["2.22.3", "2.23.4", "2.27.7", "2.28.9", "2.30.7", *NEWEST])
-@pytest.mark.parametrize("roots", ["", "+multiroot"])
-def test_a_release_with_its_own_root(
-    tmp_path_factory: pytest.TempPathFactory, bounded_scale: bool, version: str, roots: str
+@pytest.mark.parametrize(
+    ("version", "roots", "steps"),
+    [
+        (RELEASES[0], "", 2),
+        (RELEASES[-1], "", 2),
+        *in_full_tier(
+            *((version, "", FEW_STEPS) for version in (*RELEASES[1:-1], *NEWEST)),
+            *((version, "+multiroot", FEW_STEPS) for version in (*RELEASES[1:], *NEWEST)),
+            # Whole AllGathers do not involve the root: once with each kind of ring is enough.
+            *((version, "", None) for version in (RELEASES[0], NEWEST[-1])),
+        ),
+    ],
+)
+def test_each_plan_runs_against_the_root_of_its_release(
+    tmp_path_factory: pytest.TempPathFactory, version: str, roots: str, steps: int | None
 ) -> None:
-    if roots and (version == "2.22.3" or bounded_scale):
-        pytest.skip("it knows one root alone" if version == "2.22.3" else "one root in CI")
-    if bounded_scale and version in NEWEST:
-        pytest.skip("CI does not download another gigabyte")
     try:
         library = fetch_nccl(version)
     except FetchError as error:
         pytest.skip(str(error))
     plan = find_plan(f"nccl-{version}{roots}")
-    whole = not bounded_scale and not roots
-    flags = () if whole else ("--steps", 2 if bounded_scale else FEW_STEPS)
+    whole = steps is None
+    flags = () if whole else ("--steps", steps)
     emucoll = Commands(tmp_path_factory.mktemp("plan"))
     with emucoll.start(
         "run", "-np", NRANKS, "--plan", plan.name, "--root", f"libnccl:{library}", *flags, "--json",

@@ -32,7 +32,7 @@ from emucoll.wire.nccl import (
 )
 from tests.interop.fetch import FetchError, fetch_nccl
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 
 NRANKS = 33
 TIMEOUT_S = 30.0

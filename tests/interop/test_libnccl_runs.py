@@ -2,14 +2,16 @@
 with the formation that goes with it, and with another's.
 """
 
+from itertools import product
 from pathlib import Path
 
 import pytest
 
+from tests.cases import covering_pairs
 from tests.cli.command import Commands
 from tests.interop.fetch import FetchError, fetch_nccl
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 
 CHECK_IN_BYTES = {"2.18.3": 64, "2.22.3": 64, "2.23.4": 172, "2.28.9": 172, "2.32.3": 176}
 OWN = {
@@ -40,9 +42,10 @@ def forming_bytes(n: int, check_in_bytes: int, check_ins: int) -> int:
     return check_ins * (12 + 4 + check_in_bytes) + 12 * n
 
 
-@pytest.mark.parametrize("version", OWN)
-@pytest.mark.parametrize("formation", ["nccl-root", "nccl-root-2.22"])
-@pytest.mark.parametrize("n", [64, 257])
+@pytest.mark.parametrize(
+    ("version", "formation", "n"),
+    covering_pairs(product(OWN, ["nccl-root", "nccl-root-2.22"], [64, 257])),
+)
 def test_one_root(emucoll: Commands, version: str, formation: str, n: int) -> None:
     """The library's version decides what goes over the wire, and the result says if they differ."""
     flags = ("--formation", formation, "--root", f"libnccl:{library(version)}")

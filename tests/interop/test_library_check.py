@@ -21,7 +21,7 @@ from tests.real_nccl import debian_nccl
 from tests.repositories import commit, write
 
 PATIENCE_S = 600.0
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(PATIENCE_S)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(PATIENCE_S)]
 WRAPPER = """
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -93,20 +93,18 @@ FIVE_SIZES = RUNS.format(sizes='"256..4096"')
 WHOLE = "repeat = 30\n" + FIVE_SIZES + COUNTS + CPU + MEMORY + GROWTH
 
 
-@pytest.fixture
-def unbounded(bounded_scale: bool) -> None:
-    if bounded_scale:
-        pytest.skip("it takes too long for CI")
+def make_repository(folder: Path) -> Path:
+    """Create the user's repository, with its one commit."""
+    nccl = build.prepare(str(debian_nccl())).library
+    link = f"cc -shared -fPIC -O1 -o build/libnccl.so init.c -Wl,--no-as-needed {nccl} -ldl"
+    files = {"init.c": WRAPPER, "build.sh": f"mkdir -p build && {link}\n", ".gitignore": "build/\n"}
+    commit(folder, {**files, "small.toml": SMALL, "whole.toml": WHOLE})
+    return folder
 
 
 @pytest.fixture
 def top(tmp_path: Path) -> Path:
-    """The user's repository, with its one commit."""
-    nccl = build.prepare(str(debian_nccl())).library
-    link = f"cc -shared -fPIC -O1 -o build/libnccl.so init.c -Wl,--no-as-needed {nccl} -ldl"
-    files = {"init.c": WRAPPER, "build.sh": f"mkdir -p build && {link}\n", ".gitignore": "build/\n"}
-    commit(tmp_path / "nccl", {**files, "small.toml": SMALL, "whole.toml": WHOLE})
-    return tmp_path / "nccl"
+    return make_repository(tmp_path / "nccl")
 
 
 def change(top: Path, code: str) -> None:
@@ -156,7 +154,7 @@ def test_a_loop_and_a_gpu_buffer_fail_exactly_their_gates(user: User, top: Path)
     assert "| library.gpu_calls |" in (top / "check.md").read_text()
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_a_candidate_that_is_30_percent_slower_fails(user: User, top: Path) -> None:
     change(top, SLOWER)
     ended = user("check", "whole.toml", "--base", "HEAD", "--json")
@@ -164,7 +162,7 @@ def test_a_candidate_that_is_30_percent_slower_fails(user: User, top: Path) -> N
     assert not_passed(ended).keys() == {("time", "library.cpu_s")}
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_a_planted_quadratic_loop_fails_without_a_base(user: User, top: Path) -> None:
     write(top, {"growth.toml": FIVE_SIZES + GROWTH})
     change(top, QUADRATIC)
@@ -173,16 +171,20 @@ def test_a_planted_quadratic_loop_fails_without_a_base(user: User, top: Path) ->
     assert not_passed(ended).keys() == {("law", "library.cpu_s")}
 
 
-@pytest.mark.usefixtures("unbounded")
-@pytest.mark.parametrize("number", range(1, 21))
-def test_twenty_unchanged_candidates_pass(user: User, number: int) -> None:
+def assert_unchanged_library_passes(user: User) -> None:
     ended = user("check", "whole.toml", "--base", "HEAD", "--json")
     assert (ended.exit_code, not_passed(ended)) == (0, {})
     assert {gate["kind"] for gate in ended.document["gates"]} == {"exact", "time", "law"}
     assert "same-library" in ended.warnings
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
+def test_an_unchanged_library_passes(user: User) -> None:
+    """The study `unchanged-library` repeats this."""
+    assert_unchanged_library_passes(user)
+
+
+@pytest.mark.full
 def test_against_a_baseline(user: User, top: Path) -> None:
     assert user("check", "small.toml", "--update").exit_code == 0
     fewer = user("check", "small.toml", "--json", NCCL_MAX_NCHANNELS="2")
@@ -194,7 +196,7 @@ def test_against_a_baseline(user: User, top: Path) -> None:
     assert (result.exit_code, result.warnings.keys()) == (1, {"dirty"})
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_a_crash_fails_the_candidate_and_rejects_the_base(user: User, top: Path) -> None:
     change(top, "abort();")
     crashed = user("check", "small.toml", "--base", "HEAD", "--json")
@@ -207,7 +209,7 @@ def test_a_crash_fails_the_candidate_and_rejects_the_base(user: User, top: Path)
     assert (refused.exit_code, "it is no NCCL" in refused.error["what"]) == (2, True)
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_a_misspelled_timer_is_not_passed_over(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     gate = '[[gates]]\ntime = ["library.cpu_s", "library.timers.allgather"]\nat-most = "1s"\n'
     write(top, {"typo.toml": RUNS.format(sizes=128) + gate})
@@ -216,7 +218,7 @@ def test_a_misspelled_timer_is_not_passed_over(top: Path, monkeypatch: pytest.Mo
         api.check("typo.toml")
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_debians_nccl_fails_no_gate_of_the_example(user: User, top: Path) -> None:
     """With so few repeats, noise may leave gates on CPU open."""
     text = (CHECKOUT / "examples" / "nccl-check" / "premerge.toml").read_text()
@@ -231,7 +233,7 @@ def test_debians_nccl_fails_no_gate_of_the_example(user: User, top: Path) -> Non
         assert metric.startswith(("library.cpu_s", "library.timers.")), gate
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_two_revisions_are_built_and_compared(user: User, top: Path) -> None:
     change(top, GPU_BUFFER + "{" + HOST_BUFFER + "}")
     commit(top, {})
@@ -241,7 +243,7 @@ def test_two_revisions_are_built_and_compared(user: User, top: Path) -> None:
     assert verdicts["ranks.messages"] == verdicts["library.channels"] == "same"
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_a_sweep_of_two_libraries_resumes_only_with_the_same_builds(user: User, top: Path) -> None:
     shutil.copytree(build_in(top).parent, top / "old")
     change(top, GPU_BUFFER)
@@ -262,7 +264,7 @@ def test_a_sweep_of_two_libraries_resumes_only_with_the_same_builds(user: User, 
     assert "another build of build/libnccl.so" in refused.error["what"]
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_sweeps_across_the_switch_of_real_are_two_series(top: Path) -> None:
     def sweep(library: Path) -> api.SweepResult:
         specs = api.specs(np=[4, 8, 128, 256], library=library, ranks_per_host=2)
@@ -281,7 +283,7 @@ def test_sweeps_across_the_switch_of_real_are_two_series(top: Path) -> None:
     assert {row.nranks: row.verdict for row in rows} == dict.fromkeys([4, 8, 128, 256], "worse")
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_a_sweep_repeats_failed_runs_and_ends_at_a_rebuild(top: Path) -> None:
     specs = api.specs(np=128, library=top / "build" / "libnccl.so", ranks_per_host=2)
     with pytest.raises(UsageError, match="no such file"):
@@ -303,7 +305,7 @@ def test_a_sweep_repeats_failed_runs_and_ends_at_a_rebuild(top: Path) -> None:
     assert len(list(top.glob("out/runs/*/result.json"))) == 1
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_the_history_has_the_librarys_commit_and_variables(user: User, top: Path) -> None:
     """The runs start outside the library's repository."""
     history = {"EMUCOLL_HISTORY": "on", "EMUCOLL_STATE": str(top.parent / "state")}
@@ -319,7 +321,7 @@ def test_the_history_has_the_librarys_commit_and_variables(user: User, top: Path
     assert limited["points"][0]["value"] == 2
 
 
-@pytest.mark.usefixtures("unbounded")
+@pytest.mark.full
 def test_the_plugin_fits_a_librarys_growth() -> None:
     emucoll = Emucoll()
     runs = emucoll.runs(np="128..2048", library=debian_nccl(), real="one", ranks_per_host=2)

@@ -19,8 +19,7 @@ from tests.cli.conftest import emucoll as emucoll
 from tests.interop.fetch import FetchError, fetch_nccl
 from tests.real_nccl import compile_shared, debian_nccl
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
-unbounded = pytest.mark.skipif(os.environ.get("EMUCOLL_SCALE") == "ci", reason="others of its kind")
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 ALL_REAL = ("-np", 4, "--ranks-per-host", 2)
 ONE_REAL = ("-np", 200, "--ranks-per-host", 2)
 WRAPPER = """
@@ -94,14 +93,14 @@ def test_a_crash_is_reported_with_its_stack(emucoll: Commands, tmp_path: Path) -
     assert "last words" in (tmp_path / "out" / "nccl-logs" / "rank-2.log").read_text()
 
 
-@unbounded
+@pytest.mark.full
 def test_a_rank_that_hangs_is_told_from_those_that_wait(emucoll: Commands, tmp_path: Path) -> None:
     env = planted(tmp_path, before="while (rank == 3) pause();")
     error = failed(emucoll, 3, *ALL_REAL, "--deadline", "5s", env=env)
     assert error["rank"] == 3 and "planted_before" in error["evidence"]
 
 
-@unbounded
+@pytest.mark.full
 def test_a_rank_that_never_starts(emucoll: Commands, tmp_path: Path) -> None:
     """With a newer NCCL, since 2.22.3 logs nothing of a communicator before its ring has formed."""
     flags = ("--inject", "rank=2:never-start", "--deadline", "5s", "--out", tmp_path / "out")
@@ -129,7 +128,7 @@ def test_what_the_real_rank_passes_on_is_verified(emucoll: Commands, tmp_path: P
     )
 
 
-@unbounded
+@pytest.mark.full
 def test_a_field_that_does_not_grow_evenly(emucoll: Commands, tmp_path: Path) -> None:
     env = planted(tmp_path, on_record="if (number == 1) record[300] = rank / 2 * (rank / 2);")
     error = failed(emucoll, 2, *ONE_REAL, env=env)
@@ -139,7 +138,7 @@ def test_a_field_that_does_not_grow_evenly(emucoll: Commands, tmp_path: Path) ->
     assert "--real all" in error["next"]
 
 
-@unbounded
+@pytest.mark.full
 def test_a_rank_that_connects_to_other_hosts(emucoll: Commands) -> None:
     error = failed(emucoll, 2, *ONE_REAL, env={"NCCL_RUNTIME_CONNECT": "0"})
     assert "connects to ranks on other hosts" in error["cause"] and "--real all" in error["next"]
@@ -154,7 +153,7 @@ def test_a_build_with_the_closed_runtime_is_refused(emucoll: Commands) -> None:
     assert "closed CUDA runtime" in error["what"] and "libnccl_static.a" in error["what"]
 
 
-@unbounded
+@pytest.mark.full
 def test_a_shared_library_that_links_cuda_dynamically(emucoll: Commands, tmp_path: Path) -> None:
     """As NCCL's own build makes it: its imports have the version of a libcudart.so.12, which is not
     on this machine.
@@ -181,9 +180,9 @@ def test_a_shared_library_that_links_cuda_dynamically(emucoll: Commands, tmp_pat
 ENDS = {"success": 0, "ctrl-c": 130, "rank killed": 3, "deadline": 3, "command killed": -9}
 
 
-@pytest.mark.parametrize("is_isolated", [pytest.param(True, marks=unbounded), False])
+@pytest.mark.parametrize("is_isolated", [pytest.param(True, marks=pytest.mark.full), False])
 @pytest.mark.parametrize(
-    "end", [pytest.param(e, marks=unbounded) if e == "deadline" else e for e in ENDS]
+    "end", [pytest.param(e, marks=pytest.mark.full) if e == "deadline" else e for e in ENDS]
 )
 def test_nothing_is_left(emucoll: Commands, end: str, is_isolated: bool, tmp_path: Path) -> None:
     """Rank 1 makes shared memory as NCCL does, says so in a file, and stays in its call."""

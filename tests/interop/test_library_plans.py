@@ -9,11 +9,13 @@ from emucoll.hosts import RanksPerHost, host_sizes
 from emucoll.plans import PLANS
 from emucoll.plans.steps import HostGather
 from tests.agreement.commands import emucoll_run
+from tests.cases import in_full_tier
 from tests.real_nccl import debian_nccl
 
-pytestmark = pytest.mark.interop
+pytestmark = pytest.mark.ci
 HOSTS = [(64, 8), (8, 8), (2, 2), (9, (8, 1)), *((2 * size, size) for size in range(1, 9))]
 """The number of ranks, and how many are on a host."""
+CASES = [(suite, *hosts) for suite in ("trixie", "sid") for hosts in HOSTS]
 IN_CI = ("trixie", 16, 8)
 
 
@@ -25,13 +27,13 @@ def run_library(suite: str, n: int, ranks_per_host: RanksPerHost) -> Library:
     return result.library
 
 
-@pytest.mark.parametrize("suite", ["trixie", "sid"])
-@pytest.mark.parametrize(("n", "ranks_per_host"), HOSTS)
+@pytest.mark.parametrize(
+    ("suite", "n", "ranks_per_host"),
+    [IN_CI, *in_full_tier(*(case for case in CASES if case != IN_CI))],
+)
 def test_a_plan_does_what_its_release_does(
-    suite: str, n: int, ranks_per_host: RanksPerHost, bounded_scale: bool
+    suite: str, n: int, ranks_per_host: RanksPerHost
 ) -> None:
-    if bounded_scale and (suite, n, ranks_per_host) != IN_CI:
-        pytest.skip("not in CI")
     library = run_library(suite, n, ranks_per_host)
     name = f"nccl-{library.version}"
     if suite == "sid" and name not in PLANS:

@@ -15,7 +15,7 @@ from emucoll.harness.scaling.profile.samplers import Perf
 from tests.cli.command import Commands, Running, send
 from tests.real_nccl import compile_shared, debian_nccl
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 needs_perf = pytest.mark.skipif(Perf.find() is None, reason="perf is missing")
 SMALL = "-np", "64..1024", "--target", 8192, "--repeat", 1
 WRAPPER = """
@@ -40,14 +40,15 @@ def nccl_with(statement: str, folder: Path) -> Path:
 
 
 @needs_perf
-def test_the_ring_check_is_named_and_drawn_and_its_plan_saved(
-    tmp_path: Path, bounded_scale: bool
+@pytest.mark.parametrize("is_small", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(
+    tmp_path: Path, is_small: bool
 ) -> None:
     emucoll, out, plan = Commands(tmp_path), tmp_path / "out", tmp_path / "new" / "plan.toml"
     # Most of a small run's CPU goes to the real ranks of the sample hosts, so CI has small hosts.
     small = "512..8192", "--repeat", 1, "--ranks-per-host", 2
-    sizes = small if bounded_scale else ("1024..16384",)
-    channels = {"NCCL_MIN_NCHANNELS": "16"} if bounded_scale else {}  # as on a host of 8 GPUs
+    sizes = small if is_small else ("1024..16384",)
+    channels = {"NCCL_MIN_NCHANNELS": "16"} if is_small else {}  # as on a host of 8 GPUs
     with emucoll.start(
         "profile", "--library", debian_nccl(), "-np", *sizes, "--target", 98304,
         "--out", out, "--save-plan", plan, "--json", env=channels,
@@ -67,7 +68,7 @@ def test_the_ring_check_is_named_and_drawn_and_its_plan_saved(
     assert "Init timings" in (out / "largest-run" / "nccl-logs" / "rank-1.log").read_text()
     gathers = tomllib.loads(plan.read_text())["allgathers"]
     assert [gather["record_bytes"] for gather in gathers] == [28, 28, 8, 104, 1228]
-    if bounded_scale:
+    if is_small:
         return
     assert emucoll("report", out, "--json").document["missing"] == []
     simulated = emucoll(
@@ -81,7 +82,7 @@ def test_the_ring_check_is_named_and_drawn_and_its_plan_saved(
     assert projected.document["plans"][0]["total_s"] > 0
 
 
-@pytest.mark.broad
+@pytest.mark.full
 @needs_perf
 def test_a_planted_loop_is_named(tmp_path: Path) -> None:
     loop = "for (volatile long step = 0; step < n * n * n / 4; step++) {}"
@@ -91,7 +92,7 @@ def test_a_planted_loop_is_named(tmp_path: Path) -> None:
     assert (result.verdict.function, result.verdict.law) == ("planted", "n³")
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_without_perf_there_are_timers_and_a_remedy(tmp_path: Path) -> None:
     (tools := tmp_path / "bin").mkdir()
     for tool in ("nm", "cc", "ld", "as"):
@@ -108,7 +109,7 @@ def test_without_perf_there_are_timers_and_a_remedy(tmp_path: Path) -> None:
     assert "install linux-perf" in (tmp_path / "out" / "report.html").read_text()
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_failing_run_gives_its_error_and_no_figure(tmp_path: Path) -> None:
     library, out = nccl_with("if (n == 128) abort();", tmp_path), tmp_path / "out"
     emucoll, plan = Commands(tmp_path), tmp_path / "plan.toml"
@@ -129,7 +130,7 @@ def perf_is_running(running: Running) -> bool:
     return any(os.path.basename(name).startswith("perf") for name in names)
 
 
-@pytest.mark.broad
+@pytest.mark.full
 @needs_perf
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_a_signal_leaves_no_perf_and_no_file(tmp_path: Path, number: signal.Signals) -> None:

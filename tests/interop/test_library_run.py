@@ -3,7 +3,6 @@ own log, or from arithmetic on the ring.
 """
 
 import json
-import os
 import re
 from pathlib import Path
 from typing import Any
@@ -15,9 +14,8 @@ from tests.cli.command import Commands
 from tests.cli.conftest import emucoll as emucoll
 from tests.real_nccl import debian_nccl
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
-unbounded = pytest.mark.skipif(os.environ.get("EMUCOLL_SCALE") == "ci", reason="others of its kind")
-SUITES = ["trixie", pytest.param("sid", marks=unbounded)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+SUITES = ["trixie", pytest.param("sid", marks=pytest.mark.full)]
 RECORDS_2_22_3 = [28, 28, 8, 104, 1228]
 """Two socket addresses, a 64-bit hash, struct ncclPeerInfo and struct allGatherInfo."""
 CLOUD_TOPOLOGY = """<system version="1">
@@ -104,7 +102,7 @@ def test_each_further_rank_costs_one_message_in_each_allgather(emucoll: Commands
     assert large["connections"] == small["connections"]
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("suite", SUITES)
 @pytest.mark.parametrize(("nranks", "gpus"), [(64, 8), (5, 1), (4, 2)])
 def test_one_real_rank_sees_what_all_real_ranks_do(
@@ -122,14 +120,14 @@ def test_one_real_rank_sees_what_all_real_ranks_do(
     assert seen[0] == seen[1] and all(seen[0])
 
 
-@unbounded
+@pytest.mark.full
 def test_256_real_ranks(emucoll: Commands) -> None:
     library = run(emucoll, "-np", 256, "--real", "all")["library"]
     assert library["real_ranks"] == 256
     assert [gather["record_bytes"] for gather in library["allgathers"]] == RECORDS_2_22_3
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("suite", SUITES)
 @pytest.mark.parametrize("how", ["split", "new"])
 def test_groups_are_real_communicators(
@@ -147,7 +145,7 @@ def test_groups_are_real_communicators(
         assert completed[1:] == [(call, str(rank % 2), "2"), (call, str(rank // 2), "3")]
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("suite", SUITES)
 def test_one_real_rank_splits_within_its_host(
     emucoll: Commands, suite: str, tmp_path: Path
@@ -167,7 +165,7 @@ def test_the_users_variables_reach_the_library(emucoll: Commands) -> None:
     assert [warning["code"] for warning in result["warnings"]] == ["variable-ignored"]
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("suite", SUITES)
 def test_a_topology_that_nccl_has_dumped(emucoll: Commands, suite: str, tmp_path: Path) -> None:
     dump = tmp_path / "host.xml"
@@ -179,7 +177,7 @@ def test_a_topology_that_nccl_has_dumped(emucoll: Commands, suite: str, tmp_path
     assert from_dump["library"]["channels"] == built_in["library"]["channels"]
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("suite", SUITES)
 def test_a_cloud_providers_topology(emucoll: Commands, suite: str, tmp_path: Path) -> None:
     (file := tmp_path / "cloud.xml").write_text(CLOUD_TOPOLOGY)
@@ -191,7 +189,7 @@ def test_a_cloud_providers_topology(emucoll: Commands, suite: str, tmp_path: Pat
     assert " nNodes 64 localRanks 2 " in log and "busId b00000 " in log
 
 
-@unbounded
+@pytest.mark.full
 @pytest.mark.parametrize("suite", SUITES)
 def test_settings_that_would_spoil_the_figures(
     emucoll: Commands, suite: str, tmp_path: Path
@@ -204,7 +202,7 @@ def test_settings_that_would_spoil_the_figures(
     assert result["repeats"][1]["library_cpu_s"] == result["library"]["cpu_s"]
 
 
-@unbounded
+@pytest.mark.full
 def test_without_nvls_and_on_unequal_hosts(emucoll: Commands, tmp_path: Path) -> None:
     run(emucoll, "-np", 7, "--ranks-per-host", "4,3", "--no-nvls", "--out", tmp_path / "out")
     log = log_of(tmp_path / "out", 6)

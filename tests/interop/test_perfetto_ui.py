@@ -18,7 +18,7 @@ from tests.cli.command import Commands
 from tests.interop.fetch import FetchError, fetch_perfetto_ui
 
 pytestmark = [
-    pytest.mark.interop,
+    pytest.mark.ci,
     pytest.mark.skipif(browser.CHROMIUM is None, reason="Chromium is not installed"),
 ]
 QUERY = """

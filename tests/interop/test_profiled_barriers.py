@@ -9,7 +9,7 @@ import pytest
 from tests.cli.command import Commands
 from tests.interop.fetch import FetchError, fetch_old_barrier, fetch_torch
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 
 def profile_barrier(module: str, folder: Path, target: int, tmp_path: Path) -> dict[str, Any]:
@@ -42,7 +42,7 @@ def test_the_old_barrier_is_quadratic_at_its_own_line(tmp_path: Path) -> None:
     assert requests == 2 * 98_304**2 + 4 * 98_304
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_todays_barrier_is_linear(tmp_path: Path) -> None:
     try:
         torch = fetch_torch()

@@ -11,8 +11,7 @@ from tests.cli.command import Commands
 from tests.interop.fetch import FetchError, fetch_nccl, fetch_torch
 
 pytestmark = [
-    pytest.mark.interop,
-    pytest.mark.broad,
+    pytest.mark.full,
     pytest.mark.timeout(900),
     pytest.mark.skipif(Perf.find() is None, reason="perf is missing"),
 ]

@@ -11,7 +11,7 @@ from emucoll.harness.diagnosis.diagnose.verdict import diagnose
 from tests.cli.command import Commands
 from tests.interop.test_torch import torch_path as torch_path
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 KINDS = {
     "sleeps": "never-came",
     "other-collective": "other-collective",

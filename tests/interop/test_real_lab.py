@@ -2,53 +2,45 @@
 
 import signal
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
 
 from emucoll.harness.diagnosis.lab.torchrun_plans import FAULTS
+from tests.cases import in_full_tier
 from tests.cli.command import Commands
 from tests.interop.test_torch import torch_path as torch_path
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 
-def run_lab(set_name: str, seeds: int, env: dict[str, str], folder: Path) -> dict[str, Any]:
-    words = ("lab", "--sets", set_name, "--seeds", seeds, "--out", folder / "jobs", "--json")
-    with Commands(folder).start(*words, env=env) as running:
-        document = running.end(within_s=3500).document
+def run_lab(set_name: str, seed: int, env: dict[str, str], folder: Path) -> dict[str, str]:
+    """Run one real job, and return the outcome of its diagnosis for each view of its files."""
+    words = ("lab", "--sets", set_name, "--seed", seed, "--seeds", 1, "--out", folder / "jobs")
+    with Commands(folder).start(*words, "--json", env=env) as running:
+        document = running.end(within_s=600).document
     assert document["kind"] == "measured", document["error"]
-    return document
+    return {trial["view"]: trial["outcome"] for trial in document["trials"]}
 
 
-def test_failing_jobs(torch_path: dict[str, str], tmp_path: Path, bounded_scale: bool) -> None:
-    seeds = 2 if bounded_scale else 40
-    document = run_lab("torchrun", seeds, torch_path, tmp_path)
-    assert len({trial["kind"] for trial in document["trials"]}) >= min(seeds, 10)
-    for seed in range(1, seeds + 1):
-        logs = (tmp_path / "jobs" / f"torchrun-{seed}").glob("*stderr.log")
-        assert any("train.py FAILED" in log.read_text() for log in logs)
-    outcomes = {score["view"]: score["outcomes"] for score in document["scores"]}
-    misses = [trial for trial in document["trials"] if trial["outcome"] != "right"]
-    assert outcomes["stderr"]["wrong"] == outcomes["all"]["wrong"] == 0, misses
-    assert outcomes["stderr"]["right"] >= 0.85 * seeds, misses
-    assert outcomes["all"]["right"] >= 0.95 * seeds, misses
+@pytest.mark.parametrize("seed", [1, *in_full_tier(2, 3, 4, 5, 6)])
+def test_the_culprit_of_a_failing_job_is_named(
+    torch_path: dict[str, str], tmp_path: Path, seed: int
+) -> None:
+    """These are the first samples of the study `diagnose-torchrun`."""
+    assert run_lab("torchrun", seed, torch_path, tmp_path) == {"stderr": "right", "all": "right"}
+    logs = (tmp_path / "jobs" / f"torchrun-{seed}").glob("*stderr.log")
+    assert any("train.py FAILED" in log.read_text() for log in logs)
 
 
-def test_healthy_jobs(torch_path: dict[str, str], tmp_path: Path, bounded_scale: bool) -> None:
-    seeds = 1 if bounded_scale else 20
-    document = run_lab("torchrun-healthy", seeds, torch_path, tmp_path)
-    assert [trial["outcome"] for trial in document["trials"]] == ["right"] * seeds
+def test_a_healthy_job_has_no_culprit(torch_path: dict[str, str], tmp_path: Path) -> None:
+    assert run_lab("torchrun-healthy", 1, torch_path, tmp_path) == {"all": "right"}
     logs = (tmp_path / "jobs" / "torchrun-healthy-1").glob("*stderr.log")
     assert any("UserWarning" in log.read_text() for log in logs)
 
 
-def test_an_interrupt_ends_a_stopped_rank(
-    torch_path: dict[str, str], tmp_path: Path, bounded_scale: bool
-) -> None:
-    if bounded_scale:
-        pytest.skip("one more real job")
+@pytest.mark.full
+def test_an_interrupt_ends_a_stopped_rank(torch_path: dict[str, str], tmp_path: Path) -> None:
     words = ("lab", "--sets", "torchrun", "--seed", 1 + list(FAULTS).index("sigstop"), "--seeds", 1)
     with Commands(tmp_path).start(*words, env=torch_path) as running:
         running.until(lambda: any(tmp_path.glob("*/tmp/emucoll-job-*/planted")))

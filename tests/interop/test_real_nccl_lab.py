@@ -1,18 +1,16 @@
 """`diagnose` on the lab's jobs that Debian's builds of NCCL run."""
 
-import os
 from pathlib import Path
 
 import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.diagnosis.diagnose.verdict import diagnose
-from emucoll.harness.diagnosis.lab.schema import LabSpec
+from emucoll.harness.diagnosis.lab.schema import LabSpec, Trial
 from emucoll.harness.diagnosis.lab.score import run_lab
 from tests.real_nccl import debian_nccl
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
-unbounded = pytest.mark.skipif(os.environ.get("EMUCOLL_SCALE") == "ci", reason="many jobs")
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
 
 
 def test_a_release_without_ras_leaves_its_logs(tmp_path: Path) -> None:
@@ -32,13 +30,12 @@ def test_a_release_without_ras_leaves_its_logs(tmp_path: Path) -> None:
     assert (result.verdict, sum(file.unread for file in result.read)) == ("hang", 0)
 
 
-@unbounded
-def test_no_failing_job_is_wrong_as_certain(tmp_path: Path) -> None:
-    library, out = str(debian_nccl("sid")), tmp_path / "jobs"
-    trials = run_lab(LabSpec(sets=("nccl",), seeds=21, library=library, out=str(out))).trials
-    assert len({trial.kind for trial in trials}) == 7
-    assert len({trial.expected for trial in trials}) == 4
-    assert [trial for trial in trials if trial.outcome in ("wrong", "failed")] == []
+def diagnose_failing_job(seed: int, out: Path) -> list[Trial]:
+    """Run one failing job with Debian's newest NCCL, check its diagnoses, and return them."""
+    library = str(debian_nccl("sid"))
+    spec = LabSpec(sets=("nccl",), seed=seed, seeds=1, library=library, out=str(out))
+    trials = run_lab(spec).trials
+    assert trials and [trial for trial in trials if trial.outcome in ("wrong", "failed")] == []
     # NCCL's own words show that the faults took place.
     words = {
         "killed": "INCOMPLETE",
@@ -52,12 +49,20 @@ def test_no_failing_job_is_wrong_as_certain(tmp_path: Path) -> None:
             assert words[trial.kind] in status and f"Rank {trial.expected} " in status
         if trial.view == "all" and trial.kind in ("never-started", "killed", "skipped-split"):
             assert trial.outcome == "right"
+    return trials
 
 
-@unbounded
+@pytest.mark.full
+def test_no_kind_of_failure_gets_an_innocent_rank_blamed(tmp_path: Path) -> None:
+    """These are the first samples of the study `diagnose-nccl`."""
+    jobs = [diagnose_failing_job(seed, tmp_path / str(seed)) for seed in range(1, 8)]
+    assert len({trials[0].kind for trials in jobs}) == 7
+
+
+@pytest.mark.full
 def test_healthy_jobs_have_no_culprit() -> None:
-    spec = LabSpec(sets=("nccl-healthy",), seeds=20, library=str(debian_nccl("sid")))
-    assert [score.outcomes["right"] for score in run_lab(spec).scores] == [20, 20]
+    spec = LabSpec(sets=("nccl-healthy",), seeds=2, library=str(debian_nccl("sid")))
+    assert [score.outcomes["right"] for score in run_lab(spec).scores] == [2, 2]
 
 
 def test_the_sets_need_a_library() -> None:

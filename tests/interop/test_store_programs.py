@@ -10,7 +10,7 @@ from tests.cli.command import CHECKOUT, Commands
 from tests.interop.test_torch import emucoll, run_torch, torch_path
 
 __all__ = ["emucoll", "torch_path"]  # fixtures
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
 
 SESSION = Path(__file__).with_name("store_session.py")
 VIRTUAL = ("--world", "virtual", "--cluster", "h100-roce-98k")
@@ -18,22 +18,20 @@ MAX_BYTES_PER_RANK = 24 * 1024
 Session = dict[str, Any]
 
 
-@pytest.fixture
-def not_in_ci(bounded_scale: bool) -> None:
-    if bounded_scale:
-        pytest.skip("not in CI")
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture(
+    scope="module", params=["virtual", pytest.param("sockets torch", marks=pytest.mark.full)]
+)
 def session(
-    torch_path: dict[str, str], bounded_scale: bool, tmp_path_factory: pytest.TempPathFactory
+    request: pytest.FixtureRequest,
+    torch_path: dict[str, str],
+    tmp_path_factory: pytest.TempPathFactory,
 ) -> Session:
     folder = tmp_path_factory.mktemp("session")
     environment = {
         "PYTHONPATH": f"{CHECKOUT}:{torch_path['PYTHONPATH']}",
         "OUTCOMES": str(folder / "outcomes.json"),
     }
-    worlds = ("virtual",) if bounded_scale else ("virtual", "sockets", "torch")
+    worlds = request.param.split()
     run_torch(SESSION, environment, folder / "session.json", *worlds, timeout_s=1500)
     return json.loads((folder / "session.json").read_text())
 
@@ -66,7 +64,8 @@ def test_every_call_has_the_outcome_that_it_has_in_pytorch(session: Session) -> 
         assert outcomes == session["real"], world
 
 
-@pytest.mark.usefixtures("not_in_ci")
+@pytest.mark.full
+@pytest.mark.parametrize("session", ["virtual"], indirect=True)
 def test_torch_may_be_imported_inside_main(
     session: Session, emucoll: Commands, torch_path: dict[str, str], tmp_path: Path
 ) -> None:
@@ -93,7 +92,7 @@ def test_a_refusal_names_the_call_the_rank_and_the_line(session: Session) -> Non
         assert f"store_refusals.py:{refusal['line']} " in error["evidence"]
 
 
-@pytest.mark.usefixtures("not_in_ci")
+@pytest.mark.full
 def test_a_refusal_over_sockets(emucoll: Commands, torch_path: dict[str, str]) -> None:
     flags = ("-np", 2, "--workers", 1, "--program", "tests.interop.store_refusals:main", "--json")
     with emucoll.start("run", *flags, env=torch_path | {"REFUSED": "function"}) as running:
@@ -123,7 +122,7 @@ def test_the_rendezvous_of_nodes_that_share_a_host(session: Session) -> None:
     assert calls_of(session["rendezvous"], "add") == 8
 
 
-@pytest.mark.usefixtures("not_in_ci")
+@pytest.mark.full
 @pytest.mark.parametrize("store", ["builtin", "torch"])
 def test_the_rendezvous_over_sockets(
     emucoll: Commands, torch_path: dict[str, str], store: str
@@ -133,7 +132,7 @@ def test_the_rendezvous_over_sockets(
     assert calls_of(document["program"]["calls"], "add") == 6
 
 
-@pytest.mark.usefixtures("not_in_ci")
+@pytest.mark.full
 @pytest.mark.parametrize("is_charged", [False, True])
 def test_the_rendezvous_of_256_nodes(
     emucoll: Commands, torch_path: dict[str, str], is_charged: bool
@@ -146,7 +145,7 @@ def test_the_rendezvous_of_256_nodes(
     assert (calls_of(calls, "compare_set") > 4 * 256) is is_charged
 
 
-@pytest.mark.usefixtures("not_in_ci")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("n", "world"), [(10_000, ("--workers", 2)), (98_304, VIRTUAL)], ids=["sockets", "virtual"]
 )

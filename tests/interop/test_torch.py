@@ -7,19 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.cases import in_full_tier
 from tests.cli.command import Commands
 from tests.interop.fetch import TORCH, FetchError, fetch_torch
 from tests.servers import serve_store
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 CLIENT = Path(__file__).with_name("torch_client.py")
 GLOO = Path(__file__).with_name("torch_gloo.py")
-
-
-IN_CI = ("--formation tcpstore --restarts 2", "--formation tcpstore --steps 1",
-         "--plan pytorch --steps 2")  # fmt: skip
-"""Of the runs on the real store, those with EMUCOLL_SCALE=ci."""
 
 
 @pytest.fixture(scope="module")
@@ -42,21 +38,19 @@ def emucoll(tmp_path: Path) -> Commands:
 @pytest.mark.parametrize(
     ("n", "what"),
     [
-        (1, "--formation tcpstore"),
         (64, "--formation tcpstore --restarts 2"),
-        (16_384, "--formation tcpstore --steps 1"),  # with EMUCOLL_SCALE=ci 2,048
-        (100, "--plan pytorch --steps 2"),
+        (2048, "--formation tcpstore --steps 1"),
         (300, "--plan pytorch --steps 2"),
-        (64, "--plan ncclx"),
-        (60, "--formation nccl-root --groups a=5,b=12 --group-init ncclx"),
+        *in_full_tier(
+            (1, "--formation tcpstore"),
+            (16_384, "--formation tcpstore --steps 1"),
+            (100, "--plan pytorch --steps 2"),
+            (64, "--plan ncclx"),
+            (60, "--formation nccl-root --groups a=5,b=12 --group-init ncclx"),
+        ),
     ],
 )
-def test_the_real_store(
-    emucoll: Commands, torch_path: dict[str, str], bounded_scale: bool, n: int, what: str
-) -> None:
-    if bounded_scale and what not in IN_CI:
-        pytest.skip("not in CI")
-    n = min(n, 2048) if bounded_scale else n
+def test_the_real_store(emucoll: Commands, torch_path: dict[str, str], n: int, what: str) -> None:
     flags = (*what.split(), "--store", "torch", "--json")
     document = emucoll("run", "-np", n, *flags, env=torch_path).document
     assert (document["ok"], document["wrong"]) == (True, 0)
@@ -109,14 +103,12 @@ def test_pytorchs_client_on_our_store(torch_path: dict[str, str]) -> None:
     assert store.dropped == []
 
 
-@pytest.mark.parametrize("n", [2, 3, 4, 8])
-def test_gloo_on_our_store(torch_path: dict[str, str], bounded_scale: bool, n: int) -> None:
+@pytest.mark.parametrize("n", [4, *in_full_tier(2, 3, 8)])
+def test_gloo_on_our_store(torch_path: dict[str, str], n: int) -> None:
     """Each of n ranks' clients: VALIDATE and PING, ADD of init/, SET of its address, and for each
     peer, itself included, WAIT, WAIT, GET: 4n + 3n² in all. (A client that only runs the store's
     protocol adds none.)
     """
-    if bounded_scale and n != 4:
-        pytest.skip("four processes in CI")
     with serve_store() as (address, store):
         said = run_torch(GLOO, torch_path, address.host, address.port, n)
         requests = store.state.requests

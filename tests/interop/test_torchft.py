@@ -32,7 +32,7 @@ from emucoll.wire.torchft import (
 from tests.interop.fetch import TORCHFT, FetchError, fetch_torchft
 from tests.worlds import default_world
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(120)]
 
 DEADLINE_S = 20.0
 HEARTBEAT_S = 0.1

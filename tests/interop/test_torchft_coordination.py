@@ -20,7 +20,7 @@ from tests.cli.command import Commands
 from tests.interop.fetch import TORCHFT, FetchError, fetch_torchft
 from tests.worlds import default_world
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 
 STABLE, NIGHTLY = TORCHFT
 
@@ -113,12 +113,9 @@ def test_interrupted(emucoll: Commands) -> None:
     assert ended.exit_code == 130
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("release", "exponent"), [(STABLE, 1.0), (NIGHTLY, 2.0)])
-def test_managers_grow_with_ranks(
-    emucoll: Commands, bounded_scale: bool, release: str, exponent: float
-) -> None:
-    if bounded_scale:
-        pytest.skip("takes minutes")
+def test_managers_grow_with_ranks(emucoll: Commands, release: str, exponent: float) -> None:
     sizes = ("--replicas", 12, "--ranks-per-replica", "512,2048", "--rounds", 1)
     with emucoll.start("ft", "torchft", torchft(release), *sizes, "--json") as running:
         ended = running.end(within_s=300.0)
@@ -127,9 +124,8 @@ def test_managers_grow_with_ranks(
     assert abs(law["last_exponent"] - exponent) < 0.5
 
 
-def test_the_lighthouse_grows_with_replicas_squared(emucoll: Commands, bounded_scale: bool) -> None:
-    if bounded_scale:
-        pytest.skip("takes minutes")
+@pytest.mark.full
+def test_the_lighthouse_grows_with_replicas_squared(emucoll: Commands) -> None:
     sizes = ("--replicas", "100,300,1000", "--ranks-per-replica", 1, "--managers", "none")
     ended = emucoll("ft", "torchft", torchft(STABLE), *sizes, "--rounds", 3, "--json")
     assert ended.exit_code == 0

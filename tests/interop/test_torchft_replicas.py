@@ -18,10 +18,11 @@ import pytest
 
 from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
 from emucoll.harness.runtime.external.torchft import Lighthouse
+from tests.cases import in_full_tier
 from tests.cli.command import Commands
 from tests.interop.fetch import TORCHFT, FetchError, fetch_importable_torchft, fetch_torchft
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(240)]
 
 REPLICAS = Path(__file__).with_name("torchft_replicas.py")
 TOLERANCE = 0.2
@@ -133,9 +134,12 @@ def differing(kept: Sequence[Kept]) -> set[int]:
     return {step for step in steps(kept) if sum(step == each[0] for each in states) > 1}
 
 
-@pytest.mark.parametrize("what", ["kill", "pause"])
+@pytest.mark.parametrize(
+    ("what", "collective_timeout_s"),
+    [("kill", 2.0), ("pause", 2.0), *in_full_tier(("kill", 10.0), ("pause", 10.0))],
+)
 def test_a_lost_replica_costs_the_same(
-    emucoll: Commands, python_path: str, bounded_scale: bool, what: str
+    emucoll: Commands, python_path: str, what: str, collective_timeout_s: float
 ) -> None:
     """A killed one closes its connections, and the others wait for the heartbeat timeout; for one
     that stands still they wait until their collective gives up.
@@ -145,7 +149,7 @@ def test_a_lost_replica_costs_the_same(
         required=2,
         step_time_s=0.1,
         heartbeat_timeout_s=1.0,
-        collective_timeout_s=2.0 if bounded_scale else 10.0,
+        collective_timeout_s=collective_timeout_s,
         signal=signal.SIGKILL if what == "kill" else signal.SIGSTOP,
     )
     flags = (
@@ -179,12 +183,11 @@ def test_a_lost_replica_costs_the_same(
     pytest.fail(f"stalls of real replicas, and of emulated ones: {found}")
 
 
-def test_late_replicas_diverge(python_path: str, bounded_scale: bool) -> None:
+@pytest.mark.full
+def test_late_replicas_diverge(python_path: str) -> None:
     """With a join timeout below a step, those who are late train on by themselves, and every step
     is kept.
     """
-    if bounded_scale:
-        pytest.skip("not in CI: five replicas, and several tries")
     job = Job(
         replicas=5,
         required=2,

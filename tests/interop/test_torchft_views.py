@@ -15,11 +15,12 @@ import pytest
 from emucoll.faulttolerance.views import Limits
 from emucoll.harness.resilience.ft.torchft_process import TorchftProcess, run_torchft_server
 from emucoll.harness.runtime.external.torchft import Lighthouse
+from tests.cases import in_full_tier
 from tests.interop.fetch import TORCHFT, FetchError, fetch_torchft
 from tests.interop.lighthouse_play import Deed, Issued, Move, Played, agrees, decide, play
 from tests.worlds import default_world
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 TICK_S = 0.01
 APART_S = 0.05
@@ -159,11 +160,9 @@ timeout below their step are left out: each step is such a race, and no two runs
 """
 
 
-@pytest.fixture(scope="module", params=TORCHFT)
-def torchft(request: pytest.FixtureRequest, bounded_scale: bool) -> str:
+@pytest.fixture(scope="module", params=[TORCHFT[0], *in_full_tier(*TORCHFT[1:])])
+def torchft(request: pytest.FixtureRequest) -> str:
     """Where a release is."""
-    if bounded_scale and request.param != TORCHFT[0]:
-        pytest.skip("not in CI: both decide alike")
     try:
         return str(fetch_torchft(request.param))
     except FetchError as error:
@@ -270,8 +269,8 @@ def test_training(torchft: str) -> None:
         assert 3 <= played.issued[-1].epoch <= 5
 
 
-def test_drawn_scripts(torchft: str, bounded_scale: bool) -> None:
+@pytest.mark.parametrize("count", [AT_A_TIME, *in_full_tier(100)])
+def test_random_scripts_give_the_views_of_the_real_lighthouse(torchft: str, count: int) -> None:
     first = 1000 * (TORCHFT.index(Path(torchft).name))
-    count = AT_A_TIME if bounded_scale else 100
     found = compare(torchft, {str(seed): drawn(seed) for seed in range(first, first + count)})
     assert sum(len(played.issued) for played in found) > 2 * count

@@ -1,4 +1,4 @@
-"""Plans with bottlenecks that are drawn: `draws:plan17` is the plan that seed 17 draws, the same in
+"""Plans with random bottlenecks: `tests.planted.draws:plan17` is the plan of seed 17, the same in
 every process.
 
 How long a bottleneck takes at each size is known beforehand, by its formula.

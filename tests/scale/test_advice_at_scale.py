@@ -4,8 +4,9 @@ import pytest
 
 from emucoll.harness.scaling.project.projection import project
 from tests.agreement.advice import check_advice, parse_project
+from tests.cases import in_full_tier
 
-pytestmark = [pytest.mark.scale, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 JOBS = {
     # A queue of 4,096 holds 4,096 ranks, so this one is shorter.
     "accept queue": "--plan pytorch-2.13 --cluster h100-roce-16k+somaxconn=1024",
@@ -36,16 +37,14 @@ JOBS = {
 """The options of a job, by words of the advice that it provokes."""
 
 
-@pytest.mark.parametrize("expected", JOBS)
-def test_advice_keeps_its_promise(expected: str, bounded_scale: bool) -> None:
-    if bounded_scale and expected != "accept queue":
-        pytest.skip("tests/agreement/test_advice.py does this with fewer ranks")
+@pytest.mark.parametrize("expected", ["accept queue", *in_full_tier("upgrade", "barrier")])
+def test_advice_keeps_its_promise(expected: str) -> None:
+    """The study `advice` runs all jobs. tests/agreement/test_advice.py has smaller ones."""
     check_advice(f"-np 4096 {JOBS[expected]}", expected)
 
 
-def test_the_default_queue_is_too_short_for_16384_ranks(bounded_scale: bool) -> None:
-    if bounded_scale:
-        pytest.skip("it takes minutes")
+@pytest.mark.full
+def test_the_default_queue_is_too_short_for_16384_ranks() -> None:
     spec = parse_project(
         "emucoll project --plan pytorch-2.13 -np 16384 --groups megatron:tp=8,pp=16 "
         "--cluster h100-roce-16k+somaxconn=4096 --draws 0"

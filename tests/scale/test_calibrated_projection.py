@@ -1,14 +1,12 @@
 """The logs of 64 simulated ranks predict a full run of 4,096 in virtual time."""
 
-import os
 from pathlib import Path
 
 import pytest
 
 from tests.calibration import predicted_over_true
 
-pytestmark = [pytest.mark.scale, pytest.mark.timeout(900)]
-unbounded = pytest.mark.skipif(os.environ.get("EMUCOLL_SCALE") == "ci", reason="others of its kind")
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 MORE = [
     ("pytorch-2.13", "uniform:5s", 1),
     ("pytorch-2.15", "normal:2s:800ms", 2),
@@ -22,7 +20,10 @@ MORE = [
 
 @pytest.mark.parametrize(
     ("plan", "skew", "seed"),
-    [("nccl-2.27.7", "uniform:4s", 1), *(pytest.param(*case, marks=unbounded) for case in MORE)],
+    [
+        ("nccl-2.27.7", "uniform:4s", 1),
+        *(pytest.param(*case, marks=pytest.mark.full) for case in MORE),
+    ],
 )
 def test_each_large_phase_is_within_a_fifth(
     tmp_path: Path, plan: str, skew: str, seed: int

@@ -1,11 +1,8 @@
-"""`emucoll check` on emucoll itself: ten regressions, each caught by the right gate, and ten
-harmless changes, which pass.
-
-EMUCOLL_CHECKS says how often each harmless change is checked [1]; ten times are an hour.
+"""`emucoll check` on emucoll itself: ten regressions, each caught by the right gate, and harmless
+changes, which pass.
 """
 
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -14,10 +11,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-pytestmark = pytest.mark.scale
+pytestmark = pytest.mark.full
 CHECKOUT = Path(__file__).resolve().parents[2]
 CHECK = "tests/scale/check.toml"
-TIMES = int(os.environ.get("EMUCOLL_CHECKS", "1"))
 
 
 class Edit(NamedTuple):
@@ -146,20 +142,15 @@ HARMLESS = {
 }  # fmt: skip
 
 
-@pytest.fixture(autouse=True)
-def whole_run(bounded_scale: bool) -> None:
-    """The bounded one has tests/cli/test_check.py and emucoll's own check."""
-    if bounded_scale:
-        pytest.skip("half a minute each")
+def clone_into(folder: Path) -> Path:
+    """Clone this checkout as it is committed, and return the clone."""
+    subprocess.run(["git", "clone", "-q", str(CHECKOUT), str(folder / "emucoll")], check=True)
+    return folder / "emucoll"
 
 
 @pytest.fixture(scope="module")
 def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A clone of this checkout, as it is committed, with this test's own check."""
-    top = tmp_path_factory.mktemp("check") / "emucoll"
-    subprocess.run(["git", "clone", "-q", str(CHECKOUT), str(top)], check=True)
-    shutil.copy(CHECKOUT / CHECK, top / CHECK)
-    return top
+    return clone_into(tmp_path_factory.mktemp("check"))
 
 
 def checked(clone: Path, edit: Edit) -> dict[str, Any]:
@@ -201,10 +192,13 @@ def test_a_regression_is_caught(clone: Path, name: str) -> None:
     print(f"{name}: {document['seconds']:.0f} s, {document['gates'][0]}")
 
 
-@pytest.mark.parametrize("time", range(TIMES))
-@pytest.mark.parametrize("name", HARMLESS)
-def test_a_harmless_change_passes(clone: Path, name: str, time: int) -> None:
+def assert_passes(clone: Path, name: str) -> None:
     document = checked(clone, HARMLESS[name])
-    told = [gate for gate in document["gates"] if gate["verdict"] != "pass"]
-    assert document["verdict"] == "pass", told
-    print(f"{name}: {document['seconds']:.0f} s")
+    not_passed = [gate for gate in document["gates"] if gate["verdict"] != "pass"]
+    assert document["verdict"] == "pass", not_passed
+
+
+@pytest.mark.parametrize("name", ["an address packed before", "an import more"])
+def test_a_harmless_change_passes(clone: Path, name: str) -> None:
+    """The study `harmless-changes` checks each of them ten times."""
+    assert_passes(clone, name)

@@ -9,14 +9,8 @@ import pytest
 
 from tests.agreement.commands import emucoll_run
 
-pytestmark = [pytest.mark.scale, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 BUILT_IN = pytest.mark.parametrize("allgather", ["recursive-doubling", "hierarchical"])
-
-
-@pytest.fixture(autouse=True)
-def _only_in_the_full_run(bounded_scale: bool) -> None:
-    if bounded_scale:
-        pytest.skip("it takes minutes")
 
 
 @BUILT_IN

@@ -12,15 +12,17 @@ from emucoll.harness.diagnosis.lab.schema import LabSpec
 from emucoll.harness.diagnosis.lab.score import run_lab
 from tests.agreement.commands import emucoll_run
 
-pytestmark = [pytest.mark.scale, pytest.mark.timeout(3000)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(3000)]
 
 
-def test_the_scores(bounded_scale: bool) -> None:
-    spec = LabSpec(seeds=13, n=(64,)) if bounded_scale else LabSpec(seeds=200)
+@pytest.mark.parametrize(
+    "sizes", [(64,), pytest.param(LabSpec().n, marks=pytest.mark.full)], ids=["64", "64-4096"]
+)
+def test_each_kind_of_scripted_hang_is_diagnosed(sizes: tuple[int, ...]) -> None:
+    """These are the first samples of the study `diagnose-scripted`."""
+    spec = LabSpec(seeds=13, n=sizes)
     whole, damaged, healthy = (each.outcomes for each in run_lab(spec).scores)
-    assert whole["right"] >= 0.95 * spec.seeds
-    assert damaged["wrong"] <= 0.02 * spec.seeds
-    assert healthy["right"] == spec.seeds
+    assert (whole["right"], damaged["wrong"], healthy["right"]) == (spec.seeds, 0, spec.seeds)
 
 
 def cpu_s_to_diagnose(path: Path) -> float:
@@ -35,7 +37,7 @@ def cpu_s_to_diagnose(path: Path) -> float:
     return cpu_s
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_ten_times_the_ranks_take_ten_times_as_long(tmp_path: Path) -> None:
     flags = "--plan nccl-2.32.7+multiroot --world virtual --cluster h100-roce-98k"
     flags += " --start-skew ranks:777=60s"

@@ -1,6 +1,4 @@
-"""Ctrl-C and SIGTERM at any moment of a run, on a machine that has other things to do: it ends
-within 10 s, and nothing is left. With EMUCOLL_SCALE=ci few moments of small runs.
-"""
+"""Ctrl-C and SIGTERM at any moment of a run: it ends within 10 s, and leaves nothing behind."""
 
 import os
 import random
@@ -9,17 +7,18 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from tests.cli.command import Commands
 
-pytestmark = [pytest.mark.scale, pytest.mark.timeout(7200)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 SOON_S = 10.0
 SMALL, FULL = 64, 98_304
-MOMENTS, FEW_MOMENTS = {SMALL: 20, FULL: 5}, 2
+WORLDS = ("loopback", "virtual")
 WHOLE_RUN_S = 1200.0
 """A run of 98,304 ranks takes minutes on a busy machine."""
 ON_LOOPBACK = ("--start-window", 600)
@@ -29,10 +28,10 @@ the fewest ranks need no window.
 IN_VIRTUAL_TIME = ("--world", "virtual", "--cluster", "h100-roce-98k")
 
 
-@pytest.fixture(autouse=True)
-def busy_processes(bounded_scale: bool) -> Iterator[None]:
-    """Two for each core: a run gets a third of the machine, or less."""
-    count = 0 if bounded_scale else 2 * (os.cpu_count() or 1)
+@contextmanager
+def busy_machine() -> Iterator[None]:
+    """Run two busy processes for each core: a run gets a third of the machine, or less."""
+    count = 2 * (os.cpu_count() or 1)
     busy = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(count)]
     try:
         yield
@@ -49,34 +48,50 @@ def handles_sigterm(pid: int) -> bool:
     return bool(int(caught, 16) >> (signal.SIGTERM - 1) & 1)
 
 
-@pytest.mark.parametrize("world", ["loopback", "virtual"])
-@pytest.mark.parametrize("nranks", [SMALL, FULL])
-def test_a_run_ends_soon_after_a_signal(
-    world: str, nranks: int, bounded_scale: bool, tmp_path: Path
-) -> None:
-    if bounded_scale and nranks == FULL:
-        pytest.skip("small runs in the bounded run")
-    emucoll = Commands(tmp_path)
+def command(world: str, nranks: int) -> tuple[object, ...]:
     flags = IN_VIRTUAL_TIME if world == "virtual" else ON_LOOPBACK * (nranks > SMALL)
-    command = ("run", "-np", nranks, *flags, "--deadline", "1h")
+    return ("run", "-np", nranks, *flags, "--deadline", "1h")
+
+
+def whole_run_s(world: str, nranks: int, folder: Path) -> float:
     began = time.monotonic()
-    with emucoll.start(*command) as running:
+    with Commands(folder).start(*command(world, nranks)) as running:
         assert running.end(WHOLE_RUN_S).exit_code == 0
-    whole_s = time.monotonic() - began
-    draws = random.Random(f"{world} {nranks}")
-    for number in range(FEW_MOMENTS if bounded_scale else MOMENTS[nranks]):
-        after_s = draws.uniform(0.0, whole_s)
-        with emucoll.start(*command, "--out", tmp_path / f"{number}") as running:
-            running.until(lambda: handles_sigterm(running.process.pid))
-            try:
-                running.process.wait(after_s)
-            except subprocess.TimeoutExpired:
-                running.process.send_signal(draws.choice((signal.SIGINT, signal.SIGTERM)))
-            began = time.monotonic()
-            ended = running.end(SOON_S)
-            took_s = time.monotonic() - began
-        print(f"{world} {nranks}: after {after_s:.1f} s, ended in {took_s:.2f} s", ended.exit_code)
-        assert "Traceback" not in ended.err
-        # It may have printed its result already, or have ended.
-        assert (ended.exit_code, "interrupted" in ended.err) in ((130, True), (0, False))
-        assert not list(tmp_path.glob(f"{number}/.*")), "a temporary file is left"
+    return time.monotonic() - began
+
+
+def assert_ends_soon(world: str, nranks: int, within_s: float, seed: int, folder: Path) -> float:
+    """Signal a run at a random moment of its first `within_s` seconds. Return how long it then
+    takes to end.
+    """
+    chance = random.Random(f"{world} {nranks} {seed}")
+    with Commands(folder).start(*command(world, nranks), "--out", folder / "out") as running:
+        running.until(lambda: handles_sigterm(running.process.pid))
+        try:
+            running.process.wait(chance.uniform(0.0, within_s))
+        except subprocess.TimeoutExpired:
+            running.process.send_signal(chance.choice((signal.SIGINT, signal.SIGTERM)))
+        began = time.monotonic()
+        ended = running.end(SOON_S)
+        took_s = time.monotonic() - began
+    assert "Traceback" not in ended.err
+    # It may have printed its result already, or have ended.
+    assert (ended.exit_code, "interrupted" in ended.err) in ((130, True), (0, False))
+    assert not list(folder.glob("out/.*")), "a temporary file is left"
+    return took_s
+
+
+@pytest.mark.parametrize("world", WORLDS)
+def test_a_small_run_ends_soon_after_a_signal(world: str, tmp_path: Path) -> None:
+    whole_s = whole_run_s(world, SMALL, tmp_path)
+    for seed in range(2):
+        assert_ends_soon(world, SMALL, whole_s, seed, tmp_path / str(seed))
+
+
+@pytest.mark.full
+@pytest.mark.alone
+@pytest.mark.parametrize("world", WORLDS)
+def test_98304_ranks_on_a_busy_machine_end_soon_after_a_signal(world: str, tmp_path: Path) -> None:
+    """The study `interrupts` samples more moments, up to the end of the run."""
+    with busy_machine():
+        assert_ends_soon(world, FULL, within_s=30.0, seed=0, folder=tmp_path)

@@ -1,4 +1,4 @@
-"""Fault-tolerant jobs of thousands of ranks, and ten thousand drawn ones."""
+"""Fault-tolerant jobs of thousands of ranks, and small ones with random faults."""
 
 from pathlib import Path
 
@@ -14,14 +14,19 @@ from emucoll.harness.resilience.ft.tracker import History
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from tests.cli.command import Commands
 
-pytestmark = [pytest.mark.scale, pytest.mark.broad, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
 
 
-def test_nothing_is_broken_in_ten_thousand_jobs() -> None:
+def assert_invariants_hold(first_seed: int, jobs: int) -> None:
     job = make_fuzz_job({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy": "strict"})
-    result = fuzz(job, 10_000, 0, Silent())
-    assert result.schedules == 10_000
+    result = fuzz(job, jobs, first_seed, Silent())
+    assert result.schedules == jobs
     assert [(each.seed, each.what) for each in result.violations] == []
+
+
+def test_random_faults_violate_no_invariant() -> None:
+    """This is the first sample of the study `ft-invariants`."""
+    assert_invariants_hold(first_seed=0, jobs=500)
 
 
 def survivors(history: History, spec: FtSpec) -> set[int]:

@@ -25,7 +25,7 @@ from emucoll.harness.spec.launch import Launch
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 
-pytestmark = [pytest.mark.scale, pytest.mark.alone]
+pytestmark = [pytest.mark.full, pytest.mark.alone]
 
 
 async def register(count: int) -> tuple[float, float]:
@@ -48,9 +48,9 @@ async def register(count: int) -> tuple[float, float]:
                 clients.wait()
 
 
-def test_a_thousand_cost_no_more_each(monkeypatch: pytest.MonkeyPatch, bounded_scale: bool) -> None:
-    if bounded_scale:
-        pytest.skip("it takes half a minute")
+def test_the_controllers_cpu_per_worker_is_constant_up_to_1000(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("EMUCOLL_SECRET", secrets.token_hex(32))
     raise_descriptor_limit()
     pairs = [(asyncio.run(register(100)), asyncio.run(register(1000))) for _ in range(5)]

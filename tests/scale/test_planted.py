@@ -1,5 +1,7 @@
 """Bottlenecks that were planted are what `emucoll profile` names first, with their entity and law;
 without one it finds none.
+
+The studies `planted-bottlenecks` and `published-bottlenecks` run all cases at their full size.
 """
 
 import os
@@ -9,9 +11,10 @@ from typing import Any, NamedTuple
 import pytest
 
 import tests.planted
-from tests.cli.command import Commands, Ended
+from tests.cases import in_full_tier
+from tests.cli.command import Commands
 
-pytestmark = pytest.mark.scale
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
 
 PLANTED = Path(tests.planted.__file__).parent
 SMALL, MIDDLE, LARGE = "16,32,64,128,256", "32,64,128,256,512", "128,256,512,1024,2048"
@@ -32,14 +35,13 @@ class Case(NamedTuple):
     known: str | None = None
 
 
-@pytest.fixture
-def emucoll(tmp_path: Path) -> Commands:
-    return Commands(tmp_path)
-
-
-def profiled(emucoll: Commands, *arguments: object, **popen: Any) -> Ended:
-    with emucoll.start("profile", *arguments, "--no-sample", "--json", **popen) as running:
-        return running.end(1700)
+def profiled(folder: Path, *arguments: object, **popen: Any) -> dict[str, Any]:
+    flags = ("--steps", 16, "--no-sample", "--json")
+    with Commands(folder).start("profile", *arguments, *flags, **popen) as running:
+        ended = running.end(1700)
+    assert ended.exit_code == 0, ended.err
+    assert ended.document["findings"][0] == ended.document["verdict"]
+    return ended.document
 
 
 def formation(name: str, allgather: str = "ring") -> tuple[object, ...]:
@@ -78,25 +80,16 @@ CASES = (
     Case("store-barrier", MIDDLE, formation("StoreBarrier"),
          "store", "serve", "cpu", {"n", "n²", "none fits"}, known="asked for again and again"),
 )  # fmt: skip
+PLANTED_CASES = {case.name: case for case in CASES}
 
 
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASES])
-def test_what_was_planted_is_named_first(
-    emucoll: Commands, case: Case, bounded_scale: bool
-) -> None:
-    if bounded_scale:
-        pytest.skip("minutes each, fifty together")
+def assert_is_named_first(case: Case, folder: Path) -> None:
     paths = [str(PLANTED / "servers"), *filter(None, [os.environ.get("PYTHONPATH")])]
     env = {"PYTHONPATH": os.pathsep.join(paths)}
     if case.server is not None:
         env["PLANTED"] = case.server
-    told = profiled(
-        emucoll, *case.what, "-np", case.sizes, "--target", case.target,
-        "--repeat", 2, "--steps", 16, cwd=PLANTED, env=env,
-    )  # fmt: skip
-    assert told.exit_code == 0, told.err
-    verdict = told.document["verdict"]
+    sizes = ("-np", case.sizes, "--target", case.target, "--repeat", 2)
+    verdict = profiled(folder, *case.what, *sizes, cwd=PLANTED, env=env)["verdict"]
     assert (verdict["entity"], verdict["phase"]) == (case.entity, case.phase), verdict["text"]
     assert verdict["resource"] in case.resource.split(" or "), verdict["text"]
     assert set(verdict["laws"]) & case.laws, verdict["text"]
@@ -104,38 +97,40 @@ def test_what_was_planted_is_named_first(
         assert case.known in verdict["text"]
 
 
-class Published(NamedTuple):
+@pytest.mark.parametrize("name", ["fixed-stagger", "hot-key"])
+def test_a_planted_bottleneck_is_named_first_at_4096_ranks(name: str, tmp_path: Path) -> None:
+    """These dominate early. Simulating a user's formation with 98,304 ranks takes minutes."""
+    assert_is_named_first(PLANTED_CASES[name]._replace(sizes=SMALL, target=4096), tmp_path)
+
+
+@pytest.mark.parametrize("name", ["slow-root", *in_full_tier("small-backlog", "scanning-store")])
+def test_a_planted_bottleneck_is_named_first(name: str, tmp_path: Path) -> None:
+    assert_is_named_first(PLANTED_CASES[name], tmp_path)
+
+
+class Release(NamedTuple):
     """What a plan is known for, at 98,304 ranks."""
 
     plan: str
     channels: int
-    entity: str
     phase: str
     text: str
     fastest: str | None
     """The phase of what grows faster than that."""
 
 
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize(
-    "known",
-    [
-        Published("nccl-2.22.3", 16, "rank", "bootstrap.delay", "98.3 s", "allgathers.ring_check"),
-        Published("nccl-2.22.3", 64, "rank", "allgathers.ring_check", "nested loops", None),
-        Published("nccl-2.30.7", 16, "rank", "AllGathers", "step chain", "rest.same_process"),
-    ],
-    ids=lambda known: f"{known.plan}-{known.channels}",
-)
-def test_the_published_story(emucoll: Commands, known: Published, bounded_scale: bool) -> None:
-    if bounded_scale:
-        pytest.skip("minutes")
-    told = profiled(
-        emucoll, "--plan", known.plan, "--channels", known.channels, "-np",
-        "256,512,1024,2048,4096", "--target", 98_304, "--repeat", 1, "--steps", 16,
-    )  # fmt: skip
-    assert told.exit_code == 0, told.err
-    verdict, fastest = told.document["verdict"], told.document["fastest_growing"]
-    assert (verdict["entity"], verdict["phase"]) == (known.entity, known.phase), verdict["text"]
+RELEASES = {
+    "stagger": Release("nccl-2.22.3", 16, "bootstrap.delay", "98.3 s", "allgathers.ring_check"),
+    "ring-check": Release("nccl-2.22.3", 64, "allgathers.ring_check", "nested loops", None),
+    "step-chain": Release("nccl-2.30.7", 16, "AllGathers", "step chain", "rest.same_process"),
+}
+
+
+def assert_has_published_bottleneck(known: Release, folder: Path) -> None:
+    sizes = ("-np", "256,512,1024,2048,4096", "--target", 98_304, "--repeat", 1)
+    document = profiled(folder, "--plan", known.plan, "--channels", known.channels, *sizes)
+    verdict, fastest = document["verdict"], document["fastest_growing"]
+    assert (verdict["entity"], verdict["phase"]) == ("rank", known.phase), verdict["text"]
     assert known.text in verdict["text"]
     if known.fastest is None:
         assert fastest is None
@@ -143,14 +138,14 @@ def test_the_published_story(emucoll: Commands, known: Published, bounded_scale:
         assert (fastest["phase"], fastest["law"]) == (known.fastest, "n²"), fastest["text"]
 
 
-@pytest.mark.timeout(1800)
-def test_where_nothing_was_planted_it_is_the_steps(emucoll: Commands, bounded_scale: bool) -> None:
-    if bounded_scale:
-        pytest.skip("minutes")
-    told = profiled(
-        emucoll, "--plan", "ncclx", "-np", LARGE, "--target", 98_304, "--repeat", 2, "--steps", 16
-    )
-    assert told.exit_code == 0
-    verdict = told.document["verdict"]
+@pytest.mark.full
+def test_nccl_2_22_has_its_published_bottleneck(tmp_path: Path) -> None:
+    assert_has_published_bottleneck(RELEASES["stagger"], tmp_path)
+
+
+@pytest.mark.full
+def test_without_a_planted_bottleneck_the_allgathers_dominate(tmp_path: Path) -> None:
+    sizes = ("-np", LARGE, "--target", 98_304, "--repeat", 2)
+    verdict = profiled(tmp_path, "--plan", "ncclx", *sizes)["verdict"]
     assert (verdict["entity"], verdict["phase"]) == ("rank", "AllGathers"), verdict["text"]
     assert "step chain" in verdict["text"]

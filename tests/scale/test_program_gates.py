@@ -12,7 +12,7 @@ from tests.cli.command import CHECKOUT, Commands, Ended
 from tests.planted import startups
 from tests.repositories import commit, write
 
-pytestmark = [pytest.mark.scale, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
 CHECK = """
 [[runs]]
@@ -40,9 +40,7 @@ def emucoll(tmp_path: Path) -> Commands:
 
 
 @pytest.fixture
-def top(tmp_path: Path, bounded_scale: bool) -> Path:
-    if bounded_scale:
-        pytest.skip("not in CI")
+def top(tmp_path: Path) -> Path:
     commit(tmp_path / "repository", {"mine.py": SOURCE, "check.toml": CHECK})
     return tmp_path / "repository"
 

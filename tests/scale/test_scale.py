@@ -1,5 +1,6 @@
-"""98,304 ranks on one machine, whole initializations of thousands; with EMUCOLL_SCALE=ci the same
-at fewer. No time is asserted, only ratios of times of one machine in one hour.
+"""98,304 ranks on one machine, and whole initializations of thousands.
+
+No time is asserted, only ratios between the times of one test.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -20,35 +21,22 @@ from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.plans import PLANS
 from tests.agreement.commands import emucoll_run
+from tests.cases import in_full_tier
 from tests.interop.fetch import FetchError, fetch_nccl
 from tests.noise import least
 
-pytestmark = [pytest.mark.scale, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
 
-FULL, MIDDLE, BOUNDED = 98_304, 16_384, 6_144
+FULL, MIDDLE, FEW = 98_304, 16_384, 6_144
 KIB, GIB = 1 << 10, 1 << 30
 MOST_BYTES_A_RANK = 16 * KIB
 MOST_BYTES = 4 * GIB
-STEPS = 256
 NCCL = "2.32.3"
-EACH_FORMATION = pytest.mark.parametrize("formation", FORMATIONS)
-AT_FULL_SCALE = ("tcpstore", "nccl-root")
-"""The formations that come to FULL; the others are theirs but for the roots, and come to MIDDLE."""
+MAIN_FORMATIONS = ("tcpstore", "nccl-root")
+"""The other formations differ from `nccl-root` only in their roots."""
+FIRST_AND_LAST_PLAN = ("nccl-2.22.3", "ncclx")
 PLAN_RANKS, FEW_PLAN_RANKS = 4096, 256
-
-
-@pytest.fixture(scope="module")
-def nranks(bounded_scale: bool) -> int:
-    return BOUNDED if bounded_scale else FULL
-
-
-def only_few_formations_if(bounded_scale: bool, formation: str) -> None:
-    if bounded_scale and formation not in AT_FULL_SCALE:
-        pytest.skip("two formations in the bounded run")
-
-
-def ranks_for(formation: str, nranks: int) -> int:
-    return nranks if formation in AT_FULL_SCALE else min(nranks, MIDDLE)
+NEEDS_THE_MACHINE = [pytest.mark.full, pytest.mark.alone]
 
 
 def run(*flags: object, timeout_s: float = 900.0) -> RunResult:
@@ -81,13 +69,21 @@ def check_memory(result: RunResult, nranks: int) -> None:
     assert memory.kernel_socket_bytes is not None
 
 
-@EACH_FORMATION
-@pytest.mark.parametrize("record_bytes", [28, 120])
-def test_all_ranks_gather_all_records(
-    formation: str, record_bytes: int, nranks: int, bounded_scale: bool
-) -> None:
-    only_few_formations_if(bounded_scale and record_bytes > 28, formation)
-    nranks = ranks_for(formation, nranks)
+@pytest.mark.parametrize(
+    ("formation", "record_bytes", "nranks"),
+    [
+        pytest.param("tcpstore", 28, FULL, marks=pytest.mark.alone),  # what `make demo` runs
+        pytest.param("nccl-root", 120, FULL, marks=NEEDS_THE_MACHINE),
+        ("nccl-root", 120, FEW),
+        ("nccl-multiroot", 28, FEW),
+        *in_full_tier(
+            ("tcpstore", 120, MIDDLE),
+            ("nccl-root-2.22", 120, MIDDLE),
+            ("nccl-multiroot", 120, MIDDLE),
+        ),
+    ],
+)
+def test_all_ranks_gather_all_records(formation: str, record_bytes: int, nranks: int) -> None:
     result = run(
         "-np", nranks, "--formation", formation, "--allgather", "ring-pipelined",
         "--record-bytes", record_bytes,
@@ -101,9 +97,9 @@ def test_all_ranks_gather_all_records(
     check_memory(result, nranks)
 
 
-def test_262144_ranks_form_their_ring(bounded_scale: bool) -> None:
-    if bounded_scale:
-        pytest.skip("it takes 10 GiB and minutes")
+@pytest.mark.full
+@pytest.mark.alone
+def test_262144_ranks_form_their_ring() -> None:
     nranks = 262_144
     result = run("-np", nranks, "--steps", 1)  # in this step each rank hears from the one before
     (gathered,) = result.allgathers
@@ -113,13 +109,11 @@ def test_262144_ranks_form_their_ring(bounded_scale: bool) -> None:
     assert result.memory.rss_bytes_per_rank <= 11 * KIB
 
 
-@EACH_FORMATION
+@pytest.mark.full
 @pytest.mark.alone
-def test_formation_takes_about_as_long_each_time(
-    formation: str, nranks: int, bounded_scale: bool
-) -> None:
-    only_few_formations_if(bounded_scale, formation)
-    flags = ("-np", ranks_for(formation, nranks), "--formation", formation, "--steps", 1)
+@pytest.mark.parametrize("formation", FORMATIONS)
+def test_formation_takes_about_as_long_each_time(formation: str) -> None:
+    flags = ("-np", MIDDLE, "--formation", formation, "--steps", 1)
 
     def spread() -> float:
         """Of three."""
@@ -139,7 +133,8 @@ def libnccl() -> Path:
         pytest.skip(f"libnccl {NCCL} is neither in the cache nor to be had: {error}")
 
 
-def test_the_real_root_of_nccl(libnccl: Path, nranks: int) -> None:
+@pytest.mark.parametrize("nranks", [FEW, pytest.param(FULL, marks=NEEDS_THE_MACHINE)])
+def test_ranks_form_their_ring_through_the_real_root_of_nccl(libnccl: Path, nranks: int) -> None:
     result = run(
         "-np", nranks, "--formation", "nccl-root", "--root", f"libnccl:{libnccl}",
         "--allgather", "ring-pipelined", "--steps", 1,
@@ -156,10 +151,11 @@ def test_the_real_root_of_nccl(libnccl: Path, nranks: int) -> None:
     check_memory(result, nranks)
 
 
-@pytest.mark.parametrize("formation", ["tcpstore"])
-def test_the_first_steps_in_lockstep(formation: str, nranks: int, bounded_scale: bool) -> None:
-    steps = STEPS // 4 if bounded_scale else STEPS
-    result = run("-np", nranks, "--formation", formation, "--allgather", "ring", "--steps", steps)
+@pytest.mark.parametrize(
+    ("nranks", "steps"), [(FEW, 16), pytest.param(FULL, 32, marks=NEEDS_THE_MACHINE)]
+)
+def test_a_ring_in_lockstep_stops_after_its_first_steps(nranks: int, steps: int) -> None:
+    result = run("-np", nranks, "--formation", "tcpstore", "--allgather", "ring", "--steps", steps)
     (gathered,) = result.allgathers
     assert (gathered.flow, gathered.frames) == ("lockstep", "sized")
     assert (gathered.steps, gathered.of_steps) == (steps, nranks - 1)
@@ -167,11 +163,12 @@ def test_the_first_steps_in_lockstep(formation: str, nranks: int, bounded_scale:
     check_memory(result, nranks)
 
 
-@EACH_FORMATION
-def test_a_late_rank_delays_and_does_not_break(formation: str, bounded_scale: bool) -> None:
+@pytest.mark.parametrize(
+    ("formation", "nranks", "late_s"),
+    [("nccl-root", 1024, 3), *in_full_tier(*((name, 4096, 20) for name in FORMATIONS))],
+)
+def test_a_late_rank_delays_and_does_not_break(formation: str, nranks: int, late_s: int) -> None:
     """No deadline and no retry of a formation may end it for one rank that comes late."""
-    only_few_formations_if(bounded_scale, formation)
-    nranks, late_s = (1024, 3) if bounded_scale else (4096, 20)
     result = run(
         "-np", nranks, "--formation", formation, "--start-skew", f"ranks:{nranks // 2}={late_s}s"
     )  # fmt: skip
@@ -183,27 +180,24 @@ def test_a_late_rank_delays_and_does_not_break(formation: str, bounded_scale: bo
 # Whole initializations --------------------------------------------------------------------------
 
 
-@pytest.fixture(scope="module")
-def plan_ranks(bounded_scale: bool) -> int:
-    return FEW_PLAN_RANKS if bounded_scale else PLAN_RANKS
-
-
-def skip_in_bounded_run(plan: str, bounded_scale: bool) -> None:
-    if bounded_scale and plan not in ("nccl-2.22.3", "ncclx"):
-        pytest.skip("the first and the last plan in the bounded run")
-
-
-@pytest.mark.parametrize("plan", PLANS)
-def test_a_whole_initialization_of_512(plan: str, bounded_scale: bool) -> None:
-    skip_in_bounded_run(plan, bounded_scale)
-    result = run("-np", 128 if bounded_scale else 512, "--plan", plan)
+@pytest.mark.parametrize(
+    ("plan", "nranks"),
+    [
+        ("nccl-2.22.3", 128),
+        *in_full_tier(*((plan, 512 if plan in FIRST_AND_LAST_PLAN else 128) for plan in PLANS)),
+    ],
+)
+def test_a_plan_runs_all_steps_of_its_allgathers(plan: str, nranks: int) -> None:
+    result = run("-np", nranks, "--plan", plan)
     assert all(gather.steps == gather.of_steps for gather in result.allgathers)
 
 
-@pytest.mark.parametrize("plan", PLANS)
-def test_the_first_steps_of_a_plan(plan: str, plan_ranks: int, bounded_scale: bool) -> None:
-    skip_in_bounded_run(plan, bounded_scale)
-    steps = min(STEPS, plan_ranks // 4)
+@pytest.mark.parametrize(
+    ("plan", "plan_ranks"),
+    [("nccl-2.22.3", FEW_PLAN_RANKS), *in_full_tier(*((plan, PLAN_RANKS) for plan in PLANS))],
+)
+def test_a_plan_stops_each_allgather_after_its_first_steps(plan: str, plan_ranks: int) -> None:
+    steps = 16
     result = run("-np", plan_ranks, "--plan", plan, "--steps", steps)
     both_ways = all(gather.name.startswith("ring-bidir") for gather in result.allgathers)
     for gather in result.allgathers:
@@ -214,11 +208,14 @@ def test_the_first_steps_of_a_plan(plan: str, plan_ranks: int, bounded_scale: bo
 
 
 @pytest.mark.parametrize(
-    "plan", ["nccl-2.27.7", "ncclx", pytest.param("nccl-2.32.7", marks=pytest.mark.broad)]
+    ("plan", "nranks"),
+    [
+        ("ncclx", 1024),
+        *(pytest.param(plan, FULL, marks=NEEDS_THE_MACHINE) for plan in ("nccl-2.32.7", "ncclx")),
+    ],
 )
-def test_a_plan_of_all_ranks(plan: str, nranks: int, bounded_scale: bool) -> None:
+def test_a_plan_fits_the_memory_and_the_descriptors(plan: str, nranks: int) -> None:
     """At most 6 GiB in all, the kernel's sockets included."""
-    nranks = 1024 if bounded_scale else nranks
     result = run("-np", nranks, "--plan", plan, "--steps", 16, timeout_s=1700.0)
     assert {gather.steps for gather in result.allgathers} == {16}
     assert result.descriptors.held_per_rank == 5
@@ -253,7 +250,7 @@ def test_local_work_is_charged_at_one_ranks_loop() -> None:
 
 
 @pytest.mark.parametrize(
-    ("loop", "n"), [("allgathers.ring_check", 4096), ("rest.same_process", 2048)]
+    ("loop", "n"), [("allgathers.ring_check", 4096), *in_full_tier(("rest.same_process", 2048))]
 )
 @pytest.mark.alone
 def test_charged_work_grows_as_n_squared(loop: str, n: int) -> None:
@@ -278,11 +275,11 @@ def test_charged_work_grows_as_n_squared(loop: str, n: int) -> None:
     assert least(off, 0.15) <= 0.15
 
 
-def test_pytorch_fetches_every_id_from_one_store(bounded_scale: bool) -> None:
+@pytest.mark.parametrize("nranks", [1024, *in_full_tier(4096)])
+def test_pytorch_fetches_every_id_from_one_store(nranks: int) -> None:
     """Each of n ranks gets the echo of PING, the total of ADD, WAIT's byte, and 128 bytes with
     their length for each of n / 128 roots.
     """
-    nranks = 1024 if bounded_scale else 4096
     result = run("-np", nranks, "--plan", "pytorch", "--steps", 1)
     store = result.work.store
     assert store is not None
@@ -293,11 +290,19 @@ def test_pytorch_fetches_every_id_from_one_store(bounded_scale: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("init", "formation"),
-    [*((each, "tcpstore") for each in GROUP_INITS), ("new_group", "nccl-root")],
+    ("init", "formation", "nranks"),
+    [
+        ("split", "tcpstore", 512),
+        ("new_group", "nccl-root", 512),
+        *in_full_tier(
+            *((init, "tcpstore", 4096) for init in GROUP_INITS), ("new_group", "nccl-root", 4096)
+        ),
+    ],
 )
-def test_groups_of_4096(init: str, formation: str, bounded_scale: bool) -> None:
-    nranks, groups = (512, "tp=8,pp=4,dp=16") if bounded_scale else (4096, "tp=8,pp=16,dp=32")
+def test_groups_make_the_expected_connections_and_requests(
+    init: str, formation: str, nranks: int
+) -> None:
+    groups = {512: "tp=8,pp=4,dp=16", 4096: "tp=8,pp=16,dp=32"}[nranks]
     result = run("-np", nranks, "--groups", groups, "--group-init", init, "--formation", formation)
     for group in result.groups:
         assert group.connections == 2 * nranks
@@ -308,10 +313,11 @@ def test_groups_of_4096(init: str, formation: str, bounded_scale: bool) -> None:
         assert group.wrong == 0
 
 
-@EACH_FORMATION
-def test_three_restarts_in_a_row(formation: str, bounded_scale: bool) -> None:
-    only_few_formations_if(bounded_scale, formation)
-    nranks = 1024 if bounded_scale else 4096
+@pytest.mark.parametrize(
+    ("formation", "nranks"),
+    [("nccl-root", 1024), *in_full_tier(*((name, 4096) for name in FORMATIONS))],
+)
+def test_three_restarts_in_a_row(formation: str, nranks: int) -> None:
     result = run("-np", nranks, "--formation", formation, "--restarts", 3)
     assert [each.wrong for each in result.restarts] == [0] * 4
     assert result.descriptors.held_per_rank == 3
@@ -326,18 +332,18 @@ HOPS = {
 }
 
 
-@pytest.mark.parametrize("nranks", [8, 32, 128])
+@pytest.mark.parametrize(
+    ("nranks", "hop_s", "most"),
+    [(8, 0.02, 1.5), *in_full_tier(*((nranks, 0.005, 1.1) for nranks in (8, 32, 128)))],
+)
 @pytest.mark.parametrize("allgather", HOPS)
 @pytest.mark.alone
 def test_late_messages_decide_how_long_it_takes(
-    allgather: str, nranks: int, bounded_scale: bool
+    allgather: str, nranks: int, hop_s: float, most: float
 ) -> None:
-    """Within 10 % of the hops that wait for each other, counted by hand. The bounded run, on
-    whatever machine, takes longer hops and allows half as much again.
+    """Within 10 % of the hops that wait for each other, counted by hand. CI, which runs on
+    any machine, takes longer hops and allows half as much again.
     """
-    if bounded_scale and nranks != 8:
-        pytest.skip("8 ranks in the bounded run")
-    hop_s, most = (0.02, 1.5) if bounded_scale else (0.005, 1.1)
 
     def ratio() -> float:
         """To the time of the hops alone."""
@@ -376,32 +382,33 @@ def cost_among_many(few: int, many: int, *flags: object) -> float:
     return of_many.result() / median(of_few)
 
 
-@EACH_FORMATION
 @pytest.mark.alone
-def test_a_formation_in_virtual_time(formation: str, bounded_scale: bool) -> None:
-    """A rank costs about as much whatever their number."""
-    only_few_formations_if(bounded_scale, formation)
-    few, many = (512, 2048) if bounded_scale else (BOUNDED, FULL)
+@pytest.mark.parametrize(
+    ("formation", "few", "many"),
+    [
+        *((name, 512, 2048) for name in MAIN_FORMATIONS),
+        *in_full_tier(*((name, FEW, FULL) for name in FORMATIONS)),
+    ],
+)
+def test_a_simulated_rank_costs_as_much_in_a_large_job(formation: str, few: int, many: int) -> None:
     assert least(lambda: cost_among_many(few, many, "--formation", formation), 1.3) <= 1.3
 
 
+@pytest.mark.full
 @pytest.mark.alone
-def test_as_many_roots_in_virtual_time(bounded_scale: bool) -> None:
+def test_as_many_roots_in_virtual_time() -> None:
     """What grows with the ranks of several roots is how many roots work at a time, whose state a
     small cache does not hold (docs/measurements.md). With as many of them nothing does.
     """
-    if bounded_scale:
-        pytest.skip("48 roots are few for the ranks of the bounded run")
     flags = ("--formation", "nccl-multiroot", "--roots", 48)
-    assert least(lambda: cost_among_many(BOUNDED, FULL, *flags), 1.3) <= 1.3
+    assert least(lambda: cost_among_many(FEW, FULL, *flags), 1.3) <= 1.3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("plan", ["nccl-2.22.3", "ncclx"])
-def test_a_projection(plan: str, nranks: int, bounded_scale: bool) -> None:
+def test_a_projection_of_98304_ranks_has_an_interval_and_growth(plan: str) -> None:
     """Every phase has a law, and what NCCL 2.22.3 sleeps is the largest of its."""
-    if bounded_scale:
-        pytest.skip("tests/agreement/test_projection.py does this with fewer ranks")
-    spec = ProjectSpec(plan=(plan,), n=(nranks,), cluster="h100-roce-98k", draws=5, advice=False)
+    spec = ProjectSpec(plan=(plan,), n=(FULL,), cluster="h100-roce-98k", draws=5, advice=False)
     (projected,) = project(spec).plans
     assert projected.low_s is not None and projected.high_s is not None
     assert projected.low_s < projected.total_s < projected.high_s
@@ -410,6 +417,6 @@ def test_a_projection(plan: str, nranks: int, bounded_scale: bool) -> None:
     assert laws["rest.same_process"] == "n²"
     if plan == "nccl-2.22.3":
         slept = {phase.name: phase.seconds for phase in projected.phases}
-        stagger_s = (nranks - 1) * 1e-3
+        stagger_s = (FULL - 1) * 1e-3
         assert slept["bootstrap.delay"] == pytest.approx(stagger_s / 2, rel=0.01)
         assert projected.total_s > stagger_s

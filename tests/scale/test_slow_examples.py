@@ -1,6 +1,5 @@
 """The manual's slow examples run, and print what it shows."""
 
-import os
 from pathlib import Path
 
 import pytest
@@ -8,10 +7,9 @@ import pytest
 from tests.documented import CHECKOUT, PAGES, assert_current, examples_in
 
 pytestmark = [
-    pytest.mark.scale,
+    pytest.mark.full,
     pytest.mark.alone,
     pytest.mark.timeout(1800),
-    pytest.mark.skipif(os.environ.get("EMUCOLL_SCALE") == "ci", reason="they take many minutes"),
 ]
 WITH_SLOW_EXAMPLES = [
     page for page in PAGES if any(example.is_slow for example in examples_in(page.read_text()))

@@ -12,7 +12,7 @@ from emucoll.api import spec
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.runtime import run as worlds
 
-pytestmark = [pytest.mark.scale, pytest.mark.alone, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.full, pytest.mark.alone, pytest.mark.timeout(1800)]
 
 PARTS = (0.25, 0.5, 0.75)
 
@@ -42,22 +42,19 @@ class Recorded(Silent):
         return left_s / (began + whole_s - at)
 
 
-@pytest.mark.parametrize(
-    ("options", "runs"),
-    [
-        ({"np": 6144, "allgather": "ring", "steps": 256}, 3),
-        # With records of 28 bytes this one is over within a second, and less is never told.
-        ({"np": 6144, "allgather": "ring-pipelined", "record_bytes": 512}, 5),
-        ({"np": 6144, "formation": "nccl-root", "allgather": "ring-bidir", "steps": 32}, 5),
-        ({"np": 98304, "allgather": "ring-pipelined"}, 1),
-    ],
-    ids=["ring", "pipelined", "root", "98304"],
-)
-def test_the_time_left_is_right_within_a_half(
-    options: dict[str, Any], runs: int, bounded_scale: bool
-) -> None:
-    if bounded_scale:
-        pytest.skip("recorded curves stand for it in the bounded run")
+JOBS: dict[str, tuple[dict[str, Any], int]] = {
+    "ring": ({"np": 6144, "allgather": "ring", "steps": 256}, 3),
+    # With records of 28 bytes this one ends within a second, and no shorter time is estimated.
+    "pipelined": ({"np": 6144, "allgather": "ring-pipelined", "record_bytes": 512}, 5),
+    "root": ({"np": 6144, "formation": "nccl-root", "allgather": "ring-bidir", "steps": 32}, 5),
+    "98304": ({"np": 98304, "allgather": "ring-pipelined"}, 1),
+}
+"""The options of each job, and how often it runs."""
+
+
+def estimated_over_true(job: str) -> dict[str, float]:
+    """Return the median ratio of the estimated time left to the true one, after each quarter."""
+    options, runs = JOBS[job]
     ratios = defaultdict(list)
     for _ in range(runs):
         recorded = Recorded()
@@ -66,6 +63,12 @@ def test_the_time_left_is_right_within_a_half(
         stages = {"forming": result.formation.seconds, "gathering": result.allgathers[0].seconds}
         for stage, whole_s in stages.items():
             for part in PARTS:
-                ratios[stage, part].append(round(recorded.told_by_true(stage, whole_s, part), 2))
-    print(dict(ratios))
-    assert all(1 / 1.5 < statistics.median(each) < 1.5 for each in ratios.values())
+                ratios[f"{stage} at {part:.0%}"].append(recorded.told_by_true(stage, whole_s, part))
+    medians = {moment: statistics.median(each) for moment, each in ratios.items()}
+    assert all(1 / 1.5 < ratio < 1.5 for ratio in medians.values()), medians
+    return medians
+
+
+def test_the_estimated_time_left_is_within_a_factor_of_1_5() -> None:
+    """This is the first sample of the study `time-left`."""
+    assert len(estimated_over_true("ring")) == 2 * len(PARTS)

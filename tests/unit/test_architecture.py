@@ -1,4 +1,4 @@
-"""The rules that keep the parts apart, and the tools that keep them clean."""
+"""Workers do not load the libraries that only reports need."""
 
 import subprocess
 import sys
@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-TOOLS = Path(sys.executable).parent
 LOOKED_AT_BY_PEOPLE = ("click", "rich", "scipy", "plotly", "jinja2")
 
 
@@ -14,20 +13,6 @@ def check(repository: Path, *command: str) -> None:
     """Run a tool on the checkout, and fail with what it printed."""
     done = subprocess.run(command, cwd=repository, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, f"{' '.join(command)}\n{done.stdout}{done.stderr}"
-
-
-def test_import_rules(repository: Path) -> None:
-    check(repository, str(TOOLS / "lint-imports"), "--no-logo")
-
-
-@pytest.mark.timeout(300)
-def test_types(repository: Path) -> None:
-    check(repository, str(TOOLS / "mypy"), "--strict")
-
-
-def test_style(repository: Path) -> None:
-    check(repository, str(TOOLS / "ruff"), "check", "--output-format=concise", ".")
-    check(repository, str(TOOLS / "ruff"), "format", "--check", ".")
 
 
 @pytest.mark.parametrize(
@@ -43,8 +28,11 @@ def test_loaded_worker_is_light(repository: Path, module: str) -> None:
     check(repository, sys.executable, "-c", code)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("command", ["run", "sweep", "calibrate", "validate", "profile"])
-def test_what_workers_inherit_is_light(repository: Path, command: str) -> None:
+def test_commands_import_no_heavy_library_before_forking_workers(
+    repository: Path, command: str
+) -> None:
     """A command forks the process of its workers when it has imported this, and may print."""
     code = (
         f"import sys, emucoll.harness.cli.commands, emucoll.harness.cli.{command}\n"

@@ -32,12 +32,15 @@ def assert_is_complete(wheel: Path) -> None:
         for name in source_files()
         if name.startswith(("emucoll/", "harness/", "profiles/")) and name not in LINKS
     ]
-    expected[expected.index("emucoll/former_name.pth")] = "emucoll_former_name.pth"
+    expected[expected.index("emucoll/former_name.py")] = "harness.py"
     with zipfile.ZipFile(wheel) as archive:
         names = [name for name in archive.namelist() if ".dist-info/" not in name]
     assert sorted(names) == sorted(expected)
+    outside = {name for name in names if not name.startswith("emucoll/")}
+    assert outside == {"harness.py"}, "a .pth file would run in every process of the environment"
 
 
+@pytest.mark.ci
 def test_a_wheel_from_a_zip_archive(sources: Path, tmp_path: Path) -> None:
     for private in ("profiles/hosts/local.toml", "harness/__pycache__/loop.machine"):
         (sources / private).parent.mkdir()
@@ -46,6 +49,7 @@ def test_a_wheel_from_a_zip_archive(sources: Path, tmp_path: Path) -> None:
     assert_is_complete(build_wheel(archive, tmp_path))
 
 
+@pytest.mark.full
 def test_a_wheel_from_the_sdist(tmp_path: Path) -> None:
     sources = copy_sources(tmp_path / "sources")
     assert build(sources, "sdist").returncode == 0
@@ -53,6 +57,7 @@ def test_a_wheel_from_the_sdist(tmp_path: Path) -> None:
     assert_is_complete(build_wheel(sdist, tmp_path))
 
 
+@pytest.mark.ci
 def test_an_editable_installation_restores_the_links(sources: Path) -> None:
     (sources / "emucoll/profiles").unlink()
     assert build(sources, "editable").returncode == 0
@@ -62,6 +67,7 @@ def test_an_editable_installation_restores_the_links(sources: Path) -> None:
     ]
 
 
+@pytest.mark.ci
 def test_only_an_editable_installation_needs_the_links(sources: Path) -> None:
     (sources / "emucoll/harness").write_text("not ours to replace")
     refused = build(sources, "editable")
@@ -71,6 +77,7 @@ def test_only_an_editable_installation_needs_the_links(sources: Path) -> None:
     assert (sources / "emucoll/harness").read_text() == "not ours to replace"
 
 
+@pytest.mark.ci
 def test_incomplete_sources_are_refused(sources: Path) -> None:
     shutil.rmtree(sources / "harness")
     refused = build(sources, "wheel")

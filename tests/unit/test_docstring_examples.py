@@ -23,6 +23,7 @@ EXAMPLE = re.compile(r"Example[^:]*:\n\n(?P<code>(?:    .*\n|\n)+)")
 COMMAND = re.compile(r"Saved as `mine.py`, it runs with\s+`(?P<command>[^`]+)`")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "documented",
     [api, testing, Formation, Rank, Job, Schedule, Comm, Plan, views],

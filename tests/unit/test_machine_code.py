@@ -68,7 +68,8 @@ def test_it_is_kept_for_the_user_where_the_sources_folder_is_closed(source: Path
     assert path.stat().st_mode & 0o777 == 0o644
 
 
-def test_numba_is_needed_once_though_it_be_switched_off_for_users_code(source: Path) -> None:
+@pytest.mark.ci
+def test_machine_code_is_cached_even_if_users_disable_numba(source: Path) -> None:
     program = (
         "import sys, numpy, loops; from emucoll.machine_code import compile_once;"
         "arrays = numpy.ones((2, 3), dtype=numpy.int32), numpy.array([1, 10, 100]);"

@@ -21,6 +21,7 @@ def test_the_reference_has_every_function_of_the_api() -> None:
     assert {f"emucoll.api:{name}" for name in api.__all__ if name.islower()} <= described
 
 
+@pytest.mark.ci
 def test_the_site_builds_in_strict_mode(repository: Path, tmp_path: Path) -> None:
     """MkDocs also checks every link and every anchor."""
     built = subprocess.run(

@@ -108,7 +108,7 @@ def test_a_rank_that_never_yields_is_interrupted(
     assert_is_reported(function, rank, "without sending, receiving or returning")
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_hopeless_size_is_refused_by_an_estimate() -> None:
     with pytest.raises(TooManyMessages, match="about 10,000,000,000"):
         CoroutineAllGather.of(planted.ring).script(98_304)

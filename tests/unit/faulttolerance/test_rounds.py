@@ -213,17 +213,19 @@ def happen(job: Job, events: list[str]) -> None:
             job.happen(event)
 
 
+@pytest.mark.ci
 @given(events=SCRIPTS, required=st.integers(1, 3))
 @settings(max_examples=300)
-def test_strict_keeps_a_job_in_one_piece_whatever_happens(events: list[str], required: int) -> None:
+def test_the_strict_policy_never_splits_a_job(events: list[str], required: int) -> None:
     job = Job(strict, Limits(required, join_timeout_s=0.5, heartbeat_timeout_s=0.4))
     happen(job, events)
     assert job.lost or not job.broken, issued(job)
 
 
+@pytest.mark.ci
 @given(events=SCRIPTS, required=st.integers(1, 4))
 @settings(max_examples=300)
-def test_strict_ends_with_all_in_one_view_or_says_that_nobody_has_the_state(
+def test_strict_policy_ends_in_one_view_or_reports_the_lost_state(
     events: list[str], required: int
 ) -> None:
     job = Job(strict, Limits(required, join_timeout_s=0.5, heartbeat_timeout_s=0.4))
@@ -239,9 +241,10 @@ def test_strict_ends_with_all_in_one_view_or_says_that_nobody_has_the_state(
         assert job.views[-1][0] > job.now_s - 0.2
 
 
+@pytest.mark.ci
 @given(events=SCRIPTS, policy=st.sampled_from(sorted(POLICIES)))
 @settings(max_examples=300)
-def test_who_decides_only_when_it_is_due_misses_nothing(events: list[str], policy: str) -> None:
+def test_deciding_only_when_due_misses_no_view(events: list[str], policy: str) -> None:
     always, due = (Job(POLICIES[policy], LIMITS, ticks) for ticks in (True, False))
     happen(always, events)
     happen(due, events)

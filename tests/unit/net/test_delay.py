@@ -10,7 +10,7 @@ from emucoll.net.delay import HELD_BYTES, Alarms, LateChannel, LateNetwork, make
 from emucoll.net.tcp import TcpNetwork
 from tests.worlds import LateWorld, make_world
 
-pytestmark = pytest.mark.alone
+pytestmark = [pytest.mark.ci, pytest.mark.alone]
 
 
 def late_world() -> LateWorld:

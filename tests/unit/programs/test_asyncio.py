@@ -46,8 +46,8 @@ def test_a_program_sees_what_it_sees_in_real_asyncio(program) -> None:
     "options",
     [
         pytest.param({}, id="plain"),
-        pytest.param({"hop_delay": "1ms"}, id="delayed", marks=pytest.mark.broad),
-        pytest.param({"ip": "6"}, id="ipv6", marks=pytest.mark.broad),
+        pytest.param({"hop_delay": "1ms"}, id="delayed", marks=pytest.mark.full),
+        pytest.param({"ip": "6"}, id="ipv6", marks=pytest.mark.full),
     ],
 )
 def test_it_sees_the_same_over_sockets(options) -> None:
@@ -56,7 +56,7 @@ def test_it_sees_the_same_over_sockets(options) -> None:
 
 @pytest.mark.parametrize(
     "world",
-    [VIRTUAL, SOCKETS, pytest.param(SOCKETS | {"hop_delay": "2ms"}, marks=pytest.mark.broad)],
+    [VIRTUAL, SOCKETS, pytest.param(SOCKETS | {"hop_delay": "2ms"}, marks=pytest.mark.full)],
 )
 def test_traffic_is_counted_by_line_and_refusals_are_retries(world) -> None:
     result = run(samples.late_echo, np=9, **world)
@@ -74,7 +74,7 @@ def test_traffic_is_counted_by_line_and_refusals_are_retries(world) -> None:
     assert calls["listen", line_of(samples.late_echo, "start_server")].calls == 1
 
 
-@pytest.mark.parametrize("world", [VIRTUAL, pytest.param(SOCKETS, marks=pytest.mark.broad)])
+@pytest.mark.parametrize("world", [VIRTUAL, pytest.param(SOCKETS, marks=pytest.mark.full)])
 def test_each_host_has_its_own_ports(world) -> None:
     assert_ok(run(samples.a_port_on_each_host, np=6, ranks_per_host=2, **world))
 
@@ -93,7 +93,7 @@ def command(function: Callable[..., object], *options: str) -> list[str]:
     return [sys.executable, "-m", "emucoll", "run", "--program", program, "--quiet", *options]
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_runs_meet_neither_each_other_nor_a_service_on_their_port(monkeypatch, tmp_path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as service:
         monkeypatch.setenv("SAMPLE_PORT", str(service.getsockname()[1]))
@@ -107,7 +107,7 @@ def test_runs_meet_neither_each_other_nor_a_service_on_their_port(monkeypatch, t
     assert not list(tmp_path.glob("emucoll-ports-*"))
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_a_lack_of_descriptors_asks_for_more_workers() -> None:
     done = subprocess.run(
         command(samples.holds_many, "-np", "1", "--json"),
@@ -118,14 +118,14 @@ def test_a_lack_of_descriptors_asks_for_more_workers() -> None:
     assert done.returncode == 3 and "raise --workers" in done.stdout
 
 
-@pytest.mark.parametrize("world", [VIRTUAL, pytest.param(SOCKETS, marks=pytest.mark.broad)])
+@pytest.mark.parametrize("world", [VIRTUAL, pytest.param(SOCKETS, marks=pytest.mark.full)])
 def test_a_store_program_may_run_loops(world) -> None:
     result = run(samples.asyncio_in_a_store_program, **world)
     assert_ok(result)
     assert sum(call.connections for call in result.program.calls) == 4
 
 
-@pytest.mark.parametrize("world", [VIRTUAL, pytest.param(SOCKETS, marks=pytest.mark.broad)])
+@pytest.mark.parametrize("world", [VIRTUAL, pytest.param(SOCKETS, marks=pytest.mark.full)])
 def test_a_full_queue_is_blamed_on_the_backlog(world) -> None:
     text = warnings_of(run(samples.short_backlog, np=2, **world))["accept-queue-full"]
     assert " is 4 long" in text and "`backlog`" in text and "store" not in text
@@ -163,7 +163,7 @@ def test_a_crash_ends_the_tasks_and_servers_of_a_rank() -> None:
 
 
 @pytest.mark.parametrize(
-    "world", [VIRTUAL, pytest.param({"workers": 2, "deadline": "8s"}, marks=pytest.mark.broad)]
+    "world", [VIRTUAL, pytest.param({"workers": 2, "deadline": "8s"}, marks=pytest.mark.full)]
 )
 def test_a_hang_is_reported_with_the_ranks_lines(world) -> None:
     places = run(samples.hangs, **world).error.stacks.places
@@ -178,8 +178,8 @@ def test_a_hang_is_reported_with_the_ranks_lines(world) -> None:
     [
         (samples.raises_in_main, VIRTUAL),
         (samples.raises_in_handler, VIRTUAL),
-        pytest.param(samples.raises_in_handler, SOCKETS, marks=pytest.mark.broad),
-        pytest.param(samples.raises_in_kept_task, SOCKETS, marks=pytest.mark.broad),
+        pytest.param(samples.raises_in_handler, SOCKETS, marks=pytest.mark.full),
+        pytest.param(samples.raises_in_kept_task, SOCKETS, marks=pytest.mark.full),
         (samples.raises_in_awaited_by_nobody, VIRTUAL),
         (samples.raises_in_kept_task, VIRTUAL),
         (samples.raises_in_callback, VIRTUAL),

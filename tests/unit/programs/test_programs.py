@@ -72,6 +72,7 @@ def test_threads_behave_as_real_ones(world) -> None:
     assert not warnings_of(run(samples.threads, **world)).keys() - {"cpu-not-charged"}
 
 
+@pytest.mark.full
 def test_locks_pass_cpythons_own_tests() -> None:
     pytest.importorskip("test.lock_tests")
     result = run(samples.cpythons_lock_tests, np=1, deadline="1h", **VIRTUAL)

@@ -152,8 +152,9 @@ def test_a_run_comes_back_from_json_as_it_was(result: RunResult) -> None:
 OTHERS = (DoctorResult, NamesResult, CompareResult, EttResult, CalibrateResult)
 
 
+@pytest.mark.ci
 @given(st.one_of(*map(strategy_for, OTHERS)))
-def test_the_other_documents_come_back_too(
+def test_all_other_documents_survive_a_round_trip(
     result: DoctorResult | NamesResult | CompareResult | EttResult | CalibrateResult,
 ) -> None:
     assert decode(to_json(result), type(result)) == result

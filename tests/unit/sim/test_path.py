@@ -177,8 +177,8 @@ def test_no_second_is_missing(formation: str, allgather: str) -> None:
 
 
 @pytest.mark.parametrize("plan", ["nccl-2.22.3", "nccl-2.30.7", "ncclx"])
-@pytest.mark.parametrize("in_rounds", [False, True])
-def test_a_plan_is_blamed_alike_in_rounds_and_event_by_event(plan: str, in_rounds: bool) -> None:
+@pytest.mark.parametrize("in_rounds", [pytest.param(False, marks=pytest.mark.full), True])
+def test_rounds_and_events_give_a_plan_the_same_critical_path(plan: str, in_rounds: bool) -> None:
     n, cluster = 136, find_cluster("h100-roce-98k", 136)
     asked = ProjectSpec(plan=(plan,), n=(n,), cluster="h100-roce-98k", draws=0)
     setting = make_setting(cluster, sequential_hosts(n, 8))

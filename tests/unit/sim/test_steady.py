@@ -1,6 +1,7 @@
 """Where many rounds lead is what playing them gives, or is not known."""
 
 from collections import Counter
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from emucoll.sim import rounds
 from emucoll.sim.cost import Costs
 from emucoll.sim.rounds import Noise, Times, play, stretches_of, wires
 from emucoll.sim.steady import Band, Hop, band, predict
+from tests.cases import covering_pairs
 
 US = 1e-6
 COSTS = Costs(
@@ -101,13 +103,14 @@ def test_a_busy_wire_is_not_known() -> None:
     assert band([[Hop(1, latency_s, 2.1)]], alone, alone) is None
 
 
-@pytest.mark.parametrize("costs", [COSTS, UNIFORM])
-@pytest.mark.parametrize("slow", [{}, {17: 3.0}])
-@pytest.mark.parametrize("order", ["host", "random"])
-@pytest.mark.parametrize("skew_s", [0.0, 2e-3, 0.3])
-def test_a_bidirectional_ring_is_hardly_played(
-    monkeypatch: pytest.MonkeyPatch, costs: Costs, slow: dict[int, float], order: str, skew_s: float
+@pytest.mark.parametrize(
+    ("costs", "is_one_slow", "order", "skew_s"),
+    covering_pairs(product([COSTS, UNIFORM], [False, True], ["host", "random"], [0.0, 2e-3, 0.3])),
+)
+def test_most_rounds_of_a_bidirectional_ring_are_skipped(
+    monkeypatch: pytest.MonkeyPatch, costs: Costs, is_one_slow: bool, order: str, skew_s: float
 ) -> None:
+    slow = {17: 3.0} if is_one_slow else {}
     n, schedule = 2050, ALLGATHERS["ring-bidir"]
     numbers = np.random.default_rng(7)
     hosts = np.arange(n) // 8

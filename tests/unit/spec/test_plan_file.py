@@ -19,7 +19,7 @@ from emucoll.harness.spec.plan_file import (
 )
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.series import series_names
-from tests.cli.refusals import refusal
+from tests.cli.in_process import refusal
 from tests.plan_files import plan_file
 
 VIRTUAL = {"world": "virtual", "cluster": "h100-roce-16k"}
@@ -151,7 +151,7 @@ def test_a_changed_file_is_another_run(tmp_path: Path) -> None:
 )
 def test_a_bad_file_is_refused(tmp_path: Path, old: str, new: str, why: str) -> None:
     path = plan_file(tmp_path, old, new)
-    error = refusal("-np", 8, "--plan", path)
+    error = refusal("run", "-np", 8, "--plan", path)
     assert error.startswith(f"plan {path}: ")
     assert why in error
 
@@ -167,4 +167,4 @@ def test_a_bad_file_is_refused(tmp_path: Path, old: str, new: str, why: str) -> 
     ],
 )
 def test_options_that_do_not_go_with_a_file(tmp_path: Path, flags: str, why: str) -> None:
-    assert why in refusal("-np", 8, *flags.format(plan_file(tmp_path)).split())
+    assert why in refusal("run", "-np", 8, *flags.format(plan_file(tmp_path)).split())

@@ -35,11 +35,14 @@ def test_the_paper_goes_from_44_to_80_percent() -> None:
     assert round(isolated_effective(PAPER, TWELVE, 0.0), 3) == 0.834
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("replicas", "share", "stall", "mtbf"),
     [(3, 1.0, 180, 1082), (4, 0.9, 60, 1082), (12, 0.93, 180, 1082), (12, 0.87, 180, 11131)],
 )
-def test_a_job_lived_through_agrees(replicas: int, share: float, stall: float, mtbf: float) -> None:
+def test_the_formula_agrees_with_a_simulated_job(
+    replicas: int, share: float, stall: float, mtbf: float
+) -> None:
     job = Job(mtbf_s=mtbf, write_s=12, detection_s=60, restart_s=300, init_s=240)
     isolation = Isolation(replicas=replicas, stall_s=stall, confined_share=share)
     interval = isolated_best_interval_s(job, isolation)

@@ -100,7 +100,7 @@ def test_a_page_has_no_empty_section() -> None:
     assert [section.name for section in page.sections] == ["verdict"]
 
 
-@pytest.mark.scale
+@pytest.mark.full
 @pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")
 def test_the_page_fits_a_telephone(tmp_path: Path) -> None:
     file = tmp_path / "page.html"

@@ -64,7 +64,7 @@ def test_nothing_untrue_is_said_of_a_mangled_log(part: int) -> None:
     _try(range(part * 8, part * 8 + 8))
 
 
-@pytest.mark.broad
+@pytest.mark.full
 def test_nothing_untrue_is_said_of_a_thousand_mangled_logs() -> None:
     _try(range(1000))
 

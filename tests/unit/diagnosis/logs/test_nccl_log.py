@@ -394,6 +394,7 @@ def facts(records: Iterable[Record]) -> set[str]:
 
 
 # The same logs each time: with several lines torn, two halves may fit by chance once in thousands.
+@pytest.mark.ci
 @settings(derandomize=True, max_examples=400)
 @given(
     st.lists(

@@ -38,7 +38,7 @@ def counts(values: np.ndarray, repeats: int, draws: int = 20) -> Counter[str]:
 
 
 @pytest.mark.parametrize(
-    "law", [pytest.param(law, marks=() if law in FEW else pytest.mark.broad) for law in TERMS]
+    "law", [pytest.param(law, marks=() if law in FEW else pytest.mark.full) for law in TERMS]
 )
 @pytest.mark.parametrize("constant", [0.0, 0.1, 1.0])
 def test_complexity_and_exponent_are_recovered(law: str, constant: float) -> None:
@@ -162,6 +162,7 @@ def test_a_size_that_is_given_twice_is_known_better() -> None:
     assert twice.high - twice.low < 0.8 * (once.high - once.low)
 
 
+@pytest.mark.ci
 def test_classes_and_intervals_hold_over_many_series() -> None:
     """60 series, four times over: as in `tests/interop/test_growth_laws.py`."""
     growth = [(case, fit_growth(case.sizes, case.samples)) for case in drawn(seed=2, times=4)]
@@ -182,7 +183,10 @@ def test_classes_and_intervals_hold_over_many_series() -> None:
     assert share["intervals"] >= 0.9, share
 
 
-@pytest.mark.parametrize(("repeats", "noise"), [(5, 0.05), (1, 0.05), (3, 0.2)])
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("repeats", "noise"), [(5, 0.05), (1, 0.05), pytest.param(3, 0.2, marks=pytest.mark.full)]
+)
 def test_the_predicted_range_covers_the_truth(repeats: int, noise: float) -> None:
     """Of 16 to 64 times as many ranks as were measured, steps and sums of two laws included."""
     covered, exponents = [], []

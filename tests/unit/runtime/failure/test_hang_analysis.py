@@ -2,6 +2,8 @@
 
 from array import array
 
+import pytest
+
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.failure.hang_analysis import Hang, explain_by_waits
 from emucoll.harness.runtime.outcome import Outcome
@@ -133,6 +135,7 @@ def test_a_worker_that_does_not_answer_is_named_with_its_ranks() -> None:
     assert (error.rank, error.worker) == (8, 1)
 
 
+@pytest.mark.ci
 def test_a_circle_of_100_000_ranks_is_explained_in_linear_time() -> None:
     """Following the circle once took quadratic time: minutes, after the deadline had passed."""
     n = 100_000

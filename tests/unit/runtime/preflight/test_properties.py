@@ -1,6 +1,7 @@
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
@@ -78,6 +79,7 @@ def assert_spread(plan: Layout, nranks: int) -> None:
     assert max(plan.ranks_per_worker) - min(plan.ranks_per_worker) <= 1
 
 
+@pytest.mark.full
 @given(demands(), tight_machines())
 def test_every_rank_has_a_place_within_the_limits(demand: Demand, machine: Machine) -> None:
     """Most demands are too large for such machines: of those, as many ranks as fit."""
@@ -130,6 +132,7 @@ def test_whatever_fits_fits_with_one_rank_less(demand: Demand, machine: Machine)
         assert fits(replace(demand, nranks=demand.nranks - 1), machine)
 
 
+@pytest.mark.ci
 @given(demands(), tight_machines())
 def test_the_largest_fits_and_one_more_does_not(demand: Demand, machine: Machine) -> None:
     plan = choose_layout(demand, machine)

@@ -33,6 +33,7 @@ def output_of(code: str, folder: Path) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.ci
 def test_cpu_of_runs_is_not_counted_as_background_load(tmp_path: Path) -> None:
     """Though the process that has forked them all goes on."""
     code = """

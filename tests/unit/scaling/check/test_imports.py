@@ -90,6 +90,7 @@ def words(module: str, *paths: Path, named: bool = False) -> list[str]:
     return printed
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("installed")
 @pytest.mark.parametrize(
     ("project", "folder", "start"),
@@ -111,8 +112,9 @@ def test_a_package_that_is_not_installed(top: Path, project: str, folder: str) -
     assert words("myboot.ring") == ["old", "new"]
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("installed")
-def test_a_package_that_has_moved(top: Path, site: Path) -> None:
+def test_a_moved_package_is_loaded_from_each_revision(top: Path, site: Path) -> None:
     commit(top, package(""))
     shutil.rmtree(top / "myboot")
     write(top, {**package("src/"), "src/myboot/ring.py": NEW})
@@ -144,8 +146,9 @@ def test_pythonpath_into_the_working_tree(top: Path) -> None:
     assert words("removed", top / "tools") == ["old", "missing"]
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("installed")
-def test_a_namespace_that_a_third_party_shares(top: Path, site: Path) -> None:
+def test_a_namespace_may_be_shared_with_a_third_party(top: Path, site: Path) -> None:
     commit(top, {"src/acme/boot/__init__.py": OLD})
     write(top, {"src/acme/boot/__init__.py": NEW})
     assert words("acme.boot", site) == words("acme.boot") == ["old", "new"]

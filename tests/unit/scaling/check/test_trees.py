@@ -152,6 +152,7 @@ def test_ctrl_c_takes_precedence_over_the_error_it_causes() -> None:
         start()
 
 
+@pytest.mark.full
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="one core cannot be shared out")
 def test_each_run_sees_its_own_cores_alone() -> None:
     """From the beginning: workers are as many as cores."""

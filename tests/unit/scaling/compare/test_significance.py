@@ -34,7 +34,8 @@ def test_verdicts(base: list[float], candidate: list[float], kind: Kind, verdict
     assert found.verdict == verdict, found
 
 
-def test_how_often_chance_is_taken_for_a_difference() -> None:
+@pytest.mark.full
+def test_equal_samples_are_rarely_reported_as_different() -> None:
     """What does not differ is told apart in few cases, however noisy it is."""
     rng = np.random.default_rng(3)
     for spread in (0.03, 0.1, 0.3):

@@ -180,7 +180,8 @@ threading.Event().wait()
 """
 
 
-def test_perf_sees_what_runs_without_python() -> None:
+@pytest.mark.ci
+def test_perf_samples_compiled_code() -> None:
     if Perf.find() is None:
         pytest.skip("perf is missing")
     with subprocess.Popen([sys.executable, "-c", COMPRESS], stdout=subprocess.PIPE) as busy:

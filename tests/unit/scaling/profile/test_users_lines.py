@@ -36,7 +36,7 @@ def findings_of(spec: ProfileSpec) -> list[Finding]:
         ("all_read_all", "requests", "n²"),
         ("large_values", "bytes", "n²"),
         ("stagger", "wait", "n"),
-        pytest.param("reconnects", "connections", "n²", marks=pytest.mark.scale),
+        pytest.param("reconnects", "connections", "n²", marks=pytest.mark.full),
     ],
 )
 def test_the_planted_line_of_a_program_is_found(name: str, resource: str, law: str) -> None:
@@ -99,7 +99,7 @@ def test_a_formation_is_not_blamed_for_the_requests_that_it_inherits() -> None:
     assert locate("store", "serve", "cpu", "cpu", formation=f"{FORMATIONS}:FixedStagger") is None
 
 
-@pytest.mark.scale
+@pytest.mark.full
 def test_the_line_that_holds_a_programs_memory_is_found() -> None:
     location = locate("rank", "all", "memory", None, program=f"{PROGRAMS}:tables")
     assert source_at(location).endswith("# tables")

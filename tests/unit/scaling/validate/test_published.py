@@ -163,7 +163,7 @@ def test_no_warning_for_errors_that_do_not_cancel(bootstrap_s: float, allgathers
     assert _cancellation_warnings(compare_phases(times, published_values())) == []
 
 
-@pytest.mark.scale
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_the_model_misses_nccls_largest_total_and_the_phases_of_the_timing_line(
     monkeypatch: pytest.MonkeyPatch,

@@ -11,8 +11,8 @@ from emucoll.harness.cli.run import run
 from emucoll.harness.spec.options.grids import Table, expand_options, expand_tables
 from emucoll.harness.spec.options.run import make_spec
 from emucoll.harness.spec.run import Spec
-from tests.cli.refusals import NOT_IN_A_SPEC
 
+NOT_IN_A_SPEC = {"as_json", "quiet", "verbose", "live", "live_port", "repeat", "warmup"}
 OPTIONS: list[dict[str, object]] = [
     {"np": 8},
     {"np": "16", "formation": "nccl-root", "allgather": "ring", "record-bytes": "1KiB"},

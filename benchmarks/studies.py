@@ -1,0 +1,247 @@
+"""Statistical studies: each estimates a rate or a figure of the manual from many seeded samples.
+
+    python -m benchmarks.studies [--samples N] [NAME…]
+
+A study stores each sample in build/studies, and resumes there if it is started again on the same
+code. The tests run the first samples of each study, and hold the functions that measure them.
+"""
+
+import argparse
+import hashlib
+import multiprocessing
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ProcessPoolExecutor
+from functools import cache, partial
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.resume import STUDIES, collect
+from emucoll.harness.diagnosis.lab.schema import LabSpec
+from emucoll.harness.diagnosis.lab.score import run_lab
+from emucoll.harness.scaling.profile.schema import Finding
+from tests.agreement import test_ft_time
+from tests.agreement.advice import check_advice
+from tests.interop import test_growth_laws, test_library_check, test_real_lab, test_real_nccl_lab
+from tests.interop.fetch import fetch_extrap, fetch_torch
+from tests.planted.draws import drawn
+from tests.real_nccl import debian_nccl
+from tests.scale import (
+    test_check,
+    test_ends,
+    test_ft,
+    test_planted,
+    test_random_bottlenecks,
+    test_time_left,
+)
+from tests.scale.test_advice_at_scale import JOBS as ADVISED_JOBS
+from tests.scale.test_planted import PLANTED_CASES, RELEASES
+
+Figures = Mapping[str, float]
+"""The values of one sample, by name. The mean of a truth value is a rate."""
+_FAILED = "an assertion failed"
+
+
+class Study(NamedTuple):
+    """The samples of a study, how to measure one, and the range of each mean that is acceptable."""
+
+    samples: Iterable[object]
+    measure: Callable[[str, Path], Figures | None]
+    """Gets the name of a sample and an empty directory. An AssertionError fails the study."""
+    bounds: Mapping[str, tuple[float, float]] = {}
+
+
+def _bottleneck(find: Callable[[int], Finding | None], seed: str, _: Path) -> Figures:
+    planted = drawn(int(seed))
+    is_right = test_random_bottlenecks.is_right(planted, find(int(seed)))
+    return {"right": is_right} if planted.bottlenecks else {"false alarm": not is_right}
+
+
+def _grades(outcomes: Iterable[tuple[str, str]]) -> Figures:
+    """Turn the outcome of each view of a job's files into a truth value for two of the grades."""
+    return {
+        f"{view} {grade}": got == grade for view, got in outcomes for grade in ("right", "wrong")
+    }
+
+
+def _scripted_jobs(seed: str, _: Path) -> Figures:
+    trials = run_lab(LabSpec(seed=int(seed), seeds=1)).trials
+    return _grades((trial.set, trial.outcome) for trial in trials)
+
+
+def _torchrun_jobs(seed: str, folder: Path) -> Figures:
+    run = partial(test_real_lab.run_lab, seed=int(seed), env={"PYTHONPATH": str(fetch_torch())})
+    outcomes = run("torchrun", folder=folder / "failing")
+    if int(seed) <= 20:
+        outcomes["healthy"] = run("torchrun-healthy", folder=folder / "healthy")["all"]
+    return _grades(outcomes.items())
+
+
+def _nccl_jobs(seed: str, folder: Path) -> Figures:
+    spec = LabSpec(sets=("nccl-healthy",), seed=int(seed), seeds=1, library=str(debian_nccl("sid")))
+    assert {trial.outcome for trial in run_lab(spec).trials} == {"right"}
+    trials = test_real_nccl_lab.diagnose_failing_job(int(seed), folder / "job")
+    return _grades((trial.view, trial.outcome) for trial in trials)
+
+
+def _advice(job: str, _: Path) -> Figures:
+    return {"largest error": check_advice(f"-np 4096 {ADVISED_JOBS[job]}", job)}
+
+
+def _harmless_change(sample: str, folder: Path) -> None:
+    test_check.assert_passes(test_check.clone_into(folder), sample.rpartition(" ")[0])
+
+
+def _unchanged_library(_: str, folder: Path) -> None:
+    user = test_library_check.User(test_library_check.make_repository(folder / "nccl"))
+    test_library_check.assert_unchanged_library_passes(user)
+
+
+@cache
+def _whole_run_s(world: str, nranks: int) -> float:
+    with tempfile.TemporaryDirectory() as folder:
+        return test_ends.whole_run_s(world, nranks, Path(folder))
+
+
+def _interrupt(sample: str, folder: Path) -> Figures:
+    world, nranks, seed = sample.split()
+    with test_ends.busy_machine():
+        whole_s = _whole_run_s(world, int(nranks))
+        took_s = test_ends.assert_ends_soon(world, int(nranks), whole_s, int(seed), folder)
+    return {f"seconds to end, {world} {nranks}": took_s}
+
+
+_ACCURATE = {"right": (0.95, 1.0), "false alarm": (0.0, 0.05)}
+ALL_STUDIES = {
+    "planted-bottlenecks": Study(
+        PLANTED_CASES,
+        lambda name, folder: test_planted.assert_is_named_first(PLANTED_CASES[name], folder),
+    ),
+    "published-bottlenecks": Study(
+        RELEASES,
+        lambda name, folder: test_planted.assert_has_published_bottleneck(RELEASES[name], folder),
+    ),
+    "bottlenecks-simulated": Study(
+        range(200), partial(_bottleneck, test_random_bottlenecks.simulated_verdict), _ACCURATE
+    ),
+    "bottlenecks-sockets": Study(
+        range(40), partial(_bottleneck, test_random_bottlenecks.measured_verdict), _ACCURATE
+    ),
+    "growth": Study(
+        range(1, 6),
+        lambda seed, _: test_growth_laws.compare_with_extra_p(fetch_extrap(), int(seed)),
+    ),
+    "advice": Study(ADVISED_JOBS, _advice),
+    "time-left": Study(test_time_left.JOBS, lambda job, _: test_time_left.estimated_over_true(job)),
+    "harmless-changes": Study(
+        [f"{name} {repeat}" for repeat in range(10) for name in test_check.HARMLESS],
+        _harmless_change,
+    ),
+    "unchanged-library": Study(range(20), _unchanged_library),
+    "diagnose-scripted": Study(
+        range(1, 201),
+        _scripted_jobs,
+        {"whole right": (0.95, 1.0), "damaged wrong": (0.0, 0.02), "healthy right": (1.0, 1.0)},
+    ),
+    "diagnose-torchrun": Study(
+        range(1, 41),
+        _torchrun_jobs,
+        {"stderr right": (0.85, 1.0), "all right": (0.95, 1.0), "healthy right": (1.0, 1.0)}
+        | dict.fromkeys(("stderr wrong", "all wrong"), (0.0, 0.0)),
+    ),
+    "diagnose-nccl": Study(range(1, 22), _nccl_jobs),
+    "ft-invariants": Study(
+        range(0, 10_000, 500), lambda first, _: test_ft.assert_invariants_hold(int(first), 500)
+    ),
+    "ft-accounting": Study(
+        range(0, 2000, test_ft_time.SEEDS_PER_SAMPLE),
+        lambda first, _: test_ft_time.assert_times_add_up(int(first)),
+    ),
+    "interrupts": Study(
+        [
+            f"{world} {nranks} {seed}"
+            for nranks, moments in ((test_ends.SMALL, 20), (test_ends.FULL, 5))
+            for world in test_ends.WORLDS
+            for seed in range(moments)
+        ],
+        _interrupt,
+    ),
+}
+
+
+def _revision() -> str:
+    """Return a name for the commit and its uncommitted changes, so that no study mixes two."""
+    commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], text=True).strip()
+    changes = subprocess.check_output(["git", "diff", "HEAD", "--", ".", ":!*.md"])
+    return f"{commit}-{hashlib.sha256(changes).hexdigest()[:8]}" if changes else commit
+
+
+def _measure(name: str, sample: str) -> Figures:
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            return {_FAILED: False, **(ALL_STUDIES[name].measure(sample, Path(folder)) or {})}
+        except AssertionError as error:
+            print(f"The sample {sample} has failed: {error}", file=sys.stderr)
+            return {_FAILED: True}
+
+
+def run_study(name: str, file: Path, limit: int | None) -> bool:
+    """Measure the first `limit` samples, and print their figures. Return whether they pass."""
+    study = ALL_STUDIES[name]
+    names = [str(sample) for sample in study.samples][:limit]
+    # emucoll handles Ctrl-C itself, and returns a partial result. It therefore runs in another
+    # process, so that Ctrl-C ends this one before such a result is stored.
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        samples = collect(file, names, lambda sample: pool.submit(_measure, name, sample).result())
+    values = defaultdict(list)
+    for figures in samples.values():
+        for figure, value in figures.items():
+            values[figure].append(value)
+    print(f"  {'figure':<36}{'samples':>8}{'mean':>9}{'lowest':>9}{'highest':>9}")
+    is_in_bounds = True
+    for figure, each in values.items():
+        mean = statistics.fmean(each)
+        low, high = {_FAILED: (0.0, 0.0), **study.bounds}.get(figure, (mean, mean))
+        remark = "" if low <= mean <= high else f"  expected {low:g} to {high:g}"
+        print(f"  {figure:<36}{len(each):>8}{mean:>9.3f}{min(each):>9.3f}{max(each):>9.3f}{remark}")
+        is_in_bounds &= not remark
+    if failed := [sample for sample, figures in samples.items() if figures[_FAILED]]:
+        print(f"  These samples failed: {', '.join(failed)}")
+    return is_in_bounds
+
+
+def main() -> None:
+    """Run the studies that the command line names, or all. Exit with 1 if one is out of bounds."""
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.studies",
+        epilog="\n  ".join(["studies:", *ALL_STUDIES]),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help="the studies to run [all]")
+    parser.add_argument("--samples", type=int, metavar="N", help="only the first N of each study")
+    options = parser.parse_args()
+    if unknown := [name for name in options.names if name not in ALL_STUDIES]:
+        parser.error(f"there is no study {unknown[0]!r}: expected {', '.join(ALL_STUDIES)}")
+    if options.samples is not None and options.samples < 1:
+        parser.error(f"--samples is {options.samples}: expected at least 1")
+    os.chdir(Path(__file__).resolve().parents[1])
+    os.environ["EMUCOLL_HISTORY"] = "off"
+    revision, results = _revision(), []
+    for name in options.names or ALL_STUDIES:
+        print(name)
+        file = STUDIES / revision / f"{name}.json"
+        results.append(run_study(name, file, options.samples))
+    sys.exit(not all(results))
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except KeyboardInterrupt:
+        print("Interrupted. The same command resumes the study.", file=sys.stderr)
+        sys.exit(130)
