@@ -25,9 +25,16 @@ def name_of(page: Path) -> str:
     return str(page.relative_to(CHECKOUT))
 
 
-@pytest.mark.ci
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", WITH_QUICK_EXAMPLES, ids=name_of)
+@pytest.mark.parametrize(
+    "page",
+    [
+        # That guide is the only quick test of the launchers.
+        pytest.param(page, marks=() if page.stem == "use-several-hosts" else pytest.mark.ci)
+        for page in WITH_QUICK_EXAMPLES
+    ],
+    ids=name_of,
+)
 def test_examples_print_what_the_page_shows(page: Path, tmp_path: Path) -> None:
     assert_current(page, tmp_path, with_slow=False)
 
