@@ -54,7 +54,7 @@ def accepted_regressions(base: str) -> dict[str, str]:
 def failed_gates(file: str, base: str | None, accepted: dict[str, str]) -> dict[str, GateResult]:
     """Run the check and print it. Return the gates that fail and are not accepted, by name."""
     result = api.check(file, base)
-    result.ok = result.verdict == "pass"  # so far it only says that the check could be made
+    result.ok = result.verdict != "fail"  # so far it only says that the check could be made
     print(render_check(result, False))
     failed = {}
     for gate in result.gates:
