@@ -6,7 +6,7 @@ import click
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.forkserver import start_fork_server
-from emucoll.harness.cli.help import DocumentedCommand
+from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedCommand
 from emucoll.harness.runtime.launch.host import run_host
 from emucoll.harness.runtime.rpc.join_token import JoinToken, keys_from_environment
 from emucoll.harness.spec.launch import ATTACH_TIMEOUT_S
@@ -25,7 +25,12 @@ _OPTIONS = [
 
 
 # This command prints no result, so it has neither `--json` nor the decorator of the others.
-@click.command("attach", cls=DocumentedCommand, params=[option.to_click() for option in _OPTIONS])
+@click.command(
+    "attach",
+    cls=DocumentedCommand,
+    context_settings=HELP_SETTINGS,
+    params=[option.to_click() for option in _OPTIONS],
+)
 @click.argument("controller", metavar="HOST:PORT")
 def attach(controller: str, name: str | None, launch_timeout: float) -> None:
     """Add this host to a run that is waiting for hosts.
