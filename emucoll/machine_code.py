@@ -163,9 +163,11 @@ def _compile(function: Callable[..., int], arrays: Sequence[Array]) -> bytes:
     alone = _jitted_namespace(numba, function)[function.__name__]
     numba.config.DISABLE_JIT = disabled
     alone.compile((*map(numba.typeof, arrays), numba.int64))
-    (text,) = alone.inspect_llvm().values()
-    module = llvm.parse_assembly(text)
     (compiled,) = alone.overloads.values()
+    original = compiled.library.get_function(compiled.fndesc.mangled_name).module
+    # The copy is made from bitcode. When LLVM 15 parses text, it cuts labels to 1,024 characters,
+    # and so confuses the long labels of inlined functions.
+    module = llvm.parse_bitcode(original.as_bitcode())
     function_alone = module.get_function(compiled.fndesc.mangled_name)
     kinds = [str(argument.type) for argument in function_alone.arguments]
     symbol = f"{function_alone.name}.of_arguments"
