@@ -1,11 +1,13 @@
 """The scores of `diagnose` on the lab's real torchrun jobs, and that these leave nothing behind."""
 
 import signal
+import socket
 from pathlib import Path
 
 import psutil
 import pytest
 
+from emucoll.harness.diagnosis.lab.torchrun_jobs import reserved_port
 from emucoll.harness.diagnosis.lab.torchrun_plans import FAULTS
 from tests.cases import in_full_tier
 from tests.cli.command import Commands
@@ -31,6 +33,13 @@ def test_the_culprit_of_a_failing_job_is_named(
     assert run_lab("torchrun", seed, torch_path, tmp_path) == {"stderr": "right", "all": "right"}
     logs = (tmp_path / "jobs" / f"torchrun-{seed}").glob("*stderr.log")
     assert any("train.py FAILED" in log.read_text() for log in logs)
+
+
+def test_the_stores_port_is_held_on_every_address_but_open_to_a_server() -> None:
+    with reserved_port() as port:
+        with socket.socket() as client, pytest.raises(OSError, match="already in use"):
+            client.bind(("127.1.2.3", port))  # as a worker of a run beside the lab would
+        socket.create_server(("127.0.0.1", port)).close()
 
 
 def test_a_healthy_job_has_no_culprit(torch_path: dict[str, str], tmp_path: Path) -> None:

@@ -9,7 +9,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -91,7 +92,8 @@ def _attempt(plan: Plan, folder: Path, private: Path) -> str | None:
     }
     (private / "plan.json").write_bytes(msgspec.json.encode(settings))
     try:
-        exit_codes = _run_agents(plan, folder, private)
+        with reserved_port() as port:
+            exit_codes = _run_agents(plan, folder, private, port)
     except subprocess.TimeoutExpired:
         return f"torchrun has not ended within {_JOB_TIMEOUT_S} s"
     stderr = "".join(path.read_text(errors="replace") for path in folder.glob(_STDERR_FILES))
@@ -106,13 +108,27 @@ def _attempt(plan: Plan, folder: Path, private: Path) -> str | None:
     return None
 
 
-def _run_agents(plan: Plan, folder: Path, private: Path) -> list[int]:
+@contextmanager
+def reserved_port() -> Iterator[int]:
+    """Hold a port on which torchrun's store can listen, and which the kernel gives to nobody else.
+
+    The store binds all addresses, so the port has to be free on all of them. It also has to stay
+    free during the seconds in which torchrun imports PyTorch. The store can bind the port although
+    it is held, because both sockets have SO_REUSEADDR and this one never listens.
+    """
+    with socket.socket() as holder:
+        holder.bind(("", 0))
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        yield holder.getsockname()[1]
+
+
+def _run_agents(plan: Plan, folder: Path, private: Path, port: int) -> list[int]:
     """Run a torchrun for each host, and return their exit codes. No process of the job outlives
     the call. Raises TimeoutExpired.
     """
     agents: list[subprocess.Popen[bytes]] = []
     try:
-        for host, options in enumerate(_torchrun_options(plan, folder)):
+        for host, options in enumerate(_torchrun_options(plan, folder, port)):
             prefix = f"node{host}." if plan.hosts > 1 else ""
             with (
                 (folder / f"{prefix}stdout.log").open("ab") as stdout,
@@ -138,15 +154,13 @@ def _run_agents(plan: Plan, folder: Path, private: Path) -> list[int]:
             _kill_job(private)
 
 
-def _torchrun_options(plan: Plan, folder: Path) -> list[list[str]]:
-    """Return the options of each host's torchrun."""
+def _torchrun_options(plan: Plan, folder: Path, port: int) -> list[list[str]]:
+    """Return the options of each host's torchrun. Several hosts meet at `port`."""
     common = [f"--nproc-per-node={plan.nranks // plan.hosts}", f"--local-addr={_LOOPBACK}"]
     if plan.has_tee:
         common += ["--tee=3", f"--log-dir={folder / LOGS}"]
     if plan.hosts == 1:
         return [[*common, "--standalone"]]
-    with socket.create_server((_LOOPBACK, 0)) as listener:
-        port = listener.getsockname()[1]
     common += [f"--nnodes={plan.hosts}", f"--master-addr={_LOOPBACK}", f"--master-port={port}"]
     return [[*common, f"--node-rank={host}"] for host in range(plan.hosts)]
 
