@@ -22,25 +22,31 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.resume import STUDIES, collect
+from emucoll.formation import FORMATIONS
 from emucoll.harness.diagnosis.lab.schema import LabSpec
 from emucoll.harness.diagnosis.lab.score import run_lab
+from emucoll.harness.scaling.gallery.stories import STORIES
 from emucoll.harness.scaling.profile.schema import Finding
 from tests.agreement import test_ft_time
 from tests.agreement.advice import check_advice
+from tests.cli import test_gallery
 from tests.interop import test_growth_laws, test_library_check, test_real_lab, test_real_nccl_lab
 from tests.interop.fetch import fetch_extrap, fetch_torch
 from tests.planted.draws import drawn
 from tests.real_nccl import debian_nccl
 from tests.scale import (
     test_check,
+    test_diagnose_scale,
     test_ends,
     test_ft,
     test_planted,
     test_random_bottlenecks,
+    test_scale,
     test_time_left,
 )
 from tests.scale.test_advice_at_scale import JOBS as ADVISED_JOBS
 from tests.scale.test_planted import PLANTED_CASES, RELEASES
+from tests.scale.test_scale import FEW, FULL
 
 Figures = Mapping[str, float]
 """The values of one sample, by name. The mean of a truth value is a rate."""
@@ -116,6 +122,11 @@ def _interrupt(sample: str, folder: Path) -> Figures:
     return {f"seconds to end, {world} {nranks}": took_s}
 
 
+_LARGEST_JOBS: dict[str, Callable[[Path], None]] = {
+    "allgather": lambda _: test_scale.assert_gathers_all_records("nccl-root", 120, FULL),
+    "diagnose": partial(test_diagnose_scale.assert_reading_is_linear, FULL),
+    "ft": lambda _: test_ft.assert_survives_a_failure(ranks_per_replica=FULL // 12),
+}
 _ACCURATE = {"right": (0.95, 1.0), "false alarm": (0.0, 0.05)}
 ALL_STUDIES = {
     "planted-bottlenecks": Study(
@@ -170,6 +181,18 @@ ALL_STUDIES = {
             for seed in range(moments)
         ],
         _interrupt,
+    ),
+    "gallery": Study(STORIES, test_gallery.assert_story_runs),
+    "largest-jobs": Study(_LARGEST_JOBS, lambda name, folder: _LARGEST_JOBS[name](folder)),
+    "formation-spread": Study(
+        FORMATIONS,
+        lambda name, _: {name: test_scale.formation_spread(name, FULL)},
+        dict.fromkeys(FORMATIONS, (1.0, 1.5)),
+    ),
+    "simulation-cost": Study(
+        FORMATIONS,
+        lambda name, _: {name: test_scale.cost_among_many(FEW, FULL, "--formation", name)},
+        dict.fromkeys(FORMATIONS, (0.0, 1.3)),
     ),
 }
 

@@ -47,6 +47,7 @@ SMALL = Sizes(
 
 
 @pytest.mark.full
+@pytest.mark.alone
 def test_few_ranks_are_calibrated_too(tmp_path: Path) -> None:
     """For real, in this process."""
     file = tmp_path / "few.toml"
@@ -59,14 +60,16 @@ def test_few_ranks_are_calibrated_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_what_is_measured_is_in_the_document_and_in_the_file(
+@pytest.mark.alone
+def test_measured_costs_are_in_the_json_and_the_file(
     emucoll: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended = emucoll("calibrate", "--name", "mine", "--repeat", 1, "--json", cwd=tmp_path)
     document = ended.document
     assert (ended.exit_code, document["schema"]) == (0, "emucoll.calibrate/1")
     assert (document["kind"], document["seed"]) == ("measured", 1)
-    assert document["spec"] == {"name": "mine", "repeat": 1, "out": None}
+    options_for_logs = {"from_logs": [], "extends": None, "hosts": None, "plan": None}
+    assert document["spec"] == {"name": "mine", "repeat": 1, "out": None} | options_for_logs
     assert document["file"] == "profiles/hosts/mine.toml"
     assert set(ended.warnings) <= {"busy", "no-libnccl"}
     assert "calibrating" in ended.err

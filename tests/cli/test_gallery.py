@@ -37,13 +37,19 @@ def test_each_change_helps(name: str) -> None:
     assert point.before_s > 1.05 * point.after_s > 0
 
 
+def assert_story_runs(name: str, folder: Path) -> None:
+    """Run a story at its published sizes, and then the command that it suggests."""
+    for words in (["gallery", name], shlex.split(STORIES[name].info.command)[1:]):
+        with Commands(folder).start(*words, "--json") as running:
+            assert running.end(within_s=400).document["ok"]
+
+
 @pytest.mark.full
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", STORIES)
-def test_each_story_whole_and_varied(name: str, emucoll: Commands) -> None:
-    for words in (["gallery", name], shlex.split(STORIES[name].info.command)[1:]):
-        with emucoll.start(*words, "--json") as running:
-            assert running.end(within_s=400).document["ok"]
+@pytest.mark.parametrize("name", [name for name in STORIES if name not in ("ncclx", "new-group")])
+def test_a_story_runs_at_its_published_sizes(name: str, tmp_path: Path) -> None:
+    """The study `gallery` also runs the two stories that take minutes."""
+    assert_story_runs(name, tmp_path)
 
 
 def test_a_story_is_saved_with_its_chart(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def fails_where(condition: str, folder: Path) -> None:
 
 
 @pytest.mark.full
-def test_the_table_begins_with_the_verdict(emucoll: Commands, tmp_path: Path) -> None:
+def test_output_and_page_name_the_stagger_and_its_line(emucoll: Commands, tmp_path: Path) -> None:
     told = emucoll(
         "profile", "--plan", "nccl-2.22.3", "-np", "8,16,32,64,132", "--target", 256, "--repeat", 1,
         "--steps", 2, "--no-sample", "--out", tmp_path / "kept",
@@ -40,7 +40,7 @@ def test_the_table_begins_with_the_verdict(emucoll: Commands, tmp_path: Path) ->
     assert (tmp_path / "kept" / "result.json").exists()
     page = tmp_path / "kept" / "report.html"
     assert text.endswith(f", report: {page}\n")
-    assert "Of a run of 132 ranks here, whose AllGathers were cut to 2 steps." in page.read_text()
+    assert "132 ranks on this machine. Its AllGathers were cut to 2 steps." in page.read_text()
     assert "emucoll profile --plan nccl-2.22.3 -np 8,16,32,64,132" in page.read_text()
     assert "fixed stagger (bootstrap.delay)" in page.read_text()
     rows = [line for line in text.splitlines() if line and not line.startswith("#")]

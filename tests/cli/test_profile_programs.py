@@ -63,6 +63,7 @@ def test_a_program_that_fails_only_at_a_larger_size_has_an_error_and_a_verdict(
 
 
 @pytest.mark.full
+@pytest.mark.alone
 def test_a_formation_with_a_thread_is_answered_from_sockets_alone(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -72,10 +73,10 @@ def test_a_formation_with_a_thread_is_answered_from_sockets_alone(
         "class Threaded(TcpStoreRing):\n"
         "    async def form(self, rank, job):\n"
         "        await asyncio.to_thread(int)\n"
-        "        sum(a ^ b for a in range(64 * job.nranks) for b in range(job.nranks))\n"
+        "        sum(range(8192 * job.nranks**2))\n"  # well above the noise of the store's CPU time
         "        return await super().form(rank, job)\n"
     )
-    sizes = ("-np", "8,12,16,24,32", "--target", 98_304, "--repeat", 1, "--no-sample")
+    sizes = ("-np", "4,8,12,16,24", "--target", 98_304, "--repeat", 3, "--no-sample")
     flags = ("--formation", "threaded:Threaded", *sizes, "--out", "kept")
     ended = emucoll("profile", *flags, cwd=tmp_path)
     assert ended.exit_code == 0, ended.err

@@ -19,7 +19,10 @@ VIRTUAL = "--world virtual --cluster h100-roce-16k"
 RUN = f"run -np 16 {VIRTUAL}"
 SWEEP = f"sweep -np 2..32 --formation tcpstore,nccl-root {VIRTUAL}"
 FT = "ft run --ranks-per-replica 2 --steps 9 --inject replica=1:kill@1s,back=1s --world virtual"
-PROJECT = "project -np 64 --groups megatron:tp=4,pp=2 --cluster h100-roce-16k --draws 0"
+PROJECT = (
+    "project --plan pytorch-2.13 -np 64 --groups megatron:tp=4,pp=2 --cluster h100-roce-16k "
+    "--draws 0"
+)
 PROFILE = "profile -np 4..32 --target 256 --repeat 1 --no-sample"
 CHECK_FILE = """
 [[runs]]

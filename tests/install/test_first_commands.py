@@ -133,11 +133,10 @@ def test_sources_without_links(tmp_path: Path, flags: tuple[str, ...]) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("source", ["wheel", "git"])
-def test_the_readme_without_a_checkout(tmp_path: Path, source: str) -> None:
+def test_the_readme_works_after_installing_from_git(tmp_path: Path) -> None:
+    """pip builds a wheel from the URL, and installs that."""
     installed = new_environment(tmp_path, borrow_packages=True)
-    url = f"git+file://{CHECKOUT}"
-    installed.install(url if source == "git" else str(build_wheel(CHECKOUT, tmp_path)))
+    installed.install(f"git+file://{CHECKOUT}")
     assert_starts(installed)
     sections = (CHECKOUT / "README.md").read_text().split("\n## ")
     text = "\n".join(section for section in sections if "# needs a checkout" not in section)

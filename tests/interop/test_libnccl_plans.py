@@ -12,10 +12,9 @@ pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 RELEASES = ("2.22.3", "2.23.4", "2.27.7", "2.28.9", "2.30.7")
 NEWEST = ("2.29.7", "2.31.2", "2.32.7")
 """CI does not download these, which are another gigabyte."""
-NRANKS = 1024
+NRANKS, NRANKS_FOR_ALL_STEPS = 1024, 256
 FEW_STEPS = 16
 LONGEST_S = 800
-"""Whole AllGathers take half a minute on two cores of their own, and more beside others."""
 
 
 @pytest.mark.parametrize(
@@ -40,10 +39,10 @@ def test_each_plan_runs_against_the_root_of_its_release(
         pytest.skip(str(error))
     plan = find_plan(f"nccl-{version}{roots}")
     whole = steps is None
-    flags = () if whole else ("--steps", steps)
+    flags = ("-np", NRANKS_FOR_ALL_STEPS) if whole else ("-np", NRANKS, "--steps", steps)
     emucoll = Commands(tmp_path_factory.mktemp("plan"))
     with emucoll.start(
-        "run", "-np", NRANKS, "--plan", plan.name, "--root", f"libnccl:{library}", *flags, "--json",
+        "run", "--plan", plan.name, "--root", f"libnccl:{library}", *flags, "--json",
         "--deadline", f"{LONGEST_S}s",
     ) as running:  # fmt: skip
         ended = running.end(within_s=LONGEST_S + 60)

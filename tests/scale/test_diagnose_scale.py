@@ -37,15 +37,21 @@ def cpu_s_to_diagnose(path: Path) -> float:
     return cpu_s
 
 
-@pytest.mark.full
-def test_ten_times_the_ranks_take_ten_times_as_long(tmp_path: Path) -> None:
+def assert_reading_is_linear(nranks: int, folder: Path) -> None:
+    """Ten times the ranks take about ten times as long, in one file and in a file each."""
     flags = "--plan nccl-2.32.7+multiroot --world virtual --cluster h100-roce-98k"
     flags += " --start-skew ranks:777=60s"
     seconds = []
-    for n in (9830, 98304):
-        job = tmp_path / str(n)
+    for n in (nranks // 10, nranks):
+        job = folder / str(n)
         assert emucoll_run("-np", n, *flags.split(), "--leave", job, timeout_s=1500).ok
         with (job / "one.log").open("wb") as joined:
             joined.writelines(each.read_bytes() for each in (job / "logs").iterdir())
         seconds.append([cpu_s_to_diagnose(job / name) for name in ("logs", "one.log")])
     assert all(many < 13 * few for few, many in zip(*seconds, strict=True))
+
+
+@pytest.mark.full
+def test_reading_logs_takes_linear_time(tmp_path: Path) -> None:
+    """The study `largest-jobs` does the same with 98,304 ranks."""
+    assert_reading_is_linear(16_384, tmp_path)

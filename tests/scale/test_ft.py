@@ -53,16 +53,21 @@ def test_a_replica_is_killed_every_20_seconds(tmp_path: Path) -> None:
     assert all(each["back_s"] is not None for each in result["failures"])
 
 
-def test_98304_ranks_survive_a_failure_in_virtual_time() -> None:
+def assert_survives_a_failure(ranks_per_replica: int) -> None:
     kill = ReplicaFault(replica=5, what="kill", at_s=10.0, back_s=20.0)
     spec = FtSpec(
         replicas=12,
-        ranks_per_replica=8192,
+        ranks_per_replica=ranks_per_replica,
         steps=5,
         step_time_s=20.0,
         inject=(kill,),
         gradient_elements=12,
         world="virtual",
     )
-    history = VirtualJob(spec, find_cluster(spec.cluster, 98_304)).run()
+    history = VirtualJob(spec, find_cluster(spec.cluster, 12 * ranks_per_replica)).run()
     assert survivors(history, spec) == set(range(12))
+
+
+def test_12288_ranks_survive_a_failure_in_virtual_time() -> None:
+    """The study `largest-jobs` does the same with 98,304 ranks."""
+    assert_survives_a_failure(ranks_per_replica=1024)

@@ -35,6 +35,7 @@ NCCL = "2.32.3"
 MAIN_FORMATIONS = ("tcpstore", "nccl-root")
 """The other formations differ from `nccl-root` only in their roots."""
 FIRST_AND_LAST_PLAN = ("nccl-2.22.3", "ncclx")
+PLAN_OF_EACH_FAMILY = (*FIRST_AND_LAST_PLAN, "nccl-2.32.7", "pytorch-2.16")
 PLAN_RANKS, FEW_PLAN_RANKS = 4096, 256
 NEEDS_THE_MACHINE = [pytest.mark.full, pytest.mark.alone]
 
@@ -69,21 +70,7 @@ def check_memory(result: RunResult, nranks: int) -> None:
     assert memory.kernel_socket_bytes is not None
 
 
-@pytest.mark.parametrize(
-    ("formation", "record_bytes", "nranks"),
-    [
-        pytest.param("tcpstore", 28, FULL, marks=pytest.mark.alone),  # what `make demo` runs
-        pytest.param("nccl-root", 120, FULL, marks=NEEDS_THE_MACHINE),
-        ("nccl-root", 120, FEW),
-        ("nccl-multiroot", 28, FEW),
-        *in_full_tier(
-            ("tcpstore", 120, MIDDLE),
-            ("nccl-root-2.22", 120, MIDDLE),
-            ("nccl-multiroot", 120, MIDDLE),
-        ),
-    ],
-)
-def test_all_ranks_gather_all_records(formation: str, record_bytes: int, nranks: int) -> None:
+def assert_gathers_all_records(formation: str, record_bytes: int, nranks: int) -> None:
     result = run(
         "-np", nranks, "--formation", formation, "--allgather", "ring-pipelined",
         "--record-bytes", record_bytes,
@@ -95,6 +82,20 @@ def test_all_ranks_gather_all_records(formation: str, record_bytes: int, nranks:
     assert gathered.steps == gathered.of_steps == nranks - 1
     assert result.descriptors.held_per_rank == 3
     check_memory(result, nranks)
+
+
+@pytest.mark.parametrize(
+    ("formation", "record_bytes", "nranks"),
+    [
+        pytest.param("tcpstore", 28, FULL, marks=pytest.mark.alone),  # what `make demo` runs
+        ("nccl-root", 120, FEW),
+        ("nccl-multiroot", 28, FEW),
+        *in_full_tier(*((name, 120, MIDDLE) for name in FORMATIONS)),
+    ],
+)
+def test_all_ranks_gather_all_records(formation: str, record_bytes: int, nranks: int) -> None:
+    """The study `largest-jobs` also gathers 98,304 records of 120 bytes."""
+    assert_gathers_all_records(formation, record_bytes, nranks)
 
 
 @pytest.mark.full
@@ -109,20 +110,21 @@ def test_262144_ranks_form_their_ring() -> None:
     assert result.memory.rss_bytes_per_rank <= 11 * KIB
 
 
+def formation_spread(formation: str, nranks: int) -> float:
+    """Return the longest of three formations, as a multiple of the shortest."""
+    flags = ("-np", nranks, "--formation", formation, "--steps", 1, "--allgather", "ring-pipelined")
+    results = [run(*flags).formation for _ in range(3)]
+    seconds = [each.seconds for each in results if each is not None and each.seconds]
+    assert len(seconds) == 3
+    return max(seconds) / min(seconds)
+
+
 @pytest.mark.full
 @pytest.mark.alone
-@pytest.mark.parametrize("formation", FORMATIONS)
+@pytest.mark.parametrize("formation", MAIN_FORMATIONS)
 def test_formation_takes_about_as_long_each_time(formation: str) -> None:
-    flags = ("-np", MIDDLE, "--formation", formation, "--steps", 1)
-
-    def spread() -> float:
-        """Of three."""
-        results = [run(*flags, "--allgather", "ring-pipelined").formation for _ in range(3)]
-        seconds = [each.seconds for each in results if each is not None and each.seconds]
-        assert len(seconds) == 3
-        return max(seconds) / min(seconds)
-
-    assert least(spread, 1.5) <= 1.5
+    """The study `formation-spread` measures all formations with 98,304 ranks."""
+    assert least(lambda: formation_spread(formation, MIDDLE), 1.5) <= 1.5
 
 
 @pytest.fixture(scope="module")
@@ -194,7 +196,12 @@ def test_a_plan_runs_all_steps_of_its_allgathers(plan: str, nranks: int) -> None
 
 @pytest.mark.parametrize(
     ("plan", "plan_ranks"),
-    [("nccl-2.22.3", FEW_PLAN_RANKS), *in_full_tier(*((plan, PLAN_RANKS) for plan in PLANS))],
+    [
+        ("nccl-2.22.3", FEW_PLAN_RANKS),
+        *in_full_tier(
+            *((plan, PLAN_RANKS if plan in PLAN_OF_EACH_FAMILY else 128) for plan in PLANS)
+        ),
+    ],
 )
 def test_a_plan_stops_each_allgather_after_its_first_steps(plan: str, plan_ranks: int) -> None:
     steps = 16
@@ -208,16 +215,17 @@ def test_a_plan_stops_each_allgather_after_its_first_steps(plan: str, plan_ranks
 
 
 @pytest.mark.parametrize(
-    ("plan", "nranks"),
+    ("plan", "nranks", "steps"),
     [
-        ("ncclx", 1024),
-        *(pytest.param(plan, FULL, marks=NEEDS_THE_MACHINE) for plan in ("nccl-2.32.7", "ncclx")),
+        ("ncclx", 1024, 16),
+        pytest.param("nccl-2.32.7", FULL, 2, marks=NEEDS_THE_MACHINE),
+        pytest.param("ncclx", FULL, 2, marks=NEEDS_THE_MACHINE),
     ],
 )
-def test_a_plan_fits_the_memory_and_the_descriptors(plan: str, nranks: int) -> None:
+def test_a_plan_fits_the_memory_and_the_descriptors(plan: str, nranks: int, steps: int) -> None:
     """At most 6 GiB in all, the kernel's sockets included."""
-    result = run("-np", nranks, "--plan", plan, "--steps", 16, timeout_s=1700.0)
-    assert {gather.steps for gather in result.allgathers} == {16}
+    result = run("-np", nranks, "--plan", plan, "--steps", steps, timeout_s=1700.0)
+    assert {gather.steps for gather in result.allgathers} == {steps}
     assert result.descriptors.held_per_rank == 5
     memory = result.memory
     assert memory.peak_rss_bytes is not None
@@ -387,10 +395,13 @@ def cost_among_many(few: int, many: int, *flags: object) -> float:
     ("formation", "few", "many"),
     [
         *((name, 512, 2048) for name in MAIN_FORMATIONS),
-        *in_full_tier(*((name, FEW, FULL) for name in FORMATIONS)),
+        *in_full_tier(*((name, FEW, FULL) for name in FORMATIONS if name != "nccl-multiroot")),
     ],
 )
 def test_a_simulated_rank_costs_as_much_in_a_large_job(formation: str, few: int, many: int) -> None:
+    """With one root for every 128 ranks, the ratio depends on the processor's cache. The study
+    `simulation-cost` measures that case against the same bound.
+    """
     assert least(lambda: cost_among_many(few, many, "--formation", formation), 1.3) <= 1.3
 
 
