@@ -6,9 +6,81 @@ so that the exception tells which side to look at. This module must not know of 
 or exit codes.
 """
 
+from enum import StrEnum
+
+
+class ErrorCode(StrEnum):
+    """The values of `error.code` in a command's JSON, which docs/reference/output.md explains.
+
+    Messages may be reworded at any time, so scripts and emucoll itself must recognize an error by
+    its code. A released code is therefore never renamed.
+    """
+
+    # The command line or an input is at fault.
+    INVALID_INPUT = "invalid-input"
+    UNKNOWN_OPTION = "unknown-option"
+    UNSUPPORTED_OPTION = "unsupported-option"
+    UNKNOWN_PLAN = "unknown-plan"
+    UNKNOWN_FORMATION = "unknown-formation"
+    UNKNOWN_ALLGATHER = "unknown-allgather"
+    UNKNOWN_CLUSTER = "unknown-cluster"
+    UNKNOWN_NAME = "unknown-name"
+    UNKNOWN_MODULE = "unknown-module"
+    UNKNOWN_ATTRIBUTE = "unknown-attribute"
+    IMPORT_FAILED = "import-failed"
+    DOES_NOT_FIT = "does-not-fit"
+    BUILD_FAILED = "build-failed"
+    LIBRARY_NOT_LOADED = "library-not-loaded"
+    CANNOT_IMPERSONATE = "cannot-impersonate"
+    NOT_SAVED = "not-saved"
+
+    # The code under test is at fault.
+    WRONG_DATA = "wrong-data"
+    WRONG_ALGORITHM = "wrong-algorithm"
+    RANK_RAISED = "rank-raised"
+    CONNECTION_CLOSED = "connection-closed"
+    PROTOCOL_VIOLATION = "protocol-violation"
+    LIBRARY_ERROR = "library-error"
+    LIBRARY_CRASHED = "library-crashed"
+    GATE_FAILED = "gate-failed"
+    STATES_DIVERGED = "states-diverged"
+    INVARIANT_VIOLATED = "invariant-violated"
+
+    # The run could not be completed.
+    HANG = "hang"
+    DEADLINE = "deadline"
+    TIMEOUT = "timeout"
+    WORKER_BLOCKED = "worker-blocked"
+    NOT_EMULATED = "not-emulated"
+    NETWORK_ERROR = "network-error"
+    LIMIT_REACHED = "limit-reached"
+    PROCESS_LOST = "process-lost"
+    HOST_LOST = "host-lost"
+    HOST_UNREACHABLE = "host-unreachable"
+    JOB_FAILED = "job-failed"
+    RUNS_FAILED = "runs-failed"
+    HARNESS_FAILED = "harness-failed"
+    INTERRUPTED = "interrupted"
+
+    # The command could not reach a verdict.
+    TOO_NOISY = "too-noisy"
+    NOTHING_TO_COMPARE = "nothing-to-compare"
+    NO_EVIDENCE = "no-evidence"
+    NO_BOTTLENECK = "no-bottleneck"
+    UNDECIDED = "undecided"
+
 
 class EmucollError(Exception):
     """The base class of all exceptions that emucoll raises."""
+
+    error_code = ErrorCode.HARNESS_FAILED
+    """The `error.code` of a command that ends with this exception."""
+
+    def __init__(self, *args: object, error_code: ErrorCode | None = None) -> None:
+        """`error_code` replaces the general code of the exception's class."""
+        super().__init__(*args)
+        if error_code is not None:
+            self.error_code = error_code
 
 
 class RemoteProtocolError(EmucollError):
@@ -82,15 +154,21 @@ class DriveError(EmucollError):
 class UsageError(EmucollError):
     """The user asked for something that is not possible; the message says what would be."""
 
+    error_code = ErrorCode.INVALID_INPUT
+
 
 class PreflightRefused(UsageError):
     """The run does not fit on this machine."""
+
+    error_code = ErrorCode.DOES_NOT_FIT
 
 
 class AlgorithmError(UsageError):
     """A rank of the user's algorithm did something wrong in a dry run, before any process was
     started. Its exit code is that of a rank that fails in a run.
     """
+
+    error_code = ErrorCode.WRONG_ALGORITHM
 
     def __init__(
         self, what: str, evidence: str, line: str, rank: int, peer: int | None, nranks: int
@@ -108,9 +186,13 @@ class AlgorithmError(UsageError):
 class TooManyMessages(UsageError, TooManyEvents):
     """An AllGather that is written as a coroutine sends more messages than can be followed."""
 
+    error_code = ErrorCode.DOES_NOT_FIT
+
 
 class Undecided(EmucollError):
     """There is not enough information to answer the question; the message says what is missing."""
+
+    error_code = ErrorCode.UNDECIDED
 
 
 class HarnessError(EmucollError):

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from emucoll.collectives import ALL_ALLGATHERS, AnyAllGather, CoroutineAllGather
 from emucoll.collectives.schedule import Schedule
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.faulttolerance.views import POLICIES, Policy
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation
@@ -291,13 +291,19 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
             return importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         if error.name is None or not module_name.startswith(error.name):
-            raise UsageError(f"{kind} {path}: {_describe_import_error(error)}") from error
+            raise UsageError(
+                f"{kind} {path}: {_describe_import_error(error)}",
+                error_code=ErrorCode.IMPORT_FAILED,
+            ) from error
         raise UsageError(
             f"{kind} {path}: there is no module {error.name!r} among what is installed nor in "
-            f"{_folder or sys.path[-1]} (PYTHONPATH adds other folders)"
+            f"{_folder or sys.path[-1]} (PYTHONPATH adds other folders)",
+            error_code=ErrorCode.UNKNOWN_MODULE,
         ) from error
     except (Exception, SystemExit) as error:  # a script may parse its arguments at import
-        raise UsageError(f"{kind} {path}: {_describe_import_error(error)}") from error
+        raise UsageError(
+            f"{kind} {path}: {_describe_import_error(error)}", error_code=ErrorCode.IMPORT_FAILED
+        ) from error
 
 
 def _describe_import_error(error: BaseException) -> str:
@@ -329,5 +335,6 @@ def _find_attribute(kind: str, path: str, module: Any, attribute: str) -> Any:
         hint = f": did you mean {close[0]!r}?" if close else ""
         raise UsageError(
             f"{kind} {path}: module {module.__name__} ({getattr(module, '__file__', '?')}) has no "
-            f"{attribute!r}{hint}"
+            f"{attribute!r}{hint}",
+            error_code=ErrorCode.UNKNOWN_ATTRIBUTE,
         ) from None

@@ -7,10 +7,10 @@ from typing import Any, Literal
 
 import click
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
-from emucoll.harness.exit_codes import INTERRUPTED, OK, UNDECIDED, WRONG
-from emucoll.harness.results.schema import RunError, RunResult, failure_result
+from emucoll.harness.exit_codes import OK, UNDECIDED, WRONG
+from emucoll.harness.results.schema import RunError, RunResult, interrupted_result
 from emucoll.harness.results.storage import check_file_writable, save_file
 from emucoll.harness.scaling.check.answer import render_short_check
 from emucoll.harness.scaling.check.report import (
@@ -132,7 +132,7 @@ def check(
         try:
             result = run_check(spec, base, baseline, force, show_progress)
         except KeyboardInterrupt:
-            report_failure(failure_result("the check was interrupted", exit_code=INTERRUPTED))
+            report_failure(interrupted_result("the check was interrupted"))
             raise
         _save_reports(result, junit, markdown)
 
@@ -164,18 +164,26 @@ def _explain_verdict(result: CheckResult, baseline_file: Path) -> RunError:
     worst_gate = result.gates[0]  # gates are sorted by their verdict
     if worst_gate.output is not None:
         what = f"the candidate does not build: {worst_gate.note}"
-        return RunError(what=what, evidence=worst_gate.output, next="fix it; nothing was run")
+        return RunError(
+            code=ErrorCode.BUILD_FAILED,
+            what=what,
+            evidence=worst_gate.output,
+            next="fix it; nothing was run",
+        )
     if result.verdict == "fail":
+        code = ErrorCode.GATE_FAILED
         advice = "mend it; if it is meant so, say why where it is reviewed"
         if baseline_file.exists():
             advice += ", and make the baseline anew with --update"
     elif any(gate.name == COMPARISON_GATE for gate in result.gates):
+        code = ErrorCode.NOTHING_TO_COMPARE
         advice = (
             "the warnings say what the base lacks. If this change only adds or renames what the "
             "runs name, --inconclusive pass lets it through"
         )
     else:
+        code = ErrorCode.TOO_NOISY
         advice = "run it again on a quieter machine, or --inconclusive pass|fail"
     return RunError(
-        what=summarize_verdicts(result), evidence=describe_gate(worst_gate), next=advice
+        code=code, what=summarize_verdicts(result), evidence=describe_gate(worst_gate), next=advice
     )

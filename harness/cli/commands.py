@@ -11,14 +11,19 @@ import click
 
 from emucoll import __version__
 from emucoll.code_cache import WARNING_CODE, describe_ignored_files
-from emucoll.errors import EmucollError
+from emucoll.errors import EmucollError, ErrorCode
 from emucoll.harness.cli.decorator import Command, failure_document
 from emucoll.harness.cli.forkserver import UnwindAfterFork
 from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedGroup, Entry
 from emucoll.harness.cli.output import finish, is_stdout_broken, write_stderr
-from emucoll.harness.exit_codes import USAGE, exit_code_for_error
+from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.report.failure import render_failure
-from emucoll.harness.results.schema import Document, RunResult, failure_result
+from emucoll.harness.results.schema import (
+    Document,
+    RunResult,
+    failure_from_exception,
+    failure_result,
+)
 from emucoll.harness.runtime.processes.helper import defer_signals
 from emucoll.harness.spec.options.remarks import remark
 
@@ -175,9 +180,12 @@ def run_command() -> socket.socket:
         if isinstance(error, click.NoSuchOption) and error.option_name == "--program" and error.ctx:
             name = error.ctx.command_path.partition(" ")[2]
             advice = _INSTEAD_OF_PROGRAM.get(name, "run, sweep, profile and doctor take --program")
-            fail(f"{error.ctx.command_path} takes no --program", USAGE, advice)
+            what = f"{error.ctx.command_path} takes no --program"
+            fail(failure_result(what, code=ErrorCode.UNKNOWN_OPTION, next=advice))
         if "--json" in sys.argv:
-            fail(error.format_message(), USAGE, advice="see emucoll --help")
+            is_unknown = isinstance(error, click.NoSuchOption)
+            code = ErrorCode.UNKNOWN_OPTION if is_unknown else ErrorCode.INVALID_INPUT
+            fail(failure_result(error.format_message(), code=code, next="see emucoll --help"))
         # click would block on a stderr that nobody reads, which write_stderr does not.
         usage_text = io.StringIO()
         with contextlib.redirect_stderr(usage_text):
@@ -185,16 +193,15 @@ def run_command() -> socket.socket:
         write_stderr(usage_text.getvalue())
         raise SystemExit(USAGE) from None
     except EmucollError as error:
-        fail(str(error), exit_code_for_error(error))
+        fail(failure_from_exception(error))
     raise SystemExit  # click has returned by itself, as after --help
 
 
-def fail(message: str, exit_code: int, advice: str | None = None) -> NoReturn:
-    """Report an error that the command itself could not report, and end with `exit_code`."""
-    failed = failure_result(message, exit_code=exit_code, next=advice)
+def fail(failed: RunResult) -> NoReturn:
+    """Report a failure that the command itself could not report, and end with its exit code."""
     as_json = "--json" in sys.argv
     # With --json the document has the error, unless stdout cannot be written to.
     if not as_json or is_stdout_broken():
         write_stderr(render_failure(failed))
     document = failure_document(_document_type(), failed) if as_json else failed
-    finish(document, text="", as_json=as_json, exit_code=exit_code)
+    finish(document, text="", as_json=as_json, exit_code=failed.exit_code)

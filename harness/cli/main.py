@@ -13,7 +13,7 @@ import sys
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from emucoll.harness.exit_codes import INTERRUPT_SIGNALS, INTERRUPTED
+from emucoll.harness.exit_codes import INTERRUPT_SIGNALS
 
 if TYPE_CHECKING:
     import socket
@@ -63,6 +63,7 @@ def _run_command() -> "socket.socket":
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # numpy's extra threads would only spin
     gc.disable()  # importing a thousand modules leaves nothing to collect
     from emucoll.harness.cli import commands
+    from emucoll.harness.results.schema import interrupted_result
     from emucoll.harness.runtime.processes import skip_cleanup
 
     # This process ends after an interrupt, so a simulation need not be freed.
@@ -74,7 +75,7 @@ def _run_command() -> "socket.socket":
         signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPT_SIGNALS)
         return commands.run_command()
     except KeyboardInterrupt:
-        commands.fail("interrupted before there was a result", INTERRUPTED)
+        commands.fail(interrupted_result("interrupted before there was a result"))
 
 
 def _handle_first_interrupt(signum: int, frame: FrameType | None) -> None:

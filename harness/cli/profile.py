@@ -11,8 +11,8 @@ from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
 from emucoll.harness.cli.forkserver import start_fork_server
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
-from emucoll.harness.exit_codes import INTERRUPTED, UNDECIDED, USAGE
-from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
+from emucoll.harness.exit_codes import UNDECIDED, USAGE
+from emucoll.harness.results.schema import RunFailed, RunResult, interrupted_result
 from emucoll.harness.scaling.profile.options import PROFILE_OPTIONS
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
@@ -89,7 +89,7 @@ def profile(invocation: Invocation, **options: Any) -> Output:
         except KeyboardInterrupt:
             if not result.figures:  # nothing is measured yet, so there is no part to report
                 raise
-            raise RunFailed(failure_result("interrupted", exit_code=INTERRUPTED)) from None
+            raise RunFailed(interrupted_result("interrupted")) from None
         if out is not None and is_saved(result):
             try_save(result, lambda: write_report(out))
     restore_out(result, options["out"])

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.report.failure import render_stacks
 from emucoll.harness.results.schema import RunResult
@@ -100,7 +100,10 @@ def _find_run(prefix: str, directory: str | None) -> tuple[RunLibrary, str]:
         if (run_id := run_history.find(prefix)) is not None:
             return run_history.library, run_id
         if run_history.entries():
-            raise UsageError(f"no kept run is called {prefix!r}; emucoll runs lists them")
+            raise UsageError(
+                f"no kept run is called {prefix!r}; emucoll runs lists them",
+                error_code=ErrorCode.UNKNOWN_NAME,
+            )
     # This raises if the sweeps have no such run either.
     return library, library.resolve_id(prefix)
 

@@ -6,7 +6,7 @@ Metrics of kind "exact" count the protocol's own work and have no noise; all oth
 from difflib import get_close_matches
 from typing import Literal, NamedTuple, TypeAlias
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.results.schema import Library, RunResult
 from emucoll.harness.results.work import Work, sum_known
 from emucoll.harness.spec.suggestions import suggest_name
@@ -147,4 +147,6 @@ def expand_metric_name(name: str) -> list[str]:
     timers = (TIMERS + timer for timer in _TIMERS)
     known = (*_RUN_METRICS, *COUNTS, *_ROLE_METRICS, *LIBRARY_METRICS, *timers)
     suggestion = suggest_name(name, known, suffix=".cpu_s")
-    raise UsageError(f"no metric is called {quoted(name)}: {suggestion}")
+    raise UsageError(
+        f"no metric is called {quoted(name)}: {suggestion}", error_code=ErrorCode.UNKNOWN_NAME
+    )

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.results.schema import Document, RunError, RunWarning
 from emucoll.harness.results.storage import check_writable
 
@@ -54,7 +54,11 @@ def try_save(result: Document, save: Callable[[], object]) -> bool:
         result.warnings = [*result.warnings, RunWarning(code=NOT_SAVED, text=str(error))]
         if result.ok:
             result.ok = False
-            result.error = RunError(what=str(error), next="the numbers are in this document alone")
+            result.error = RunError(
+                code=ErrorCode.NOT_SAVED,
+                what=str(error),
+                next="the numbers are in this document alone",
+            )
         return False
     return True
 

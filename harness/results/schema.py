@@ -10,8 +10,8 @@ from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
-from emucoll.errors import AlgorithmError, EmucollError
-from emucoll.harness.exit_codes import USAGE, exit_code_for_error
+from emucoll.errors import AlgorithmError, EmucollError, ErrorCode
+from emucoll.harness.exit_codes import INTERRUPTED, USAGE, exit_code_for_error
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.stacks import Stacks
@@ -45,6 +45,10 @@ class Waiting(msgspec.Struct, frozen=True, kw_only=True):
 class RunError(msgspec.Struct, frozen=True, kw_only=True):
     """The reason why a command failed."""
 
+    code: str | None = None
+    """A short name for scripts to check, such as `unknown-plan`. It is None in results that version
+    0.3.0 or earlier saved.
+    """
     what: str
     """What happened."""
     evidence: str | None = None
@@ -675,6 +679,7 @@ def error_from_exception(error: EmucollError) -> RunError:
     """
     if isinstance(error, AlgorithmError):
         return RunError(
+            code=error.error_code,
             what=error.what,
             evidence=error.evidence,
             cause="the algorithm is wrong: a dry run without a network has shown it",
@@ -684,13 +689,14 @@ def error_from_exception(error: EmucollError) -> RunError:
         )
     first_line, _, evidence = str(error).partition("\n")
     if first_line.endswith(":") and evidence.startswith("- "):
-        return RunError(what=str(error))
-    return RunError(what=first_line, evidence=evidence or None)
+        return RunError(code=error.error_code, what=str(error))
+    return RunError(code=error.error_code, what=first_line, evidence=evidence or None)
 
 
 def failure_result(
     what: str,
     *,
+    code: ErrorCode = ErrorCode.INVALID_INPUT,
     exit_code: int = USAGE,
     evidence: str | None = None,
     cause: str | None = None,
@@ -709,10 +715,15 @@ def failure_result(
         seed=None if spec is None else spec.seed,
         ok=False,
         warnings=warnings or [],
-        error=RunError(what=what, evidence=evidence, cause=cause, next=next),
+        error=RunError(code=code, what=what, evidence=evidence, cause=cause, next=next),
         exit_code=exit_code,
         nranks=None if spec is None else spec.nranks,
     )
+
+
+def interrupted_result(what: str, next: str | None = None) -> RunResult:
+    """Return the result of a command that a signal has ended."""
+    return failure_result(what, code=ErrorCode.INTERRUPTED, exit_code=INTERRUPTED, next=next)
 
 
 def failure_from_exception(error: EmucollError, spec: Spec | None = None) -> RunResult:

@@ -5,7 +5,7 @@ change.
 
 from emucoll.collectives import ALLGATHERS, CoroutineAllGather
 from emucoll.collectives.sound import mistakes
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.runtime.external.endpoints import (
     check_servers_listen,
@@ -104,7 +104,10 @@ def _check_server_options(resolved: Resolved) -> None:
     formation_server = resolved.plan.formation.server
     formation = f"formation {resolved.formation_name}"
     if spec.root != "builtin" and "root" not in servers:
-        raise UsageError(f"--root {spec.root}: {formation} has no root, but a {formation_server}")
+        raise UsageError(
+            f"--root {spec.root}: {formation} has no root, but a {formation_server}",
+            error_code=ErrorCode.UNSUPPORTED_OPTION,
+        )
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if (server == "torch" or server.startswith("libnccl")) and spec.ip == "6":
             role = flag.removeprefix("--")
@@ -112,7 +115,10 @@ def _check_server_options(resolved: Resolved) -> None:
                 f"{flag} {server}: the real {role} listens on an IPv4 address; leave --ip 6 out"
             )
     if spec.store != "builtin" and "store" not in servers:
-        raise UsageError(f"--store {spec.store}: {formation} has no store, but a root")
+        raise UsageError(
+            f"--store {spec.store}: {formation} has no store, but a root",
+            error_code=ErrorCode.UNSUPPORTED_OPTION,
+        )
     if spec.store == "torch":
         require_torch()
     if spec.root.startswith("libnccl"):
@@ -120,7 +126,10 @@ def _check_server_options(resolved: Resolved) -> None:
         find_library(library_path or None)  # raises if it is not found
     for fault in spec.faults(ServerKill):
         if fault.server not in servers:
-            raise UsageError(f"--inject {fault}: {formation} has no {fault.server}")
+            raise UsageError(
+                f"--inject {fault}: {formation} has no {fault.server}",
+                error_code=ErrorCode.UNSUPPORTED_OPTION,
+            )
 
 
 def _check_external_servers(resolved: Resolved) -> None:

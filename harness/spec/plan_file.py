@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from emucoll.collectives import ALLGATHERS
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.spec.library_plan import Curve as Curve
 from emucoll.harness.spec.library_plan import LibraryPlan as LibraryPlan
 from emucoll.harness.spec.library_plan import RingAllGather, Timer
@@ -254,10 +254,13 @@ def build_plan(content: LibraryPlan, name: str) -> Plan:
 def _base_plan(content: LibraryPlan, name: str) -> Plan:
     try:
         if registered_name(content.based_on.removesuffix(MULTIROOT)) is None:
-            raise UsageError(f"no plan is called {quoted(content.based_on)}; see emucoll plans")
+            raise UsageError(
+                f"no plan is called {quoted(content.based_on)}; see emucoll plans",
+                error_code=ErrorCode.UNKNOWN_PLAN,
+            )
         return find_plan(content.based_on)
     except UsageError as error:
-        raise UsageError(f"plan {name}: based_on: {error}") from None
+        raise UsageError(f"plan {name}: based_on: {error}", error_code=error.error_code) from None
 
 
 def _ring_gather(seen: RingAllGather, base: Plan) -> Gather:

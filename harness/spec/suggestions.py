@@ -7,9 +7,16 @@ needs no registry.
 import difflib
 from collections.abc import Iterable
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.spec.releases import nearest_release, parse_release, without_release
 from emucoll.harness.spec.user_text import quoted
+
+_CODE_BY_KIND = {
+    "plan": ErrorCode.UNKNOWN_PLAN,
+    "formation": ErrorCode.UNKNOWN_FORMATION,
+    "AllGather": ErrorCode.UNKNOWN_ALLGATHER,
+    "cluster": ErrorCode.UNKNOWN_CLUSTER,
+}
 
 
 def suggest_name(name: str, names: Iterable[str], suffix: str = "") -> str:
@@ -47,4 +54,7 @@ def _match_nearest_release(wanted: str, names: Iterable[str]) -> list[str]:
 
 def unknown_name_error(kind: str, name: str, names: Iterable[str], suffix: str = "") -> UsageError:
     """Return the error for an unknown name of this `kind`, such as "formation" or "AllGather"."""
-    return UsageError(f"no {kind} is called {quoted(name)}: {suggest_name(name, names, suffix)}")
+    return UsageError(
+        f"no {kind} is called {quoted(name)}: {suggest_name(name, names, suffix)}",
+        error_code=_CODE_BY_KIND.get(kind, ErrorCode.UNKNOWN_NAME),
+    )

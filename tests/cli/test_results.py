@@ -37,7 +37,7 @@ WORK = {
     "peak_rss_bytes",
 }
 ERROR = {
-    *("what", "evidence", "cause", "next", "rank", "ranks", "phase", "peer", "worker"),
+    *("code", "what", "evidence", "cause", "next", "rank", "ranks", "phase", "peer", "worker"),
     "waiting",
     "stacks",
     "traceback",

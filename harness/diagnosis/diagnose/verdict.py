@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Sequence
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.diagnosis.diagnose.culprits import MAX_EVIDENCE, Blame, find_culprits
 from emucoll.harness.diagnosis.diagnose.events import EventKind
 from emucoll.harness.diagnosis.diagnose.file_warnings import file_warnings
@@ -67,7 +68,9 @@ def _nothing_read_error(files: JobFiles) -> RunError:
     if files.empty_files:
         text += f"; found {pluralize(len(files.empty_files), 'empty file')}"
     advice = files.release.collect_advice()
-    return RunError(what=text, evidence="; ".join(names[:MAX_EVIDENCE]), next=advice)
+    return RunError(
+        code=ErrorCode.NO_EVIDENCE, what=text, evidence="; ".join(names[:MAX_EVIDENCE]), next=advice
+    )
 
 
 def _conclude(result: DiagnoseResult, job: Job) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import asdict, replace
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ett.spec import MAX_RATE
 from emucoll.harness.resilience.ft.evictions import count_evictions
@@ -112,7 +112,9 @@ def _simulate_choices(
         environment=environment,
         seed=specs[0].seed,
         ok=bool(ranking),
-        error=None if ranking else RunError(what="no choice can be recommended"),
+        error=None
+        if ranking
+        else RunError(code=ErrorCode.UNDECIDED, what="no choice can be recommended"),
         warnings=warnings,
         failures_per_1000_node_days=costs.failures_per_1000_node_days,
         gpus_per_node=costs.gpus_per_node,

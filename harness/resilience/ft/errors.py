@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.resilience.ft.invariants import format_groups
 from emucoll.harness.resilience.ft.schema import Divergence, Evictions, ReplicaFailure
 from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas, heal_s, quorum_timeout_s
@@ -22,10 +23,20 @@ _QUORUM_REMEDY = (
 def explain_failure(spec: FtSpec, history: History, failure: str) -> RunError:
     """Return the error of a job that did not complete, with the cause where the history has one."""
     if _healing_failed(spec, history):
-        return RunError(what=failure, cause=_describe_slow_healing(spec), next=_SLOW_HEALING_REMEDY)
+        return RunError(
+            code=ErrorCode.JOB_FAILED,
+            what=failure,
+            cause=_describe_slow_healing(spec),
+            next=_SLOW_HEALING_REMEDY,
+        )
     if history.quorum_timeouts:
-        return RunError(what=failure, cause=_describe_no_view(spec, history), next=_QUORUM_REMEDY)
-    return RunError(what=failure)
+        return RunError(
+            code=ErrorCode.JOB_FAILED,
+            what=failure,
+            cause=_describe_no_view(spec, history),
+            next=_QUORUM_REMEDY,
+        )
+    return RunError(code=ErrorCode.JOB_FAILED, what=failure)
 
 
 def explain_divergence(divergence: Divergence) -> RunError:
@@ -39,12 +50,14 @@ def explain_divergence(divergence: Divergence) -> RunError:
     # job has split in two; without, one replica has committed a step on its own.
     if divergence.disjoint_epoch is None:
         return RunError(
+            code=ErrorCode.STATES_DIVERGED,
             what=summary,
             cause="a replica committed a step that the others had to repeat without it. After that "
             "all had committed equally many, and so no replica took the state of another",
             next="use --policy strict: replicas that were not in the last view then take its state",
         )
     return RunError(
+        code=ErrorCode.STATES_DIVERGED,
         what=summary,
         evidence=f"view {divergence.disjoint_epoch} shares no member with the one before",
         cause="replicas that were only late were left out, and trained on by themselves",

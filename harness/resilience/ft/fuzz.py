@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ft.fuzz_case import (
     Finding,
@@ -99,7 +99,9 @@ def fuzz(job: FtSpec, schedules: int, first_seed: int, progress: Progress) -> Fu
         else:
             pool.map(_simulate_batch, batches, add_result)
     violations = _minimal_examples(job, sorted(findings))
-    error = RunError(what=f"{len(findings)} of {jobs} jobs broke an invariant")
+    error = RunError(
+        code=ErrorCode.INVARIANT_VIOLATED, what=f"{len(findings)} of {jobs} jobs broke an invariant"
+    )
     return FuzzResult(
         kind="simulated",
         spec=job,

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from itertools import groupby
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import HARNESS, INTERRUPTED, OK, WRONG
 from emucoll.harness.resilience.ft.errors import (
     collect_warnings,
@@ -114,20 +115,22 @@ def _error_and_exit_code(
     which replicas with different states trained together.
     """
     if history.interrupted:
-        return RunError(what="interrupted while the job was training"), INTERRUPTED
+        return RunError(
+            code=ErrorCode.INTERRUPTED, what="interrupted while the job was training"
+        ), INTERRUPTED
     if history.wrong_sums:
         wrong = history.wrong_sums[0]
         message = (
             f"a sum was wrong: rank {wrong.position} of replica {wrong.replica} got another one in "
             f"step {wrong.step} than that of the gradients"
         )
-        return RunError(what=message), WRONG
+        return RunError(code=ErrorCode.WRONG_DATA, what=message), WRONG
     if history.failure is not None:
         return explain_failure(spec, history, history.failure), HARNESS
     if divergence is not None:
         return explain_divergence(divergence), WRONG
     if violations:
-        return RunError(what=violations[0]), WRONG
+        return RunError(code=ErrorCode.INVARIANT_VIOLATED, what=violations[0]), WRONG
     return None, OK
 
 

@@ -326,7 +326,8 @@ def _check_faults(spec: FtSpec) -> None:
 def _check_policy(name: str) -> None:
     """Raise UsageError unless `name` is a built-in policy, or the `module:name` of a user's."""
     if not is_path(name) and name not in POLICIES:
-        raise UsageError(f"{unknown_name_error('policy', name, POLICIES)}; module:name is your own")
+        error = unknown_name_error("policy", name, POLICIES)
+        raise UsageError(f"{error}; module:name is your own", error_code=error.error_code)
     find_policy(name)  # load it now, so that a mistake shows before the job starts
 
 

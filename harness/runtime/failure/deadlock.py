@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.report.stacks import describe_cycle
 from emucoll.harness.results.schema import RunError
@@ -167,6 +168,7 @@ def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
     listed_ranks = name_numbers("rank", (rank for place in places for rank in place.ranks))
     hint = "" if stacks.cycle else hang.deadline_hint  # more time does not end a deadlock
     return RunError(
+        code=ErrorCode.WORKER_BLOCKED if places[0].blocks_worker else ErrorCode.HANG,
         what=f"{hang.headline}: {finding} {listed_ranks}",
         evidence="\n".join(evidence).strip(),
         cause=cause,

@@ -7,6 +7,7 @@ This module works on what processes reported, and is pure.
 import signal
 from typing import assert_never
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import HARNESS, INTERRUPTED, USAGE, WRONG
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.runtime.failure.deadlock import explain_hang
@@ -73,6 +74,14 @@ _CAUSE_AND_REMEDY_BY_KIND = {
     ),
 }
 """The likely cause and the remedy, by `RankFailed.kind`."""
+_CODE_BY_KIND = {
+    "silent": ErrorCode.TIMEOUT,
+    "closed": ErrorCode.CONNECTION_CLOSED,
+    "network": ErrorCode.NETWORK_ERROR,
+    "protocol": ErrorCode.PROTOCOL_VIOLATION,
+    "raised": ErrorCode.RANK_RAISED,
+    "blocked": ErrorCode.WORKER_BLOCKED,
+}
 
 
 def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
@@ -82,7 +91,9 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
         case Interruption():
             what = f"interrupted while {describe_activity(outcome)}"
             evidence = describe_progress(spec, outcome)
-            return RunError(what=what, evidence=evidence, next="run it again"), INTERRUPTED
+            return RunError(
+                code=ErrorCode.INTERRUPTED, what=what, evidence=evidence, next="run it again"
+            ), INTERRUPTED
         case DeadlineMissed() | Standstill():
             return explain_hang(spec, outcome), HARNESS
         case LimitReached(error):
@@ -101,21 +112,22 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
                 error = explain_program_error(spec, outcome, failure.report, error)
             return error, exit_code
         case UsageMistake(what):
-            remedy = "correct the command"
-            return _explain_reported_problem(outcome, what, cause=None, remedy=remedy), USAGE
+            code, remedy = ErrorCode.INVALID_INPUT, "correct the command"
+            return _explain_reported_problem(outcome, code, what, cause=None, remedy=remedy), USAGE
         case HarnessFailure(what):
             cause, remedy = _harness_cause_and_remedy(spec)
-            return _explain_reported_problem(outcome, what, cause, remedy), HARNESS
+            code = ErrorCode.HARNESS_FAILED
+            return _explain_reported_problem(outcome, code, what, cause, remedy), HARNESS
         case _:
             assert_never(outcome.trouble)
 
 
 def _explain_reported_problem(
-    outcome: Outcome, what: str, cause: str | None, remedy: str
+    outcome: Outcome, code: ErrorCode, what: str, cause: str | None, remedy: str
 ) -> RunError:
     """Return the error for a problem that a worker or server has reported as the message `what`."""
     evidence = f"reported while {describe_activity(outcome)}"
-    return RunError(what=what, evidence=evidence, cause=cause, next=remedy)
+    return RunError(code=code, what=what, evidence=evidence, cause=cause, next=remedy)
 
 
 def _harness_cause_and_remedy(spec: Spec) -> tuple[str | None, str]:
@@ -149,6 +161,7 @@ def explain_wrong_data(run: RunResult, placement: Placement) -> RunError:
         )
         remedy = "look at the Ring that the formation returns"
     return RunError(
+        code=ErrorCode.WRONG_DATA,
         what=f"{blocks} arrived wrong, first block {first.block} at rank {first.rank}",
         evidence=f"rank {first.rank}, block {first.block}: {first.what}",
         cause=cause,
@@ -163,6 +176,7 @@ def explain_wrong_data(run: RunResult, placement: Placement) -> RunError:
 def _explain_lost_host(outcome: Outcome, loss: HostLoss) -> RunError:
     """Return the error for a host that has fallen silent, or whose processes were ended."""
     return RunError(
+        code=ErrorCode.HOST_LOST,
         what=f"host {loss.host} was lost while {describe_activity(outcome)}",
         evidence=loss.why,
         cause="it is down or cut off, or the scheduler or somebody else has ended its job",
@@ -181,6 +195,7 @@ def _explain_lost_process(spec: Spec, outcome: Outcome, lost: ProcessLoss) -> Ru
     kind, _, index = lost.process.partition(" ")  # such as "worker 3", "root" or "store"
     cause, remedy = _cause_and_remedy_of_loss(spec, lost)
     return RunError(
+        code=ErrorCode.PROCESS_LOST,
         what=f"{'the forking process' if kind == FORK_SERVER_NAME else lost.process} was lost",
         evidence=(
             f"its process {outcome.pids.get(lost.process)} {describe_exit(lost.exit_code)} "
@@ -231,6 +246,7 @@ def _explain_failed_rank(spec: Spec, failure: RankFailure) -> RunError:
         fault for fault in spec.faults(RankRaise) if fault.rank == failed.rank
     )
     return RunError(
+        code=_CODE_BY_KIND[failed.kind],
         what=f"rank {failed.rank} failed in phase {failed.phase}",
         evidence=failed.what,
         cause=injected_raise or cluster_faults_cause(spec) or cause,
@@ -253,6 +269,7 @@ def _explain_injected_fault(spec: Spec, failure: RankFailure, faults: list[Fault
     # "rank 3 crashed, and failed in …", or "host 1 is dead: rank 3 failed in …"
     subject = ", and" if faulty_ranks == [failed.rank] else f": rank {failed.rank}"
     return RunError(
+        code=_CODE_BY_KIND[failed.kind],
         what=f"{describe_faults(faults)}{subject} failed in phase {failed.phase}",
         evidence=failed.what,
         cause=injected_cause(faults),

@@ -8,6 +8,7 @@ they blame is chosen in `emucoll.harness.runtime.failure.culprit`. This module i
 from collections import Counter
 from collections.abc import Collection, Sequence
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.report.rank_ranges import name_ranks
 from emucoll.harness.results.schema import RunError, Waiting
 from emucoll.harness.runtime.failure.culprit import (
@@ -187,6 +188,7 @@ def several_ranks_are_missing(hang: Hang) -> RunError | None:
         causes.append("--start-skew makes ranks late")
     awaited = set(ranks)
     return RunError(
+        code=ErrorCode.HANG,
         what=f"{hang.headline}: {', and '.join(findings)}",
         evidence=f"{len(ranks)} of {hang.spec.nranks} ranks are not there; "
         f"{hang.waiters_text(awaited)}; {hang.phases_text(awaited)}{hang.stuck_keys_text()}",
@@ -226,6 +228,7 @@ def root_is_blocked(hang: Hang) -> RunError | None:
             "health check or a rank of another job. NCCL's own root waits for such a peer for ever"
         )
     return RunError(
+        code=ErrorCode.HANG,
         what=f"{hang.headline}: the root is held up by a peer that says nothing",
         evidence="; ".join([*evidence, hang.phases_text()]),
         cause=cause,
@@ -261,6 +264,7 @@ def server_does_not_answer(hang: Hang) -> RunError | None:
         cause += _external_root_text(spec)
     injected = cluster_faults_cause(spec)
     return RunError(
+        code=ErrorCode.HANG,
         what=f"{hang.headline}: {describe_faults(hang.faults) or f'the {name} does not answer'}",
         evidence=f"{len(waiters)} of {spec.nranks} ranks wait for the {name} ({place}), the first "
         f"of them rank {first.rank} in phase {first.phase}; "
@@ -288,6 +292,7 @@ def workers_do_not_answer(hang: Hang) -> RunError | None:
     ranks = sorted(set(range(spec.nranks)) - hang.done - hang.waits.keys())  # the unreported ones
     verb = "does" if len(silent) == 1 else "do"
     return RunError(
+        code=ErrorCode.HANG,
         what=f"{hang.headline}: {', '.join(silent[:_MAX_NAMED])} {verb} not answer: "
         f"{hang.name_ranks(ranks)}",
         evidence=f"{describe_progress(spec, hang.outcome)}; {hang.phases_text()}",
@@ -316,6 +321,7 @@ def allgather_needs_more_time(hang: Hang) -> RunError | None:
         return None
     delay = f"; every message is {spec.hop_delay_s:g} s late" if spec.hop_delay_s else ""
     return RunError(
+        code=ErrorCode.DEADLINE,
         what=f"{hang.headline}: {sum(shares) / len(shares):.0%} was done",
         evidence=f"{describe_progress(spec, outcome)}; {hang.phases_text()}",
         cause=f"too little time{delay}",
@@ -347,6 +353,7 @@ def one_rank_holds_it_up(hang: Hang) -> RunError | None:
     else:
         cause = _likely_cause(hang, culprit)
     return RunError(
+        code=ErrorCode.HANG,
         what=f"{hang.headline}: {describe_faults(hang.faults) or f'rank {rank} holds it up'}",
         evidence=f"rank {rank} is in phase {culprit.phase} and waits for {peer}; "
         f"{hang.waiters_text([rank])}; {hang.phases_text()}{_cycle_text(hang, rank)}"
@@ -432,6 +439,7 @@ def explain_by_waits(hang: Hang) -> RunError:
         if (error := rule(hang)) is not None:
             return error
     return RunError(
+        code=ErrorCode.HANG if hang.is_standstill else ErrorCode.DEADLINE,
         what=hang.headline,
         evidence=describe_progress(hang.spec, hang.outcome) + hang.silent_workers_text(),
         cause="too little time, or processes that do not answer",

@@ -4,6 +4,7 @@ import re
 
 from msgspec.structs import replace
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.failure.deadlock import join_stacks
@@ -32,7 +33,11 @@ def explain_program_error(
     """
     if failed.what.startswith("NotEmulated: "):
         cause = "ranks share a process, in which this call cannot work"
-        return replace(error, cause=cause, next="do as the evidence says")
+        return replace(
+            error, code=ErrorCode.NOT_EMULATED, cause=cause, next="do as the evidence says"
+        )
+    if is_timeout(failed):
+        error = replace(error, code=ErrorCode.TIMEOUT)
     if not is_timeout(failed) or not outcome.stacks:
         return replace(error, cause="the program has raised an exception", next="see its traceback")
     stacks = join_stacks(outcome.stacks, outcome.pids)

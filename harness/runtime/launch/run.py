@@ -14,7 +14,7 @@ import zmq.asyncio
 from msgspec.structs import replace
 
 from emucoll.code_cache import WARNING_CODE
-from emucoll.errors import HarnessError, PreflightRefused, UsageError
+from emucoll.errors import ErrorCode, HarnessError, PreflightRefused, UsageError
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.report.terminal import render_note
 from emucoll.harness.results.saving import lock_directory
@@ -188,6 +188,7 @@ async def find_unreachable_host(
     name, address, _ = failed[0]
     machine = hosts[owners[address]].machine
     return RunError(
+        code=ErrorCode.HOST_UNREACHABLE,
         what=f"host {name} cannot connect to host {owners[address]}",
         evidence="; ".join(
             f"{source} → {owners[target]} at {target}: {reason}"

@@ -4,6 +4,7 @@ import signal
 
 from msgspec.structs import replace
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import HARNESS, USAGE, WRONG
 from emucoll.harness.formatting import pluralize, printable
 from emucoll.harness.report.rank_ranges import name_numbers
@@ -33,50 +34,56 @@ _COMPARE_WITH_REAL = (
 def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, int]:
     """Return the error of a run and its exit code."""
     name = trouble.process
+    cause: str | None = trouble.detail
     advice = _COMPARE_WITH_REAL if spec.real == "one" else _READ_LOGS
     match trouble.kind:
         case "impersonator":
-            return RunError(what="the impersonator has failed", cause=trouble.detail), HARNESS
+            what = "the impersonator has failed"
+            return RunError(code=ErrorCode.HARNESS_FAILED, what=what, cause=trouble.detail), HARNESS
         case "deadline" | "interrupted":  # after an interruption only the logs are used
             return _explain_deadline(spec, seen), HARNESS
         case "host-lost":
-            return RunError(
-                what=f"host {name} was lost", evidence=trouble.detail, host=name
-            ), HARNESS
+            what = f"host {name} was lost"
+            lost = RunError(code=ErrorCode.HOST_LOST, what=what, evidence=trouble.detail, host=name)
+            return lost, HARNESS
         case "not-loaded":
+            code, exit_code = ErrorCode.LIBRARY_NOT_LOADED, USAGE
             what = f"--library {printable(spec.library or '')}: it cannot be loaded"
             advice = "LD_LIBRARY_PATH names the folders of other libraries that it needs"
-            return _error(seen, name, what, trouble.detail, advice), USAGE
         case "not-impersonated":
+            code, exit_code = ErrorCode.CANNOT_IMPERSONATE, USAGE
             what = "the other ranks cannot be impersonated for this library"
             advice = (
                 "use --real all. --real one needs NCCL's ring AllGathers, records whose fields "
                 "are constant or grow evenly from host to host, and no connections between hosts "
                 "during initialization, which NCCL_RUNTIME_CONNECT=0 and NCCL_CUMEM_ENABLE=0 cause"
             )
-            return _error(seen, name, what, trouble.detail, advice), USAGE
         case "wrong-data":
+            code, exit_code = ErrorCode.WRONG_DATA, WRONG
             what = f"{name} passed on other data than it had received, in {seen.doing}"
             advice = "if its AllGather is no ring on purpose, use --real all"
-            return _error(seen, name, what, trouble.detail, advice), WRONG
         case "error":
+            code, exit_code = ErrorCode.LIBRARY_ERROR, WRONG
             is_known = 0 <= trouble.code < len(_RESULTS)
             result = _RESULTS[trouble.code] if is_known else f"error {trouble.code}"
             warnings = logs.read_warnings(seen.logs.get(name or "", ""))
             what = f"{seen.doing} returned {result} on {name}"
+            cause = warnings[0] if warnings else None
             if variables := users_variables():
                 advice = f"try it without {describe_variables(variables)}. Else {advice}"
-            return _error(seen, name, what, warnings[0] if warnings else None, advice), WRONG
         case "exit" if -trouble.code in _SENT_FROM_OUTSIDE:
+            code, exit_code = ErrorCode.PROCESS_LOST, HARNESS
             what = f"{name} was killed by {signal.Signals(-trouble.code).name} in {seen.doing}"
             cause = "somebody has ended it, or the kernel has because memory ran out"
-            return _error(seen, name, what, cause, "see `dmesg`, and run it again"), HARNESS
+            advice = "see `dmesg`, and run it again"
         case "exit":
+            code, exit_code = ErrorCode.LIBRARY_CRASHED, WRONG
             ending = f"exited with code {trouble.code}"
             if trouble.code < 0:
                 ending = f"crashed ({signal.strsignal(-trouble.code)})"
+            what = f"{name} {ending} in {seen.doing}"
             cause = "a fault in the library, or in an answer of the stand-in that it relies on"
-            return _error(seen, name, f"{name} {ending} in {seen.doing}", cause, advice), WRONG
+    return _error(code, seen, name, what, cause, advice), exit_code
 
 
 def _explain_deadline(spec: Spec, seen: Observation) -> RunError:
@@ -84,9 +91,10 @@ def _explain_deadline(spec: Spec, seen: Observation) -> RunError:
     unfinished = pluralize(len(seen.unfinished), "process")
     what = f"{unfinished} had not finished {seen.doing} at the deadline of {spec.deadline_s:g} s"
     more_time = "if the library is only slow, give a longer --deadline"
+    any_process = next(iter(seen.unfinished), None)
     if absent := [fault.rank for fault in spec.faults(RankNeverStart)]:
         cause = f"--inject has kept {name_numbers('rank', absent)} from starting"
-        witness = _error(seen, next(iter(seen.unfinished), None), what, cause, "start every rank")
+        witness = _error(ErrorCode.HANG, seen, any_process, what, cause, "start every rank")
         return replace(witness, rank=absent[0])
     silent = [name for name in seen.unfinished if name not in seen.states]
     busy = [name for name, state in seen.states.items() if not state.waits_for_socket]
@@ -95,21 +103,28 @@ def _explain_deadline(spec: Spec, seen: Observation) -> RunError:
         others = f", like {len(suspects) - 1} more" if len(suspects) > 1 else ""
         cause = f"{suspects[0]} {state}{others}"
         advice = "see in `ps` whether it is" if silent else "look at its stack"
-        return _error(seen, suspects[0], what, cause, f"{advice}; {more_time}")
+        return _error(ErrorCode.HANG, seen, suspects[0], what, cause, f"{advice}; {more_time}")
     cause = "all of them wait for a peer"
     if spec.real == "one":
         measured = rank_name(lay_out(spec).measured[0])
-        return _error(seen, measured, what, cause, f"{more_time}. Else {_COMPARE_WITH_REAL}")
-    return _error(seen, next(iter(seen.unfinished), None), what, cause, more_time)
+        advice = f"{more_time}. Else {_COMPARE_WITH_REAL}"
+        return _error(ErrorCode.DEADLINE, seen, measured, what, cause, advice)
+    return _error(ErrorCode.DEADLINE, seen, any_process, what, cause, more_time)
 
 
 def _error(
-    seen: Observation, process: str | None, what: str, cause: str | None, advice: str
+    code: ErrorCode,
+    seen: Observation,
+    process: str | None,
+    what: str,
+    cause: str | None,
+    advice: str,
 ) -> RunError:
     """Return an error whose evidence is the end of the log of `process`."""
     lines = logs.last_lines(seen.logs.get(process or "", ""))
     evidence = [f"the last lines of the log of {process}:", *map(printable, lines)]
     return RunError(
+        code=code,
         what=what,
         evidence="\n".join(evidence) if lines else None,
         cause=cause,

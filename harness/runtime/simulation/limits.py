@@ -8,6 +8,7 @@ import os
 
 import msgspec
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.runtime.state_machine import LimitReached
@@ -41,6 +42,7 @@ class LimitWatch:
         who = "the store" if name == "store" else name
         self._fail(
             RunError(
+                code=ErrorCode.LIMIT_REACHED,
                 what=f"{who} ran out of descriptors (Too many open files)",
                 evidence=f"it held {network.held_descriptors - 1:,} connections and listeners at "
                 f"{cluster.loop.time():.4g} s, and needed another",
@@ -71,6 +73,7 @@ class LimitWatch:
         phase = names[cluster.ranks[slot].phase]
         self._fail(
             RunError(
+                code=ErrorCode.LIMIT_REACHED,
                 what=f"rank {slot} timed out at the store in phase {phase}",
                 evidence=f"it had waited since {since:.4g} s; {len(calls):,} of "
                 f"{cluster.spec.nranks:,} ranks were in a call of the store at {now:.4g} s",
@@ -96,6 +99,7 @@ def name_retry_settings(result: RunResult, cluster: SimulatedCluster) -> None:
         settings = f"NCCL_SOCKET_RETRY_CNT (limits.connect_retries, now {retries}) or {settings}"
     result.error = msgspec.structs.replace(
         error,
+        code=ErrorCode.LIMIT_REACHED,
         evidence=f"{error.evidence}; it had used up its connect retries",
         next=f"{error.next}; or raise {settings}",
     )

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import one_line, printable_lines
 from emucoll.harness.runtime.processes.helper import log_tail
 from emucoll.harness.scaling.check.spec import Run
@@ -24,6 +24,8 @@ _GRACE_S = 3.0
 
 class BuildFailed(UsageError):
     """A `build` command has failed. The message's further lines are the end of its output."""
+
+    error_code = ErrorCode.BUILD_FAILED
 
     def __init__(self, tree: Tree, command: str, returncode: int, output: str) -> None:
         ending = f"exit code {returncode}" if returncode > 0 else f"signal {-returncode}"

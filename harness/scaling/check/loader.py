@@ -59,7 +59,9 @@ def read_check(path: str) -> CheckSpec:
         try:
             gates.append(_parse_gate(table.content, runs))
         except UsageError as error:
-            raise UsageError(f"{path}: {table.where}: {error}") from None
+            raise UsageError(
+                f"{path}: {table.where}: {error}", error_code=error.error_code
+            ) from None
     return CheckSpec(file=path, runs=tuple(runs), gates=tuple(gates), repeat=repeat)
 
 

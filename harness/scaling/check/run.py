@@ -17,7 +17,7 @@ from operator import attrgetter
 
 import msgspec
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.environment import environment_differences, read_environment
@@ -70,12 +70,21 @@ ALL_RUNS_GATE = "every run ends well"
 """The name of the gate that every check has beside those in its file."""
 BUILD_GATE = "build of the candidate"
 """The name of the only gate of a check whose `build` command fails in the working tree."""
-_NOT_AVAILABLE = re.compile(
+_MISSING_FEATURE_CODES = {
+    ErrorCode.UNKNOWN_OPTION,
+    ErrorCode.UNSUPPORTED_OPTION,
+    ErrorCode.UNKNOWN_PLAN,
+    ErrorCode.UNKNOWN_FORMATION,
+    ErrorCode.UNKNOWN_ALLGATHER,
+    ErrorCode.UNKNOWN_MODULE,
+    ErrorCode.UNKNOWN_ATTRIBUTE,
+}
+"""The errors of a revision that is not broken, but lacks something that a run names."""
+_MISSING_FEATURE_TEXT = re.compile(
     r"no (formation|AllGather|plan) is called|there is no module |has no (?!attribute)"
     r"|No such option"
 )
-"""Matches the error messages of a revision that does not have a formation, an option or the like.
-"""
+"""Matches the same errors in emucoll 0.3.0 and earlier, which have no codes."""
 _VERDICT_ORDER: dict[CheckVerdict, int] = {"fail": 0, "inconclusive": 1, "pass": 2}
 """The order in which results are listed."""
 
@@ -648,11 +657,14 @@ def _by_series(records: Iterable[_RunRecord]) -> dict[str, list[_RunRecord]]:
 
 
 def _lacks_feature(failed_run: RunResult) -> bool:
-    """Return whether a run's error message says that its revision has no such formation, AllGather,
-    plan, module or option.
+    """Return whether a run failed because its revision has no such formation, AllGather, plan,
+    module or option.
     """
-    assert failed_run.error is not None
-    return _NOT_AVAILABLE.search(failed_run.error.what) is not None
+    error = failed_run.error
+    assert error is not None
+    if error.code is None:
+        return _MISSING_FEATURE_TEXT.search(error.what) is not None
+    return error.code in _MISSING_FEATURE_CODES
 
 
 def _failure_text(failed_run: RunResult) -> str:

@@ -18,7 +18,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import HARNESS
 from emucoll.harness.results.codec import from_json
 from emucoll.harness.results.schema import RunResult, failure_result
@@ -109,7 +109,10 @@ class _PendingRun:
         except UsageError as error:
             evidence = last_line(self._stderr.read_bytes()) or str(error)
             return failure_result(
-                f"{self._tree.name} does not run emucoll", evidence=evidence, exit_code=HARNESS
+                f"{self._tree.name} does not run emucoll",
+                code=ErrorCode.HARNESS_FAILED,
+                evidence=evidence,
+                exit_code=HARNESS,
             )
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.diagnosis.diagnose.loader import JobFiles
 from emucoll.harness.diagnosis.diagnose.schema import DiagnoseResult, FileRead
 from emucoll.harness.diagnosis.diagnose.verdict import diagnose_files
@@ -143,7 +143,9 @@ def _add_diagnosis(
         result.ok, result.error = is_decided and operands.run is None, None
         if not result.ok:
             text = "the files have no line of NCCL, and so no timings"
-            result.error = RunError(what=text, next=f"run the job with {_LOG_VARIABLES}")
+            result.error = RunError(
+                code=ErrorCode.NO_EVIDENCE, what=text, next=f"run the job with {_LOG_VARIABLES}"
+            )
     if diagnosis.outcome != "healthy" or result.summary is None:
         result.summary = diagnosis.summary
     result.diagnosis = Diagnosis(
@@ -201,6 +203,7 @@ def _comparison_error(
     timed = [comm for comm in logs.communicators if comm.phases]
     if any(comm.nranks == run.nranks for comm in timed):
         return RunError(
+            code=ErrorCode.NOTHING_TO_COMPARE,
             what=f"the logs' communicators of {run.nranks} ranks were split from others",
             evidence=_format_communicator_sizes(timed),
             cause="a run emulates ncclCommInitRank; a split has other steps, and no bootstrap line",
@@ -209,12 +212,14 @@ def _comparison_error(
     sizes = sorted({comm.nranks for comm in timed if comm.nranks and not comm.is_split})
     if not sizes:
         return RunError(
+            code=ErrorCode.NOTHING_TO_COMPARE,
             what=f"no communicator of {run.nranks} ranks in the logs",
             evidence=_format_communicator_sizes(timed),
             cause="no line says how many ranks took part, or all were split from others",
             next="keep the Init START, COMPLETE and timings lines: NCCL_DEBUG_SUBSYS with INIT",
         )
     return RunError(
+        code=ErrorCode.NOTHING_TO_COMPARE,
         what=f"the run has {run.nranks} ranks, the logs' communicators have "
         f"{', '.join(map(str, sizes[:_MAX_LISTED_COMMUNICATORS]))}",
         evidence=_format_communicator_sizes(timed),
@@ -258,7 +263,9 @@ def _no_timings_error(logs: Logs) -> RunError:
     # The troubles are sorted, the worst first.
     if logs.troubles and (worst := logs.troubles[0]).kind in _FATAL_TROUBLES:
         evidence = f"no timings line, which NCCL prints at the end; {evidence}"
-        return RunError(what=worst.what, evidence=evidence, next=worst.next)
+        return RunError(
+            code=ErrorCode.NO_EVIDENCE, what=worst.what, evidence=evidence, next=worst.next
+        )
     releases = [parse_release(version) for version in logs.versions]
     if releases and max(releases) < _FIRST_RELEASE_WITH_TIMES:
         cause = f"NCCL prints them since 2.22, and this is {_format_versions(logs.versions)}"
@@ -273,7 +280,9 @@ def _no_timings_error(logs: Logs) -> RunError:
             cause = f"NCCL before 2.22 prints none; {cause}"
         advice = f"run the job with {_LOG_VARIABLES}"
     text = "the logs hold lines of NCCL, and no timings line that is whole"
-    return RunError(what=text, evidence=evidence, cause=cause, next=advice)
+    return RunError(
+        code=ErrorCode.NO_EVIDENCE, what=text, evidence=evidence, cause=cause, next=advice
+    )
 
 
 def _format_communicator_sizes(communicators: Sequence[LogCommunicator]) -> str:

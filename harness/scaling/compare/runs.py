@@ -14,7 +14,7 @@ import numpy as np
 from msgspec import structs
 from msgspec.structs import replace
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.report.common import describe_build
 from emucoll.harness.results.changed_plans import changed_plan_warnings
 from emucoll.harness.results.environment import (
@@ -284,6 +284,7 @@ def _no_common_runs_error(sides: Sequence[_Side]) -> RunError:
         for side in sides
     ]
     return RunError(
+        code=ErrorCode.NOTHING_TO_COMPARE,
         what="the two have no run in common",
         evidence=f"base: {base}; candidate: {candidate}",
         next="run the same sizes of the same plan, or formation and AllGather",

@@ -16,7 +16,7 @@ from statistics import median
 
 import msgspec
 
-from emucoll.errors import HarnessError, UsageError
+from emucoll.errors import ErrorCode, HarnessError, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.results.analysis.growth import MIN_SIZES, Growth, fit_growth
 from emucoll.harness.results.environment import read_environment
@@ -165,6 +165,7 @@ def _profile(
         result.ok = True
     else:
         result.error = RunError(
+            code=ErrorCode.NO_BOTTLENECK,
             what="nothing can be said of what dominates at the target",
             next="more sizes, or more repeats",
         )

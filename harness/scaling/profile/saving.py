@@ -4,7 +4,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-from emucoll.errors import HarnessError, UsageError
+from emucoll.errors import ErrorCode, HarnessError, UsageError
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.saving import try_save
 from emucoll.harness.results.schema import RunError, RunFailed, error_from_exception
@@ -24,7 +24,7 @@ def keep_result(result: ProfileResult, out: str | None) -> Iterator[None]:
         yield
     except KeyboardInterrupt:
         kept = "what had been measured until then is here" if result.figures else None
-        result.error = RunError(what="interrupted", next=kept)
+        result.error = RunError(code=ErrorCode.INTERRUPTED, what="interrupted", next=kept)
         raise
     except RunFailed as error:
         result.error = error.result.error

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from emucoll.errors import HarnessError, PreflightRefused, UsageError
+from emucoll.errors import ErrorCode, HarnessError, PreflightRefused, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.environment import read_environment
@@ -26,7 +26,7 @@ from emucoll.harness.results.schema import (
     RunResult,
     RunWarning,
     failure_from_exception,
-    failure_result,
+    interrupted_result,
 )
 from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.runtime.processes.event_loop import LOOP
@@ -238,7 +238,7 @@ def _interruption(library: RunLibrary) -> RunFailed:
     """Return the exception with which an interrupted sweep ends."""
     text = f"the sweep was interrupted; {len(library.ids())} runs are kept in {library.directory}"
     advice = "the same command with --resume goes on"
-    return RunFailed(failure_result(text, exit_code=INTERRUPTED, next=advice))
+    return RunFailed(interrupted_result(text, next=advice))
 
 
 def _summarize_failures(results: Mapping[Point, RunResult]) -> RunError | None:
@@ -248,6 +248,7 @@ def _summarize_failures(results: Mapping[Point, RunResult]) -> RunError | None:
         return None
     first_error = results[failed[0]].error
     return RunError(
+        code=ErrorCode.RUNS_FAILED,
         what=f"{len(failed)} of {len(results)} runs failed; the first: {failed[0].id}",
         evidence=None if first_error is None else first_error.what,
         next="emucoll show ID tells why; remove a run's folder and --resume to run it again",
@@ -349,7 +350,10 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
         # A run may lack a known metric, such as the store's requests if it has no store. That
         # counts as 0.
         if metric not in metrics and not is_common_metric(metric):
-            raise UsageError(f"no metric is called {metric!r}: {suggest_name(metric, metrics)}")
+            raise UsageError(
+                f"no metric is called {metric!r}: {suggest_name(metric, metrics)}",
+                error_code=ErrorCode.UNKNOWN_NAME,
+            )
         value, unit, _ = metrics.get(metric, Metric(value=0.0, unit=unit, kind="exact"))
         assert result.nranks is not None
         by_size.setdefault(result.nranks, []).append(value)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.results.changed_plans import revision_of
 from emucoll.harness.results.codec import from_json
 from emucoll.harness.results.schema import RunResult
@@ -76,7 +76,8 @@ class RunLibrary:
         if not matches:
             raise UsageError(
                 f"no run in {self.directory} is called {prefix!r}; emucoll runs --in "
-                f"{self.directory} lists them"
+                f"{self.directory} lists them",
+                error_code=ErrorCode.UNKNOWN_NAME,
             )
         raise UsageError(f"{prefix!r} may be {len(matches)} runs, such as {', '.join(matches[:3])}")
 

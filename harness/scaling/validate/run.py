@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.report.progress import Progress, Silent
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunFailed, RunResult, RunWarning
@@ -106,6 +107,7 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
     error = None
     if doubts:
         error = RunError(
+            code=ErrorCode.TOO_NOISY,
             what="it could not be decided whether the model is right",
             evidence="; ".join(doubts),
             next="run it again when nothing else runs",

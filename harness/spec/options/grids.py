@@ -166,7 +166,7 @@ def _prefix_errors(location: str) -> Iterator[None]:
     try:
         yield
     except UsageError as error:
-        raise UsageError(f"{location}: {error}") from None
+        raise UsageError(f"{location}: {error}", error_code=error.error_code) from None
 
 
 def expand_options(options: Mapping[str, object]) -> list[Spec]:

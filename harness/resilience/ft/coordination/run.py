@@ -6,7 +6,7 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from emucoll.errors import HarnessError
+from emucoll.errors import ErrorCode, HarnessError
 from emucoll.harness.exit_codes import OK, WRONG
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ft.coordination.findings import (
@@ -169,6 +169,7 @@ def _summarize_failures(failed: Sequence[Point], size_count: int) -> RunError:
     """Return the error that counts the failed sizes, and explains the first of them."""
     first = failed[0]
     return RunError(
+        code=ErrorCode.RUNS_FAILED,
         what=f"{len(failed)} of {size_count} sizes had no view; the first: {first.replicas} "
         f"replicas of {first.ranks} ranks",
         evidence=first.error,

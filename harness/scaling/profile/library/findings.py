@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import short_seconds
 from emucoll.harness.results.analysis.growth import CONSTANT, Extrapolation, fit_growth
 from emucoll.harness.results.analysis.growth_terms import LINEAR, QUADRATIC, TermFit, fit_terms
@@ -67,6 +68,7 @@ def analyse(result: ProfileResult, runs: Runs, target: int) -> None:
     result.ok = result.verdict is not None
     if not result.ok:
         result.error = RunError(
+            code=ErrorCode.NO_BOTTLENECK,
             what="the library logs no timers, and no function could be named",
             next="the warnings say what is missing",
         )
