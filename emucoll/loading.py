@@ -25,8 +25,8 @@ from emucoll.plans import PLANS
 from emucoll.plans.local import LocalWork
 from emucoll.plans.nccl import MULTIROOT, with_several_roots
 from emucoll.plans.releases import registered_name
-from emucoll.plans.sound import mistakes
 from emucoll.plans.steps import Gather, Local, Plan, Step
+from emucoll.plans.validation import mistakes
 from emucoll.programs.program import Program
 from emucoll.source_files import is_users_file
 from emucoll.wire.nccl import CheckInLayout
@@ -291,38 +291,37 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
             return importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         if error.name is None or not module_name.startswith(error.name):
-            raise UsageError(
-                f"{kind} {path}: {_describe_import_error(error)}",
-                error_code=ErrorCode.IMPORT_FAILED,
-            ) from error
+            raise _import_failed(kind, path, error) from error
         raise UsageError(
             f"{kind} {path}: there is no module {error.name!r} among what is installed nor in "
             f"{_folder or sys.path[-1]} (PYTHONPATH adds other folders)",
             error_code=ErrorCode.UNKNOWN_MODULE,
         ) from error
     except (Exception, SystemExit) as error:  # a script may parse its arguments at import
-        raise UsageError(
-            f"{kind} {path}: {_describe_import_error(error)}", error_code=ErrorCode.IMPORT_FAILED
-        ) from error
+        raise _import_failed(kind, path, error) from error
 
 
-def _describe_import_error(error: BaseException) -> str:
-    """Return a message with the error of a failed import and the line of the user's code that
-    caused it.
-    """
-    return f"importing it failed{told(error)}"
+def _import_failed(kind: str, path: str, error: BaseException) -> UsageError:
+    message = f"{kind} {path}: {describe_failure('importing it', error)}"
+    return UsageError(message, error_code=ErrorCode.IMPORT_FAILED)
 
 
-def told(error: BaseException) -> str:
-    """Return ` at file:line: Type: text` for an error, where the line is the innermost one that is
-    neither emucoll's nor Python's own.
-    """
-    where = f" at {error.filename}:{error.lineno}" if isinstance(error, SyntaxError) else ""
-    frames = traceback.extract_tb(error.__traceback__)
-    theirs = [frame for frame in frames if is_users_file(frame.filename)]
-    if theirs and not where:
-        where = f" at {theirs[-1].filename}:{theirs[-1].lineno}"
-    return f"{where}: {type(error).__name__}: {error}"
+def describe_failure(action: str, error: BaseException) -> str:
+    """Return a message such as `importing it failed at mine.py:3: ValueError: no`."""
+    line = find_users_line(error)
+    where = "" if line is None else f" at {line}"
+    return f"{action} failed{where}: {type(error).__name__}: {error}"
+
+
+def find_users_line(error: BaseException) -> str | None:
+    """Return the innermost `file:line` of an error that is neither emucoll's nor Python's own."""
+    # The file with a syntax error never ran, so it has no frame in the traceback.
+    if isinstance(error, SyntaxError):
+        return f"{error.filename}:{error.lineno}"
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        if is_users_file(frame.filename):
+            return f"{frame.filename}:{frame.lineno}"
+    return None
 
 
 def _find_attribute(kind: str, path: str, module: Any, attribute: str) -> Any:

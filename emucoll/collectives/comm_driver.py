@@ -10,6 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator, Mapping
 
+from emucoll.block_mismatch import BlockMismatch
 from emucoll.collectives.blocks import Blocks
 from emucoll.collectives.comm import NO_BLOCKS, Comm, CommMisuse
 from emucoll.collectives.coroutine import CoroutineAllGather
@@ -18,7 +19,6 @@ from emucoll.collectives.script import Operation, unpack_operations
 from emucoll.collectives.table import RecordTable, WrongBlocks
 from emucoll.net.base import Buffer, Channel, begin_drive
 from emucoll.rank import Rank
-from emucoll.wrong import Wrong
 
 
 class NetworkComm(Comm):
@@ -118,7 +118,9 @@ class NetworkComm(Comm):
         for block in table.differences(at, piece):
             start = table.stream(block)
             if start not in self._came_wrong:
-                self._wrong.add(Wrong(self.rank, block, "data differs", receive.peer, receive.step))
+                self._wrong.add(
+                    BlockMismatch(self.rank, block, "data differs", receive.peer, receive.step)
+                )
                 self._came_wrong[start] = bytearray(table.record(block))
             received = with_patches(bytes(self._came_wrong[start]), start, {at: bytearray(piece)})
             self._came_wrong[start][:] = received

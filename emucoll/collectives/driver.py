@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from emucoll.block_mismatch import BlockMismatch
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import (
     NEXT,
@@ -29,7 +30,6 @@ from emucoll.errors import ConnectionClosed
 from emucoll.net.base import READY, Buffer, Channel, drive, drive_all
 from emucoll.rank import Rank
 from emucoll.trace import Metered
-from emucoll.wrong import Wrong
 
 CHUNK_BYTES = 256 * 1024
 """The most bytes that a rank reads at once from a stream of blocks. With 64 KiB, the kernel's TCP
@@ -197,14 +197,14 @@ async def _run_lockstep(
                         announced = int.from_bytes(came, "little", signed=True)
                         what = f"size {announced} announced instead of {size}"
                         peer = (rank + transfer.source) % n
-                        collective.wrong.add(Wrong(rank, block, what, peer, step))
+                        collective.wrong.add(BlockMismatch(rank, block, what, peer, step))
                 elif size:
                     came = fresh[block] = await lines[transfer.source].recv(size)
                     if not table.holds(block, came) and not table.learn(block, came):
                         kept[block] = came
                         what = _first_difference(came, table.record(block))
                         peer = (rank + transfer.source) % n
-                        collective.wrong.add(Wrong(rank, block, what, peer, step))
+                        collective.wrong.add(BlockMismatch(rank, block, what, peer, step))
             for transfer in exchange:
                 written = lines[transfer.to].flush()
                 if written is not READY and not sent_before:
@@ -242,7 +242,9 @@ async def _run_cut_through(
             for block in table.differences(at + got, data):
                 if block != last_wrong:
                     step = (rank - 1 - block) % n
-                    collective.wrong.add(Wrong(rank, block, "data differs", (rank - 1) % n, step))
+                    collective.wrong.add(
+                        BlockMismatch(rank, block, "data differs", (rank - 1) % n, step)
+                    )
                 last_wrong = block
         if got < forward:
             blocks = min(got + count, forward) // size - got // size
@@ -374,7 +376,7 @@ async def _receive_blocks(
         if not table.matches(at + got, data):
             for block in table.differences(at + got, data):
                 if block not in came_wrong:
-                    collective.wrong.add(Wrong(rank, block, "data differs", peer, step))
+                    collective.wrong.add(BlockMismatch(rank, block, "data differs", peer, step))
                     came_wrong[block] = bytearray(table.record(block))
                 start = (last - block) % n * size
                 low, high = max(start, got), min(start + size, got + count)

@@ -17,8 +17,8 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
+from emucoll.block_mismatch import BlockMismatch
 from emucoll.wire.address import Buffer
-from emucoll.wrong import Wrong
 
 _CHUNK_BYTES = 64 * 1024
 """The number of bytes of records that are computed at once, so that the table itself is the only
@@ -58,12 +58,12 @@ class WrongBlocks:
     """
 
     count: int = 0
-    named: list[Wrong] = field(default_factory=list)
+    named: list[BlockMismatch] = field(default_factory=list)
     """The details of the first NAMED wrong blocks."""
 
     NAMED = 16
 
-    def add(self, wrong: Wrong) -> None:
+    def add(self, wrong: BlockMismatch) -> None:
         """Count a wrong block, and keep its details if there is room."""
         self.count += 1
         if len(self.named) < self.NAMED:

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from emucoll.errors import ConnectionClosed, EmucollError, RemoteProtocolError
 from emucoll.faulttolerance.clients import Clients
+from emucoll.faulttolerance.message_reader import MessageReader, close_on_timeout
 from emucoll.faulttolerance.rounds import QuorumState
-from emucoll.faulttolerance.talk import MessageReader, close_on_timeout
 from emucoll.faulttolerance.views import Member, StateLost
 from emucoll.net.base import Channel, Clock, Listener
 from emucoll.trace import Strangers
@@ -95,16 +95,16 @@ class Coordinator:
         self.connections += 1
         replica = ""
         try:
-            talk = MessageReader(channel, FEW_BYTES)
+            reader = MessageReader(channel, FEW_BYTES)
             with close_on_timeout(self._handshake_s, channel):
-                hello = await talk.receive(Hello)
+                hello = await reader.receive(Hello)
             if hello.magic != self._magic:
                 raise RemoteProtocolError("a peer of another job")
             newest = self._newest.get(hello.replica, 0)
             self._newest[hello.replica] = max(newest, hello.incarnation)
             replica = self._id_of(hello)
             while True:
-                message = await talk.receive(Beat, Asking)
+                message = await reader.receive(Beat, Asking)
                 if hello.incarnation < self._newest[hello.replica]:
                     raise RemoteProtocolError(f"replica {hello.replica} has been started again")
                 if isinstance(message, Beat):

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Protocol
 
 from emucoll.errors import DeadlineExceeded, EmucollError
+from emucoll.faulttolerance.message_reader import MessageReader
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.talk import MessageReader
 from emucoll.net.base import Channel, Clock, Network, within
 from emucoll.wire.replicas import Asking, Beat, Issued, pack
 
@@ -77,25 +77,25 @@ class BuiltinClient:
         """Prepare for a replica, without connecting."""
         self._network = network
         self._replica = replica
-        self._talk: MessageReader | None = None
+        self._reader: MessageReader | None = None
 
     async def _connect(self) -> Channel:
         replica = self._replica
         channel = await self._network.connect(replica.coordinator, replica.deadline_s)
-        self._talk = MessageReader(channel)
+        self._reader = MessageReader(channel)
         await channel.send(replica.hello)
         return channel
 
     async def next_view(self, asking: Asking) -> Issued:
         """See Leader."""
-        if self._talk is None:
+        if self._reader is None:
             await self._connect()
-        talk = self._talk
-        assert talk is not None
-        await talk.channel.send(pack(asking))
+        reader = self._reader
+        assert reader is not None
+        await reader.channel.send(pack(asking))
         try:
             while isinstance(
-                answer := await within(SILENCE_TIMEOUT_S, talk.receive(Issued, Beat)), Beat
+                answer := await within(SILENCE_TIMEOUT_S, reader.receive(Issued, Beat)), Beat
             ):
                 pass  # there is no view yet, but the coordinator is alive
         except TimeoutError:
@@ -114,6 +114,6 @@ class BuiltinClient:
 
     def disconnect(self) -> None:
         """See Leader."""
-        if self._talk is not None:
-            talk, self._talk = self._talk, None
-            talk.channel.close()
+        if self._reader is not None:
+            reader, self._reader = self._reader, None
+            reader.channel.close()

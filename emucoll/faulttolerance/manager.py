@@ -12,9 +12,9 @@ from emucoll.errors import DeadlineExceeded, EmucollError, RemoteProtocolError
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.faulttolerance.clients import Clients
 from emucoll.faulttolerance.leader import make_coordinator_client
-from emucoll.faulttolerance.meeting import ReplicaRanks
+from emucoll.faulttolerance.message_reader import MessageReader, close_on_timeout
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.talk import MessageReader, close_on_timeout
+from emucoll.faulttolerance.replica_ranks import ReplicaRanks
 from emucoll.faulttolerance.views import Member, View, healing_sources
 from emucoll.net.base import Channel, Clock, Network, within
 from emucoll.trace import Strangers
@@ -71,7 +71,7 @@ class Manager:
         self.dropped = Strangers()
         """Why peers were turned away."""
         self._leader = make_coordinator_client(network, replica)
-        self._meeting = ReplicaRanks(replica.ranks, clock.now, self._leader.disconnect)
+        self._ranks = ReplicaRanks(replica.ranks, clock.now, self._leader.disconnect)
         self._clients = Clients(clock, self._serve_client)
         self._tables: dict[tuple[int, int], Table] = {}
         """The addresses of the last view's other members' ranks, by replica and incarnation."""
@@ -94,25 +94,25 @@ class Manager:
         """
         position: int | None = None
         try:
-            talk = MessageReader(channel, FEW_BYTES)
+            reader = MessageReader(channel, FEW_BYTES)
             with close_on_timeout(self._replica.handshake_s, channel):
-                first = await talk.receive(Joining, Where)
+                first = await reader.receive(Joining, Where)
             if first.magic != self._replica.magic:
                 raise RemoteProtocolError("a peer of another job")
             if isinstance(first, Where):
                 with close_on_timeout(self._replica.deadline_s, channel):
-                    await channel.send(pack(self._meeting.address_table()))
+                    await channel.send(pack(self._ranks.address_table()))
                     await channel.flush()
                 return
-            self._meeting.join(first, channel)
+            self._ranks.join(first, channel)
             position = first.position
             while True:
-                self._meeting.on_message(position, await talk.receive(Ready, Vote))
+                self._ranks.on_message(position, await reader.receive(Ready, Vote))
         except EmucollError as error:
             if position is None:
                 self.dropped.append(str(error))
             else:
-                self._meeting.mark_lost(position, error)
+                self._ranks.mark_lost(position, error)
 
     # -- step by step
 
@@ -121,7 +121,7 @@ class Manager:
         Raises ConnectionClosed when a rank is lost, and QuorumTimeout.
         """
         while True:
-            readies, began_s = await self._meeting.receive_all(Ready)
+            readies, began_s = await self._ranks.receive_all(Ready)
             at = {ready.step for ready in readies}
             if len(at) > 1:
                 raise RemoteProtocolError(f"its ranks are at different steps: {sorted(at)}")
@@ -163,15 +163,15 @@ class Manager:
                 break
             except EmucollError as error:  # a member has died since the view was issued
                 skip = pack(Skip(issued.epoch))
-                self._meeting.send_all([skip] * self._replica.ranks, then=None)
+                self._ranks.send_all([skip] * self._replica.ranks, then=None)
                 self._failures += 1
                 began_s = asked_s = self._clock.now()
                 self._on_attempt(replace(attempt, voted_s=began_s, why=str(error)))
-        self._meeting.send_all(map(pack, plans), then=Vote)
-        votes, _ = await self._meeting.receive_all(Vote)
+        self._ranks.send_all(map(pack, plans), then=Vote)
+        votes, _ = await self._ranks.receive_all(Vote)
         of_this = attempt.step, attempt.epoch
         commit = all(vote.ok and (vote.step, vote.epoch) == of_this for vote in votes)
-        self._meeting.send_all([pack(Verdict(commit))] * len(votes), then=Ready)
+        self._ranks.send_all([pack(Verdict(commit))] * len(votes), then=Ready)
         self._failures = 0 if commit else self._failures + 1
         self._on_attempt(
             replace(
@@ -201,7 +201,7 @@ class Manager:
     async def _ask_until_answered(self, step: int) -> Issued:
         """Ask for the next view, and ask again whenever the coordinator goes or falls silent."""
         while True:
-            self._meeting.raise_if_lost()
+            self._ranks.raise_if_lost()
             try:
                 return await self._request_view(step)
             except EmucollError:
@@ -272,7 +272,7 @@ class Manager:
         """
         key = _key_of(member)
         if key == self._replica.key:
-            return self._meeting.address_table()
+            return self._ranks.address_table()
         if key not in self._tables:
             try:
                 table = await within(self._replica.deadline_s, self._fetch_address_table(member))

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from emucoll.errors import ConnectionClosed, DeadlineExceeded, EmucollError
 from emucoll.faulttolerance.allreduce import reduce_in_ring
-from emucoll.faulttolerance.door import EpochListener, hello_for
+from emucoll.faulttolerance.epoch_listener import EpochListener, hello_for
 from emucoll.faulttolerance.gradients import Numbers
 from emucoll.net.base import Channel, begin_drive, drive, within
 from emucoll.rank import Rank
@@ -38,10 +38,10 @@ class Peers:
         "_prev",
         "_rank",
         "_replicas",
-        "_ring_door",
+        "_ring_listener",
         "_ring_magic",
         "_state_channel",
-        "_state_door",
+        "_state_listener",
         "_state_magic",
     )
 
@@ -54,8 +54,10 @@ class Peers:
         self._limit_s = limit_s
         self._ring_magic, self._state_magic = magic_of(magic, b"ring"), magic_of(magic, b"state")
         network, strangers = rank.network, rank.trace.dropped
-        self._ring_door = EpochListener(network.listen(), self._ring_magic, strangers, handshake_s)
-        self._state_door = EpochListener(
+        self._ring_listener = EpochListener(
+            network.listen(), self._ring_magic, strangers, handshake_s
+        )
+        self._state_listener = EpochListener(
             network.listen(), self._state_magic, strangers, handshake_s
         )
         self._epoch = 0
@@ -69,7 +71,7 @@ class Peers:
 
     def join_message(self) -> Joining:
         """Return the message with which the rank introduces itself to its manager."""
-        ring, state = self._ring_door.address, self._state_door.address
+        ring, state = self._ring_listener.address, self._state_listener.address
         return Joining(self._magic, self._rank.rank, pack_address(ring), pack_address(state))
 
     # -- the present view
@@ -94,8 +96,8 @@ class Peers:
 
     def _begin(self, epoch: int, replicas: tuple[int, ...]) -> None:
         self._close_all()
-        self._ring_door.begin(epoch)
-        self._state_door.begin(epoch)
+        self._ring_listener.begin(epoch)
+        self._state_listener.begin(epoch)
         self._epoch, self._replicas, self._is_lost = epoch, replicas, False
 
     def leave(self) -> None:
@@ -103,8 +105,8 @@ class Peers:
         peer.
         """
         self._is_lost = True
-        self._ring_door.end(self._epoch)
-        self._state_door.end(self._epoch)
+        self._ring_listener.end(self._epoch)
+        self._state_listener.end(self._epoch)
         self._close_all()
 
     def _close_all(self) -> None:
@@ -120,7 +122,7 @@ class Peers:
         """
         self._next = await self._connect(plan.next, self._ring_magic)
         begin_drive(self._leave_when_lost(self._next), _report_bug)
-        self._prev = await self._with_timeout(self._ring_door.accept(plan.epoch))
+        self._prev = await self._with_timeout(self._ring_listener.accept(plan.epoch))
 
     async def _leave_when_lost(self, after: Channel) -> None:
         """Leave the view when the next rank's connection ends. Nothing is ever sent against the
@@ -149,7 +151,7 @@ class Peers:
         """Hand the state to as many ranks as `receivers` says, one after another."""
         for _ in range(receivers):
             with self._rank.span("heal"):
-                channel = await self._with_timeout(self._state_door.accept(self._epoch))
+                channel = await self._with_timeout(self._state_listener.accept(self._epoch))
                 self._state_channel = channel
                 try:
                     await self._with_timeout(_send_and_flush(channel, state))

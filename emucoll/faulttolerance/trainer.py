@@ -21,8 +21,8 @@ from emucoll.faulttolerance.gradients import (
     gradients,
     initial_state,
 )
+from emucoll.faulttolerance.message_reader import MessageReader
 from emucoll.faulttolerance.peers import Peers
-from emucoll.faulttolerance.talk import MessageReader
 from emucoll.net.base import Address
 from emucoll.rank import Rank
 from emucoll.wire.replicas import Plan, Ready, Skip, Verdict, Vote, pack

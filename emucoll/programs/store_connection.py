@@ -17,7 +17,7 @@ from emucoll.programs.green import block
 from emucoll.programs.process import EmulatedProcess
 from emucoll.programs.threads import Lock
 from emucoll.sim.channel import VirtualChannel
-from emucoll.sim.naps import until
+from emucoll.sim.sleep import sleep_until
 from emucoll.wire import tcpstore
 
 T = TypeVar("T")
@@ -122,7 +122,7 @@ class StoreConnection:
             return READY
         network = self._channel.network
         seconds = network.costs.batch.client_s(sent_strings, received_strings)
-        return until(network.loop, network.cpu.spend(network.loop.time(), seconds))
+        return sleep_until(network.loop, network.cpu.spend(network.loop.time(), seconds))
 
     async def _cancel_wait(self) -> None:
         await self._send(tcpstore.cancel_wait_request())

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Generator
 from emucoll.errors import ConnectionClosed
 from emucoll.net.base import Buffer
 from emucoll.net.waits import READY, Pollable, begin_read_wait, wait_writable
-from emucoll.sim.naps import until
 from emucoll.sim.path import Piece, What
 from emucoll.sim.process import SimulatedProcess
+from emucoll.sim.sleep import sleep_until
 
 SEND_BOUND_BYTES = 256 * 1024
 """Bytes queued beyond the connection's window above which `send` suspends its caller."""
@@ -185,7 +185,7 @@ class VirtualChannel(Pollable):
         loop = self.network.loop
         if self._last_arrival_s == _NEVER:
             await loop.create_future()  # the data never arrives, so no acknowledgement ever comes
-        await until(loop, self._last_arrival_s + self.latency_s)
+        await sleep_until(loop, self._last_arrival_s + self.latency_s)
         if self._broken or self._closed:
             raise ConnectionClosed("the connection was lost")
 

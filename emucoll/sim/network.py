@@ -23,9 +23,9 @@ from emucoll.sim.channel import VirtualChannel
 from emucoll.sim.cost import Costs
 from emucoll.sim.faults import Links
 from emucoll.sim.loop import VirtualLoop
-from emucoll.sim.naps import until
 from emucoll.sim.path import Path, Piece, What
 from emucoll.sim.process import Serial as Serial
+from emucoll.sim.sleep import sleep_until
 
 FIRST_PORT, LAST_PORT = 1024, 65_535
 """The ports that the listeners of one address get, in ascending order."""
@@ -41,7 +41,7 @@ class VirtualClock:
 
     async def sleep(self, s: float) -> None:
         """Suspend for `s` virtual seconds."""
-        await until(self._loop, self._loop.now + s)
+        await sleep_until(self._loop, self._loop.now + s)
 
 
 class VirtualWorld:
@@ -406,7 +406,7 @@ class VirtualListener(Pollable):
         network.hold(channel)
         costs = network.costs
         if costs.accept_s:
-            await until(network.loop, network.cpu.spend(network.loop.now, costs.accept_s))
+            await sleep_until(network.loop, network.cpu.spend(network.loop.now, costs.accept_s))
         return channel
 
     def close(self) -> None:

@@ -4,7 +4,7 @@ change.
 """
 
 from emucoll.collectives import ALLGATHERS, CoroutineAllGather
-from emucoll.collectives.sound import mistakes
+from emucoll.collectives.validation import mistakes
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.runtime.external.endpoints import (
@@ -19,7 +19,7 @@ from emucoll.harness.runtime.ranks.fault_injection import RankFaults
 from emucoll.harness.spec.faults import ServerKill, WorkerKill
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
-from emucoll.loading import told
+from emucoll.loading import describe_failure
 from emucoll.plans.gloo import REQUESTS_PER_MEMBER
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.new_group import BARRIER_REQUESTS
@@ -78,7 +78,7 @@ def _check_user_algorithms(resolved: Resolved) -> None:
             mistake = next(mistakes(schedule, job_size.nranks, gather.record_bytes), None)
         except Exception as error:  # the user's code may raise anything; `told` says where and what
             raise UsageError(
-                f"AllGather {schedule.name}: its formulas failed{told(error)}"
+                f"AllGather {schedule.name}: {describe_failure('its formulas', error)}"
             ) from error
         if mistake is not None:
             raise UsageError(f"AllGather {schedule.name}: {mistake}")
@@ -87,7 +87,7 @@ def _check_user_algorithms(resolved: Resolved) -> None:
             iterations = local.work.total_iterations(job_size)
         except Exception as error:
             raise UsageError(
-                f"local work {local.work.name}: iterations failed{told(error)}"
+                f"local work {local.work.name}: {describe_failure('iterations', error)}"
             ) from error
         if not isinstance(iterations, int) or iterations < 0:
             raise UsageError(

@@ -26,8 +26,8 @@ from emucoll.plans import PLANS
 from emucoll.plans.local import Extent
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.releases import nearest_nccl_plan, registered_name
-from emucoll.plans.sound import mistakes
 from emucoll.plans.steps import REST, Barrier, Gather, HostGather, MeasuredWork, Plan, Step
+from emucoll.plans.validation import mistakes
 from emucoll.sim.cost import LOOPBACK_COSTS
 
 _BOOTSTRAP, _ALLGATHERS, _TOPO = "bootstrap", "allgathers", "topo"

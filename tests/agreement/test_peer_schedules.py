@@ -9,7 +9,7 @@ import pytest
 
 from emucoll import api
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.runtime.simulation import plan
+from emucoll.harness.runtime.simulation import strategy
 from emucoll.harness.runtime.simulation.run import run_on_cluster
 from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.harness.spec.profiles.jitter import Jitter
@@ -38,7 +38,7 @@ def simulate(setting: Setting, allgather: str = "bruck", **options: Any) -> RunR
 def assert_equal_to_events(setting: Setting, **options: Any) -> None:
     computed = simulate(setting, **options)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(plan, "is_worth_computing", lambda *_: False)
+        patch.setattr(strategy, "is_worth_computing", lambda *_: False)
         by_events = simulate(setting, **options)
     assert (computed.allgathers[-1].wrong, by_events.allgathers[-1].wrong) == (None, 0)
     for figure in ("total_s", "phases", "work", "descriptors"):
@@ -99,4 +99,4 @@ def test_what_needs_connections_is_left_to_events(
     setting: Setting, options: dict[str, Any]
 ) -> None:
     spec = api.spec(np=9, allgather="bruck", **VIRTUAL, **options)
-    assert not plan.is_vectorized(spec, setting, resolve(spec).plan.gathers[-1])
+    assert not strategy.is_vectorized(spec, setting, resolve(spec).plan.gathers[-1])

@@ -4,8 +4,8 @@ import pytest
 
 from emucoll.errors import ConnectionClosed
 from emucoll.faulttolerance.coordinator import KEEPALIVE_INTERVAL_S, Coordinator
+from emucoll.faulttolerance.message_reader import MessageReader
 from emucoll.faulttolerance.rounds import QuorumState
-from emucoll.faulttolerance.talk import MessageReader
 from emucoll.faulttolerance.views import BEGINNING, Limits, Policy, Situation, View, strict, torchft
 from emucoll.wire.address import pack_address
 from emucoll.wire.replicas import Asking, Beat, Hello, Issued, Message, Verdict, pack

@@ -5,8 +5,8 @@ import pytest
 from emucoll.errors import ConnectionClosed, EmucollError, RemoteProtocolError
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.faulttolerance.manager import Manager
+from emucoll.faulttolerance.message_reader import MessageReader
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.talk import MessageReader
 from emucoll.wire.address import pack_address
 from emucoll.wire.replicas import (
     Asking,

@@ -4,7 +4,7 @@ import pytest
 
 from emucoll.errors import ListenFailed
 from emucoll.faulttolerance.clients import Clients
-from emucoll.faulttolerance.door import EpochListener, hello_for
+from emucoll.faulttolerance.epoch_listener import EpochListener, hello_for
 from emucoll.net.base import Address, Channel, Listener
 from emucoll.trace import Strangers
 from tests.background import in_background
@@ -45,9 +45,9 @@ async def test_a_server_goes_on(world: World) -> None:
 
 
 async def test_a_rank_gives_up_one_view_and_takes_the_next(world: World) -> None:
-    door = EpochListener(FullOnce(world.network().listen()), 7, Strangers(), 10.0)
-    neighbour = await world.network().connect(door.address, 10.0)
+    listener = EpochListener(FullOnce(world.network().listen()), 7, Strangers(), 10.0)
+    neighbour = await world.network().connect(listener.address, 10.0)
     await neighbour.send(hello_for(7, 2))
     with pytest.raises(ListenFailed):
-        await door.accept(1)
-    await door.accept(2)
+        await listener.accept(1)
+    await listener.accept(2)

@@ -5,10 +5,10 @@ import random
 import pytest
 
 from emucoll.errors import ConnectionClosed, EmucollError
-from emucoll.faulttolerance.door import hello_for
+from emucoll.faulttolerance.epoch_listener import hello_for
 from emucoll.faulttolerance.gradients import apply_gradients, digest, gradients, initial_state
+from emucoll.faulttolerance.message_reader import MessageReader
 from emucoll.faulttolerance.peers import magic_of
-from emucoll.faulttolerance.talk import MessageReader
 from emucoll.faulttolerance.trainer import Trainer, Training
 from emucoll.net.base import Channel
 from emucoll.rank import Rank

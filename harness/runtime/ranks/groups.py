@@ -13,6 +13,7 @@ from itertools import accumulate
 
 import numpy as np
 
+from emucoll.block_mismatch import BlockMismatch
 from emucoll.collectives.driver import Collective, Engine, run
 from emucoll.collectives.schedule import NEXT, PREV
 from emucoll.collectives.table import RecordTable, derived_records
@@ -31,7 +32,6 @@ from emucoll.plans.steps import Barrier, Gather, HostGather, Local, MeasuredWork
 from emucoll.rank import Job, Rank, Ring
 from emucoll.trace import Trace
 from emucoll.wire.nccl import UniqueId
-from emucoll.wrong import Wrong
 
 _FIRST_CALL_NUMBER = 1000
 """The first call number of the groups' AllGathers. Records are derived from such a number, and
@@ -101,7 +101,7 @@ class _KindState:
         """Return the results of this kind for the worker's ranks."""
         # `members` turns a rank's number in its group into its number in the whole job.
         wrong_blocks = [
-            Wrong(members[rank], members[block], difference, members[peer], step)
+            BlockMismatch(members[rank], members[block], difference, members[peer], step)
             for collective, members in self.collectives.values()
             for rank, block, difference, peer, step in collective.wrong.named
         ]

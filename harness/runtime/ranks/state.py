@@ -21,7 +21,7 @@ from emucoll.errors import (
 )
 from emucoll.harness.results.vitals import MAX_SLOWEST, Lateness, SlowMember
 from emucoll.harness.runtime.rpc.messages import RankFailed, WaitingRanks
-from emucoll.loading import told
+from emucoll.loading import find_users_line
 from emucoll.plans.steps import Front
 from emucoll.programs.watchdog import Blocked
 from emucoll.rank import Rank
@@ -182,8 +182,6 @@ def _describe_exception(error: BaseException) -> str:
     raised_at = (
         f" at {frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""
     )
-    # `told` returns " at FILE:LINE: Type: text" for the innermost line of the user's code. Keep
-    # "FILE:LINE", which is empty if there is no such line.
-    users_line = told(error).partition(": ")[0].removeprefix(" at ")
+    users_line = find_users_line(error)
     called_at = f", called at {users_line}" if users_line and users_line not in raised_at else ""
     return f"{type(error).__name__}: {error}{raised_at}{called_at}"

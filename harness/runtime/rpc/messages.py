@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from emucoll.block_mismatch import BlockMismatch
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.stacks import Place
@@ -19,7 +20,6 @@ from emucoll.harness.results.vitals import Vitals
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.rpc.host_messages import HostMessage
 from emucoll.harness.spec.run import Spec
-from emucoll.wrong import Wrong
 
 PROTOCOL = 12
 """The version of the messages. It rises with every change that an older worker would not
@@ -260,7 +260,7 @@ class AllGatherResults(msgspec.Struct, frozen=True, kw_only=True):
     ended_s: float
     """The seconds from the start until the last rank had finished."""
     wrong: int
-    wrong_blocks: list[Wrong]
+    wrong_blocks: list[BlockMismatch]
     blocks: int
     """The number of blocks that were delivered."""
     learned: dict[int, bytes]
@@ -279,7 +279,7 @@ class GroupResults(msgspec.Struct, frozen=True, kw_only=True):
     retries: int
     descriptors: int
     wrong: int
-    wrong_blocks: list[Wrong]
+    wrong_blocks: list[BlockMismatch]
     is_vectorized: bool = False
     """Whether any of the AllGathers was vectorized, and so not verified."""
 

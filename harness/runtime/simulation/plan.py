@@ -11,7 +11,7 @@ If everything after the formation can be vectorized, ranks park only once, and w
 computed for all of them, one after another. If only times are wanted, the store requests of the
 framework's start-up are computed as well, and so is the formation (see
 `emucoll.harness.runtime.simulation.vectorized_formations`). Everything else is run as a worker runs
-it. This module does not know how a run begins or what is done with its result.
+it. `choose_strategy` decides which of these shortcuts a run takes.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -29,6 +29,7 @@ from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP, GatherCall, 
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
+from emucoll.harness.runtime.simulation.strategy import Strategy, choose_strategy
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
 from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation, path_to_ring
 from emucoll.harness.runtime.simulation.vectorized_path import (
@@ -36,13 +37,7 @@ from emucoll.harness.runtime.simulation.vectorized_path import (
     last_rank,
     path_through_steps,
 )
-from emucoll.harness.runtime.simulation.vectorized_peers import (
-    VectorizedPeers,
-    compute_lookup,
-    is_worth_computing,
-)
-from emucoll.harness.spec.profiles.clusters import Setting
-from emucoll.harness.spec.run import Spec
+from emucoll.harness.runtime.simulation.vectorized_peers import VectorizedPeers, compute_lookup
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.net.base import LISTEN_BACKLOG, Address
 from emucoll.net.waits import wait_readable
@@ -50,9 +45,9 @@ from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, Lookup
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.check_ins import CheckIns
 from emucoll.sim.clients import Ask, ask_all
-from emucoll.sim.naps import Nap, until
 from emucoll.sim.path import Path, Piece
 from emucoll.sim.rounds import Stretch, Times, play, stretches_of, wires
+from emucoll.sim.sleep import Sleeper, sleep_until
 from emucoll.spans import NO_PEER
 from emucoll.trace import Trace
 from emucoll.wire.address import pack_address
@@ -73,8 +68,8 @@ class VectorizedInitialization(Initialization):
     """The plan of a run in virtual time, with the state that all its ranks share."""
 
     def __init__(self, cluster: SimulatedCluster, job: Job) -> None:
-        """Decide what is vectorized, and compute what can be known before any rank starts."""
-        spec, setting, world = cluster.spec, cluster.setting, cluster.world
+        """Prepare the shortcuts, and compute what can be known before any rank starts."""
+        spec, world = cluster.spec, cluster.world
         self._cluster = cluster
         self.vectorized_messages = self.vectorized_bytes = 0
         self._parked: dict[str, _ParkedRanks] = {}
@@ -85,10 +80,9 @@ class VectorizedInitialization(Initialization):
         """
         cluster.plan.scripts(spec.nranks)  # a mistake in one is raised now, not inside some rank
         gathers = cluster.plan.gathers
-        self._is_vectorized = {
-            gather.phase: is_vectorized(spec, setting, gather) for gather in gathers
-        }
-        by_events = [gather for gather in gathers if not self._is_vectorized[gather.phase]]
+        strategy = choose_strategy(cluster)
+        self._vectorized_phases = strategy.vectorized_phases
+        by_events = [gather for gather in gathers if gather.phase not in self._vectorized_phases]
         # The base class is set up like a single worker that has all ranks, and no start window.
         setup = Setup(
             spec=spec,
@@ -121,20 +115,12 @@ class VectorizedInitialization(Initialization):
         self.vectorized_peers = VectorizedPeers(cluster, self._tagged_apart)
         self.start(job, cluster.group_ids)
         self._make_tables()
-        # Groups' AllGathers may be vectorized if no ranks share a CPU and no fault is injected.
-        if not (setting.sharing or spec.inject):
+        if strategy.vectorizes_groups:
             self._groups.vectorize = self._park_in_group
         self._barriers: VectorizedBarriers | None = None
-        # One host's barrier stands for the others' only if nothing random or faulty happens.
-        are_hosts_alike = not (world.jitter or world.links or spec.inject)
-        if any(self._is_vectorized.values()) and are_hosts_alike:
+        if strategy.vectorizes_barriers:
             self._barriers = VectorizedBarriers(cluster.loop, world.costs, job, self._tagged_apart)
-        # The critical path (`world.path`) of a lookup or of groups needs ranks that run the steps.
-        finds_path = setting.times_only and not (self.plan.has_lookup or spec.groups)
-        self._computes_all_steps = (
-            self._barriers is not None and not by_events and (world.path is None or finds_path)
-        )
-        """True if all steps after the formation are computed together, so that ranks park once."""
+        self._computes_all_steps = strategy.computes_all_steps
         self._computed_steps: list[ComputedStep] = []
         """The steps that were computed together, if the critical path is recorded."""
         self._check_ins: CheckIns | None = None
@@ -146,18 +132,26 @@ class VectorizedInitialization(Initialization):
         """When each rank has formed the ring, if that is computed beforehand."""
         self.starts_s: Times = np.zeros(spec.nranks)
         """When each rank starts, if anything is computed beforehand."""
-        # These computations count no messages and record no spans.
-        needs_only_times = setting.times_only and cluster.trace.spans is None
         self._lookup_s: Times | None = None
         """How long each rank looks up its peers, if that is computed beforehand."""
-        if self._computes_all_steps and self.plan.has_lookup:
-            self._lookup_s = compute_lookup(cluster, job) if needs_only_times else None
-            self._computes_all_steps = self._lookup_s is not None
-        if self._computes_all_steps and needs_only_times:
-            if (skew := spec.start_skew) is not None:
-                self.starts_s[:] = [start_delay_s(skew, r, spec.seed) for r in range(spec.nranks)]
-            if world.path is None:  # the computation records no causes
-                self._startup_ends_s = self._compute_startup(job)
+        if strategy.computes_all_steps:
+            self._compute_ahead(strategy, job)
+
+    def _compute_ahead(self, strategy: Strategy, job: Job) -> None:
+        """Compute those parts that the strategy allows before any rank starts."""
+        spec = self._spec
+        if self.plan.has_lookup:
+            self._lookup_s = compute_lookup(self._cluster, job)
+            if self._lookup_s is None:  # the ranks have to run this step, and so all others
+                self._computes_all_steps = False
+                return
+        if not (strategy.computes_startup or strategy.computes_formation):
+            return
+        if (skew := spec.start_skew) is not None:
+            self.starts_s[:] = [start_delay_s(skew, r, spec.seed) for r in range(spec.nranks)]
+        if strategy.computes_startup:
+            self._startup_ends_s = self._compute_startup(job)
+        if strategy.computes_formation:
             self.formed_s = self._compute_formation(job)
 
     def _make_tables(self) -> None:
@@ -167,7 +161,7 @@ class VectorizedInitialization(Initialization):
         spec, n = self._spec, self._spec.nranks
         for index, gather in enumerate(self.plan.gathers):
             size = gather.record_bytes
-            if self._is_vectorized[gather.phase]:
+            if gather.phase in self._vectorized_phases:
                 table = RecordTable(n, size, bytearray())  # no block is sent, or verified
             else:
                 table = RecordTable.derived(n, size, spec.seed, index, range(n), reach=(n, n))
@@ -202,16 +196,14 @@ class VectorizedInitialization(Initialization):
             return
         end_s = float(self._startup_ends_s[rank.slot])
         self._cluster.networks[rank.slot].cpu.free_at = end_s  # its CPU takes no work before then
-        await until(self._cluster.loop, end_s)
+        await sleep_until(self._cluster.loop, end_s)
 
     def _compute_startup(self, job: Job) -> Times | None:
         """Return when each rank has finished the store requests of the framework's start-up, and
         add their spans to the trace. Return None if they must be simulated event by event.
         """
         cluster, startup = self._cluster, self.plan.front
-        # A store that also serves the ring formation has other requests to handle meanwhile.
-        if startup is None or startup.server == self.plan.formation.server:
-            return None
+        assert startup is not None
         script = startup.requests(job)
         if script is None:  # the start-up is not a fixed sequence of requests
             return None
@@ -250,8 +242,6 @@ class VectorizedInitialization(Initialization):
         times = self.starts_s if self.plan.front is None else self._startup_ends_s
         if times is None:  # the framework's start-up is simulated event by event
             return None
-        if self._spec.groups:  # they need the ring's connections and listeners
-            return None
         computed = compute_formation(self._cluster, job, times)
         if computed is None:
             return None
@@ -274,7 +264,7 @@ class VectorizedInitialization(Initialization):
         """
         listeners = self._listeners[rank.slot]
         for gather in self.plan.gathers:
-            if not self._is_vectorized[gather.phase]:
+            if gather.phase not in self._vectorized_phases:
                 table = self._gather_calls[gather.phase].table
                 for listener_name, offset in gather.addresses:
                     listener = listeners[self.plan.published.index(listener_name)]
@@ -289,7 +279,7 @@ class VectorizedInitialization(Initialization):
     def _park_until_all_formed(self, rank: Rank) -> Awaitable[None]:
         """Park a rank that has formed. When the last has, all resume in ascending order."""
         parked, now = self._parked_at(ALL_FORMED, self._spec.nranks), self._cluster.loop.time()
-        nap = parked.add(rank.slot, now)
+        sleeper = parked.add(rank.slot, now)
         if parked.is_complete():
             # If the critical path is recorded, that of every rank continues from the last one's.
             if (path := self._cluster.world.path) is not None:
@@ -298,14 +288,14 @@ class VectorizedInitialization(Initialization):
                 for network in self._cluster.networks:
                     path.woken(network.number, cause, network.cpu.done_s(now))
             for slot in sorted(self._parked.pop(ALL_FORMED).waiting):
-                self._cluster.loop.at(now, Nap.end, parked.waiting[slot])
-        return wait_readable(nap)
+                self._cluster.loop.at(now, Sleeper.end, parked.waiting[slot])
+        return wait_readable(sleeper)
 
     def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Return an awaitable of one AllGather of one rank."""
         if call.gather.phase in self._coroutine_starts:
             self._coroutine_starts[call.gather.phase][rank.slot] = self._since_start_s()
-        if self._is_vectorized[call.gather.phase]:
+        if call.gather.phase in self._vectorized_phases:
             if call.began_s is None:  # this is the first rank to come
                 call.began_s = self._since_start_s()
             return self._park_at_gather(call.gather.phase, rank.slot, call.gather)
@@ -360,11 +350,11 @@ class VectorizedInitialization(Initialization):
         all ranks).
         """
         parked = self._parked_at(key, expected=len(members) or self._spec.nranks)
-        nap = parked.add(position, self._cluster.loop.time())
+        sleeper = parked.add(position, self._cluster.loop.time())
         if parked.is_complete():
             del self._parked[key]
             self._resume_after_gather(gather, parked, members)
-        return wait_readable(nap)
+        return wait_readable(sleeper)
 
     def _parked_at(self, key: str, expected: int) -> "_ParkedRanks":
         """Return the ranks that are parked under `key`, where `expected` ranks will come."""
@@ -386,14 +376,14 @@ class VectorizedInitialization(Initialization):
         if path is not None:
             now = cluster.loop.time()
             last_path = path.close(last.number, now, busy_s=last.cpu.done_s(now))
-        for position, nap in parked.waiting.items():
+        for position, sleeper in parked.waiting.items():
             network, end_s = networks[position], float(ends_s[position])
             network.cpu.free_at = end_s
             network.cpu.busy_s += cpu_s
             if path is not None:
                 extended = path.goes_on(last_path, last.number, ends=((end_s, "steps"),))
                 path.woken(network.number, cause=extended, busy_s=network.cpu.busy_s)
-            cluster.loop.at(end_s, Nap.end, nap)  # wakes the rank
+            cluster.loop.at(end_s, Sleeper.end, sleeper)  # wakes the rank
 
     def _compute_rounds(
         self, gather: Gather, starts: Times, members: Sequence[int] = ()
@@ -447,19 +437,19 @@ class VectorizedInitialization(Initialization):
         if rank.trace.moved is not None:
             rank.trace.moved(rank)
         parked, now = self._parked_at(BOOTSTRAP, self._spec.nranks), self._cluster.loop.time()
-        nap = parked.add(rank.slot, now)
+        sleeper = parked.add(rank.slot, now)
         if parked.is_complete():
             del self._parked[BOOTSTRAP]
             # Compute them in an event of its own. Right now a rank is being resumed, and the small
             # world in which a barrier is simulated resumes ranks, too.
             self._cluster.loop.at(now, VectorizedInitialization._resume_after_steps, self, parked)
-        return wait_readable(nap)
+        return wait_readable(sleeper)
 
     def _resume_after_steps(self, parked: "_ParkedRanks") -> None:
         """Compute all steps of the parked ranks, and schedule each to resume when it is done."""
         if (ends_s := self.compute_steps(parked.starts)) is not None:
             for slot, end_s in enumerate(ends_s.tolist()):
-                self._cluster.loop.at(end_s, Nap.end, parked.waiting[slot])
+                self._cluster.loop.at(end_s, Sleeper.end, parked.waiting[slot])
 
     def compute_steps(self, formed_s: Times) -> Times | None:
         """Compute everything after the formation, for ranks that have formed at `formed_s`, and
@@ -564,13 +554,13 @@ class _ParkedRanks:
     def __init__(self, n: int) -> None:
         """Begin without a rank; `n` is the number of ranks to expect."""
         self.starts = np.zeros(n)
-        self.waiting: dict[int, Nap] = {}
+        self.waiting: dict[int, Sleeper] = {}
 
-    def add(self, position: int, now: float) -> Nap:
+    def add(self, position: int, now: float) -> Sleeper:
         """Park a rank, and return the awaitable on which it sleeps."""
         self.starts[position] = now
-        nap = self.waiting[position] = Nap()
-        return nap
+        sleeper = self.waiting[position] = Sleeper()
+        return sleeper
 
     def is_complete(self) -> bool:
         """Return whether all ranks have come."""
@@ -597,16 +587,3 @@ def _divide_at_last_start(trace: Trace, phase: str, starts: Times) -> None:
     waited_s = np.minimum(starts.max() - starts, whole_s)
     np.frombuffer(trace.wall[trace.phase(phase + WAIT_FOR_LAST)])[:] = waited_s
     np.frombuffer(trace.wall[trace.phase(phase + AFTER_LAST)])[:] = whole_s - waited_s
-
-
-def is_vectorized(spec: Spec, setting: Setting, gather: Gather) -> bool:
-    """Return whether this AllGather is large enough to be computed in rounds, instead of being
-    simulated event by event. That assumes that every rank has a CPU of its own.
-    """
-    n = spec.nranks
-    if setting.sharing:  # it lists ranks that share a CPU
-        return False
-    if gather.has_peers(n):
-        return is_worth_computing(spec, setting, gather)
-    delivered_blocks = n * gather.rounds(n, spec.steps)
-    return delivered_blocks > setting.vectorize_above

@@ -15,8 +15,8 @@ from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.vitals import Vitals
 from emucoll.harness.runtime.ranks.progress import StageTimeLeft, formed_share, share_with_groups
 from emucoll.harness.runtime.ranks.state import count_checked_in, count_phases, slowest_ranks
-from emucoll.harness.runtime.simulation.plan import is_vectorized
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.simulation.strategy import is_vectorized
 from emucoll.harness.runtime.state_machine import Stage
 from emucoll.programs.program import PROGRAM
 

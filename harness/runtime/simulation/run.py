@@ -22,9 +22,9 @@ from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes
 from emucoll.harness.runtime.result.assemble import EngineMeasurements
 from emucoll.harness.runtime.result.finish import finish_run
 from emucoll.harness.runtime.simulation.limits import name_retry_settings
-from emucoll.harness.runtime.simulation.plan import is_vectorized
 from emucoll.harness.runtime.simulation.progress import SimulatedProgress
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.simulation.strategy import is_vectorized
 from emucoll.harness.runtime.state_machine import LimitReached
 from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.spec.calibrated import with_calibrated_phases

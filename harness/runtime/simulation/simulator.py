@@ -55,10 +55,10 @@ from emucoll.net.waits import DirectTask
 from emucoll.programs.ports import SimulatedPorts
 from emucoll.programs.process import Stopped
 from emucoll.rank import Job, Rank
-from emucoll.sim.naps import until
 from emucoll.sim.network import VirtualNetwork
 from emucoll.sim.path import Path
 from emucoll.sim.rounds import Times
+from emucoll.sim.sleep import sleep_until
 from emucoll.trace import IDLE
 
 MAX_STUCK_KEYS = 8
@@ -172,7 +172,7 @@ class VirtualRun(SimulatedCluster):
         self._cleanup.callback(self._program.close)
 
     def _occupy_cpu(self, rank: Rank, seconds: float) -> Awaitable[None]:
-        return until(self.loop, self.networks[rank.slot].cpu.spend(self.loop.time(), seconds))
+        return sleep_until(self.loop, self.networks[rank.slot].cpu.spend(self.loop.time(), seconds))
 
     def _start_ranks(self, initialization: VectorizedInitialization) -> asyncio.Future[Any]:
         """Start a task for each rank, and return a future that is done when all have finished.
@@ -193,10 +193,10 @@ class VirtualRun(SimulatedCluster):
         """Advance the clock through an initialization that is computed without running any rank.
         `formed_s` has when each rank has formed the ring.
         """
-        await until(self.loop, float(formed_s.max()))
+        await sleep_until(self.loop, float(formed_s.max()))
         self.note_formed(self.spec.nranks)
         if (ends_s := initialization.compute_steps(formed_s)) is not None:
-            await until(self.loop, float(ends_s.max()))
+            await sleep_until(self.loop, float(ends_s.max()))
             np.frombuffer(self.totals)[:] = ends_s - initialization.starts_s
             self.done, self.last_done = self.spec.nranks, last_rank(ends_s)
 

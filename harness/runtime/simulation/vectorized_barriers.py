@@ -21,9 +21,9 @@ from emucoll.p2p import PointToPoint, barrier
 from emucoll.rank import Job, Rank
 from emucoll.sim.cost import Costs
 from emucoll.sim.loop import VirtualLoop
-from emucoll.sim.naps import Nap
 from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
 from emucoll.sim.rounds import Times
+from emucoll.sim.sleep import Sleeper
 from emucoll.trace import Trace
 
 _ROUNDING_DIGITS = 12
@@ -66,7 +66,7 @@ class _WaitingRank(NamedTuple):
 
     rank: int
     network: VirtualNetwork
-    nap: Nap
+    sleeper: Sleeper
     reached_s: float
 
 
@@ -90,9 +90,9 @@ class VectorizedBarriers:
         """Return an awaitable that ends when `rank` has passed the barrier. It is simulated when
         the last of `members` has reached it.
         """
-        nap = Nap()  # the rank sleeps on it until `Nap.end` is called
+        sleeper = Sleeper()  # the rank sleeps on it until `Sleeper.end` is called
         waiting = self._waiting.setdefault(members, [])
-        waiting.append(_WaitingRank(rank.rank, network, nap, self._loop.time()))
+        waiting.append(_WaitingRank(rank.rank, network, sleeper, self._loop.time()))
         if len(waiting) == len(members):
             del self._waiting[members]
             # Simulate it in an event of its own. Right now a rank is being resumed, and the small
@@ -100,7 +100,7 @@ class VectorizedBarriers:
             self._loop.at(
                 self._loop.time(), VectorizedBarriers._resume_after_barrier, self, sorted(waiting)
             )
-        return wait_readable(nap)
+        return wait_readable(sleeper)
 
     def _resume_after_barrier(self, waiting: list[_WaitingRank]) -> None:
         """Simulate the barrier of these ranks, and let each go on when it has passed."""
@@ -119,7 +119,7 @@ class VectorizedBarriers:
             if path is not None:
                 extended = path.goes_on(last_path, last.number, ends=((finish, "barrier"),))
                 path.woken(waiter.network.number, cause=extended, busy_s=waiter.network.cpu.busy_s)
-            self._loop.at(finish, Nap.end, waiter.nap)
+            self._loop.at(finish, Sleeper.end, waiter.sleeper)
 
     def compute(
         self, networks: Sequence[VirtualNetwork], starts: Sequence[float], free_s: Sequence[float]

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from emucoll.block_mismatch import BlockMismatch
 from emucoll.collectives import ALLGATHERS
 from emucoll.collectives.bruck import BRUCK
 from emucoll.collectives.driver import Collective, run
@@ -22,7 +23,6 @@ from emucoll.collectives.schedule import NEXT, PREV, Schedule
 from emucoll.collectives.table import WrongBlocks
 from emucoll.errors import ConnectionClosed
 from emucoll.net.base import Buffer
-from emucoll.wrong import Wrong
 from tests.unit.collectives.pipes import Pipe, PipePeers, full_table, gather, make_ranks
 
 BOTH = pytest.mark.parametrize("schedule", [RING, RING_PIPELINED], ids=lambda ring: ring.name)
@@ -124,7 +124,7 @@ def test_a_wrong_size_counts_as_one_and_stays(step: int, record_bytes: int) -> N
     wrong = gathered(RING, pipes, record_bytes)
     announced = record_bytes ^ 0x55
     text = f"size {announced} announced instead of {record_bytes}"
-    assert (wrong.count, wrong.named) == (1, [Wrong(2, (1 - step) % 5, text, 1, step)])
+    assert (wrong.count, wrong.named) == (1, [BlockMismatch(2, (1 - step) % 5, text, 1, step)])
 
 
 def test_some_wrong_blocks_are_named_and_all_counted() -> None:

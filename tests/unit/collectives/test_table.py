@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from emucoll.block_mismatch import BlockMismatch
 from emucoll.collectives.table import RecordTable, WrongBlocks, derived_records
-from emucoll.wrong import Wrong
 
 
 def records(n: int, record_bytes: int, seed: int = 5, call: int = 0) -> list[bytes]:
@@ -135,6 +135,6 @@ def test_matches_and_differences_are_those_of_a_naive_comparison(data: st.DataOb
 def test_wrong_blocks_are_counted_all_and_named_some() -> None:
     wrong = WrongBlocks()
     for rank in range(100):
-        wrong.add(Wrong(rank, 1, "differs", rank - 1, 0))
+        wrong.add(BlockMismatch(rank, 1, "differs", rank - 1, 0))
     assert wrong.count == 100
     assert [named.rank for named in wrong.named] == list(range(WrongBlocks.NAMED))

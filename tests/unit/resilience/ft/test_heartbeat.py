@@ -4,8 +4,8 @@ import asyncio
 import socket
 import threading
 
+from emucoll.faulttolerance.message_reader import MessageReader
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.talk import MessageReader
 from emucoll.harness.resilience.ft.heartbeat import HeartbeatThread
 from emucoll.net.tcp import TcpNetwork
 from emucoll.wire.address import Address

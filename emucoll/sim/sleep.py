@@ -1,4 +1,6 @@
-"""Waits for virtual time alone, without a Future and without a turn of the loop at their end."""
+"""Sleeping in virtual time. Unlike `asyncio.sleep`, it needs no Future, and it resumes the
+coroutine without a further turn of the event loop.
+"""
 
 from collections.abc import Awaitable
 
@@ -6,7 +8,7 @@ from emucoll.net.waits import Pollable, wait_readable
 from emucoll.sim.loop import VirtualLoop
 
 
-class Nap(Pollable):
+class Sleeper(Pollable):
     """What a sleeping coroutine waits for."""
 
     __slots__ = ()
@@ -20,10 +22,10 @@ class Nap(Pollable):
             self.reader.step()
 
 
-def until(loop: VirtualLoop, when: float) -> Awaitable[None]:
+def sleep_until(loop: VirtualLoop, when: float) -> Awaitable[None]:
     """Suspend until `when`, or not at all if that has passed. The result must be awaited at
     once.
     """
-    nap = Nap()
-    loop.at(when, Nap.end, nap)
-    return wait_readable(nap)
+    sleeper = Sleeper()
+    loop.at(when, Sleeper.end, sleeper)
+    return wait_readable(sleeper)

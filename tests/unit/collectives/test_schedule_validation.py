@@ -7,7 +7,7 @@ import pytest
 from emucoll.collectives import ALLGATHERS
 from emucoll.collectives.rings import RING, RING_BIDIR_HEADERLESS, Ring
 from emucoll.collectives.schedule import NEXT, Exchange, Traffic, Transfer
-from emucoll.collectives.sound import mistakes
+from emucoll.collectives.validation import mistakes
 
 
 @pytest.mark.parametrize("allgather", ALLGATHERS)

@@ -1,7 +1,7 @@
-"""The ranks of one replica, as their manager sees them. They act in turns: first every rank says
-something, then every rank is told something.
+"""The ranks of one replica, as their manager sees them. They act in turns: first every rank sends
+a message, then every rank gets a reply.
 
-A replica is all of its ranks. If one is lost, or says what it was not asked for, the whole replica
+A replica needs all of its ranks. If one is lost, or sends a message out of turn, the whole replica
 ends. This module must not know what a step is.
 """
 
@@ -14,7 +14,7 @@ from emucoll.net.base import Channel
 from emucoll.wire.address import ADDRESS_BYTES, unpack_address
 from emucoll.wire.replicas import Joining, Ready, Table, Vote
 
-Said = TypeVar("Said", Ready, Vote)
+Message = TypeVar("Message", Ready, Vote)
 
 
 class ReplicaRanks:
@@ -36,9 +36,9 @@ class ReplicaRanks:
         """The number of ranks that have not sent the awaited message."""
         self._awaited: type[Ready | Vote] | None = Ready
         """The kind of message that all ranks are to send; None: they are to send nothing."""
-        self._first_said_s = 0.0
+        self._first_received_s = 0.0
         """When the first rank sent it."""
-        self._all_said: asyncio.Future[None] | None = None
+        self._all_received: asyncio.Future[None] | None = None
         self._loss: EmucollError | None = None
 
     def join(self, joining: Joining, channel: Channel) -> None:
@@ -63,7 +63,7 @@ class ReplicaRanks:
         if type(message) is not self._awaited or self._messages[position] is not None:
             raise RemoteProtocolError(f"it sent a {type(message).__name__} out of turn")
         if self._missing == len(self._messages):
-            self._first_said_s = self._now()
+            self._first_received_s = self._now()
         self._messages[position] = message
         self._missing -= 1
         if not self._missing:
@@ -77,26 +77,26 @@ class ReplicaRanks:
             self._on_loss()
 
     def _wake_manager(self) -> None:
-        if self._all_said is not None and not self._all_said.done():
-            self._all_said.set_result(None)
+        if self._all_received is not None and not self._all_received.done():
+            self._all_received.set_result(None)
 
     def raise_if_lost(self) -> None:
         """Raise ConnectionClosed if a rank was lost."""
         if self._loss is not None:
             raise self._loss
 
-    async def receive_all(self, kind: type[Said]) -> tuple[list[Said], float]:
+    async def receive_all(self, kind: type[Message]) -> tuple[list[Message], float]:
         """Wait until every rank has sent a message of this kind. Return the messages by position,
         and when the first one came.
         """
-        assert kind is self._awaited, "ranks say what they were asked for"
+        assert kind is self._awaited, "ranks send what they were asked for"
         if self._missing and self._loss is None:
-            self._all_said = asyncio.get_running_loop().create_future()
-            await self._all_said
+            self._all_received = asyncio.get_running_loop().create_future()
+            await self._all_received
         self.raise_if_lost()
-        said = cast("list[Said]", self._messages)
-        self._messages, self._missing, self._awaited = [None] * len(said), len(said), None
-        return said, self._first_said_s
+        messages = cast("list[Message]", self._messages)
+        self._messages, self._missing, self._awaited = [None] * len(messages), len(messages), None
+        return messages, self._first_received_s
 
     def send_all(self, messages: Iterable[bytes], then: type[Ready | Vote] | None) -> None:
         """Send each rank its message, by position. `then` is the kind of message that the ranks are

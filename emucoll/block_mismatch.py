@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 
-class Wrong(NamedTuple):
+class BlockMismatch(NamedTuple):
     """A block that a rank received with wrong content or a wrong size."""
 
     rank: int

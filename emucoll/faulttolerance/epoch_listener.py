@@ -8,7 +8,7 @@ turned away at once, since it would wait in vain for a rank that has left.
 import asyncio
 
 from emucoll.errors import ConnectionClosed, EmucollError
-from emucoll.faulttolerance.talk import close_on_timeout
+from emucoll.faulttolerance.message_reader import close_on_timeout
 from emucoll.net.base import Address, Channel, Listener, begin_drive
 from emucoll.net.waits import DirectTask
 from emucoll.trace import Strangers
@@ -43,7 +43,7 @@ class EpochListener:
         "_accepting",
         "_ended",
         "_strangers",
-        "_news",
+        "_changed",
     )
 
     def __init__(
@@ -60,7 +60,7 @@ class EpochListener:
         """The last epoch for which connections are refused."""
         self._early: list[tuple[int, Channel]] = []
         """The connections that wait, in the order in which they came, each with its epoch."""
-        self._news: asyncio.Future[None] | None = None
+        self._changed: asyncio.Future[None] | None = None
         """Done when a connection has come, or something else has changed that `accept` waits
         for.
         """
@@ -107,12 +107,12 @@ class EpochListener:
                 raise self._error
             if epoch <= self._ended:
                 raise ConnectionClosed(f"view {epoch} is over")
-            self._news = asyncio.get_running_loop().create_future()
-            await self._news
+            self._changed = asyncio.get_running_loop().create_future()
+            await self._changed
 
     def _notify(self) -> None:
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+        if self._changed is not None and not self._changed.done():
+            self._changed.set_result(None)
 
     def _start_accepting(self) -> None:
         """Begin to accept connections, unless that is under way. This also tries again after an
