@@ -1,7 +1,7 @@
 """Lookup of formations, schedules, plans and policies: by registered name, or by a dotted path
 `package.module:name` to an object of the user's own. Both kinds are treated alike afterwards.
 
-A mistake in a user's object is for the user to correct: a UsageError says what was looked for,
+A mistake in a user's object is for the user to correct: a UsageError states what was looked for,
 where, and what was found.
 """
 
@@ -181,6 +181,7 @@ def find_program(path: str) -> Program:
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
         raise UsageError(f"program {path!r}: expected package.module:function, as in mine:main")
+    # Import with the patches in place, so that what the module binds at import is emulated too.
     with emulate(path), (first_import := FirstImport(module_name)).watching():
         module = _import_module("program", path, module_name)
     function = _find_attribute("program", path, module, attribute)
@@ -290,6 +291,7 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
         with redirect_stdout(sys.stderr):  # stdout is for results
             return importlib.import_module(module_name)
     except ModuleNotFoundError as error:
+        # The user's module may exist, and itself import a module that is missing.
         if error.name is None or not module_name.startswith(error.name):
             raise _import_failed(kind, path, error) from error
         raise UsageError(

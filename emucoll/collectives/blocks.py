@@ -1,5 +1,5 @@
-"""Sets of blocks, kept as ranges: a rank that has half of 98,304 blocks needs two numbers to say
-so. This module is pure.
+"""Sets of blocks, kept as ranges: two numbers are enough to describe half of 98,304 blocks. This
+module is pure.
 """
 
 from bisect import bisect_left, bisect_right
@@ -55,6 +55,7 @@ class Blocks:
 
     def __contains__(self, block: int) -> bool:
         """Return whether the set has this block."""
+        # Starts and stops alternate, so an odd position lies within a range.
         return bisect_right(self.bounds, block) % 2 == 1
 
     def __or__(self, other: BlocksLike) -> "Blocks":
@@ -120,6 +121,7 @@ def _bounds_of(blocks: BlocksLike) -> tuple[int, ...]:
         return (blocks.start, blocks.stop) if blocks else ()
     if isinstance(blocks, int | Integral):  # numpy's integers too
         return int(blocks), int(blocks) + 1
+    # Both are iterable: a str would recurse without end, and bytes would pass for numbers.
     if isinstance(blocks, str | bytes) or not isinstance(blocks, Iterable):
         raise TypeError(
             f"blocks are {blocks!r}: expected a block's number, a range, Blocks, or a list of these"

@@ -1,6 +1,6 @@
-"""`Comm`: all that an AllGather which is written as a coroutine can see and do.
+"""`Comm`: the interface for an AllGather that is written as a coroutine.
 
-This module checks each call. What carries the messages is left to subclasses: the dry run
+This module checks each call. Subclasses deliver the messages: the dry run
 (`emucoll.collectives.dry_run`) and the network (`emucoll.collectives.comm_driver`).
 """
 
@@ -24,10 +24,10 @@ NO_BLOCKS = Blocks()
 
 
 class CommMisuse(LocalProtocolError):
-    """An AllGather has broken a rule of `Comm`. The text continues the words "rank R"."""
+    """An AllGather has broken a rule of `Comm`. The text is written to follow "rank R"."""
 
     def __init__(self, text: str, line: SourceLine) -> None:
-        """`line` is where it did so."""
+        """`line` is the source line that broke the rule."""
         super().__init__(text)
         self.text, self.line = text, line
 
@@ -144,6 +144,8 @@ class Comm:
     def _begin_call(self) -> None:
         if self._unawaited is not None:
             self._check_awaited()
+        # Frame 2 is the AllGather's own code. `send`, `recv` and `sendrecv` are plain functions,
+        # not coroutines, so that this runs even if the caller forgets to await them.
         caller = sys._getframe(2)
         self._call_site = caller.f_code, caller.f_lasti
 

@@ -64,6 +64,8 @@ class NetworkComm(Comm):
         self._unawaited = None
         if peer is not None:
             operation = Operation(True, peer, blocks)
+            # Messages have no header, so the receiver would misread a send that deviates from the
+            # script.
             if (expected := next(self._script, None)) != operation:
                 raise self._deviation(str(operation), expected)
             self._queue(peer, blocks)
@@ -85,7 +87,7 @@ class NetworkComm(Comm):
         return expected.blocks
 
     def _deviation(self, action: str, expected: Operation | None) -> CommMisuse:
-        self._rank.peer = None  # that of its last receive has nothing to do with this
+        self._rank.peer = None  # the peer of the last receive is not to blame
         return CommMisuse(
             f"{action}, where in the dry run it {expected or 'returns'}: an AllGather must do the "
             "same each time that it runs",
@@ -94,6 +96,7 @@ class NetworkComm(Comm):
 
     def _segments(self, blocks: Blocks) -> Iterator[range]:
         """Yield the positions in the table of a message's bytes, in the order of sending."""
+        # The table is sorted by descending rank, so a range begins at its highest block.
         for part in reversed(blocks.ranges):
             start = self._table.stream(part[-1])
             yield range(start, start + len(part) * self._table.record_bytes)
@@ -117,6 +120,7 @@ class NetworkComm(Comm):
         table = self._table
         for block in table.differences(at, piece):
             start = table.stream(block)
+            # A block can span several reads, but is reported only once.
             if start not in self._came_wrong:
                 self._wrong.add(
                     BlockMismatch(self.rank, block, "data differs", receive.peer, receive.step)

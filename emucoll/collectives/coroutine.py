@@ -1,6 +1,6 @@
 """An AllGather that is written as a coroutine, `async def name(comm)`, as a step of a plan.
 
-Where a `Schedule` has formulas for its rounds and traffic, this has the figures of a dry run.
+A `Schedule` has formulas for its rounds and traffic. For a coroutine, a dry run counts them.
 """
 
 import inspect
@@ -88,6 +88,7 @@ def _estimate_messages(allgather: CoroutineAllGather, n: int) -> float:
         return 0.0
     try:
         fewer, more = (len(_dry_run(allgather, size).sizes) for size in (small, 2 * small))
-    except AlgorithmError:  # the function need not be right for sizes that nobody has asked for
+    except AlgorithmError:  # the function need not be right for sizes that were not requested
         return 0.0
+    # Assume that messages grow as a power of n. Doubling the size reveals the exponent.
     return more * math.pow(n / (2 * small), math.log2(more / fewer))

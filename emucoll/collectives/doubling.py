@@ -29,8 +29,8 @@ async def hierarchical(comm: Comm) -> None:
 async def double_among(comm: Comm, members: Sequence[int], index: int) -> None:
     """Give each of `members` the blocks of all of them. This rank is `members[index]`.
 
-    Doubling needs a power of two. So the first members form as many pairs as there are members too
-    many, and the first of each pair acts for both. Neighbours are paired, so that a member's blocks
+    Doubling needs a power of two. For each member beyond that power, two of the first members form
+    a pair, in which the first acts for both. Neighbours are paired, so that a member's blocks
     remain one range.
     """
     doubling = 1 << (len(members).bit_length() - 1)
@@ -41,6 +41,7 @@ async def double_among(comm: Comm, members: Sequence[int], index: int) -> None:
         return
     if is_paired:
         partners_blocks = await comm.recv(members[index + 1])
+    # Number the members that take part from 0 without gaps, so that XOR finds each partner.
     place = index // 2 if is_paired else index - pairs
     for step in range(doubling.bit_length() - 1):
         other = place ^ (1 << step)

@@ -70,7 +70,7 @@ class Collective:
 
 
 class Place(NamedTuple):
-    """How far one lane of a rank has come: in transfers in lockstep, in bytes if cut-through."""
+    """The progress of one lane of a rank, in transfers (lockstep) or bytes (cut-through)."""
 
     sent: int = 0
     received: int = 0
@@ -116,8 +116,10 @@ def run(
     if schedule.peers(collective.n):
         assert peers is not None, "this schedule needs more lines than the ring's"
         return _run_over_peers(rank, peers, collective)
+    # A slow rank is slowed down by `Metered`, which wraps only Python's coroutines.
     if engine is not None and rank.slow == 1 and (taken := engine.take(rank, lines, collective)):
         return taken
+    # The simulated network charges extra CPU time on connections that are used both ways.
     shared = both_ways(schedule, collective.n, collective.rounds)
     for line in lines.values():
         line.both_ways = shared
@@ -176,6 +178,8 @@ async def _run_lockstep(
         for exchange in schedule.exchanges(n, step):
             if several_lanes:
                 exchange = tuple(each for each in exchange if each.lane == lane)
+            # `send` only queues, and is not awaited here: if all ranks waited for their data to
+            # leave before they received, full buffers could block the whole ring.
             for transfer in exchange:
                 if sent_before:
                     sent_before -= 1
@@ -185,6 +189,7 @@ async def _run_lockstep(
                     block = transfer.sent_block(rank, n)
                     data = fresh.get(block) or kept.get(block) or table.record(block)
                     lines[transfer.to].send(data)
+            # An exchange of sizes must not discard the blocks that the next exchange sends.
             if exchange and exchange[0].part is Part.DATA:
                 fresh = {}
             for transfer in exchange:
@@ -200,6 +205,7 @@ async def _run_lockstep(
                         collective.wrong.add(BlockMismatch(rank, block, what, peer, step))
                 elif size:
                     came = fresh[block] = await lines[transfer.source].recv(size)
+                    # The record of an external rank is not known in advance, so it is learned.
                     if not table.holds(block, came) and not table.learn(block, came):
                         kept[block] = came
                         what = _first_difference(came, table.record(block))
@@ -232,6 +238,7 @@ async def _run_cut_through(
         piece = table.piece(table.stream(rank) + sent, has - sent)
         to.send(piece, messages=(sent + len(piece)) // size - sent // size)
         sent += len(piece)
+    # The rank's own block went first, so the last block that it receives is not forwarded.
     forward = total - size
     at = table.stream((rank - 1) % n)
     last_wrong = -1
@@ -240,6 +247,7 @@ async def _run_cut_through(
         count = len(data)
         if not table.matches(at + got, data):
             for block in table.differences(at + got, data):
+                # A block can span several reads, but is reported only once.
                 if block != last_wrong:
                     step = (rank - 1 - block) % n
                     collective.wrong.add(
@@ -247,6 +255,8 @@ async def _run_cut_through(
                     )
                 last_wrong = block
         if got < forward:
+            # Count completed blocks, so that the messages do not depend on how reads cut the
+            # stream.
             blocks = min(got + count, forward) // size - got // size
             await to.send(
                 data if got + count <= forward else data[: forward - got], messages=blocks
@@ -288,7 +298,7 @@ async def _run_over_peers(rank: Rank, peers: Peers, collective: Collective) -> N
 
     async def send(transfer: Transfer, step: int, wrong_before: dict[int, bytearray]) -> None:
         to = outgoing.get(transfer.to % n) or await peers.connect(transfer.to, step)
-        to.bound = 0  # the next chunk goes when this one is in the network's hands
+        to.bound = 0  # send a chunk only once the network has taken the previous one
         await _drive(rank, _send_blocks(rank.rank, to, transfer, collective, wrong_before))
         keep_or_close(outgoing, transfer.to, to)
 

@@ -2,7 +2,7 @@
 without a network and without time, and their messages carry ranges of blocks.
 
 It yields the AllGather's script, or finds its mistake before any process is started: a block that
-is sent too early or never arrives, a deadlock, a message that nobody receives, an exception.
+is sent too early or never arrives, a deadlock, a message that is never received, an exception.
 """
 
 import gc
@@ -131,7 +131,7 @@ class DryRun:
         self.ready = deque(range(nranks))
         """The ranks that can go on."""
         self._coroutines: dict[int, Coroutine[Any, Any, object]] = {}
-        """Those of the ranks that have begun and not returned."""
+        """The coroutines of the ranks that have started and not yet returned."""
         self._warnings: list[warnings.WarningMessage] = []
 
     def run(self) -> Script:
@@ -139,10 +139,11 @@ class DryRun:
         and TooManyMessages.
         """
         was_collecting = gc.isenabled()
-        gc.disable()  # it would search all ranks' objects again and again
+        gc.disable()  # the collector would scan all ranks' objects again and again
         try:
             self.comms = [_DryComm(rank, self) for rank in range(self.nranks)]
-            # Warnings are only recorded: Python's of a forgotten `await` is turned into an error.
+            # Record warnings, so that the one about a forgotten `await` can become an error. The
+            # function's output goes to stderr, because stdout is for results.
             with (
                 warnings.catch_warnings(record=True) as self._warnings,
                 redirect_stdout(sys.stderr),
@@ -163,6 +164,7 @@ class DryRun:
     def _run_ranks(self) -> None:
         """Resume ranks until none can go on."""
         ready, order = self.ready, self.new_order
+        # A send changes the first number, a receive the second, and a switch of ranks the third.
         with interrupt_when_stuck(lambda: (self.sent, len(order), len(ready)), STUCK_S):
             while ready:
                 self._resume(ready.popleft())
@@ -174,6 +176,7 @@ class DryRun:
         """Move the new operations into the script. Raises TooManyMessages."""
         self.script.extend(self.new_messages, self.new_bounds, self.new_order)
         del self.new_messages[:], self.new_bounds[:], self.new_order[:]
+        # The limit allows two ranges for each message, and a range has two bounds.
         if self.sent > MAX_MESSAGES or len(self.script.bounds) > 4 * MAX_MESSAGES:
             raise too_many_messages(self._name, self.nranks, "more than that")
 
@@ -201,6 +204,7 @@ class DryRun:
         except _ForeignAwait as error:
             raise self._mistake(rank, str(error), self._raising_line(error)) from None
         except (Exception, SystemExit) as error:
+            # The dry run has no event loop, so this is how calls such as `asyncio.sleep` fail.
             if isinstance(error, RuntimeError) and "event loop" in str(error):
                 raise self._mistake(rank, _USES_ASYNCIO, self._raising_line(error)) from None
             self._check_warnings(rank)
@@ -220,6 +224,7 @@ class DryRun:
 
     def _check_end(self) -> None:
         """Raise AlgorithmError unless every rank has returned with all blocks and no message."""
+        # Check for a deadlock first: it also leaves blocks missing and messages unreceived.
         if self._coroutines:
             raise self._deadlock(min(self._coroutines))
         everything = Blocks(range(self.nranks))
@@ -286,7 +291,7 @@ class DryRun:
 
 
 class _ForeignAwait(BaseException):
-    """Thrown into a coroutine that awaits something else than a message, to learn its line."""
+    """Thrown into a coroutine that awaits anything but a message, to find the line of the await."""
 
 
 def too_many_messages(name: str, nranks: int, amount: str) -> TooManyMessages:

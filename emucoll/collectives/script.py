@@ -2,8 +2,8 @@
 the dry run.
 
 A receive names its sender, and messages between two ranks keep their order, so the script is the
-same however fast ranks and network are. It tells the harness whom a rank connects to, and a
-receiver which blocks come next, so that messages need no header. This module is pure.
+same however fast ranks and network are. The harness uses it to find each rank's peers. A receiver
+uses it to know which blocks arrive next, so messages need no header. This module is pure.
 """
 
 import struct
@@ -25,10 +25,10 @@ class Operation(NamedTuple):
     peer: int
     blocks: Blocks
     step: int = 0
-    """Of a receive, the number of messages in the longest chain that leads to this one."""
+    """For a receive, the number of messages in the longest chain that leads to this one."""
 
     def __str__(self) -> str:
-        """Return words that continue "the rank"."""
+        """Return a description that is written to follow "the rank"."""
         if self.is_send:
             return f"sends {self.blocks} to rank {self.peer}"
         return f"receives from rank {self.peer}"
@@ -100,6 +100,7 @@ class Script:
     def pack(self, ranks: range) -> list[bytes]:
         """Return the operations of each of `ranks`, for `unpack_operations`."""
         order = np.asarray(self.order)
+        # Exactly one of m and ~m is not negative, and that one is the message's number.
         messages = np.maximum(order, ~order)
         owners = np.where(
             order >= 0, np.asarray(self.senders)[messages], np.asarray(self.receivers)[messages]

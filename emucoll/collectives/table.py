@@ -2,9 +2,9 @@
 verified.
 
 A record is derived from (seed, call, rank), so that any process can compute any rank's. One table
-per process has the expected record of every rank, or only of those that the rounds to be run can
-bring. All ranks of the process compare what they receive with this table, so that memory grows with
-n, not with n squared. This module is pure: it uses no clock and no socket.
+per process has the expected record of every rank, or only the records that can arrive in the rounds
+that are run. All ranks of the process compare what they receive with this table, so that memory
+grows with n, not with n squared. This module is pure: it uses no clock and no socket.
 
 The table is sorted by descending rank. That is the order in which a ring delivers blocks, so that
 consecutive blocks are one slice.
@@ -71,7 +71,7 @@ class WrongBlocks:
 
 
 class Rows(Protocol):
-    """The memory of a table: a bytearray, or what has these of its methods."""
+    """The memory of a table: a bytearray, or another buffer with the same `startswith`."""
 
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
@@ -147,6 +147,7 @@ class RecordTable:
     def holds(self, block: int, data: Buffer) -> bool:
         """Return whether `data` is the record of rank `block`."""
         start = ((self.first - block) % self.n) * self.record_bytes
+        # `startswith` compares in place, whereas a slice of the table would be a copy.
         return len(data) == self.record_bytes and self.memory.startswith(data, start)
 
     def learn(self, block: int, data: Buffer) -> bool:

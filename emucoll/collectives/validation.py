@@ -26,6 +26,7 @@ def mistakes(schedule: Schedule, n: int, record_bytes: int) -> Iterator[str]:
     if rounds > MOST_CHECKED or n == 1:
         return
     lines = (NEXT, PREV, *schedule.peers(n))
+    # Lanes do not wait for each other, so a lane may send only what it has received itself.
     held = [{0} for _ in range(max(1, schedule.lanes))]
     blocks = messages = sent_bytes = 0
     for step in range(rounds):
@@ -45,7 +46,7 @@ def mistakes(schedule: Schedule, n: int, record_bytes: int) -> Iterator[str]:
                 )
                 return
         for exchange in exchanges:
-            came: list[tuple[int, int]] = []
+            received: list[tuple[int, int]] = []
             for transfer in exchange:
                 for mistake in _transfer_mistakes(transfer, n, lines, len(held)):
                     yield f"step {step}: {mistake}"
@@ -62,9 +63,10 @@ def mistakes(schedule: Schedule, n: int, record_bytes: int) -> Iterator[str]:
                             "rank has not received before"
                         )
                         return
-                    came.append((lane, (transfer.receives + i) % n))
+                    received.append((lane, (transfer.receives + i) % n))
                 blocks += transfer.blocks
-            for lane, block in came:
+            # The transfers of an exchange run concurrently, so none can send what another receives.
+            for lane, block in received:
                 held[lane].add(block)
     everything = set().union(*held)
     if len(everything) < n:
@@ -74,8 +76,8 @@ def mistakes(schedule: Schedule, n: int, record_bytes: int) -> Iterator[str]:
             f"them rank + {first}'s"
         )
     expected = Traffic(messages, sent_bytes, blocks)
-    if (said := schedule.traffic(n, rounds, record_bytes)) != expected:
-        yield f"traffic({n}, {rounds}, {record_bytes}) is {said!r}: its exchanges say {expected}"
+    if (stated := schedule.traffic(n, rounds, record_bytes)) != expected:
+        yield f"traffic({n}, {rounds}, {record_bytes}) is {stated!r}: its exchanges say {expected}"
     if (reach := schedule.reach(n, rounds)) and min(n, 1 + sum(reach)) < n:
         yield f"reach({n}, {rounds}) is {reach!r}, but all {n} blocks arrive"
 

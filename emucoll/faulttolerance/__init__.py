@@ -1,3 +1,1 @@
-"""Fault-tolerant training: replicas of ranks that come and go, while the other replicas train
-on.
-"""
+"""Fault-tolerant training: replicas leave and join while the others keep training."""

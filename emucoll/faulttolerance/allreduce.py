@@ -31,16 +31,17 @@ async def reduce_in_ring(
     """Return the sum of all members' numbers. `to` leads to the next member, `source` from the one
     before. Raises ConnectionClosed when one of them is lost.
 
-    What a member sends in one turn is the result of the turn before, which is still at hand. A part
-    whose sum is complete is passed on as the bytes that came.
+    In each turn, a member sends the result of the previous turn. A part whose sum is complete is
+    forwarded as it was received.
     """
     parts = chunk_slices(len(numbers), members)
     passed_on = numbers[parts[index]].tobytes()
     for turn in range(1, members):
         to.send(passed_on)
         part = parts[(index - turn) % members]
-        came = await source.recv(_ELEMENT_BYTES * (part.stop - part.start))
-        passed_on = (numbers[part] + np.frombuffer(came, dtype=np.uint64)).tobytes()
+        received = await source.recv(_ELEMENT_BYTES * (part.stop - part.start))
+        passed_on = (numbers[part] + np.frombuffer(received, dtype=np.uint64)).tobytes()
+    # The part that was summed last has passed through all members, so its sum is complete.
     summed = {(index + 1) % members: passed_on}
     for turn in range(members - 1):
         to.send(passed_on)

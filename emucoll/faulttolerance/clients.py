@@ -1,7 +1,7 @@
 """The connections of a server, each of which is served by a coroutine that the network steps,
 without a Task.
 
-The coordinator and every manager are such servers. This module must not know what clients say.
+The coordinator and every manager are such servers. This module must not know the clients' protocol.
 """
 
 from collections.abc import Callable, Coroutine
@@ -50,6 +50,7 @@ class Clients:
                 raise self._fault from None
             raise
         finally:
+            # Iterate over a copy: closing a client removes it from `_served`.
             for client in list(self._served.values()):
                 client.close()
 
@@ -64,6 +65,8 @@ class Clients:
         """End the server with an error that it can't recover from: a bug of emucoll, or an error in
         a policy that the user wrote.
         """
+        # Clients run outside of the Task of `serve`. Closing the listener wakes that Task, which
+        # then raises the error.
         self._fault = self._fault or error
         if self._listener is not None:
             self._listener.close()

@@ -3,8 +3,8 @@ view, and issues views as its policy decides.
 
 A replica has two connections here: one for its heartbeats, which must not wait for busy ranks, and
 one on which its manager asks for views. A manager that closes its connection has given up. While a
-manager waits, the coordinator tells it now and then that it is still alive. This module must not
-know which network it runs on.
+manager waits, the coordinator sends it keepalive messages. This module must not know which network
+it runs on.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ TICK_S = 0.1
 default).
 """
 KEEPALIVE_INTERVAL_S = 1.0
-"""Seconds after which a waiting manager is told again that the coordinator is alive."""
+"""Seconds between two keepalive messages to a waiting manager."""
 _KEEPALIVE = pack(Beat())
 
 
@@ -36,7 +36,7 @@ class _WaitingManager:
 
     channel: Channel
     heard_s: float
-    """When it asked, or was last told that the coordinator is alive."""
+    """When it asked for the view, or was last sent a keepalive message."""
 
 
 class Coordinator:
@@ -54,9 +54,9 @@ class Coordinator:
     ) -> None:
         """Make a coordinator that decides with `views`. `on_view` is called with each view when it
         is issued. With `fresh_ids` a replica that returns gets another id than before, as in
-        torchft, so that it seems to be another replica. A peer that has not said hello is dropped
-        after `handshake_s`. `on_state_lost` is called when no replica has the job's state any more;
-        without it, replicas start from a checkpoint and the job goes on from there.
+        torchft, so that it seems to be another replica. A peer that has not sent its hello is
+        dropped after `handshake_s`. `on_state_lost` is called when no replica has the job's state
+        any more; without it, replicas start from a checkpoint and the job goes on from there.
         """
         self._clock = clock
         self._views = views
@@ -105,6 +105,8 @@ class Coordinator:
             replica = self._id_of(hello)
             while True:
                 message = await reader.receive(Beat, Asking)
+                # Checked for every message, since a replica can restart while its old process is
+                # still connected.
                 if hello.incarnation < self._newest[hello.replica]:
                     raise RemoteProtocolError(f"replica {hello.replica} has been started again")
                 if isinstance(message, Beat):
@@ -112,10 +114,12 @@ class Coordinator:
                 else:
                     self._on_view_request(replica, hello.incarnation, message, channel)
         except EmucollError as error:
+            # A known replica that merely closes its connection has not been turned away.
             if not replica or not isinstance(error, ConnectionClosed):
                 self.dropped.append(str(error))
         finally:
             waiting = self._waiting.get(replica)
+            # A replica's other connections have the same id, and must not cancel its request.
             if waiting is not None and waiting.channel is channel:
                 del self._waiting[replica]
                 self._views.cancel_request(replica)
@@ -182,6 +186,7 @@ class Coordinator:
                 view = self._views.decide(now)
             else:
                 self._on_state_lost(view)
+        # `StateLost` is a str too, so it also ends here.
         if isinstance(view, str):
             self.why_none = view
             return
@@ -190,7 +195,7 @@ class Coordinator:
         self._on_view(now, issued)
         answer = pack(issued)
         for member in view.members:
-            # A member may have gone since, or may not wait at all: torchft's rules name such, too.
+            # torchft's rules can include members that have gone or no longer wait.
             if member.replica in self._waiting:
                 _send(self._waiting.pop(member.replica).channel, answer)
 

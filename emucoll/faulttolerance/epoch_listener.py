@@ -1,8 +1,8 @@
-"""A listener for connections that belong to certain views, in whatever order they come.
+"""A listener for connections that belong to certain views, in whatever order they arrive.
 
-A peer that connects sends the view's epoch, added to a magic number of the job. A peer that comes
-for a later view than this rank has heard of waits. A peer that comes for a view that is over is
-turned away at once, since it would wait in vain for a rank that has left.
+A peer that connects sends the view's epoch, added to a magic number of the job. A connection for a
+view that this rank does not know yet is queued. A connection for a view that is over is closed at
+once, since the peer would wait in vain for a rank that has left.
 """
 
 import asyncio
@@ -59,14 +59,12 @@ class EpochListener:
         self._ended = 0
         """The last epoch for which connections are refused."""
         self._early: list[tuple[int, Channel]] = []
-        """The connections that wait, in the order in which they came, each with its epoch."""
+        """The connections that wait, in order of arrival, each with its epoch."""
         self._changed: asyncio.Future[None] | None = None
-        """Done when a connection has come, or something else has changed that `accept` waits
-        for.
-        """
+        """Wakes `accept` when a connection arrives, a view ends, or accepting fails."""
         self._accepting: DirectTask | None = None
         self._error: BaseException | None = None
-        """Why no connection can come any more."""
+        """The error that has stopped the listener from accepting."""
 
     @property
     def address(self) -> Address:
@@ -81,8 +79,9 @@ class EpochListener:
         self._close_stale()
 
     def end(self, epoch: int) -> None:
-        """Refuse connections for the view `epoch`, both those that wait and those still to come."""
+        """Refuse connections for the view `epoch`, both queued and future ones."""
         self._ended = epoch
+        # Even a rank that never called `accept` must accept connections in order to close them.
         self._start_accepting()
         self._close_stale()
 
@@ -135,14 +134,15 @@ class EpochListener:
         self._notify()
 
     async def _read_hello(self, channel: Channel) -> None:
-        """Read a peer's hello, and sort the connection by the view that it names. Several peers are
-        greeted at the same time.
+        """Read a peer's hello, and sort the connection by the view that it names. The hellos of
+        several peers are read concurrently.
         """
         try:
             with close_on_timeout(self._handshake_s, channel):
                 hello = await channel.recv(HELLO_BYTES)
             epoch = int.from_bytes(hello[:_MAGIC_BYTES], "little") - self._magic & _MASK
             is_ours = epoch <= _LAST_EPOCH
+            # For a foreign hello, expect the job's own magic, so that `check_hello` rejects it.
             expected = self._magic + epoch * is_ours & _MASK
             check_hello(hello, expected, SocketType.BOOTSTRAP)
         except EmucollError as error:

@@ -57,8 +57,8 @@ async def run_heartbeats(
     every_s: float,
     sent: Callable[[], object] = lambda: None,
 ) -> None:
-    """Tell the coordinator that the replica is alive, until cancelled. Run this where the replica's
-    busy ranks can't delay it. `sent` is called after each heartbeat.
+    """Send the replica's heartbeats to the coordinator, until cancelled. Run this where the
+    replica's busy ranks can't delay it. `sent` is called after each heartbeat.
     """
     while True:
         leader = make_coordinator_client(network, replica)
@@ -87,7 +87,7 @@ class BuiltinClient:
         return channel
 
     async def next_view(self, asking: Asking) -> Issued:
-        """See Leader."""
+        """See CoordinatorClient."""
         if self._reader is None:
             await self._connect()
         reader = self._reader
@@ -105,7 +105,7 @@ class BuiltinClient:
     async def send_heartbeats(
         self, clock: Clock, every_s: float, sent: Callable[[], object]
     ) -> None:
-        """See Leader."""
+        """See CoordinatorClient."""
         alive, channel = pack(Beat()), await self._connect()
         while True:
             await channel.send(alive)
@@ -113,7 +113,7 @@ class BuiltinClient:
             await clock.sleep(every_s)
 
     def disconnect(self) -> None:
-        """See Leader."""
+        """See CoordinatorClient."""
         if self._reader is not None:
             reader, self._reader = self._reader, None
             reader.channel.close()

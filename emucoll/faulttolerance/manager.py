@@ -1,5 +1,5 @@
 """The manager of a replica. Before each step it waits until all of the replica's ranks are ready,
-asks the coordinator for a view, and tells each rank its part. The replica commits the step only if
+asks the coordinator for a view, and sends each rank its part. The replica commits the step only if
 all its ranks vote for it.
 
 This module must not know which network it runs on.
@@ -162,8 +162,11 @@ class Manager:
                 plans = await self._make_plans(issued)
                 break
             except EmucollError as error:  # a member has died since the view was issued
+                # Other replicas may already be connecting to this one's ranks, which must turn them
+                # away.
                 skip = pack(Skip(issued.epoch))
                 self._ranks.send_all([skip] * self._replica.ranks, then=None)
+                # Reporting a failure makes the coordinator give the next view a new epoch.
                 self._failures += 1
                 began_s = asked_s = self._clock.now()
                 self._on_attempt(replace(attempt, voted_s=began_s, why=str(error)))
@@ -201,6 +204,7 @@ class Manager:
     async def _ask_until_answered(self, step: int) -> Issued:
         """Ask for the next view, and ask again whenever the coordinator goes or falls silent."""
         while True:
+            # Losing a rank also closes the coordinator's connection, which must not be retried.
             self._ranks.raise_if_lost()
             try:
                 return await self._request_view(step)
@@ -222,8 +226,8 @@ class Manager:
     # -- what a view means for each rank
 
     async def _make_plans(self, issued: Issued) -> list[Plan]:
-        """Return each rank's part in the view. Raises an EmucollError when a member does not tell
-        where its ranks listen.
+        """Return each rank's part in the view. Raises an EmucollError when a member does not report
+        its ranks' addresses.
         """
         members = issued.members
         replicas = tuple(member.replica for member in members)
@@ -232,6 +236,8 @@ class Manager:
         me = keys.index(self._replica.key)
         contribute = self._contributors(issued, step)
         self._tables = {key: table for key, table in self._tables.items() if key in keys}
+        # Fetch only the addresses that this replica connects to: those of the next member in the
+        # ring, and of the members from which it takes state.
         rings = (await self._address_table(members[(me + 1) % len(members)])).ring
         sources = _state_sources(issued, step)
         states = {}
@@ -312,6 +318,7 @@ def _state_sources(issued: Issued, step: int) -> list[dict[int, int]]:
         Member(str(placed.replica), placed.step, placed.incarnation) for placed in issued.members
     )
     view = View(issued.epoch, members)
+    # All ranks begin with the same state, so none has to be copied before the first step.
     return [healing_sources(view, position, at_first_step=False) for position in range(givers)]
 
 

@@ -36,7 +36,7 @@ class MessageReader:
 
     async def receive(self, *kinds: type[Any]) -> Any:
         """Return the next message, which must be of one of these kinds. Raises RemoteProtocolError
-        when it is of another kind, and ConnectionClosed when no more comes.
+        when it is of another kind, and ConnectionClosed when the peer has closed the connection.
         """
         while (message := self._incoming.take()) is None:
             data = await self.channel.recv_some(READ_BYTES)

@@ -2,9 +2,9 @@
 for gradients, and connections on which a state is handed over.
 
 A rank that finds a neighbour gone, or gives up itself, closes all its connections of this view. The
-rank before it in the ring notices that at once, since nothing else ever comes from that side, and
-does the same. So all ranks learn of it within moments, whatever they wait for. A view's ring is
-formed only once.
+rank before it in the ring notices that at once, since it never receives anything else on that
+connection, and does the same. So all ranks learn of it within moments, whatever they wait for. A
+view's ring is formed only once.
 
 This module must not know which network it runs on, nor what the numbers mean.
 """
@@ -47,18 +47,18 @@ class Peers:
 
     def __init__(self, rank: Rank, magic: bytes, limit_s: float, handshake_s: float) -> None:
         """Listen for the neighbours of `rank`. `magic` is the job's. A wait for a neighbour fails
-        after `limit_s`; a peer that has not said hello is dropped after `handshake_s`.
+        after `limit_s`; a peer that has not sent its hello is dropped after `handshake_s`.
         """
         self._rank = rank
         self._magic = magic
         self._limit_s = limit_s
         self._ring_magic, self._state_magic = magic_of(magic, b"ring"), magic_of(magic, b"state")
-        network, strangers = rank.network, rank.trace.dropped
+        network, drop_reasons = rank.network, rank.trace.dropped
         self._ring_listener = EpochListener(
-            network.listen(), self._ring_magic, strangers, handshake_s
+            network.listen(), self._ring_magic, drop_reasons, handshake_s
         )
         self._state_listener = EpochListener(
-            network.listen(), self._state_magic, strangers, handshake_s
+            network.listen(), self._state_magic, drop_reasons, handshake_s
         )
         self._epoch = 0
         self._replicas: tuple[int, ...] = ()
@@ -117,8 +117,8 @@ class Peers:
                 channel.close()
 
     async def _form_ring(self, plan: Plan) -> None:
-        """Dial the next rank, watch that connection in the background, and accept the one
-        before.
+        """Connect to the next rank, watch that connection in the background, and accept the
+        connection of the previous rank.
         """
         self._next = await self._connect(plan.next, self._ring_magic)
         begin_drive(self._leave_when_lost(self._next), _report_bug)
@@ -132,6 +132,7 @@ class Peers:
             await after.recv(1)
         except EmucollError:
             pass
+        # If this rank closed the connection itself, it may already be in a later view.
         if after is self._next:
             self.leave()
 
@@ -148,7 +149,7 @@ class Peers:
                 channel.close()
 
     async def send_state(self, state: bytes, receivers: int) -> None:
-        """Hand the state to as many ranks as `receivers` says, one after another."""
+        """Send the state to `receivers` ranks, one after another."""
         for _ in range(receivers):
             with self._rank.span("heal"):
                 channel = await self._with_timeout(self._state_listener.accept(self._epoch))
@@ -180,6 +181,7 @@ class Peers:
         epoch = self._epoch
         channel = await self._rank.network.connect(unpack_address(address), self._limit_s)
         try:
+            # `leave` may have run during the connect, when it could not close this channel yet.
             if self._is_lost:
                 raise ConnectionClosed(f"view {epoch} was lost meanwhile")
             await channel.send(hello_for(magic, epoch))

@@ -21,7 +21,7 @@ class Replica:
     deadline_s: float
     """Seconds after which a wait for another process fails."""
     handshake_s: float = 10.0
-    """Seconds that a new peer has to say hello."""
+    """Seconds that a new peer has to send its hello."""
     lighthouse: bool = False
     """True if the coordinator is torchft's lighthouse."""
     epoch: int = 0

@@ -87,7 +87,7 @@ class ReplicaRanks:
 
     async def receive_all(self, kind: type[Message]) -> tuple[list[Message], float]:
         """Wait until every rank has sent a message of this kind. Return the messages by position,
-        and when the first one came.
+        and the time at which the first one arrived.
         """
         assert kind is self._awaited, "ranks send what they were asked for"
         if self._missing and self._loss is None:

@@ -104,6 +104,7 @@ class QuorumState:
         limits, asks = self._limits, self._asks.values()
         if not asks:
             return None
+        # An empty view with epoch 0 is only `BEGINNING`, and was never issued.
         if self.last is not None and self.last.epoch and not self.last.members:
             return self._decided_s + TORCHFT_TICK_S
         starts = {s for ask in asks for s in (ask.since_s, ask.again_s) if s is not None}

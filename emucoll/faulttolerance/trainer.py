@@ -43,7 +43,7 @@ class Training:
     collective_s: float
     """Seconds after which a wait for a rank of another replica fails."""
     handshake_s: float = 10.0
-    """Seconds that a new peer has to say hello."""
+    """Seconds that a new peer has to send its hello."""
     heal_s: float = 0.0
     """Seconds that it takes to hand over a state of real size, in addition to the few numbers
     here.
@@ -88,13 +88,15 @@ class Trainer:
             await leader.send(pack(self._peers.join_message()))
             await self._train(MessageReader(leader))
         except BaseException:
-            leader.close()  # tells the manager that a rank is lost
+            leader.close()  # this is how the manager detects a lost rank
             raise
 
     async def _train(self, leader: MessageReader) -> None:
-        """Do step after step as the manager `leader` says, until all are done."""
+        """Run the steps as directed by the manager `leader`, until all are done."""
         rank, training = self._rank, self._training
         while True:
+            # Ready is sent before the computation, so that the manager gets the view meanwhile.
+            # After the last step, it carries the digest of the final state.
             await leader.channel.send(pack(Ready(self._step, digest(self.state))))
             if self._step == training.steps:
                 return
@@ -124,6 +126,7 @@ class Trainer:
             new_state = apply_gradients(state, await self._reduce(plan))
         except EmucollError:
             self._peers.leave()
+        # After a failure, the stages that were not reached get a duration of zero.
         times += [now()] * (4 - len(times))
         took = [after - before for before, after in pairwise(times)]
         return Vote(plan.step, plan.epoch, new_state is not None, *took), new_state
@@ -133,10 +136,10 @@ class Trainer:
         behind.
         """
         if plan.source is not None:
-            came = await self._peers.fetch_state(plan.source, self.state.nbytes)
+            received = await self._peers.fetch_state(plan.source, self.state.nbytes)
             if self._training.heal_s:
                 await self._rank.clock.sleep(self._training.heal_s)
-            return np.frombuffer(came, dtype=np.uint64)
+            return np.frombuffer(received, dtype=np.uint64)
         if plan.step != self._step:
             raise RemoteProtocolError(f"step {plan.step} was asked for after {self._step} steps")
         if plan.receivers:
@@ -164,4 +167,5 @@ class Trainer:
         every = gradients(training.seed, plan.replicas, position, plan.step, training.elements)
         if not all(plan.contribute):
             every[[not counts for counts in plan.contribute]] = 0
+        # Without the copy, the row would keep the whole array alive.
         return every[plan.index].copy(), np.add.reduce(every, axis=0)

@@ -140,6 +140,7 @@ def torchft(situation: Situation, limits: Limits) -> View | str:
         previous = {member.replica for member in last.members}
         if any(member.shrink_only for member in candidates):
             candidates = tuple(member for member in candidates if member.replica in previous)
+        # torchft's fast path skips all checks below, which is how a view can be too small.
         if previous <= asking.keys():
             return _torchft_view(candidates, last)
     if len(asking) < limits.required:
@@ -173,7 +174,7 @@ def strict(situation: Situation, limits: Limits) -> View | str:
     """Decide such that the job keeps a single state, in whatever order things happen.
 
     - Epochs only increase. A coordinator that was restarted goes on from the epochs that members
-      tell.
+      report.
     - A view has a new epoch if its members or their incarnations differ from the last view's, or if
       a step failed, and only then.
     - A view has `required` members or more, and each of them lives and waits for the answer.
@@ -204,13 +205,14 @@ def strict(situation: Situation, limits: Limits) -> View | str:
     if before:
         carriers = {r for r, member in waiting.items() if before.get(r) == member.incarnation}
     else:
+        # Without a last view, the replicas that know the latest epoch have the latest state.
         newest = max(member.epoch for member in waiting.values())
         carriers = {r for r, member in waiting.items() if member.epoch == newest}
     reason = _reason_to_wait(situation, limits, before, waiting.keys(), carriers)
     if reason:
         return reason
-    # If a newcomer that wants no newcomers counted, it would keep itself and all others out for
-    # ever.
+    # `shrink_only` counts only for members of the last view. Otherwise a newcomer could keep itself
+    # and all other newcomers out for ever.
     known = {r: member for r, member in waiting.items() if before and r in before}
     if any(member.shrink_only for member in known.values()):
         waiting = known
@@ -238,14 +240,16 @@ def _reason_to_wait(
     None if the coordinator does not know them.
     """
     now_s = situation.now_s
-    # Every living replica is heard of within one heartbeat timeout. Only a coordinator that was
-    # restarted has to wait for that: it may not have heard of all members of the last view yet.
+    # Every living replica sends a heartbeat within one heartbeat timeout. Only a restarted
+    # coordinator has to wait that long, since it may still lack heartbeats from members of the last
+    # view.
     first_s = min(situation.asks[replica].since_s for replica in waiting)
-    has_heard = before is not None and before.keys() <= situation.heard_s.keys()
-    if not has_heard and now_s < first_s + limits.heartbeat_timeout_s:
+    has_all_heartbeats = before is not None and before.keys() <= situation.heard_s.keys()
+    if not has_all_heartbeats and now_s < first_s + limits.heartbeat_timeout_s:
         return "waiting for heartbeats: the coordinator has just started"
 
     late = _live_replicas(situation, limits) - waiting
+    # A late newcomer never holds up a running job.
     if before:
         late &= before.keys()
     if late and (before is None or not carriers):
@@ -324,7 +328,7 @@ def healing_sources(view: View, position: int, at_first_step: bool = True) -> di
 
 
 def _live_replicas(situation: Situation, limits: Limits) -> set[str]:
-    """Return the replicas that were heard of within the heartbeat timeout."""
+    """Return the replicas whose last heartbeat is within the heartbeat timeout."""
     return {
         replica
         for replica, heard_s in situation.heard_s.items()

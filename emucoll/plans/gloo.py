@@ -2,8 +2,8 @@
 in the store, reads the addresses of all members, and connects to each of them (the full mesh).
 
 Source: the gloo of PyTorch 2.13 with its default settings, `createAndConnectAllPairs` in
-transport/tcp/context.cc. Emulated ranks run all of this, and the clients of a projection its
-requests.
+transport/tcp/context.cc. Emulated ranks run all of this. The clients of a projection make only its
+store requests.
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ _HEAD = Struct(f"<Q{len(_HOST_NAME)}sQ128sq")
 """
 _ADDRESS_LENGTH = 136
 _PAIR_ID = Struct("<q")
-"""A value ends with one for each member, who sends it as the first bytes of its connection."""
+"""A value ends with one id for each member. A member begins its connection with its id."""
 
 
 def value_bytes(size: int) -> int:
@@ -80,7 +80,7 @@ async def connect_full_mesh(
 async def _accept_member(
     rank: Rank, listener: Listener, job: Job, channels: dict[int, Channel], size: int
 ) -> None:
-    """Accept a connection and enter it in `channels`, or drop it if it is no new member's."""
+    """Accept a connection and enter it in `channels`, or drop it unless a new member opened it."""
     channel = await listener.accept()
     try:
         (member,) = _PAIR_ID.unpack(await within(job.handshake_s, channel.recv(_PAIR_ID.size)))

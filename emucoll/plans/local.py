@@ -326,8 +326,8 @@ NODE_NUMBERING = LocalWork(
 
 
 def _split_sort(colors: Any, ranks: Any, rank: int) -> int:
-    """Sort the ranks of this rank's color by key. Returns 1 if the rank is not at the place that
-    its key says.
+    """Sort the ranks of this rank's color by key. Returns 1 if the rank is not at the position that
+    its key specifies.
     """
     color, count = colors[rank, 0], 0
     if color < 0:

@@ -12,27 +12,29 @@ from emucoll.plans.steps import HostGather, MeasuredWork
 
 
 class Measured(NamedTuple):
-    """What a release was seen to do, beyond what its source says."""
+    """The properties of a release that were measured, and not read from its source."""
 
     topology_bytes: int
     """The size of a record in the AllGather within a host."""
     table_entry_s: float
-    """The CPU under the timer `connections`, for each channel and rank."""
+    """The CPU time under the timer `connections`, for each channel and rank."""
     channels_by_host_size: tuple[int, ...]
     """The channels on several hosts of 1, 2, 3 … ranks. The last holds for larger hosts, too."""
 
     def channels(self, hosts: HostMap) -> int:
         """Return the number of channels on these hosts.
 
-        Of unequal hosts the smallest decides, as in NCCL. Unlike there, a last host that the ranks
-        only happen not to fill does not count, so that times grow smoothly with their number.
+        If hosts differ in size, the smallest decides, as in NCCL. Unlike in NCCL, a last host that
+        is only partly filled counts as full, so that times grow smoothly with the number of ranks.
         """
         if hosts.count == 1:
             return 32 if hosts.most == 1 else 24
         return self.channels_by_host_size[: hosts.fewest_places][-1]
 
     def topology_exchange(self) -> HostGather:
-        """Return the step in which the ranks of a host exchange what each has found of it."""
+        """Return the step in which the ranks of a host exchange the topology that each has
+        detected.
+        """
         return HostGather("topo.exchange", self.topology_bytes)
 
     def channel_tables(self) -> MeasuredWork:

@@ -56,8 +56,8 @@ def _steps_after_bootstrap(
     shared_processes: bool = True,
 ) -> tuple[Step, ...]:
     """Return the steps of initTransportsRank, in order. `peer_info` and `topology` are record sizes
-    in bytes. `duplicates` and `shared_processes` say which of the two loops over pairs of ranks the
-    release has.
+    in bytes. `duplicates` and `shared_processes` select which of the two loops over pairs of ranks
+    the release has.
     """
     ring_check = RING_CHECK_BITMAP if bitmap else RING_CHECK_NESTED
     steps: list[Step] = [Gather("allgathers.peer_info", schedule, peer_info)]
@@ -83,9 +83,11 @@ _NCCL_2_22_3 = Plan(
     text="NCCL 2.22.3: a root that collects, 1 ms × rank of stagger, five AllGathers",
     formation=NcclRoot222(),
     listeners=(_PROXY,),
+    # In 2.22, the ring's listener also accepts point-to-point connections.
     p2p=RING,
     channels=NCCL_2_22_3.channels,
     steps=(
+        # 2.23 merged these three AllGathers into one (see `_ring_info`).
         Gather("bootstrap.ring", _UNIDIRECTIONAL, 28, (Published(RING, 0),)),
         Gather("bootstrap.proxy", _UNIDIRECTIONAL, 28, (Published(_PROXY, 0),)),
         Gather("bootstrap.uds", _UNIDIRECTIONAL, 8),
@@ -165,6 +167,7 @@ def _plan_since_2_31(version: str, text: str, records: tuple[int, int, int]) -> 
         measured=NCCL_2_29_7,
         duplicates=True,
     )
+    # NCCL gathers the map right after the ring check, still under the timer `allgathers`.
     *steps, tables, barrier = plan.steps
     rank_map = Gather("allgathers.rank_map", _BIDIRECTIONAL, 4, needs_nvls=True)
     return replace(plan, steps=(*steps, rank_map, tables, barrier))
@@ -178,6 +181,7 @@ _NCCLX = replace(
     formation=TcpStoreRing(),
     steps=(
         *_NCCL_2_30_7.steps,
+        # CTran gathers its topology, the NVLink fabric and the address of its RDMA listener.
         Gather("rest.ctran_264", _BIDIRECTIONAL, 264),
         Gather("rest.ctran_36", _BIDIRECTIONAL, 36),
         Gather("rest.ctran_128", _BIDIRECTIONAL, 128),
@@ -308,6 +312,7 @@ def with_several_roots(plan: Plan) -> Plan:
     formation = plan.formation
     if isinstance(formation, NcclMultiRoot):
         return plan
+    # Not `isinstance`: replacing a subclass by `NcclMultiRoot` would lose its behaviour.
     if type(formation) is not NcclRoot:
         has = "has no root" if formation.server != "root" else "knows one root alone"
         raise UsageError(f"plan {plan.name}{MULTIROOT}: {plan.name} {has}; leave {MULTIROOT} out")

@@ -94,10 +94,12 @@ class Calls(NamedTuple):
 
 
 async def _wait_for_all(store: Store, key: bytes, count: int) -> None:
-    """Return once `count` ranks have come. The last one says so here; in PyTorch every rank does
-    whose second ADD finds all there, which would make counts depend on chance.
+    """Return once `count` ranks have arrived. Here only the last rank sets the final key. In
+    PyTorch, every rank whose second ADD sees the full count sets it, which would make the number of
+    requests depend on timing.
     """
     is_last = await store.add(key, 1) == count
+    # The result is not needed, but PyTorch sends this request, so the store must serve it.
     await store.add(key, 0)
     if is_last:
         await store.set(key + b":last_worker", b"1")

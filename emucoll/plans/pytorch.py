@@ -115,7 +115,7 @@ class PyTorchStart:
     async def fetch_ids(
         self, store: Store, keys: tuple[bytes, ...], is_owner: bool
     ) -> bytes | None:
-        """Return the unique ids from the store; None for a rank that need not ask."""
+        """Return the unique ids from the store, or None for the owner of the only root."""
         if len(keys) > 1:
             return await store.multi_get(keys, UNIQUE_ID_BYTES)
         return None if is_owner else await store.get(keys[0], UNIQUE_ID_BYTES)
@@ -136,6 +136,7 @@ class PyTorchStart:
             (
                 Request("pytorch.store", greeting, NONCE_BYTES),
                 Request("pytorch.init", len(add_request(COUNT_KEY, 1)), NUMBER_BYTES),
+                # PyTorch's `multi_get` is two requests: a WAIT for all keys, then MULTI_GET.
                 Request("pytorch.unique_ids", len(wait_request(keys)), 1),
                 Request(
                     "pytorch.unique_ids",
@@ -190,4 +191,4 @@ PYTORCH_PLANS = (
     _plan("pytorch-2.15", "2.15", "2.30.7", Nccl2Start()),
     _plan("pytorch-2.16", "2.16 without TLS", "2.32.3", Nccl2Start()),
 )
-"""Those that are named after a release have the NCCL that its wheels bring."""
+"""A plan that is named after a release uses the NCCL that ships with that release's wheels."""

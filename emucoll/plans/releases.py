@@ -92,6 +92,7 @@ def substitution_text(name: str) -> str | None:
     """Return a sentence that says which plan stands for the release `name`; None if it has one."""
     asked = name.removesuffix(MULTIROOT).removesuffix(_PACKAGE_SUFFIX)
     taken = registered_name(asked)
+    # The added dots make only whole components match, so that 2.2 is no prefix of 2.22.
     if taken is None or f"{asked}.".startswith(f"{taken}."):
         return None
     if taken.startswith(f"{asked}."):

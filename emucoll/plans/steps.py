@@ -72,7 +72,7 @@ class Gather:
 
     @property
     def formulas(self) -> Schedule:
-        """The schedule of an AllGather that is known to be no coroutine."""
+        """The schedule of an AllGather that is known not to be a coroutine."""
         assert not isinstance(self.schedule, CoroutineAllGather)
         return self.schedule
 
@@ -118,7 +118,7 @@ class Local:
     phase: str
     work: LocalWork
     extent: Extent | None = None
-    """That of the process group which runs the loop; None: that of all ranks."""
+    """The extent of the process group that runs the loop, or None if all ranks run it."""
 
 
 @dataclass(frozen=True)
@@ -146,7 +146,7 @@ class HostGather:
     record_bytes: int
 
     def seconds(self, extent: Extent, costs: Costs) -> float:
-        """Return the time that it takes at these costs, once all ranks of a host have come."""
+        """Return the time that it takes at these costs, once all ranks of a host have arrived."""
         rounds = extent.host_map.most - 1
         if not rounds:
             return 0.0
@@ -343,6 +343,7 @@ class Plan:
             return True
         below, above = gather.knows(n, steps)
         whole = gather.rounds(n, steps) == gather.schedule.rounds(n)
+        # A rank may be the first or the last of its host, so it needs that reach on both sides.
         return whole or min(below, above) >= others
 
 
@@ -399,6 +400,7 @@ def one_allgather(formation: Formation, schedule: AnyAllGather, record_bytes: in
         record_bytes,
         own_address if record_bytes == ADDRESS_BYTES else (),
     )
+    # `--steps` must not cut this AllGather short, because a peer can be at any distance.
     before: Step = Gather(
         "bootstrap.addresses", RING_PIPELINED, ADDRESS_BYTES, own_address, limited=False
     )

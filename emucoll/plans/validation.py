@@ -1,5 +1,5 @@
-"""A check that the parts of a plan fit together: that its ranks can run it, and that its phases can
-be told apart.
+"""A check that the parts of a plan fit together: that its ranks can run it, and that its phases
+have distinct names.
 """
 
 import re

@@ -62,6 +62,8 @@ def ephemeral_port(process: EmulatedProcess) -> int:
     taken: int = next(process.own(ephemeral_port, itertools.count))
     step = taken * process.shared.job.nranks
     count = _PORTS_END - _FIRST_PORT
+    # `step // count` shifts the sequence by one each time that it wraps around. Otherwise a rank
+    # would cycle through only a few ports if `nranks` and `count` had a large common factor.
     offset = _FIRST_EPHEMERAL_PORT - _FIRST_PORT + process.rank.rank + step + step // count
     return _FIRST_PORT + offset % count
 
@@ -116,5 +118,6 @@ def bind_error(code: int, host: int, port: int) -> OSError:
 
 def find_server(process: EmulatedProcess, endpoint: Endpoint) -> Binding | None:
     """Return the server that a rank reaches at an endpoint."""
+    # As on a real host, 127.0.0.1 first reaches a server of the same host that is bound to 0.0.0.0.
     own = _wildcard_server(process, endpoint.port) if endpoint.host == LOOPBACK else None
     return own or port_table(process).find(endpoint)

@@ -32,7 +32,7 @@ class CallSite:
     is_background: bool = False
     """Whether the calls are made by other threads than a rank's main one."""
     retries: int = 0
-    """Calls that came too early or lost a race, so that their number depends on timing: a
+    """Calls that were made too early or lost a race, so that their number depends on timing: a
     `compare_set` that did not write, a `check` that failed, a timeout, a refused connection.
     """
 
@@ -58,6 +58,7 @@ class CallLog:
             frame = _caller_that_names(operation, frame) or frame
         if frame is None:
             code, line = users_line()
+            # The line is negated so that it cannot collide with an instruction's offset below.
             key = id(code), -line, operation
         else:  # the number of a line takes longer to compute than that of an instruction
             key = id(frame.f_code), frame.f_lasti, operation

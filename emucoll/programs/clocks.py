@@ -48,7 +48,7 @@ def _sleep(process: EmulatedProcess, seconds: float) -> None:
 
 
 async def _sleep_at_least(clock: Clock, seconds: float) -> None:
-    """Sleep, and go on sleeping if a timer that is rounded to milliseconds has come early."""
+    """Sleep, and sleep again if a timer that is rounded to milliseconds has fired early."""
     end_s = clock.now() + seconds
     await clock.sleep(seconds)
     while clock.now() < end_s:
@@ -56,7 +56,7 @@ async def _sleep_at_least(clock: Clock, seconds: float) -> None:
 
 
 def _virtual_now_s(process: EmulatedProcess) -> float:
-    """Return the virtual time. If CPU time passes as time, that of the present turn has, too."""
+    """Return the virtual time. If CPU time is charged, this includes that of the current turn."""
     return process.rank.clock.now() + process.shared.ahead_s()
 
 
@@ -88,6 +88,7 @@ def _patch_datetime(patches: Patches) -> None:
     The class is changed itself, although it is written in C. With another class in its place, dates
     could not be pickled, and torchrun's rendezvous pickles them.
     """
+    # `vars` returns a read-only proxy. Its only referent is the class's real dictionary.
     (methods,) = gc.get_referents(vars(datetime.datetime))
     real_now, real_utcnow = methods["now"], methods["utcnow"]
 
@@ -104,6 +105,7 @@ def _patch_datetime(patches: Patches) -> None:
 
     def install(**replacements: object) -> None:
         methods.update(replacements)
+        # CPython caches the lookup of a type's attributes, and must be made to drop that cache.
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime.datetime))
 
     install(now=classmethod(now), utcnow=classmethod(utcnow))

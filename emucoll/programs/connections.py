@@ -56,6 +56,7 @@ async def connect(loop: RankLoop, target: Endpoint, site: CallSite) -> tuple[Str
     def hand_over(outcome: Stream | int) -> None:
         if not connected.done():
             connected.set_result(outcome)
+        # The caller was cancelled meanwhile, so nothing else would close this connection.
         elif not isinstance(outcome, int):
             outcome.close()
 
@@ -72,7 +73,7 @@ async def connect(loop: RankLoop, target: Endpoint, site: CallSite) -> tuple[Str
     try:
         outcome = await connected
     except asyncio.CancelledError:
-        if not connected.cancelled():  # the connection has come in the same iteration
+        if not connected.cancelled():  # the attempt finished in the same iteration
             hand_over(connected.result())
         raise
     finally:
@@ -93,6 +94,7 @@ async def _connect_once(
     rank, server = process.rank, find_server(process, target)
     counters: Counters = cast(Any, rank.network).counters
     address = None if server is None else server.address
+    # Count a retry now and undo that on success, so that a cancellation needs no handler.
     site.retries += 1
     rank.trace.retries += 1
     if address is None and not process.shared.is_virtual:
@@ -149,9 +151,10 @@ class ServerSocket(Socket):
             _fail_for_lack(self._loop, error)
             return
         table = port_table(process)
+        # `bind` claimed the port before the listener had an address, so the entry is replaced.
         table.release(endpoint)
         binding = Binding(process.rank.rank, self._host == ANY, self._listener.address)
-        if not table.claim(endpoint, binding):  # a rank of another worker has come in between
+        if not table.claim(endpoint, binding):  # another worker's rank has just claimed it
             self._endpoint = None
             self.end(closes=True)
             raise bind_error(errno.EADDRINUSE, self._host, endpoint.port)
@@ -195,7 +198,7 @@ class ServerSocket(Socket):
         self._listener = None
 
     def _note_overflow(self) -> None:
-        """Note whether the kernel has found the accept queue full. A simulation knows by itself."""
+        """Record an overflow of the kernel's accept queue. A simulation tracks that itself."""
         if isinstance(self._listener, TcpListener):
             backlog, dropped = self._listener.overflow()
             if dropped:

@@ -67,7 +67,7 @@ def patch_asyncio(patches: Patches) -> None:
             Redirect(_real_sleep, _sleep),
         ]
     )
-    # `asyncio.run` asks this whether a loop is running, and must not see the worker's.
+    # `asyncio.run` calls this to check for a running loop, and must not see the worker's.
     patches.set(asyncio.events, "_get_running_loop", _running_loop)
     for name in _READS:
         patches.method(asyncio.StreamReader, name, partial(_call_stream, "read"))
@@ -101,7 +101,7 @@ def _all_tasks(_process: EmulatedProcess, loop: Any = None) -> set["asyncio.Task
 
 
 def _sleep(process: EmulatedProcess, delay: float, result: object = None) -> Any:
-    # emucoll's own coroutines sleep, too, and asyncio's sleep for no time.
+    # Count neither the sleeps of emucoll's own coroutines nor asyncio's internal `sleep(0)`.
     if delay <= 0 or not isinstance(_running_loop(), RankLoop):
         return _real_sleep(delay, result)
     return _count(process, "sleep", _real_sleep, delay, result)

@@ -1,4 +1,4 @@
-"""What tells a process who and where it is: variables, host name, signals, exit and output."""
+"""Gives each rank its own environment variables, host name, signals, exit and output."""
 
 import os
 import platform
@@ -43,7 +43,9 @@ _VARIABLES_AT_FIRST_IMPORT = {
     "MASTER_ADDR": f"{_HOST_PREFIX}00000",
     "MASTER_PORT": str(MASTER_PORT),
 }
-"""Those of a job of one rank. The module that reads them is only inspected, and never run."""
+"""The variables of a job with one rank. The module that reads them is only inspected, and never
+run.
+"""
 
 
 def _ranks_on_host(process: EmulatedProcess) -> range:
@@ -102,7 +104,7 @@ class _RankEnvironment(os._Environ[str]):
         if process is None:
             super().__setitem__(key, value)
             return
-        self.encodekey(key), self.encodevalue(value)  # these raise for what is no str
+        self.encodekey(key), self.encodevalue(value)  # these raise TypeError for anything but str
         process.environment = {**(process.environment or {}), key: value}
 
     def __delitem__(self, key: str) -> None:
@@ -157,8 +159,8 @@ class _RankOutput:
 
 
 def divert_stdout(patches: Patches) -> None:
-    """Lead descriptor 1 to stderr. In a simulation it is that of the result, and subprocesses and C
-    code would write into that.
+    """Redirect descriptor 1 to stderr. A simulation prints its result there, and the output of
+    subprocesses and C code would otherwise be mixed into it.
     """
 
     def flush() -> None:
@@ -168,6 +170,7 @@ def divert_stdout(patches: Patches) -> None:
     with suppress(OSError):  # there is no stdout, or no stderr
         flush()
         stdout = os.dup(1)
+        # Callbacks run in reverse order: flush, restore descriptor 1, then close the copy.
         patches.callback(os.close, stdout)
         os.dup2(2, 1)
         patches.callback(os.dup2, stdout, 1)
@@ -188,6 +191,7 @@ def patch_environment(patches: Patches) -> None:
     """Give each rank its own variables, host name and output, and keep it from changing or ending
     the process that it shares with others.
     """
+    # Changing the object's class also reaches modules that have done `from os import environ`.
     patches.callback(setattr, os.environ, "__class__", type(os.environ))
     os.environ.__class__ = _RankEnvironment
     for name in ("stdout", "stderr"):
@@ -205,6 +209,7 @@ class _HostName(Redirect):
     """A function that returns the host's name, which a module may ask for at import."""
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        # Called for its side effect: a module that asks at import is copied for each rank.
         is_asked_at_import()
         return super().__call__(*arguments, **keywords)
 
@@ -254,6 +259,7 @@ def _process_redirects() -> list[Redirect]:
     real_kill = os.kill
 
     def kill(_process: EmulatedProcess, pid: int, number: int) -> None:
+        # Signal 0 only tests whether the process exists, so it is harmless.
         if pid == os.getpid() and number:
             refuse("os.kill of a rank's own process", f"{_SHARED}; use sys.exit")()
         real_kill(pid, number)
@@ -270,6 +276,7 @@ def _process_redirects() -> list[Redirect]:
 
 def _wait_for_subprocess(_process: object, original: Any, *arguments: Any, **keywords: Any) -> Any:
     """Wait by the real clock, by which the subprocess runs."""
+    # In an empty context no rank is current, so the patched clocks and sleeps are the real ones.
     return Context().run(original, *arguments, **keywords)
 
 

@@ -19,7 +19,7 @@ from emucoll.programs.program import PROGRAM
 T = TypeVar("T")
 
 MIN_CHARGED_S = 20e-6
-"""CPU time is collected until there is this much, since letting it pass costs an event."""
+"""CPU time is collected until there is this much, since charging it costs an event."""
 MAX_KILLS = 100
 """How often a thread is interrupted at the end. Each `finally` that blocks takes one more."""
 _survivors: list[greenlet] = []
@@ -50,6 +50,7 @@ class GreenThread(greenlet):
 
     def run(self, function: Callable[..., object], *arguments: object) -> object:
         """Call the thread's function."""
+        # A new greenlet starts with an empty context, and inherits nothing from its creator.
         CURRENT.set(self.process)
         return function(*arguments)
 
@@ -80,6 +81,8 @@ async def run_thread(thread: GreenThread, function: Callable[..., Any], *argumen
     uncharged_s = 0.0
     try:
         while True:
+            # Other ranks have put their own copies into `sys.modules` since this thread's last
+            # turn.
             if thread.process.modules is not None:
                 sys.modules.update(thread.process.modules)
             shared.begin_turn()
@@ -87,6 +90,7 @@ async def run_thread(thread: GreenThread, function: Callable[..., Any], *argumen
                 awaited = resume(*arguments)
             finally:
                 uncharged_s += shared.end_turn(rank)
+            # Charge the CPU time first, so that the thread's request starts after its computation.
             if shared.occupy_cpu is not None and uncharged_s > MIN_CHARGED_S:
                 try:
                     await shared.occupy_cpu(rank, uncharged_s)
@@ -98,6 +102,7 @@ async def run_thread(thread: GreenThread, function: Callable[..., Any], *argumen
                 return awaited
             try:
                 resume, arguments = thread.switch, (await awaited,)
+            # A cancellation is not passed on to the program: it ends the thread through `kill`.
             except Exception as error:
                 resume, arguments = thread.throw, (error,)
     finally:
@@ -114,6 +119,8 @@ def suspend(awaitable: Awaitable[T]) -> T:
     """Suspend the running thread until `awaitable` is done, and return its result."""
     thread = current_thread()
     assert thread is not None and thread.parent is not None
+    # asyncio keeps its running loop for each real thread, which all greenlets share. So the
+    # worker's loop must be put back for as long as this thread is suspended.
     if thread.loop is not None:
         thread.loop.swap()
     try:
@@ -150,7 +157,7 @@ def block(awaitable: Awaitable[T], site: CallSite, peer: str | None = None) -> T
         )
     rank = thread.process.rank
     began_s = rank.clock.now()
-    # The phases of a rank add up to its total time, so other threads' waits are in none.
+    # The phases of a rank add up to its total time, so other threads' waits belong to no phase.
     span = rank.span(f"{PROGRAM}.{site.operation}", peer) if thread.is_main else None
     if span is not None:
         span.__enter__()

@@ -1,4 +1,4 @@
-"""Gives each rank its own copy of a program's modules, if these ask at import who they are.
+"""Gives each rank its own copy of a program's modules, if they read its identity at import.
 
 `RANK = int(os.environ["RANK"])` at the top of a module is common, and one shared import would give
 all ranks the same value. Other programs are imported once, which saves time and memory.
@@ -41,7 +41,7 @@ class FirstImport:
             _first_import = None
 
     def note_question(self) -> bool:
-        """Note who is asking, and return True unless that is a library such as PyTorch."""
+        """Record the calling package and return True, unless it is a library such as PyTorch."""
         frame = innermost_users_frame()
         if frame is None:
             return False
@@ -80,7 +80,7 @@ def _root_of(package: str) -> str:
 
 
 def is_asked_at_import() -> bool:
-    """Return whether the program's own code is asking who it is during its first import."""
+    """Return whether the program's own code is reading a rank's identity at first import."""
     return _first_import is not None and _first_import.note_question()
 
 

@@ -81,6 +81,7 @@ class NetworkLoop(RankLoop):
         _check_arguments("create_server", host, port, keywords)
         names = host if isinstance(host, Sequence) and not isinstance(host, str) else [host or ""]
         hosts = dict.fromkeys(resolve_host(self.process, name) for name in names)
+        # Other ranks can see the port once it is bound, so charge this rank's CPU time first.
         self.catch_up()
         sockets: list[Any] = []
         try:

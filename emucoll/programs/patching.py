@@ -81,18 +81,21 @@ class Patches(ExitStack):
         self.rebind(postponed)
 
     def rebind(self, redirects: Iterable[Redirect]) -> None:
-        """Put each redirect in its original's place in every module, also where that has said
-        `from time import sleep`. Modules that are imported meanwhile are restored, too.
+        """Put each redirect in its original's place in every module, including modules that have
+        done `from time import sleep`. Modules that are imported meanwhile are restored, too.
         """
         if self._postponed is not None:
             self._postponed += redirects
             return
         redirects = list(redirects)
+        # Globals are matched by `id`, because they may be unhashable or define their own `==`.
         _rebind({id(redirect.__wrapped__): redirect for redirect in redirects})
         self.callback(_rebind, {id(redirect): redirect.__wrapped__ for redirect in redirects})
 
     def set(self, owner: object, name: str, value: object) -> None:
         """Replace one attribute of a module or a class."""
+        # Not `getattr`: an inherited attribute is restored by deleting the override, and a
+        # descriptor such as `staticmethod` must be put back as it was.
         previous = vars(owner).get(name, _ABSENT)
         setattr(owner, name, value)
         if previous is _ABSENT:
@@ -125,7 +128,7 @@ def patchable_modules() -> Iterator[ModuleType]:
 
 
 def namespace(module: ModuleType) -> dict[str, Any]:
-    """Return a module's globals, without waking a module that is loaded on first use."""
+    """Return a module's globals, without triggering the import of a lazy module."""
     names: dict[str, Any] = object.__getattribute__(module, "__dict__")
     return names
 

@@ -1,8 +1,8 @@
-"""Leads from the addresses that a program uses to the listeners that stand for them.
+"""Maps the addresses that a program uses to the listeners behind them.
 
 No port that a program names is ever bound or contacted. Each of its servers is a listener on a port
-that the network chooses, and the run's table of ports says which. So a run meets neither another
-run nor a service of this machine.
+that the network chooses, and the run's table of ports records which one. So a run cannot collide
+with another run or with a service of this machine.
 """
 
 import os
@@ -70,13 +70,13 @@ class PortTable(Protocol):
         """Remove a server."""
 
     def greet(self, channel: Stream, greeting: Greeting, counters: Counters) -> None:
-        """Let the server know who has connected. That is no traffic of the program's, and is left
-        out of the client's `counters`.
+        """Identify the client to the server. This is not the program's traffic, so it is left out
+        of the client's `counters`.
         """
 
     async def greeting(self, channel: Stream) -> Greeting | None:
-        """Return who has made an accepted connection; None if it was no rank of this run. Raises
-        ConnectionClosed.
+        """Return the client of an accepted connection, or None if it is not a rank of this run.
+        Raises ConnectionClosed.
         """
 
 

@@ -54,7 +54,8 @@ class Shared:
     on_output: Callable[[str], None]
     """Shows a line that a rank has printed."""
     occupy_cpu: Callable[[Rank, float], Awaitable[None]] | None = None
-    """Lets the CPU seconds of a rank's own code pass as virtual time; None if they do not."""
+    """Charges the CPU seconds of a rank's own code as virtual time; None if they are not charged.
+    """
     ports: PortTable | None = None
     """Where the servers of asyncio code are; None on several hosts."""
     intra_host_delay_s: float | None = None
@@ -72,7 +73,7 @@ class Shared:
     cpu_s: dict[int, float] = field(default_factory=dict)
     """The measured CPU time of each rank's own code."""
     turns: int = 0
-    """How often a rank has begun or ended to run. While this stands still, one may be stuck."""
+    """How often a rank has started or stopped running. The watchdog uses it to detect progress."""
     turn_began_cpu_s: float = 0.0
     greetings: int = 0
     pings: int = 0

@@ -97,6 +97,7 @@ def _patch_stores(patches: Patches, distributed: ModuleType) -> None:
         if CURRENT.get() is None:
             return real_new(cls)
         store: Any = object.__new__(_stand_in(cls, stand_ins))
+        # Python calls `__init__` only if `__new__` returns a real instance of `cls`.
         cls.__init__(store, *arguments, **keywords)  # type: ignore[misc]
         return store
 
@@ -167,6 +168,7 @@ def _init_tcp_store(
     world_size, timeout = -1 if world_size is None else as_integer(world_size), as_timeout(timeout)
     if world_size == 0:
         raise ValueError("TCPStore world size cannot be 0")
+    # These are the arguments of torchrun's second store (see `_NoConnection`).
     if is_master and multi_tenant and port == 0:
         no_connection = cast("StoreConnection", _NoConnection())
         TCPStore.__init__(self, no_connection, timeout, (host_name, _UNUSED_PORT))
@@ -177,6 +179,7 @@ def _init_tcp_store(
             f"{_USE_THE_STORE}, or connect to it at the rank's MASTER_ADDR and MASTER_PORT",
         )
     TCPStore.__init__(self, StoreConnection.open_for(self, process), timeout, (host_name, port))
+    # As in PyTorch, every client counts itself, but only the master waits for the others.
     if wait_for_workers and world_size > 0:
         add(self, _WORKERS_KEY, 1)
         if is_master:
@@ -214,6 +217,7 @@ class _AfterImport:
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
         if name != "torch" or self._is_searching:
             return None
+        # `find_spec` goes through `sys.meta_path` again, and so would call this finder for ever.
         self._is_searching = True
         try:
             spec = importlib.util.find_spec(name)
@@ -228,8 +232,8 @@ class _AfterImport:
         def execute_and_patch(module: object) -> None:
             del loader.exec_module
             process, began_s = CURRENT.get(), time.thread_time()
-            # A rank imports PyTorch for all others. That is done as if by none of them, so that it
-            # gets real locks, and the seconds that it takes are not held against that rank.
+            # One rank imports PyTorch for all others. The import runs outside of any rank, so that
+            # PyTorch gets real locks, and its time is not charged to that rank.
             with paused():
                 Context().run(execute, module)
                 if "torch.distributed" in sys.modules:

@@ -53,6 +53,7 @@ class RankLoop(asyncio.BaseEventLoop):
         """The unfinished tasks, in the order of their creation."""
         self.resources: dict[Resource, None] = {}
         self.is_ending = False
+        # asyncio's `_run_once` waits in `self._selector.select`, which leads to `select` below.
         self._selector: RankLoop | None = self
         self._main: asyncio.Future[Any] | None = None
         self._wakeup: asyncio.Future[None] | None = None
@@ -135,6 +136,7 @@ class RankLoop(asyncio.BaseEventLoop):
         if self.is_ending:
             return ()
         if timeout == 0:
+            # A busy loop still makes progress, so the watchdog must not take it for stuck.
             shared.turns += 1
             self._busy_iterations += 1
             if self._busy_iterations < MAX_BUSY_ITERATIONS:
@@ -160,13 +162,14 @@ class RankLoop(asyncio.BaseEventLoop):
             self._wakeup.set_result(None)
 
     def _process_events(self, _events: object) -> None:
-        """Do nothing: what has happened on the network comes as callbacks."""
+        """Do nothing: network events are delivered as callbacks."""
 
     def catch_up(self) -> None:
-        """Let the CPU time that the rank has used pass as virtual time, if it is charged, before
-        the rank does something that others see.
+        """Advance virtual time by the CPU time that the rank has used, if that is charged. Call
+        this before the rank does something that other ranks can see.
         """
         if self.process.shared.occupy_cpu is not None and not self.is_ending and current_thread():
+            # Ending the turn is enough: `run_thread` charges the CPU time between turns.
             suspend(READY)
 
     # -- tasks and their exceptions
@@ -178,6 +181,7 @@ class RankLoop(asyncio.BaseEventLoop):
         if context is None:
             context = copy_context()
             context.run(STARTED_AT.set, users_line())
+        # A context that the program has made itself has no rank, and would bypass the emulation.
         elif context.get(CURRENT) is None:
             context.run(CURRENT.set, self.process)
         task = super().create_task(coro, context=context, **keywords)
@@ -202,9 +206,10 @@ class RankLoop(asyncio.BaseEventLoop):
         self._failed_at[task] = failed_at
 
     def report_unseen_exceptions(self, until: float = math.inf) -> None:
-        """Pass on the exceptions that tasks have raised up to a time, if nobody has seen them."""
+        """Report the unretrieved exceptions that tasks have raised up to the time `until`."""
         failed, self._failed_at = self._failed_at, None
         for task, failed_at in list(failed.items() if failed else ()):
+            # asyncio clears `_log_traceback` when the program retrieves the exception.
             if task._log_traceback and failed_at > until:
                 self._watch_failed(task, failed_at)
             elif task._log_traceback:
@@ -237,7 +242,8 @@ class RankLoop(asyncio.BaseEventLoop):
 
     def end(self, cause: BaseException | None) -> None:
         """Cancel the tasks that are left, and close the loop. Unless the program has exited, its
-        sockets stay open until the run is over: other ranks would take their end for a failure.
+        sockets stay open until the run is over: other ranks would mistake their closing for a
+        failure.
         """
         if self.is_closed():
             return

@@ -109,6 +109,7 @@ class ProgramRun:
         """End what the ranks have left running, once all ranks of the run have returned, and wait
         until the store has counted all their requests.
         """
+        # These report unretrieved exceptions, which are ignored once `stop` has set `is_ending`.
         for callback in self.shared.before_end:
             callback()
         await self.stop()
@@ -125,6 +126,7 @@ class ProgramRun:
     async def stop(self) -> None:
         """End the threads and tasks that the ranks have started."""
         self.shared.is_ending = True
+        # A thread's cleanup may start further threads, so repeat until none is left.
         while tasks := list(self.shared.tasks):
             for task in tasks:
                 task.cancel()
@@ -150,7 +152,7 @@ def _call(main: Callable[..., object], *arguments: object) -> object:
 
 
 def _state(value: object) -> tuple[int, int]:
-    """Return what shows cheaply that a global has changed."""
+    """Return a cheap fingerprint that changes when a global is rebound or resized."""
     return id(value), len(value) if type(value) in (list, dict, set) else 0  # type: ignore[arg-type]
 
 

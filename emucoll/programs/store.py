@@ -148,7 +148,7 @@ class TCPStore(Store):
         self._emucoll_address = address
 
     def set(self, key: Text, value: Text, /) -> None:
-        """Store a value. The store does not answer."""
+        """Store a value. The store sends no reply."""
         call(self, "set", partial(tcpstore.set_request, _name(key), as_bytes(value)))
 
     def append(self, key: Text, value: Text, /) -> None:
@@ -223,6 +223,7 @@ class TCPStore(Store):
     def list_keys(self) -> list[str]:
         """Return all keys."""
         names = call(self, "list_keys", tcpstore.list_keys_request, StoreConnection.read_keys)
+        # PyTorch's client also hides the keys without a leading slash, such as `init/`.
         return [name[1:].decode() for name in names if name.startswith(b"/")]
 
     def queue_push(self, key: Text, value: Text, /) -> None:
@@ -259,6 +260,7 @@ class TCPStore(Store):
 
 
 def _name(key: Text) -> bytes:
+    # PyTorch's client prefixes every user key with a slash, unlike its own key `init/`.
     return b"/" + as_bytes(key)
 
 
@@ -333,6 +335,7 @@ class PrefixStore(Store):
             raise ValueError("store argument cannot be None")
         if not issubclass(type(store), Store):
             raise TypeError(f"PrefixStore needs a store, not {type(store).__name__}")
+        # This only checks the type. The prefix is kept as it was given (see `_join`).
         as_bytes(prefix)
         self._emucoll_prefix, self._emucoll_store = prefix, store
         self._emucoll_timeout = DEFAULT_TIMEOUT

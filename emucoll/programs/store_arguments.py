@@ -46,6 +46,7 @@ def as_timeout(timeout: object) -> timedelta:
         timeout = timedelta(seconds=timeout)
     if not isinstance(timeout, timedelta):
         raise TypeError(f"a timeout is a timedelta or a float, not {type(timeout).__name__}")
+    # Round toward zero as C++ does; `//` alone would round a negative timeout down.
     whole = abs(timeout) // MILLISECOND * MILLISECOND
     if whole == timeout:
         return timeout

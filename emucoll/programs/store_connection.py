@@ -44,7 +44,7 @@ class StoreConnection:
         self.site: CallSite
         """The call that is being served. Its caller sets it."""
         self._unread, self._read = bytearray(), 0
-        """The bytes that have come, and how many of them have been taken."""
+        """The bytes that have been received, and how many of them have been consumed."""
         self._is_idle, self._is_unanswered = True, False
 
     @classmethod
@@ -66,10 +66,11 @@ class StoreConnection:
 
     @classmethod
     async def _open_further(cls, process: EmulatedProcess, owner: object) -> "StoreConnection":
-        # PyTorch closes a connection when its store is freed. Closing it has to wait for the
-        # store here, so it is put off until the rank needs another descriptor.
+        # PyTorch closes a connection when its store is freed. Here, closing has to wait for a reply
+        # from the store, so it is postponed until the rank needs another descriptor.
         owned: dict[StoreConnection, weakref.ref[object]] = process.own(cls, dict)
         unused = [connection for connection, reference in owned.items() if reference() is None]
+        # Remove them all before the first await, since another thread of the rank may get here.
         for connection in unused:
             del owned[connection]
         for connection in unused:
@@ -106,6 +107,8 @@ class StoreConnection:
             try:
                 await (self._fill(1) if timeout_s < 0 else within(timeout_s, self._fill(1)))
             except TimeoutError:
+                # Replies are not tagged, so a late reply to this wait would pass for the next
+                # call's.
                 await self._cancel_wait()
                 self._is_idle, self._is_unanswered = True, False
                 raise
@@ -191,5 +194,7 @@ class StoreConnection:
             self._is_unanswered = False
             self.process.shared.pings += 1
             self.process.rank.trace.requests += 1
+            # The store handles a connection's requests in order, so the echo confirms all before
+            # it.
             await self._channel.send(tcpstore.ping(0))
             await self._channel.recv(tcpstore.NONCE_BYTES)

@@ -88,6 +88,7 @@ class Lock:
             raise RuntimeError("release unlocked lock")
         while self._waiters:
             if not (waiter := self._waiters.popleft()).done():
+                # The lock stays locked, so that no other thread takes it before the waiter runs.
                 waiter.set_result(True)
                 return
         self._is_locked = False
@@ -142,12 +143,15 @@ def patch_threads(patches: Patches) -> None:
         id(real): Redirect(real, lambda _process: Lock())
         for real in (threading.Lock, vars(threading)["_allocate_lock"])  # the same until 3.12
     }
+    # `rebind` skips the module `_thread`, but programs may call this function through it.
     start_new_thread = Redirect(_thread.start_new_thread, _start_new_thread)
     patches.set(_thread, "start_new_thread", start_new_thread)
     patches.rebind(
         [
             *factories.values(),
             start_new_thread,
+            # The C versions of these three know only real threads. The Python versions build on the
+            # locks and thread identities that are emulated here.
             Redirect(threading.RLock, lambda _process: _PythonRLock()),
             Redirect(threading.local, lambda _process: _threading_local.local()),
             Redirect(queue.SimpleQueue, lambda _process: _PythonSimpleQueue()),
@@ -213,6 +217,7 @@ def _start(process: EmulatedProcess, _original: object, handle: threading.Thread
         None if CURRENT.get() is None else handle_type.join(handle, *arguments, **keywords)
     )
     thread = GreenThread(process, handle)
+    # `Thread.ident` must agree with what `_get_ident` returns within the thread.
     state["_ident"] = id(thread)
     process.start_task(_run(thread, handle, running, users_line()))
 

@@ -66,6 +66,7 @@ class Socket:
     def resets_at_close(self) -> bool:
         """Whether SO_LINGER is on, with a time of zero."""
         linger = self._options.get((socket.SOL_SOCKET, socket.SO_LINGER))
+        # The option is a `struct linger`: two 4-byte integers, the switch and the time.
         return isinstance(linger, bytes) and any(linger[:4]) and not any(linger[4:])
 
     def __getattr__(self, name: str) -> Any:
@@ -104,7 +105,7 @@ class Transport(_FlowControlMixin):
         loop.resources[self] = None
 
     def start(self, protocol: asyncio.BaseProtocol) -> None:
-        """Introduce the transport to its protocol, and begin to read."""
+        """Call the protocol's `connection_made`, and start reading."""
         self._protocol = protocol
         protocol.connection_made(self)
         self._receive()
@@ -141,10 +142,12 @@ class Transport(_FlowControlMixin):
             self._drive(self._read())
 
     async def _read(self) -> None:
+        # Copy the data: the channel's buffer is valid only until the next await.
         self._soon(self._deliver, bytes(await self._channel.recv_some(READ_BYTES)))
 
     def _deliver(self, data: bytes) -> None:
         if not self.is_reading():
+            # `_is_receiving` stays set, so that no further read can overtake this data.
             self._held = data
             return
         protocol, self._is_receiving = self._protocol, False
@@ -192,6 +195,7 @@ class Transport(_FlowControlMixin):
         self._rank_loop.catch_up()
         if not data or self._is_lost:
             return
+        # The program may reuse its buffer as soon as `write` returns.
         data = bytes(data)
         self._rank_loop.process.shared.calls.count("write").sent_bytes += len(data)
         try:
@@ -212,6 +216,7 @@ class Transport(_FlowControlMixin):
     def _on_flushed(self) -> None:
         if not self._is_lost:
             self._maybe_resume_protocol()  # type: ignore[attr-defined]
+        # Check again: the protocol's `resume_writing` may have aborted the connection.
         if self._is_lost:
             return
         if self._channel.queued_bytes:  # more was written meanwhile
