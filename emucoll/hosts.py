@@ -5,11 +5,11 @@ from itertools import accumulate, cycle, islice
 from typing import TypeAlias
 
 RanksPerHost: TypeAlias = int | tuple[int, ...]
-"""One number for all hosts, or those of the first hosts, which further hosts repeat."""
+"""One number for all hosts, or a pattern of numbers that repeats from the first host on."""
 
 
 class HostMap:
-    """The hosts of `nranks` ranks. The last one has the ranks that are left."""
+    """The hosts of `nranks` ranks. The last host has the remaining ranks, and may not be full."""
 
     def __init__(self, nranks: int, ranks_per_host: RanksPerHost) -> None:
         """Every number of `ranks_per_host` must be 1 or more."""
@@ -49,10 +49,10 @@ class HostMap:
 
 
 def host_sizes(ranks_per_host: RanksPerHost) -> tuple[int, ...]:
-    """Return the numbers that hosts repeat."""
+    """Return the repeating pattern of ranks per host, as a tuple."""
     return (ranks_per_host,) if isinstance(ranks_per_host, int) else ranks_per_host
 
 
 def shortest_form(sizes: tuple[int, ...]) -> RanksPerHost:
-    """Return the one number of equal hosts, else `sizes`."""
+    """Return a single number if all hosts have the same size, else `sizes`."""
     return sizes[0] if len(set(sizes)) == 1 else sizes

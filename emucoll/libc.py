@@ -1,7 +1,8 @@
 """The functions of the C library that compiled loops call, and their constants on x86-64 Linux.
 
 Addresses are passed as integers. `emucoll.machine_code` turns these calls into direct ones. A loop
-allocates nothing, so it brings `scratch`, two integers, for what goes by address.
+cannot allocate memory, so it provides `scratch`, an array of two integers, for arguments and
+results that are passed by address.
 """
 
 import ctypes
@@ -57,24 +58,30 @@ def integers(*fields: str) -> np.dtype[np.void]:
 
 
 def address_of(array: Array) -> int:
-    """Return where an array lies, as a signed number: numba adds mixed ones as floats."""
+    """Return an array's address as a signed integer, because numba converts to float when it adds a
+    signed and an unsigned one.
+    """
     return int(np.int64(array.ctypes.data))
 
 
 def now_ns(scratch: Array) -> int:
-    """Return what `time.monotonic_ns` does."""
+    """Return the same time as `time.monotonic_ns`."""
     clock_gettime(CLOCK_MONOTONIC, address_of(scratch))
     return int(scratch[0] * 1_000_000_000 + scratch[1])
 
 
 def last_errno(scratch: Array) -> int:
-    """Return the error of the call that has failed last."""
+    """Return the errno of the last call that failed."""
+    # errno fills only the lower 4 of the integer's 8 bytes.
     scratch[0] = 0
     memcpy(address_of(scratch), errno_location(), 4)
     return int(scratch[0])
 
 
 def watch(scratch: Array, epoll: int, operation: int, fd: int, events: int) -> int:
-    """Have epoll report these events of a descriptor, under its number. Return -1 if that fails."""
+    """Make epoll report these events of a descriptor, with the descriptor as their data. Return -1
+    if that fails.
+    """
+    # On a little-endian machine, this gives the first two fields of EVENT.
     scratch[0] = fd << 32 | events
     return epoll_ctl(epoll, operation, fd, address_of(scratch))

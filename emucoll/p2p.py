@@ -47,8 +47,8 @@ class PointToPoint:
     def __init__(
         self, rank: Rank, job: Job, listener: Listener, tagged_apart: bool = False
     ) -> None:
-        """`listener` is where peers connect to this rank. `tagged_apart` says that the sender's
-        rank and the tag are sent in a frame each, as by NCCL 2.22 and before.
+        """`listener` is where peers connect to this rank. If `tagged_apart` is true, the sender's
+        rank and the tag are sent in separate frames, as by NCCL 2.22 and before.
         """
         self._tagged_apart = tagged_apart
         self._rank = rank
@@ -81,6 +81,7 @@ class PointToPoint:
             except RemoteProtocolError as error:
                 reason = str(error)
             else:
+                # The awaited connection is stored too, and the loop's condition takes it out.
                 if key not in self._early:
                     self._early[key] = channel
                     continue
@@ -126,12 +127,13 @@ async def barrier(
 
     The barrier works by dissemination: in round k each rank sends 4 bytes to the member 2^k places
     after it and receives 4 bytes from the member 2^k places before it, for ceil(log2 members)
-    rounds. `addresses` maps a rank to the address of its listener. Without a `tag`, messages have
-    the first member's rank.
+    rounds. `addresses` maps a rank to the address of its listener. `tag` defaults to the first
+    member's rank.
     """
     me, count = members.index(rank.rank), len(members)
     tag = members[0] if tag is None else tag
     distance = 1
+    # One tag is enough for all rounds, because a rank has a different source in each.
     while distance < count:
         to, source = members[(me + distance) % count], members[(me - distance) % count]
         rank.peer = to

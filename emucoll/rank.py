@@ -1,8 +1,8 @@
 """Rank and Job: everything that an algorithm is given and may use.
 
 A rank knows its number, its network and its clock, and records the time that it spends in each
-phase. The job says how the ranks find each other. This module must not know of workers, processes,
-results or other ranks' memory.
+phase. The job defines how the ranks find each other. This module must not know of workers,
+processes, results or other ranks' memory.
 """
 
 import random
@@ -82,8 +82,8 @@ class Job:
     open in `Rank.kept`.
     """
     backoff: Callable[[], Backoff] | None = None
-    """Makes the pauses between a rank's tries to reach its root, where a simulated cluster has
-    others than the release's defaults.
+    """Returns the pauses between a rank's attempts to reach its root, if a simulated cluster
+    overrides the release's defaults.
     """
 
     @property
@@ -170,8 +170,8 @@ class Rank:
     """
 
     excused_s: float = 0.0
-    """Seconds to subtract from the rank's total time: how much too late its busy process resumed it
-    after charged work.
+    """Seconds to subtract from the rank's total time: the delay with which its busy process woke it
+    from sleeps that stand for work.
     """
 
     members: Sequence[int] | None = None
@@ -183,6 +183,8 @@ class Rank:
         """Return a context manager that times the phase `name`. `peer` is the rank or the server
         that this rank may wait for in that phase, such as `3` or `"store"`.
         """
+        # Inside a group, `peer` is a number in that group. Spans record numbers in the whole
+        # communicator.
         if self.members is not None and isinstance(peer, int):
             peer = self.members[peer]
         return Span(self, self.trace.indexes.get(name) or self.trace.phase(name), peer)

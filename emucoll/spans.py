@@ -22,7 +22,7 @@ PER_RANK = 24
 """
 SERVED = ("check-in", "answer", "requests")
 """The kinds of a server's work. A root reads a check-in ("check-in") or sends a rank its
-successor's address ("answer"); a store handles all requests that came from a client at once
+successor's address ("answer"); a store handles all requests that arrived together from one client
 ("requests").
 """
 CHECK_IN, ANSWER, REQUESTS = range(len(SERVED))
@@ -80,6 +80,7 @@ class SpanLog:
         slots, phases = array("i", range(count)), array("H", [phase]) * count
         rows = memoryview(slots), memoryview(phases), peers, begins, ends
         for each, its in zip(self._arrays(), rows, strict=True):
+            # The view must be released, because an array cannot grow while a view of it exists.
             with memoryview(each) as here:
                 here[at : at + count] = its
         self.used = at + count

@@ -63,7 +63,9 @@ class Trace:
         self.wall: list[array[float]] = [array("d", bytes(8 * count))]
         """For each phase, each rank's seconds of wall time, by slot."""
         self.cpu: list[float] = [0.0]
-        """The seconds of CPU time of each phase, summed over the ranks. Whole after `to_loop`."""
+        """The seconds of CPU time of each phase, summed over the ranks. It is complete only after a
+        call of `to_loop`.
+        """
         self.indexes = {LOOP: 0}
         """The results of `phase` so far."""
         self._resumptions: dict[int, Callable[[], None]] = {}
@@ -72,9 +74,7 @@ class Trace:
         """The seconds on the monotonic clock by phase, since the CPU clock was read."""
         self._switched_at, self._cpu_read = monotonic(), time.thread_time()
         self.moved: Callable[[Timed], None] | None = None
-        """A function that is called with a rank whenever the rank has changed its phase; None for
-        none.
-        """
+        """An optional function that is called with a rank whenever it has changed its phase."""
         self.spans: SpanLog | None = None
         """The log to which every span is added; None if spans are not recorded."""
         self.retries = 0
@@ -107,7 +107,7 @@ class Trace:
             self._slot = phase
 
     def _settle(self) -> None:
-        """Count the CPU time so far; what earlier stretches leave of it for the present phase."""
+        """Count the CPU time so far. The current phase gets what earlier stretches did not use."""
         self.share_out({self._slot: 1})
 
     def share_out(self, weights: Mapping[int, float]) -> None:
@@ -117,6 +117,8 @@ class Trace:
         before, self._cpu_read = self._cpu_read, time.thread_time()
         self._switched_at, left_s = monotonic(), self._cpu_read - before
         if short_s := sum(self._stretches.values()):
+            # The stretches are wall time. If the thread used less CPU time than their sum, it was
+            # not running throughout, so they are scaled down.
             running = min(1.0, left_s / short_s)
             for phase, stretch_s in self._stretches.items():
                 self.cpu[phase] += running * stretch_s
@@ -146,7 +148,7 @@ class Trace:
 
 
 class Unmetered(Trace):
-    """A trace without CPU time, for virtual time, where this thread's CPU time says nothing of a
+    """A trace without CPU time, for virtual time, where this thread's CPU time is unrelated to a
     rank's.
     """
 
@@ -168,6 +170,7 @@ class _PrefixedTrace(Trace):
         self._whole = whole
         self._prefix = prefix
         self.count, self.now, self.counts_cpu = whole.count, whole.now, whole.counts_cpu
+        # The same name means another phase here, so the cache of indexes cannot be shared.
         self.indexes = {}
         self.names, self.wall, self.cpu = whole.names, whole.wall, whole.cpu
         self.moved, self.spans = whole.moved, whole.spans
@@ -234,6 +237,7 @@ class Span:
             trace.switch(self._phase)
         if trace.moved is not None:
             trace.moved(rank)
+        # `excuse` moves `_start`, while `_since` keeps the true beginning for the span log.
         self._start = self._since = trace.now()
 
     @property
@@ -261,6 +265,7 @@ class Span:
         self._open = False
         if kind is None:
             # No `switch` here: the next span or resumption calls it, and little runs until then.
+            # Spans of concurrent Tasks can end in any order, so look for the youngest open one.
             span = rank.youngest
             while span is not None and not span._open:
                 rank.phase, rank.peer = span._outer_phase, span._outer_peer

@@ -1,4 +1,4 @@
-"""Interrupts code of the user's that neither returns nor awaits."""
+"""Interrupts user code that neither returns nor awaits."""
 
 import signal
 import threading
@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from types import FrameType
 
 _CHECKS = 5
-"""How often in a row no progress must be seen. Counting checks, instead of reading a clock, keeps a
-process that was suspended for a while from looking stuck.
+"""The number of consecutive checks that must see no progress. Counting checks, instead of reading a
+clock, keeps a process that was suspended for a while from looking stuck.
 """
 
 
@@ -24,7 +24,7 @@ def interrupt_when_stuck(
 ) -> Iterator[None]:
     """Raise an error within the block once `progress()` has kept its value for `limit_s` seconds.
 
-    `make_error` is called in the stuck code, and returns None if that is not the user's. Only the
+    `make_error` is called in the stuck code, and returns None if that is not user code. Only the
     main thread can be interrupted; in any other this does nothing.
     """
     if threading.current_thread() is not threading.main_thread():
@@ -45,7 +45,7 @@ def interrupt_when_stuck(
                 signal.pthread_kill(main_thread, signal.SIGVTALRM)
 
     def interrupt(_number: int, _frame: FrameType | None) -> None:
-        # The code may have gone on while the signal was under way.
+        # The code may have made progress between the last check and the signal's arrival.
         if not ended.is_set() and progress() == stuck_at and (error := make_error()) is not None:
             raise error
 
@@ -56,5 +56,6 @@ def interrupt_when_stuck(
         yield
     finally:
         ended.set()
+        # Stop the thread before restoring the handler: by default, SIGVTALRM kills the process.
         watcher.join()
         signal.signal(signal.SIGVTALRM, previous_handler)

@@ -67,7 +67,7 @@ class Formation(Protocol):
     Leave it False if a rank cannot finish until all ranks have started.
     """
     ranks_per_root: int = 0
-    """The number of ranks per root, unless `--roots` says otherwise; 0 if one server serves all
+    """The number of ranks per root, unless `--roots` overrides it; 0 if one server serves all
     ranks.
     """
     check_in: CheckInLayout = CHECK_IN_2_29

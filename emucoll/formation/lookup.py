@@ -1,5 +1,5 @@
 """Looks up the addresses of a few ranks in the store, so that a rank can connect to its peers
-without an AllGather of everybody's address.
+without an AllGather of all addresses.
 """
 
 from collections.abc import Sequence
@@ -14,6 +14,7 @@ from emucoll.wire.address import ADDRESS_BYTES, pack_address
 
 def leaves_addresses_in_store(formation: Formation) -> bool:
     """Return whether the store is known to have every rank's address once the ring has formed."""
+    # `isinstance` is not enough: a subclass that overrides `form` may not publish the addresses.
     return type(formation).form is TcpStoreRing.form
 
 
@@ -22,12 +23,12 @@ async def look_up_addresses(
 ) -> bytes:
     """Return the packed addresses of the ring listeners of `peers`, one after another.
 
-    If the formation has not left them in the store, every rank gives its own as `publish`. A
-    rank that has not kept a connection to the store opens one meanwhile.
+    If the formation has not left them in the store, every rank gives its own as `publish`. A rank
+    that has not kept a connection to the store opens one for the duration of this call.
     """
     if job.nranks == 1 or not (peers or publish):
         return b""
-    # Keys of their own: a user's formation may have put anything under those of `tcpstore`.
+    # Use separate keys, since a user's formation may have put anything under those of `tcpstore`.
     comm = job.comm if publish is None else f"{job.comm}-peer"
     kept = next((client for client in rank.kept if isinstance(client, StoreClient)), None)
     store = kept or await StoreClient.open(rank, job)

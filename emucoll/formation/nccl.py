@@ -88,9 +88,12 @@ class NcclRoot(Formation):
             other = check_in_with_previous_root(own)
             if other is not None:
                 await self._check_in(rank, job, other)
-        # A root that collects answers no rank before all have checked in.
+        # The root of NCCL 2.22 and before answers no rank until all have checked in.
         with rank.span("bootstrap.recv", peer="all" if job.check_in.collects else (r + 1) % n):
+            # Each root greets with its own magic, whereas the ring uses that of the first root.
             successor = await self._receive_successor(rank, job, reply, job.roots[iroot].magic)
+        # All ranks connect before they accept. That cannot deadlock, because the kernel establishes
+        # a connection without waiting for `accept`.
         with rank.span("bootstrap.connect", peer=(r + 1) % n):
             next_channel = await connect_bootstrap(rank, successor, job, self.backoff())
         with rank.span("bootstrap.accept", peer=(r - 1) % n):
@@ -111,6 +114,8 @@ class NcclRoot(Formation):
         data = frame(job.check_in.pack(check_in))
         backoff = self.backoff()
         while True:
+            # Each connection gets new retries. `backoff` limits how often a lost check-in is
+            # resent.
             tries = (job.backoff or self.backoff)()
             channel = await connect_bootstrap(rank, root.root, job, tries, root.magic)
             try:

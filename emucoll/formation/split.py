@@ -2,9 +2,9 @@
 connections that they already have.
 
 Source: bootstrapSplit and commGetSplitInfo, NCCL 2.27. An AllGather of (color, key), 8 bytes per
-rank, over the parent communicator tells every rank which ranks are with it. Each rank then sends
-the address of its new ring listener to the rank before it, in a point-to-point message over the
-parent, and connects to the rank after it.
+rank, over the parent communicator gives every rank the members of its new communicator. Each rank
+then sends the address of its new ring listener to the rank before it, in a point-to-point message
+over the parent, and connects to the rank after it.
 """
 
 from collections.abc import Callable, Sequence
@@ -58,6 +58,8 @@ async def form_split(
     before, after = (r - 1) % n, (r + 1) % n
     with rank.span("bootstrap.create"):
         listener = rank.network.listen()
+    # Every rank sends before it receives. The send does not wait for the peer to accept, so the
+    # ring cannot deadlock.
     with rank.span("bootstrap.send", peer=before):
         channel = await parent.connect(addresses(members[before]), SPLIT_TAG)
         info = pack_address(listener.address).ljust(CONNECT_INFO_BYTES, b"\0")

@@ -100,7 +100,7 @@ _last_multi_get = _MultiGet((), 0)
 
 def _prepare_multi_get(keys: tuple[bytes, ...], value_bytes: int) -> _MultiGet:
     """Return the encoded request for these keys. The last one is kept and reused if it is for the
-    same keys: to look it up by a thousand keys would take long.
+    same keys: a cache that hashed a thousand keys for each lookup would be slow.
     """
     global _last_multi_get
     is_last = keys is _last_multi_get.keys or keys == _last_multi_get.keys
@@ -143,8 +143,11 @@ class StoreClient:
         """
         assert job.store is not None, "this needs a store"
         nonce = rank.rank & 0xFFFFFFFF
+        # VALIDATE has no reply, so only the echo of PING shows that the store is serving this
+        # client.
         greeting = validate() + ping(nonce)
         pause_s = pauses(rank.random)
+        # Failed connections and failed handshakes share one iterator, so the pauses keep growing.
         backoff = alike(pause_s)
         while True:
             channel = await connect(rank, job.store, job, backoff)
@@ -177,6 +180,7 @@ class StoreClient:
         """Wait until the key exists and return its value. This takes two requests. Raises
         RemoteProtocolError for a value of more than `limit` bytes.
         """
+        # GET does not wait for a missing key, so PyTorch's client also sends WAIT first.
         await self.wait((key,))
         self._rank.trace.requests += 1
         await self.channel.send(get_request(key))
@@ -199,6 +203,7 @@ class StoreClient:
             piece = await self.channel.recv_some(min(many.answer_bytes - len(came), READ_BYTES))
             if not len(piece):
                 raise RemoteProtocolError(f"the store left after {len(came)} bytes of MULTI_GET")
+            # The piece must be copied, because its buffer is reused after the next await.
             came = came + piece if came else bytes(piece)
         return many.values(came)
 

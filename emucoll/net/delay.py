@@ -1,11 +1,11 @@
 """Real TCP with added latency: the receiving side holds each message back for the latency of a hop.
 
 With it, a run of few ranks is limited by latency, as a cluster is, and not by this machine's cores.
-Received bytes are delivered `delay_s` after their arrival, however many came before them: messages
-that are under way at the same time are delayed by the same time, not one after the other. The
-kernel says when they arrived (SO_TIMESTAMPNS). A process that is busy with other ranks reads them
-later, and that wait counts towards the delay instead of adding to it. The end of a connection is
-delayed too; its establishment is not. Event loops round their timers to a millisecond, so each
+Received bytes are delivered `delay_s` after their arrival, however many arrived before them:
+messages that are under way at the same time are delayed by the same time, not one after the other.
+The kernel reports when they arrived (SO_TIMESTAMPNS). A process that is busy with other ranks reads
+them later, and that wait counts towards the delay instead of adding to it. The end of a connection
+is delayed too; its establishment is not. Event loops round their timers to a millisecond, so each
 network has one timerfd, which is precise to some microseconds.
 
 A delayed channel reads whatever arrives at once, even if no rank waits for it, so that the kernel's
@@ -56,6 +56,7 @@ class _Timerfd:
 
     def set(self, at_s: float) -> None:
         """Let the timer expire once at `at_s`, or at once if that time has passed."""
+        # An expiry time of 0 would disarm the timer.
         nanoseconds = max(1, round(at_s * _NS_PER_S))
         # struct itimerspec: no interval, then the first expiry.
         spec = (ctypes.c_long * 4)(0, 0, *divmod(nanoseconds, _NS_PER_S))
@@ -84,6 +85,7 @@ class Alarms(Pollable):
 
     def at(self, due_s: float, call: Callable[[], None]) -> None:
         """Call `call` at the time `due_s` of the monotonic clock."""
+        # The serial number breaks ties, because functions cannot be compared.
         heappush(self._heap, (due_s, next(self._number), call))
         self._set()
 
@@ -96,6 +98,7 @@ class Alarms(Pollable):
 
     def ready(self, _event: int) -> None:
         """Make the calls that are due, since the timer has expired."""
+        # The timerfd is never read: it is edge-triggered, and setting it again clears its count.
         self._set_for = float("inf")
         while self._heap and self._heap[0][0] <= time.monotonic():
             heappop(self._heap)[2]()
@@ -145,6 +148,7 @@ class LateChannel(TcpChannel):
         """Handle an event as TcpChannel does, but read what has arrived at once, for later
         delivery.
         """
+        # The base class gets only the write event, or it would resume the reader too early.
         super().ready(event & select.EPOLLOUT)
         self._gone = self._gone or bool(event & GONE)
         if event & ~select.EPOLLOUT and self._sock.fileno() >= 0:
@@ -166,6 +170,7 @@ class LateChannel(TcpChannel):
             except OSError as error:
                 if error.errno == errno.EINTR:
                     continue
+                # An error is delayed like the end of the stream, so earlier bytes arrive first.
                 self._error = self.error_for(error)
                 data = b""
             self._held += len(data)
@@ -173,6 +178,8 @@ class LateChannel(TcpChannel):
             due = time.monotonic() + max(0.0, self.delay_s - age_s)
             self._delayed.append((due, data))
             self._alarms.at(due, self._arrive)
+            # A short read has emptied the socket. But if the peer has closed the connection, no
+            # further event will announce the end of the stream, so it must be read now.
             if not data or (len(data) < _READ_BYTES and not self._gone):
                 return
 
@@ -241,6 +248,7 @@ def _age_s(stamp: bytes) -> float:
     clock was set back since then.
     """
     seconds, nanoseconds = _TIMESPEC.unpack(stamp)
+    # The kernel takes these time stamps from the real-time clock, not from the monotonic one.
     age_s: float = time.time() - (seconds + nanoseconds / _NS_PER_S)
     return max(0.0, age_s)
 
@@ -297,6 +305,7 @@ class LateListener(TcpListener):
         self._taken.clear()
         super().close()
 
+    # The inherited `abort` is TcpListener.close, which would leave the accepted channels open.
     abort = close
 
 

@@ -20,7 +20,7 @@ POLLS_A_TURN = 8
 is cheaper than another turn.
 """
 READS_A_TURN = 8192
-"""The number of reads after which a turn ends. To count events is not enough: when a ring starts,
+"""The number of reads after which a turn ends. A limit on events is not enough: when a ring starts,
 each rank finds one message more than the rank before it, and one poll's events take many seconds.
 """
 ORDERED_BATCH = 512
@@ -74,7 +74,7 @@ class Dispatcher:
         self._counters = counters
         self._after_turn = after_turn
         self._postponed: list[tuple[int, int, Watched]] = []
-        """Descriptor, event and channel of what the last turn had polled and not served."""
+        """The events that the last turn polled but did not serve, with descriptor and channel."""
         self._pending: dict[int, int] = {}
         """The events of the descriptors in `_heap`."""
         self._heap: list[tuple[float, int]] = []
@@ -84,7 +84,7 @@ class Dispatcher:
         self._loop.add_reader(epoll.fileno(), self._serve_batch)
 
     def lend(self, borrower: Borrower | None) -> None:
-        """Let `borrower` poll from now on, and give it a turn soon. None ends that."""
+        """Let `borrower` poll from now on, and give it a turn soon. None ends the loan."""
         self._borrower = borrower
         if borrower is not None:
             self._ask_for_turn()
@@ -95,6 +95,7 @@ class Dispatcher:
 
     def _serve_batch(self) -> None:
         """Serve a bounded number of events, and ask for another turn if some are left."""
+        # The event loop also calls this when epoll is readable. That call replaces a scheduled one.
         if self._next_turn is not None:
             self._next_turn.cancel()
             self._next_turn = None
@@ -127,6 +128,7 @@ class Dispatcher:
         for _ in range(POLLS_A_TURN):
             if not (polled := self._poll()):
                 return
+            # With an iterator, `_postpone` gets only the events that the loop has not reached.
             events = iter(polled)
             for fd, event in events:
                 channel = channels[fd]
@@ -147,6 +149,8 @@ class Dispatcher:
         channels, pending, heap = self._channels, self._pending, self._heap
         last_read = self._counters.reads + ORDERED_BATCH
         for _ in range(ORDERED_BATCH):
+            # Serving one channel can make another ready, which may have to go before those that are
+            # already in the heap.
             for fd, event in self._poll():
                 if fd in pending:
                     pending[fd] |= event
@@ -161,7 +165,7 @@ class Dispatcher:
                 channel.ready(event)
 
     def close(self) -> None:
-        """Serve nothing more."""
+        """Stop serving events."""
         self._loop.remove_reader(self._epoll.fileno())
         if self._next_turn is not None:
             self._next_turn.cancel()

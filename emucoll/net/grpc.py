@@ -2,8 +2,8 @@
 one connection.
 
 The library h2 handles HTTP/2, with prior knowledge and without TLS. Import this module only where
-it is needed, to spare ordinary workers h2. It must not know which network it runs on, nor what the
-messages mean.
+it is needed, so that ordinary workers need not load h2. It must not know which network it runs on,
+nor what the messages mean.
 """
 
 import asyncio
@@ -120,6 +120,7 @@ class GrpcClient:
                 SettingCodes.MAX_FRAME_SIZE: _FRAME_BYTES,
             },
         )
+        # h2 copied this limit from its default settings, before they were replaced above.
         self._http.max_inbound_frame_size = _FRAME_BYTES
         self._http.initiate_connection()
         self._http.increment_flow_control_window(_WINDOW_BYTES - _FIRST_WINDOW_BYTES)
@@ -160,6 +161,7 @@ class GrpcClient:
         if self._lost:
             raise ConnectionClosed(f"{name}: {self._lost}")
         call = _Call(name)
+        # h2 reserves the id only in `send_headers`, so there must be no await between the two.
         stream = self._http.get_next_available_stream_id()
         self._http.send_headers(stream, headers)
         self._calls[stream] = call
@@ -260,6 +262,7 @@ class GrpcClient:
             call.ended = True
             call.finish()
         elif isinstance(event, StreamReset):
+            # The stream is closed, so `_cancel_if_unfinished` must not reset it again.
             call.ended = call.sent = True
             reason = f"the server reset the call (HTTP/2 error {event.error_code})"
             call.fail(call_failed(call.name, Status.UNAVAILABLE, reason))

@@ -1,6 +1,6 @@
 """The pauses between NCCL's tries to connect, by version of NCCL.
 
-This module only says how long to wait: it must not know who connects to whom, nor any clock.
+This module only defines how long to wait: it must not know who connects to whom, nor any clock.
 """
 
 import errno
@@ -21,7 +21,7 @@ RETRY_COUNT, RETRY_SLEEP_S = 34, 0.1
 
 
 def alike(pauses: Iterable[float]) -> Backoff:
-    """Return the same pauses for all errors of `RETRIED`, which use them up together."""
+    """Return a Backoff in which all errors of `RETRIED` share one sequence of pauses."""
     return dict.fromkeys(RETRIED, iter(pauses))
 
 

@@ -58,7 +58,7 @@ _IP_BIND_ADDRESS_NO_PORT = 24  # from <linux/in.h>; only later versions of Pytho
 _IN = select.EPOLLIN | select.EPOLLRDHUP | select.EPOLLET
 _INOUT = _IN | select.EPOLLOUT
 GONE = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
-"""The events that say that the peer has closed the connection or that it failed."""
+"""The events that mean that the peer has closed the connection or that it failed."""
 _MORE_DESCRIPTORS = 1024
 _DONT_WAIT = socket.MSG_DONTWAIT
 _STREAM = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
@@ -87,8 +87,8 @@ class TcpChannel(Pollable):
     ) -> None:
         """Take over a connected socket.
 
-        `readable` says that bytes may have arrived already: then the first read tries at once, else
-        it waits for an event.
+        If `readable` is true, bytes may have arrived already, and the first read is tried at once.
+        Otherwise it waits for an event.
         """
         super().__init__()
         self._network = network
@@ -108,6 +108,7 @@ class TcpChannel(Pollable):
         counters = self._network.counters
         counters.messages += messages
         counters.bytes_sent += len(data)
+        # New bytes must not overtake queued ones, even if the socket has room by now.
         if self._queue:
             self._queue += data
         else:
@@ -157,6 +158,7 @@ class TcpChannel(Pollable):
         waiting = fcntl.ioctl(self._sock.fileno(), termios.TIOCOUTQ, bytes(4))
         if waiting == bytes(4):
             return False
+        # The count stays above 0 after a reset, so only the error shows that waiting is useless.
         code = self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code:
             raise ConnectionClosed(f"the connection was lost: {os.strerror(code)}")
@@ -189,6 +191,7 @@ class TcpChannel(Pollable):
         while queue:
             self._network.counters.writes += 1
             try:
+                # The view must be released before `del`, which resizes the bytearray.
                 with memoryview(queue) as view:
                     sent = self._sock.send(view, _DONT_WAIT)
             except BlockingIOError:
@@ -230,6 +233,8 @@ class TcpChannel(Pollable):
                 except OSError as error:
                     raise self.error_for(error) from None
                 if len(more) == missing:  # the usual case
+                    # If the peer has closed the connection, no further event will arrive. The next
+                    # read must then go ahead without one, to find the end of the stream.
                     self._readable, self._ahead = self._gone, b""
                     return data + more
                 if len(more) < missing:
@@ -310,6 +315,7 @@ class TcpChannel(Pollable):
             return -1
         except OSError as error:
             raise self.error_for(error) from None
+        # As in `recv`, a short read shows that the socket is empty, which saves a failing read.
         if got < len(view) and got and not self._gone:
             self._readable = False
         return got
@@ -321,7 +327,9 @@ class TcpChannel(Pollable):
         self._readable, self._registered = False, True
 
     def delay_acknowledgements(self) -> None:
-        """Let the kernel acknowledge a read, not each segment as it does after a pause."""
+        """Make the kernel send one acknowledgement per read. After a pause, it would otherwise
+        acknowledge each segment.
+        """
         self._network.counters.other += 1
         self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
 
@@ -341,8 +349,8 @@ class TcpChannel(Pollable):
     # -- lending the descriptor to a `Borrower`
 
     def is_idle(self) -> bool:
-        """Return whether the channel can be lent: it is open, nothing is queued, nobody reads, and
-        at most one byte was read ahead.
+        """Return whether the channel can be lent: it is open, nothing is queued, no reader is
+        waiting, and at most one byte was read ahead.
         """
         return (
             self._sock.fileno() >= 0
@@ -352,7 +360,8 @@ class TcpChannel(Pollable):
 
     def lend(self, reader: Stepped) -> tuple[int, bool, bool, int]:
         """Return the descriptor (-1 if closed), whether it may be readable, whether the peer has
-        gone, and the byte that was read ahead (-1 if none). `reader` is told when these change.
+        gone, and the byte that was read ahead (-1 if none). `reader.step` is called when these
+        change.
         """
         self.reader = reader
         if not self._registered:
@@ -361,7 +370,7 @@ class TcpChannel(Pollable):
         return self._sock.fileno(), self._readable, self._gone, ahead
 
     def take_back(self, readable: bool, gone: bool, ahead: int) -> None:
-        """End the loan, with what the borrower knows by now."""
+        """End the loan, and take over the borrower's current values of what `lend` returned."""
         self.reader, self._gone = None, gone
         self._readable = readable or self._sock.fileno() < 0
         self._ahead = b"" if ahead < 0 else bytes((ahead,))
@@ -380,6 +389,7 @@ class TcpChannel(Pollable):
             self._write_queue()
         if self.writer is not None and not self._queue:
             self.writer.step()
+        # Errors and hang-ups resume the reader too, whose next read then reports them.
         if event & ~select.EPOLLOUT:
             self._readable = True
             if self.reader is not None:
@@ -395,6 +405,8 @@ class TcpChannel(Pollable):
         """See Channel.close."""
         if self._sock.fileno() < 0:
             return
+        # Closing cannot wait, so whatever the kernel does not take now is lost. Callers that need
+        # all bytes delivered call `flush` first.
         if self._queue:
             self._write_queue()
         self._network.channels[self._sock.fileno()] = None
@@ -411,6 +423,7 @@ class TcpChannel(Pollable):
         run.
         """
         if self._sock.fileno() >= 0:
+            # This `struct linger` is on with a timeout of 0, which makes `close` send a reset.
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
             self.close()
 
@@ -428,14 +441,15 @@ class TcpListener(Pollable):
         self._registered = False
         self.address = address
         self.hear_of: Callable[[TcpChannel, str], None] | None = None
-        """A function that is called with each accepted connection and the peer's IP address; None
-        for none.
+        """An optional function that is called with each accepted connection and the peer's IP
+        address.
         """
         network.channels[sock.fileno()] = self
 
     async def accept(self) -> TcpChannel:
         """See Listener.accept. Skips peers that closed the connection before it was accepted."""
         never_inside_drive("Listener.accept")
+        # Try before waiting: one edge-triggered event can stand for many connections.
         while (channel := self._take()) is None:
             self._watch()
             await wait_readable(self)
@@ -446,21 +460,25 @@ class TcpListener(Pollable):
         return self._sock.fileno()
 
     def waiting(self) -> int:
-        """Return how many connections have not been accepted yet; 0 if the kernel does not say."""
+        """Return how many connections have not been accepted yet; 0 if the kernel does not report
+        it.
+        """
         if self._sock.fileno() < 0:
             return 0
         info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG_END)
         return int.from_bytes(info[_BACKLOG_END - 4 :], sys.byteorder) if info else 0
 
     def overflow(self) -> tuple[int, int]:
-        """Return the length of the accept queue, and how many packets the kernel has dropped at
-        this listener because that was full; zeros if the kernel does not say.
+        """Return the capacity of the accept queue, and how many packets the kernel has dropped at
+        this listener because the queue was full; zeros if the kernel does not report them.
         """
         try:
             info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG_END + 4)
             memory = self._sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _DROPS_END)
         except OSError:
             return 0, 0
+        # For a listener, Linux puts the queue's capacity in tcpi_sacked, which follows
+        # tcpi_unacked.
         backlog, dropped = info[_BACKLOG_END:], memory[_DROPS_END - 4 :]
         return int.from_bytes(backlog, sys.byteorder), int.from_bytes(dropped, sys.byteorder)
 
@@ -599,6 +617,7 @@ class TcpNetwork:
                 else error.strerror
             )
             raise ListenFailed(f"no listener on {self.source}: {why}") from None
+        # Every rank has a listener, and interning lets all of them share one string for the host.
         return self._listener_type(self, sock, Address(sys.intern(host), *port_and_scope))
 
     def _socket(self) -> tuple[socket.SocketType, int]:
@@ -612,7 +631,7 @@ class TcpNetwork:
         return sock, fd
 
     def make_room(self, fd: int) -> None:
-        """Let `channels` reach beyond the descriptor `fd`."""
+        """Extend `channels`, so that it has an entry for the descriptor `fd` and some to spare."""
         self.channels += [None] * (fd + _MORE_DESCRIPTORS - len(self.channels))
 
     def adopt(self, fd: int) -> TcpChannel:
@@ -677,6 +696,7 @@ class TcpNetwork:
         except TimeoutError:
             raise DeadlineExceeded(f"{address} did not answer within {deadline_s:g} s") from None
         finally:
+            # The new channel registers the socket itself, which fails if it is still registered.
             if sock.fileno() >= 0:
                 self.channels[fd] = None
                 self.epoll.unregister(fd)

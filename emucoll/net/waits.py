@@ -110,8 +110,8 @@ def running_waiter() -> Stepped:
 
 
 class Gate:
-    """What thousands of tasks await until it opens, once. With a Future each would cost a
-    handle.
+    """A one-time event for which thousands of tasks can wait. With a Future, each of them would
+    cost an event-loop handle.
     """
 
     def __init__(self) -> None:
@@ -127,10 +127,11 @@ class Gate:
             del self._waiting[waiter]
 
     def open(self) -> None:
-        """Resume all that wait, in their order, in the event loop's next turn."""
+        """Resume the waiting tasks in the event loop's next turn, in order of arrival."""
         asyncio.get_running_loop().call_soon(self._resume_all)
 
     def _resume_all(self) -> None:
+        # Iterate over a copy, because a resumed task removes itself.
         for waiter in list(self._waiting):
             waiter.step()
 
@@ -145,12 +146,13 @@ class _Waiter:
         self.waits_for._asyncio_future_blocking = True  # Future.__await__ sets it too, for the Task
 
     def step(self) -> None:
+        # The Task may have been cancelled, or a second event may arrive before it has run.
         if not self.waits_for.done():
             self.waits_for.set_result(None)
 
 
 class _OutcomeReceiver(Protocol):
-    """An object that is told the outcome of a driven coroutine. One object for both outcomes is
+    """An object that receives the outcome of a driven coroutine. One object for both outcomes is
     cheaper than two bound methods.
     """
 
@@ -170,9 +172,7 @@ class _DrivenCoroutine:
         receiver: "_OutcomeReceiver",
         resume: Callable[[], object] | None = None,
     ) -> None:
-        """`receiver` is told the coroutine's outcome. `resume`, if given, is called before every
-        step.
-        """
+        """`receiver` gets the outcome. `resume`, if given, is called before every step."""
         self.coroutine = coroutine
         self.send = coroutine.send
         self.receiver = receiver
@@ -183,6 +183,7 @@ class _DrivenCoroutine:
         global _running
         if self.resume is not None:
             self.resume()
+        # Steps can nest: a coroutine that closes a channel resumes that channel's waiters at once.
         outer, _running = _running, self
         try:
             waits_for = self.send(None)
@@ -190,6 +191,7 @@ class _DrivenCoroutine:
             self.receiver.returned(stop.value)
         except BaseException as error:
             self.receiver.failed(error)
+            # As in asyncio, KeyboardInterrupt and SystemExit must also reach the event loop.
             if not isinstance(error, Exception):
                 raise
         else:
@@ -242,6 +244,7 @@ class DirectTask(asyncio.Future[Any]):
         if self.done():
             return False
         self._cancels += 1
+        # A wait for the network has no Future whose cancellation would resume the coroutine.
         if self._waits_for is None or not self._waits_for.cancel():
             self._throw(asyncio.CancelledError())
         return True
@@ -292,6 +295,8 @@ class DirectTask(asyncio.Future[Any]):
         except StopIteration as stop:
             self.set_result(stop.value)
         except asyncio.CancelledError:
+            # `self.cancel` only requests a cancellation. The Future's method marks the task as
+            # done.
             super().cancel()
         except BaseException as error:
             self._fail(error)
@@ -414,7 +419,7 @@ class _SharedFutureSetter(_FutureSetter):
     __slots__ = ("_left", "result")
 
     def __init__(self, future: "asyncio.Future[None]", left: list[int]) -> None:
-        """`left` has the number of coroutines that have not returned, in a list that all share."""
+        """`left` is a shared list with one item: the number of coroutines still running."""
         super().__init__(future)
         self._left = left
         self.result: Any = None
@@ -450,8 +455,8 @@ class _ErrorReporter:
 
 
 class Deadline:
-    """Cancels the running Task after some time, as `asyncio.timeout` does, which takes two to three
-    times as long. Each rank has eight deadlines.
+    """Cancels the running Task after some time. `asyncio.timeout` does the same at two to three
+    times the cost, which matters because each rank has eight deadlines.
     """
 
     __slots__ = ("_cancels", "_passed", "_task", "_timer")
@@ -501,6 +506,7 @@ def within(limit_s: float, coroutine: Awaitable[T]) -> Generator[Any, Any, T]:
         deadline.over()
         return stop.value  # type: ignore[no-any-return]
     except BaseException as error:
+        # `over` is called first, because it must stop the timer whatever the error is.
         if deadline.over() and isinstance(error, asyncio.CancelledError):
             raise TimeoutError from error
         raise

@@ -12,7 +12,7 @@ from emucoll.trace import Strangers
 
 
 class Overdue:
-    """Clients from which a server awaits one particular thing, and the time since when."""
+    """The clients for which a server is waiting for one particular reason, and since when."""
 
     def __init__(self, clock: Clock, limit_s: float, reason: str, dropped: Strangers) -> None:
         """Close a client's connection after `limit_s` seconds, and add `reason` to `dropped`."""
@@ -28,7 +28,9 @@ class Overdue:
         self._somebody = asyncio.Event()
 
     def expect(self, channel: Channel, since: float | None = None) -> None:
-        """Start the time limit for a client: now, or at `since`, which is after all others'."""
+        """Start the time limit for a client: now, or at `since`, which must not be earlier than the
+        start of any other client's limit.
+        """
         self.since[channel] = self._clock.now() if since is None else since
         self._somebody.set()
 
@@ -47,11 +49,15 @@ class Overdue:
                 self._somebody.clear()
                 await self._somebody.wait()
                 continue
+            # All clients have the same limit, so the oldest entry expires first, and a client that
+            # is added during the sleep cannot expire earlier.
             channel, since = next(iter(self.since.items()))
             left_s = since + self._limit_s - self._clock.now()
             if left_s > 0:
                 await self._clock.sleep(left_s)
                 continue
             self._dropped.append(self._reason)
+            # Remove the entry first: `close` can resume the client's coroutine, which calls
+            # `settle`.
             del self.since[channel]
             channel.close()

@@ -1,6 +1,6 @@
 """NCCL's root as a coroutine on emucoll's network interface. It serves one connection at a time,
-and answers as its state says: as early as possible (NCCL 2.23 and later) or after the last check-in
-(2.22 and before).
+and its state decides when it answers: as early as possible (NCCL 2.23 and later) or after the last
+check-in (2.22 and before).
 
 Like the real root's single thread, it reads each check-in to its end before it accepts the next
 peer. A real root waits for ever on a silent peer; this one drops it after `handshake_s` seconds. It
@@ -101,6 +101,8 @@ class RootServer:
             if self._spans is not None:
                 self._rank_at[check_in.reply] = check_in.rank
                 self._record_span(CHECK_IN, check_in.rank, began)
+            # Like NCCL's single thread, the root accepts no peer while it sends answers. New
+            # check-ins wait in the accept queue meanwhile.
             await self._deliver(self._state.check_in(check_in), deadline_s)
             if self._on_check_in is not None:
                 self._on_check_in(self._state.received)

@@ -3,9 +3,9 @@
 `RootState` follows the root thread of NCCL 2.23 to 2.32 (`bootstrapRoot`), which forwards eagerly:
 as soon as a rank and its successor have both checked in, the successor's ring address is sent to
 the rank's reply listener. `CollectingRootState` follows the root of NCCL 2.22 and before, which
-answers in rank order once all ranks have checked in. Both tell every owned rank its successor
-exactly once. `RootState` drops an address as soon as no rank needs it, so it keeps at most two
-addresses per rank. This module must not know sockets, time or order of arrival.
+answers in rank order once all ranks have checked in. Both send every owned rank its successor's
+address exactly once. `RootState` drops an address as soon as no rank needs it, so it keeps at most
+two addresses per rank. This module must not know sockets, time or order of arrival.
 
 Both are stricter than NCCL: a real eager root notices a second check-in of a rank only while it
 still holds one of that rank's addresses, and before 2.29 no root checks that the rank is in range.
@@ -114,6 +114,8 @@ class RootState(_CheckIns):
         """
         local = self._admit(c)
         due = []
+        # The predecessor goes first, as in NCCL. A lone rank relies on this order: it is its own
+        # successor, so the second call needs the address that the first one stores.
         waiting = self._take_predecessor(local, c)
         if waiting is not None:
             due.append((waiting, c.ring))
@@ -184,10 +186,12 @@ class CollectingRootState(_CheckIns):
         """Return all answers in rank order, each as a pair (reply listener to connect to, ring
         address to send). Must be called once, when `complete` is true.
         """
-        came = [c for c in self._came if c is not None]
-        assert len(came) == self._slots, "somebody has not checked in"
-        following = came[1:] + came[:1]
-        return [(c.reply, successor.ring) for c, successor in zip(came, following, strict=True)]
+        check_ins = [c for c in self._came if c is not None]
+        assert len(check_ins) == self._slots, "somebody has not checked in"
+        following = check_ins[1:] + check_ins[:1]
+        return [
+            (c.reply, successor.ring) for c, successor in zip(check_ins, following, strict=True)
+        ]
 
 
 def state_of_root(

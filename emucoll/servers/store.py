@@ -31,8 +31,8 @@ UNREAD_S = 60.0
 channel may queue.
 """
 Forerunner = Callable[[], Awaitable[list[tuple[float, Channel]]]]
-"""Serves a listener for a while, and returns its clients in the order and with the time of their
-coming.
+"""A function that serves a listener before the server does, such as the compiled engine. It returns
+its clients in order of arrival, each with its time of arrival.
 """
 
 
@@ -50,15 +50,16 @@ class StoreServer:
         """`on_connect` is called with the number of clients that have sent a valid request,
         whenever there is a new one.
 
-        `is_stranger` is called once for each of these clients. Strangers are served too, but
-        `on_connect` does not count them, and their requests are also counted apart.
+        `is_stranger` is called once for each of these clients. It returns true for an unexpected
+        client. Such clients are served too, but `on_connect` does not count them, and their
+        requests are also counted separately.
         """
         self.state = StoreState(wake=self._wake)
         self.connections = 0
         self.validated = 0
-        """The number of clients that have sent a valid request, without strangers."""
+        """The number of clients that have sent a valid request, excluding unexpected ones."""
         self.stranger_requests = 0
-        """The number of requests in `state.requests` that came from strangers."""
+        """The number of requests in `state.requests` that unexpected clients sent."""
         self.full = 0
         """How many times a connection could not be accepted because no descriptor was left."""
         self.dropped = Strangers()
@@ -67,9 +68,9 @@ class StoreServer:
         self._on_connect = on_connect
         self._is_stranger = is_stranger
         self._strangers: set[Channel] = set()
-        """The strangers that are connected now."""
+        """The unexpected clients that are connected now."""
         self.spans: SpanLog | None = None
-        """Records when requests were handled. The protocol does not say which rank sent them."""
+        """Records when requests were handled. The protocol does not identify the sending rank."""
         self.on_batch: Callable[[Request], object] | None = None
         """Called before a request of several keys is handled, so that a model can charge for it."""
         silence = f"said nothing valid for {handshake_s:g} s"
@@ -86,7 +87,9 @@ class StoreServer:
         """The replies that this client is to be sent."""
 
     async def serve(self, listener: Listener, forerunner: Forerunner | None = None) -> None:
-        """Accept and serve clients until cancelled; with a `forerunner`, once that has given up."""
+        """Accept and serve clients until cancelled. A `forerunner` runs first, and the server takes
+        over its clients when it returns.
+        """
         watching = [asyncio.create_task(each.watch()) for each in (self._newcomers, self._unread)]
         try:
             for since, channel in await forerunner() if forerunner else ():
@@ -111,15 +114,18 @@ class StoreServer:
                 client.close()
 
     def _welcome(self, channel: Channel, listener: Listener, since: float | None = None) -> None:
-        """Begin to serve a client that has come now, or at the time `since`."""
+        """Begin to serve a client that connected just now, or at the time `since`."""
         self.connections += 1
         self._newcomers.expect(channel, since)
+        # Register the client first: `begin_drive` may run it to its end, which removes the entry.
         self._clients[channel] = client = self._serve_client(channel)
         begin_drive(client, partial(self._client_failed, listener))
 
     def _client_failed(self, listener: Listener, error: BaseException) -> None:
         """End the whole server because of an error that only a bug in emucoll can cause."""
         self._fault = error
+        # A client has no Task to raise the error in. Closing the listener makes `accept` fail, and
+        # `serve` then raises the error.
         listener.close()
 
     async def _serve_client(self, channel: Channel) -> None:
@@ -158,9 +164,12 @@ class StoreServer:
                     if are_left and self.spans is not None:
                         began = self._clock.now()
                 if breach is not None:
+                    # Closing would discard the queued replies to the valid requests.
                     await self._wait_replies_read(channel, channel.flush())
                     raise breach
         except EmucollError as error:
+            # A valid client may close its connection at any time. A client that `Overdue` closed is
+            # no longer in `since`, and has been recorded already.
             if channel in self._newcomers.since or not isinstance(error, ConnectionClosed):
                 self.dropped.append(str(error))
         finally:
@@ -209,10 +218,13 @@ class StoreServer:
 
     def _wake(self, channel: Channel, reply: bytes) -> None:
         """Send a client the reply to an earlier WAIT or BARRIER."""
+        # The replies to this client's earlier requests may not be sent yet, and must go first.
         if channel is self._handled:
             self._replies.append(reply)
             return
         try:
             channel.send(reply)
         except RemoteProtocolError:
+            # The error must not reach the client that set the key. Closing the channel resumes the
+            # waiting client's own coroutine, which cleans up.
             channel.close()

@@ -47,7 +47,7 @@ _NOT_READY: Final = bytes((NOT_READY,))
 _EMPTY_VALUE: Final = pack_length(0)
 _ZERO: Final = pack_number(0)
 _CACHED_FROM_KEYS: Final = 64
-"""The number of keys from which on the last MULTI_GET's answer is kept for the next client."""
+"""The minimum number of keys for which a MULTI_GET's answer is kept for the next client."""
 
 TOLD_KEYS = 3
 """The number of most requested keys that a store reports."""
@@ -140,7 +140,7 @@ class StoreState(Generic[Client]):
         return _HANDLERS[op](self, client, request)
 
     def restore(self, key: bytes, value: bytes, reads: int) -> None:
-        """Take over a key that was set, and read so many times, before there were clients here."""
+        """Take over a key from the compiled engine, which has counted `reads` reads of it."""
         self._values[key], self._asked[key] = value, reads
 
     def disconnect(self, client: Client) -> None:
@@ -194,6 +194,8 @@ class StoreState(Generic[Client]):
         if registered > self._limits.keys:
             raise RemoteProtocolError(f"a TCPStore client waits for {registered} keys at a time")
         all_keys = wait.keys if isinstance(wait.keys, set) else set(wait.keys)
+        # Drop keys that are no longer registered, or repeated WAITs would grow the set without
+        # limit. Doing so only when they are the majority keeps the average cost low.
         if len(all_keys) > 2 * registered:
             all_keys = {key for key in all_keys if client in self._waiting.get(key, ())}
         all_keys.update(keys)
@@ -202,7 +204,7 @@ class StoreState(Generic[Client]):
         wait.missing = len(keys)
 
     def _wake_all(self, key: bytes) -> None:
-        """Tell all clients that wait for this key that it exists now."""
+        """Count this key as present for all its waiters, and wake those that miss no other."""
         for client, times in self._waiting.pop(key).items():
             self._count_down(client, times)
 
@@ -231,8 +233,11 @@ class StoreState(Generic[Client]):
         wait.missing = missing = before - times
         if missing > 0:
             return False
+        # This sum is the number of keys that are still registered. Keys of an earlier WAIT can
+        # outlast the reply, and `disconnect` needs the entry to find them.
         if missing + wait.excess == 0:
             del self._waits[client]
+        # The client has had its reply, and this key was left over from overlapping WAITs.
         if before <= 0:
             return False
         self.wake(client, _STOP_WAITING)
@@ -285,6 +290,7 @@ class StoreState(Generic[Client]):
         for value in values:
             parts += (pack_length(len(value)), value)
         reply = b"".join(parts)
+        # Only a reply without absent keys is kept, since `_wait` takes it as proof that all exist.
         if len(values) >= _CACHED_FROM_KEYS and all(map(self._values.__contains__, request.keys)):
             self._answered_keys, self._answered_reply = request.keys, reply
             self._answered = frozenset(request.keys)
@@ -296,6 +302,7 @@ class StoreState(Generic[Client]):
         expected, desired = request.values
         value = self._values.get(key)
         if value is None and expected:
+            # PyTorch's servers echo the expected value here, although the key remains absent.
             return pack_length(len(expected)) + expected
         if value is None or value == expected:
             self._values[key] = value = desired
@@ -316,6 +323,7 @@ class StoreState(Generic[Client]):
         elif isinstance(value, bytearray):
             value += more
         else:
+            # A bytearray lets further appends extend the value without copying all of it.
             self._values[key] = bytearray(value + more)
         if key in self._waiting:
             self._wake_all(key)
@@ -330,20 +338,22 @@ class StoreState(Generic[Client]):
         value = self._values.get(key)
         if value is not None:
             total = _wrap_i64(total + _parse_number(key, value))
+        # PyTorch stores counters as decimal text, and clients see that text when they GET the key.
         self._values[key] = b"%d" % total
         if key in self._waiting:
             self._wake_all(key)
         return pack_number(total)
 
     def _barrier(self, client: Client, request: Request) -> bytes:
-        # The counter is an ordinary key: a WAIT that comes now finds it, but clients that already
-        # wait are woken only by the last arrival. It is never reset.
         """Count an arrival, and wake all clients at the barrier if it is the last one."""
+        # As in PyTorch, the counter is an ordinary key, and is never reset. A new WAIT finds it at
+        # once, but clients that are already waiting are woken only by the last arrival.
         key, count = request.keys[0], 1
         value = self._values.get(key)
         if value is not None:
             count = _wrap_i64(1 + _parse_number(key, value))
         if count < request.number:
+            # This can raise, so it goes first: a refused request must not change the counter.
             self._register(client, request.keys)
             self._values[key] = b"%d" % count
             return b""
@@ -462,6 +472,7 @@ def _parse_number(key: bytes, value: bytes | bytearray) -> int:
     match = _NUMBER.match(value)
     assert match is not None
     sign, digits = match.groups()
+    # The pattern skips leading zeros, so `digits` is empty both for 0 and for no number at all.
     ends_in_digit = match.end() > match.end(1)
     if ends_in_digit and len(digits) <= 19:
         number = int(sign + (digits or b"0"))

@@ -1,4 +1,4 @@
-"""The parts of gRPC that come on top of HTTP/2: a call's headers, the framing of messages in a
+"""The parts of gRPC that are layered on HTTP/2: a call's headers, the framing of messages in a
 body, and the status of an answer.
 
 It covers unary calls, which have one request and one answer, both uncompressed. This module must

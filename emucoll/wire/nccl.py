@@ -79,12 +79,12 @@ def check_hello(data: Buffer, magic: int, kind: SocketType) -> None:
     """
     if len(data) != HELLO_BYTES:
         raise RemoteProtocolError(f"a hello has {HELLO_BYTES} bytes, and {len(data)} came")
-    came_magic, came_kind = _HELLO.unpack(data)
-    if came_magic != magic:
-        raise WrongMagic(_describe_magic(bytes(data), came_magic, magic))
-    if came_kind != kind:
+    received_magic, received_kind = _HELLO.unpack(data)
+    if received_magic != magic:
+        raise WrongMagic(_describe_magic(bytes(data), received_magic, magic))
+    if received_kind != kind:
         raise WrongSocketType(
-            f"a peer with the right magic connected for {_describe_kind(came_kind)} where "
+            f"a peer with the right magic connected for {_describe_kind(received_kind)} where "
             f"{_describe_kind(kind)} is served"
         )
 
@@ -97,10 +97,11 @@ _OTHER_PROTOCOLS = (
 
 
 def _describe_magic(hello: bytes, came: int, expected: int) -> str:
-    """Return an error message for a hello with a wrong magic, which says what kind of peer it
-    probably is.
+    """Return an error message for a hello with a wrong magic, which names the kind of peer that
+    probably sent it.
     """
     start = hello[:8]
+    # A TLS connection begins with a handshake record (0x16) of major version 3.
     if start[:2] == b"\x16\x03":
         return f"not an NCCL peer: {start!r} came, probably a TLS client"
     text = start.decode("ascii", "replace")
@@ -244,7 +245,7 @@ class CheckInLayout:
 
     @property
     def has_roots(self) -> bool:
-        """True if a check-in says to which of several roots the rank belongs."""
+        """True if a check-in names the root, out of several, to which the rank belongs."""
         return self._integer_count >= 4
 
     @property
@@ -263,6 +264,7 @@ class CheckInLayout:
         Raises LocalProtocolError if `c` has an offset or several roots and this format has no field
         for that.
         """
+        # An older format can omit a field only if it has the value that `unpack` will fill in.
         if c[self._integer_count : 5] != _MISSING_VALUES[self._integer_count :]:
             what = "no offset" if self.has_roots else "neither roots nor offset"
             raise LocalProtocolError(
@@ -279,8 +281,8 @@ class CheckInLayout:
         """
         if len(data) != self.size:
             raise RemoteProtocolError(self._describe_size(len(data)))
-        said = self.head.unpack_from(data)
-        rank, nranks, iroot, nroots, offset = said + _MISSING_VALUES[self._integer_count :]
+        integers = self.head.unpack_from(data)
+        rank, nranks, iroot, nroots, offset = integers + _MISSING_VALUES[self._integer_count :]
         view = memoryview(data)
         start = self.head.size
         reply = unpack_address(view[start : start + ADDRESS_BYTES])

@@ -17,7 +17,8 @@ from emucoll.wire.nccl import LENGTH_BYTES, frame, unpack_length
 MOST_BYTES = 1 << 26
 """The greatest length of any message: a table of 2^20 ranks has nearly as many bytes."""
 FEW_BYTES = 1024
-"""The greatest length of a message to a coordinator or manager, to which strangers can connect too.
+"""The greatest length of a message to a coordinator or manager. It is small because unexpected
+clients can connect to these too.
 """
 
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -33,7 +34,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     """A manager's first message to the coordinator."""
 
     magic: Eight
-    """The job's magic; a peer that does not send it is a stranger."""
+    """The job's magic; a peer that does not send it is an unexpected client."""
     replica: Count
     incarnation: Count
     """The number of times that the replica has been started before."""
@@ -190,6 +191,8 @@ class Incoming:
 
     def feed(self, data: Buffer) -> None:
         """Add received bytes."""
+        # Only an unfinished message needs a bytearray, which can grow without being copied each
+        # time.
         if self._taken == len(self._rest):
             self._rest = bytes(data)
         elif isinstance(self._rest, bytes):
@@ -214,6 +217,8 @@ class Incoming:
         else:
             self._taken = end
         try:
+            # The views are released even after an error, because `feed` cannot resize a bytearray
+            # while a view of it exists.
             with memoryview(rest) as whole, whole[start:end] as message:
                 return _decoder.decode(message)
         except (msgspec.MsgspecError, RecursionError) as error:

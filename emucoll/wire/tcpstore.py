@@ -170,7 +170,7 @@ def wait_request(keys: Sequence[bytes]) -> bytes:
 
 
 def check_request(keys: Sequence[bytes]) -> bytes:
-    """Return a CHECK request. The reply is READY if all keys exist, else NOT_READY, and comes at
+    """Return a CHECK request. The reply is READY if all keys exist, else NOT_READY, and is sent at
     once.
     """
     return _pack_key_list(Op.CHECK, keys)

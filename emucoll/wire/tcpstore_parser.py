@@ -19,7 +19,7 @@ from emucoll.wire.address import Buffer
 
 VALIDATE_MAGIC: Final = 0x3C85F7CE
 """The number in a VALIDATE request. It shows that the peer is a client, so that a port scan is not
-taken for requests (pytorch#107607).
+taken for requests.
 """
 
 
@@ -102,8 +102,8 @@ _U64: Final = struct.Struct("<Q")
 class _Layout(NamedTuple):
     """The arguments of an operation: strings, then perhaps an integer.
 
-    The strings come in groups of `period`: a key, then its values. There is one group, or if
-    `counted` is set, as many as a number before them says.
+    The strings come in groups of `period`: a key, then its values. There is one group, unless
+    `counted` is set: then the number of groups precedes them.
     """
 
     counted: bool
@@ -155,6 +155,7 @@ _FAST_PATH_SHAPES: Final = {
     _KEY_I64: _WHOLE_KEY_I64,
     _U32_ONLY: _WHOLE_U32,
 }
+# VALIDATE and unknown opcodes take the slow path, where `_begin` rejects them if necessary.
 _SHAPES: Final = bytes(
     _FAST_PATH_SHAPES.get(_LAYOUTS[_OPS[byte]], _SLOW_PATH)
     if Op.VALIDATE < byte < len(_OPS)
@@ -186,7 +187,7 @@ _FAILED: Final = -3
 
 
 _CACHED_FROM_BYTES: Final = 1024
-"""The length in bytes from which on a request is looked up in the cache of `_parse_single`."""
+"""The minimum length in bytes of a request that is looked up in the cache of `_parse_single`."""
 
 
 @lru_cache(maxsize=8)
@@ -249,12 +250,14 @@ class RequestParser:
         VALIDATE, and anything that exceeds the limits, as soon as that can be seen. All later calls
         raise it too.
         """
+        # Slices of `data` become keys and values, which must outlive the caller's buffer.
         if type(data) is not bytes:
             data = bytes(data)
         requests: list[Request] = []
         self.completed = requests
         if self._partial:
             self._partial += data
+            # Wait for the whole argument, so that a long value is not copied again for each piece.
             if len(self._partial) < self._need:
                 return requests
             data = bytes(self._partial)
@@ -295,6 +298,7 @@ class RequestParser:
                 opcode = data[at]
                 shape = _SHAPES[opcode]
                 keys, values, number = (), (), 0
+                # The offsets below skip 1 byte for the opcode, and 8 for each length or count.
                 if shape == _WHOLE_KEY_VALUE:
                     (key_bytes,) = _read_u64(data, at + 1)
                     if key_bytes > key_limit:
@@ -373,7 +377,7 @@ class RequestParser:
         return len(data)
 
     def _begin(self, opcode: int) -> None:
-        """Begin a request with this opcode. Raises RemoteProtocolError if it cannot come here."""
+        """Begin a request. Raises RemoteProtocolError if its opcode is not allowed here."""
         if self._op == _FAILED:
             self._fail("more after it had broken the protocol")
         if opcode >= len(_OPS):
@@ -404,6 +408,7 @@ class RequestParser:
         need = 8
         while left and end - at >= 8:
             (length,) = _read_u64(data, at)
+            # `left` counts down from a multiple of `period`, and each group begins with its key.
             is_key = left % period == 0
             if length > (self._key_bytes if is_key else self._value_bytes):
                 self._fail_length(length, is_key)

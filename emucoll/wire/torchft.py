@@ -128,7 +128,7 @@ class CheckpointAsked(NamedTuple):
 
 
 class CheckpointMetadata(NamedTuple):
-    """The answer: what that rank told its manager."""
+    """The answer: the metadata that this rank reported to its manager."""
 
     checkpoint_metadata: str = ""
 
@@ -157,8 +157,8 @@ class _FieldType(NamedTuple):
 
     write: Callable[[int, Any], bytes]
     read: Callable[[Any], Any]
-    """Returns a field's value, given its content. For a repeated field it returns the several
-    values that one field can bring.
+    """Returns a field's value, given its content. For a repeated field it returns a sequence,
+    because one field can contain several values.
     """
     repeated: bool = False
 
@@ -207,6 +207,8 @@ class Layout(Generic[M]):
             kind = self._kinds[number - 1]
             try:
                 value = kind.read(content)
+            # The readers do not check wire types. They fail in these ways if they get an integer
+            # instead of bytes or the reverse, or text that is not UTF-8.
             except (TypeError, AttributeError, UnicodeDecodeError):
                 name = self._made._fields[number - 1]  # type: ignore[attr-defined]
                 raise RemoteProtocolError(
@@ -240,7 +242,7 @@ class _SingleField(Generic[M]):
 
 
 def _read_integers(content: int | bytes) -> list[int]:
-    """Return the values in a field of repeated integers. They usually come together in one field,
+    """Return the values in a field of repeated integers. They are usually packed into one field,
     but a reader must also accept one field per number.
     """
     if isinstance(content, int):
@@ -277,6 +279,7 @@ _INTEGERS = _FieldType(
     _read_integers,
     repeated=True,
 )
+# Unlike `bool`, the comparison raises TypeError for bytes, so a wrong wire type is noticed.
 _BOOL = _FieldType(protobuf.number, lambda content: content > 0)
 _TEXT = _FieldType(protobuf.text, lambda content: content.decode())
 _TEXTS = _repeated(_TEXT)
