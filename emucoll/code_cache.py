@@ -1,12 +1,12 @@
 """The files in which compiled code is kept, and the rule for trusting them.
 
-Whoever can write such a file can run code as the user who loads it. So a file is used only if it
-belongs to this user or to root and nobody else may write it, and if the same holds for the folders
-and symbolic links that lead to it. Each of those is checked after it was opened, so that it cannot
-be exchanged between the check and its use.
+Anyone who can write such a file can run code as the user who loads it. So a file is used only if it
+belongs to this user or to root and no other user may write it, and if the same holds for the
+folders and symbolic links that lead to it. Each of those is checked after it was opened, so that it
+cannot be exchanged between the check and its use.
 
 As in sshd, the folders above the user's home are not checked. Nor are those that hold emucoll's
-source: whoever can write there can change the program itself.
+source: anyone who can write there can change the program itself.
 """
 
 import errno
@@ -23,7 +23,7 @@ from typing import NamedTuple
 SUFFIX = ".machine"
 """The end of the name of every file in the cache."""
 WARNING_CODE = "untrusted-cache"
-"""The code of the warning that `describe_ignored_files` words."""
+"""The code of the warning that `describe_ignored_files` returns."""
 _DIGEST_BYTES = hashlib.sha256().digest_size
 _MAX_LINKS = 40
 """The most symbolic links on the way to a folder, as in Linux."""
@@ -39,7 +39,7 @@ class Folder(NamedTuple):
     start: Path
     """The folder that is trusted without a check."""
     rest: Path
-    """The way from there, which is checked."""
+    """The path below `start`, every step of which is checked."""
 
 
 def folders_for(source: Path) -> list[Folder]:
@@ -119,7 +119,7 @@ def is_trusted(path: Path) -> bool:
 def describe_ignored_files() -> str | None:
     """Return a warning about the files in emucoll's caches that are not trusted; None if all are.
 
-    A command asks this once, instead of hearing from each of its processes what they passed over.
+    A command calls this once, so that its processes need not each report the files they skipped.
     """
     sources = sorted(path.parent for path in Path(__file__).parent.glob("*/__pycache__"))
     ignored: list[tuple[Path, Untrusted]] = []
@@ -224,6 +224,8 @@ def _open_folder(folder: Folder, create: bool = False) -> Iterator[int]:
             if create:
                 with suppress(OSError):  # it exists, or opening it will fail
                     os.mkdir(step, 0o755, dir_fd=parent)
+            # This opens a link itself, not its target. Links are resolved here instead of by the
+            # kernel, so that the link and every folder in its target are checked too.
             opened = os.open(step, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)
             stack.callback(os.close, opened)
             if not stat.S_ISLNK(_check(opened, str(path / step)).st_mode):
@@ -244,8 +246,8 @@ def _check(descriptor: int, called: str) -> os.stat_result:
     mode = status.st_mode
     if not _is_trusted_user(status.st_uid):
         raise Untrusted(f"{called} belongs to another user (uid {status.st_uid})")
-    # A link's own mode means nothing, and in a sticky folder such as /tmp nobody can replace
-    # another user's entries.
+    # A link's own mode means nothing, and in a sticky folder such as /tmp users cannot replace
+    # each other's entries.
     if stat.S_ISLNK(mode) or (stat.S_ISDIR(mode) and mode & stat.S_ISVTX):
         return status
     if mode & stat.S_IWOTH or (mode & stat.S_IWGRP and not _has_private_group(descriptor)):

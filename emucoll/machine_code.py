@@ -77,6 +77,8 @@ class _BoundFunction:
         self._arrays = arrays  # a reference, since the function uses their addresses
         self._returned = ctypes.c_int64()
         self._exception = ctypes.c_void_p()
+        # In numba's calling convention a function returns a status, and its first two arguments
+        # point to where it stores its result and its exception.
         places = ctypes.addressof(self._returned), ctypes.addressof(self._exception)
         arguments = [*places, *_as_arguments(arrays)]
         self._arguments = (ctypes.c_int64 * len(arguments))(*arguments)
@@ -89,7 +91,7 @@ class _BoundFunction:
 
 def _as_arguments(arrays: Sequence[Array]) -> list[int]:
     """Return the arrays as numba passes them to a compiled function: seven or more integers each,
-    which say that Python does not own the memory.
+    with null for the owner and for the Python object.
     """
     members = []
     for array in arrays:
@@ -137,6 +139,7 @@ def _file_name(function: Callable[..., int], arrays: Sequence[Array]) -> str:
     target = f"{llvmlite.__version__} {llvm.get_host_cpu_name()} {_cpu_features()}"
     source = _source_of(function)
     cache_key = hashlib.sha256(repr((target, _array_signatures(arrays))).encode())
+    # `libc` is compiled into the loop, and this file sets the compiler's options and the wrapper.
     for file in (source, Path(libc.__file__), Path(__file__)):
         cache_key.update(file.read_bytes())
     return f"{source.stem}.{function.__name__}.{cache_key.hexdigest()[:16]}{code_cache.SUFFIX}"
@@ -191,11 +194,13 @@ def _jitted_namespace(numba: Any, function: Callable[..., int]) -> dict[str, Any
     names, modules = vars(libc) | function.__globals__, (function.__module__, libc.__name__)
     for name, value in list(names.items()):
         if isinstance(value, FunctionType) and value.__module__ in modules:
+            # Each function is copied with `names` as its globals. Its calls then reach the compiled
+            # versions, and the module's own functions remain plain Python.
             names[name] = numba.njit(
                 FunctionType(value.__code__, names),
                 no_cpython_wrapper=True,
                 no_cfunc_wrapper=True,
-                error_model="numpy",
+                error_model="numpy",  # division by zero must not raise
                 forceinline=True,
                 _nrt=False,  # its reference counting lives in numba's own libraries
             )
@@ -213,7 +218,7 @@ def _wrapper_code(symbol: str, name: str, kinds: list[str]) -> str:
     the function `name` with them. Passing each argument from Python would take longer than a short
     loop.
     """
-    pointer = "i64*" if any("*" in kind for kind in kinds) else "ptr"  # LLVM to 15, and later
+    pointer = "i64*" if any("*" in kind for kind in kinds) else "ptr"  # "ptr" after LLVM 15
     lines, arguments = [], []
     for index, kind in enumerate(kinds[:-1]):
         lines += [

@@ -1,4 +1,4 @@
-"""What is common to calling the compiled loops."""
+"""Helpers shared by the callers of the compiled loops."""
 
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
@@ -9,7 +9,7 @@ from emucoll.net.counters import Counters
 TURN_NS = 10_000_000
 """The nanoseconds after which a loop returns, so that timers and the controller are served."""
 CompiledLoop: TypeAlias = Callable[[Sequence[Array]], Callable[[int], int]]
-"""What binds the machine code of a loop's `serve` to a memory."""
+"""A function that binds the machine code of a loop's `serve` to the arrays of a `Memory`."""
 
 
 def collect_counts(counts: Array, counters: Counters) -> dict[str, int]:

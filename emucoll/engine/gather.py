@@ -30,11 +30,15 @@ from emucoll.rank import Rank
 from emucoll.trace import Trace
 
 _MAX_ARRIVED = 4096
-"""How many numbers of newly arrived ranks are collected. All of a worker's would take megabytes."""
+"""The most integers that `Engine._arrived` buffers. Buffering all of a worker's ranks would take
+megabytes.
+"""
 
 
 def allocate(count: int) -> Memory:
-    """Return the loop's memory for `count` ranks. What depends on their work grows on demand."""
+    """Return the loop's memory for `count` ranks. Arrays whose size depends on the ranks' work grow
+    on demand.
+    """
     return Memory(
         control=np.zeros(1, loop.CONTROL),
         counts=np.zeros(1, loop.COUNTS),
@@ -55,7 +59,7 @@ def allocate(count: int) -> Memory:
 
 
 class _Guest:
-    """A rank while it is in the loop. Its channels know it as their reader."""
+    """A rank while it is in the loop. It is registered as the reader of its channels."""
 
     __slots__ = ("engine", "slot", "next", "prev", "waiter", "stop")
     waits_for = None
@@ -66,11 +70,13 @@ class _Guest:
         self.engine, self.slot, self.next, self.prev = engine, slot, to_next, to_prev
         self.waiter: Stepped = running_waiter()
         self.stop: tuple[int, bytes, int] | None = None
-        """If it has not finished: a connection, bytes read from it but not accepted, its errno."""
+        """Set if the rank stopped early: the connection, the bytes that were read from it but not
+        accepted, and its errno.
+        """
 
     def step(self) -> None:
-        """Pass on that a channel was closed, or has an event that was polled before the
-        rank came.
+        """Notify the engine that a channel was closed, or has an event that was polled before the
+        rank entered the loop.
         """
         self.engine.notice(self)
 
@@ -90,8 +96,8 @@ class Engine:
     ) -> None:
         """Serve the ranks of `trace`. `in_ring_order` lets each take all its messages at a visit.
 
-        The blocks of a pipelined ring go round in one piece for each process. If fewer keep all
-        cores busy, `fewest_pieces` says how many, and they are merged.
+        The blocks of a pipelined ring go round in one piece for each process. If fewer pieces can
+        keep all cores busy, `fewest_pieces` is that number, and pieces are merged down to it.
         """
         self.can_go_on = False
         self._fewest_pieces = fewest_pieces
@@ -104,12 +110,14 @@ class Engine:
         self._guest_count = 0
         self._arrived: list[int] = []
         """For each rank that is not in the memory yet: its slot, then the first fields of its RANK
-        and of both ENDs. To write many at once is faster.
+        and of both ENDs. Writing many ranks at once is faster than writing each.
         """
         self._numbers: dict[Collective, int | None] = {}
         """The index of each collective; None if the loop cannot run it."""
         self._programs: dict[tuple[int, int, int], list[tuple[int, int]] | None] = {}
-        """By the schedule's id, ranks and rounds: process groups run the same one many times."""
+        """The programs by schedule id, number of ranks and rounds. They are cached because process
+        groups run the same schedule many times.
+        """
         self._transfer_count = 0
 
     def allocate_stream_table(self, size: int) -> Rows:
@@ -119,12 +127,14 @@ class Engine:
                 return TableFile.create(size)
         return bytearray(size)
 
-    # -- ranks come
+    # -- ranks enter
 
     def take(
         self, rank: Rank, lines: dict[Line, Channel], collective: Collective
     ) -> Awaitable[None] | None:
-        """See driver.Engine.take. Late channels and those with faults are of other types."""
+        """See driver.Engine.take. Channels with delays or faults have other types, so their ranks
+        are left to the Python driver.
+        """
         to_next, to_prev = lines[NEXT], lines[PREV]
         if type(to_next) is not TcpChannel or type(to_prev) is not TcpChannel or to_next is to_prev:
             return None
@@ -136,6 +146,7 @@ class Engine:
         if self._piece_ranks(collective) > 1:
             to_prev.delay_acknowledgements()
         if isinstance(collective.table.memory, TableFile):
+            # The loop may use sendfile, which has no MSG_DONTWAIT flag.
             to_next.never_block()
         if not self.can_go_on or not self._guest_count:
             self.can_go_on = True
@@ -158,7 +169,7 @@ class Engine:
     def _stay(
         self, guest: _Guest, rank: Rank, collective: Collective
     ) -> Generator[object, None, None]:
-        """Wait until the rank has left the loop. If it has stopped, go on in the Python driver."""
+        """Wait until the rank has left the loop. If it stopped, continue in the Python driver."""
         try:
             yield guest.waiter.waits_for
         finally:
@@ -199,7 +210,7 @@ class Engine:
     def _piece_ranks(self, collective: Collective) -> int:
         """Return how many ranks' blocks start as one piece; 1 leaves that to the order of visits.
 
-        A socket's state has left the processor's caches before the next piece comes, so few large
+        A socket's state has left the processor's caches before the next piece arrives, so few large
         pieces cost less than many small ones.
         """
         n, size = collective.n, collective.table.record_bytes
@@ -212,6 +223,7 @@ class Engine:
 
     def _programs_of(self, collective: Collective) -> list[tuple[int, int]] | None:
         """Return each lane's first transfer in the memory and their number, or None."""
+        # The id cannot be reused: `_numbers` keeps every collective, and so its schedule, alive.
         key = id(collective.schedule), collective.n, collective.rounds
         if key not in self._programs:
             programs = []
@@ -229,14 +241,16 @@ class Engine:
         if len(array) < length:
             more = max(length - len(array), len(array))
             array = np.concatenate((array, np.full((more, *array.shape[1:]), fill, array.dtype)))
+            # The bound loop holds the arrays' addresses, so it has to be bound again.
             self._memory = self._memory._replace(**{name: array})
             self._serve = self._compiled(self._memory)
         return array
 
     def _admit_arrived(self) -> None:
-        """Write the ranks that have come into the memory, and mark them."""
+        """Write the newly arrived ranks into the loop's memory, and mark them."""
         if not self._arrived:
             return
+        # `take` adds three rows of four integers for each rank: the rank, and its two ends.
         columns, self._arrived = np.array(self._arrived, np.int64).reshape(-1, 3, 4), []
         slots, ends = columns[:, 0, 0], columns[:, 1:]
         self._with_room("spent_ns", len(self._trace.names))
@@ -254,6 +268,7 @@ class Engine:
         """See Borrower.turn."""
         self._trace.to_loop()
         left = self._call(TURN_NS)
+        # This must precede resuming any rank, which could close the descriptors of these events.
         postpone(self._foreign_events())
         memory, phases = self._memory, self._memory.spent_ns.nonzero()[0]
         if len(phases):
@@ -262,6 +277,7 @@ class Engine:
         if not left:
             return
         guests = self._release(left)
+        # The loop returns as soon as a rank stops, so only the last one to leave can have stopped.
         if memory.ranks[left[-1]]["state"] == loop.STOPPED:
             connection, count, errno = memory.control[["unread_on", "unread_bytes", "errno"]].item()
             guests[-1].stop = connection, memory.buffer[:count].tobytes(), errno
@@ -288,7 +304,7 @@ class Engine:
         return [(fd, event) for event, fd, _ in self._memory.events[:count].tolist()]
 
     def notice(self, guest: _Guest) -> None:
-        """Act on what a rank's channels have learned without the loop."""
+        """Update the loop with events that a rank's channels received outside it."""
         self._admit_arrived()
         for end, channel in zip(
             self._memory.ends[guest.slot], (guest.next, guest.prev), strict=True
@@ -307,6 +323,7 @@ class Engine:
 
     def _release(self, slots: list[int]) -> list[_Guest]:
         """Take ranks out of the loop, and give their connections back to the channels."""
+        # A cancelled rank may still be in `_arrived`, and its state is read from the memory below.
         self._admit_arrived()
         memory, guests = self._memory, list(filter(None, (self._guests[slot] for slot in slots)))
         self._guest_count -= len(guests)
@@ -324,11 +341,12 @@ class Engine:
     def _hand_over(
         self, guest: _Guest, collective: Collective, connection: int, unread: bytes, errno: int
     ) -> list[Place]:
-        """Return where each lane of a stopped rank goes on. The Python driver knows only whole
-        messages in lockstep: what was received of one is put back, and the rest of one is sent.
+        """Return the place at which each lane of a stopped rank continues. In lockstep the Python
+        driver handles only whole messages, so a partly received message is put back into its
+        channel, and a partly sent one is completed.
         """
         memory, channels, table = self._memory, (guest.next, guest.prev), collective.table
-        if errno:  # the kernel tells it only once
+        if errno:  # the kernel reports a socket's error only once, so Python would not see it
             raise channels[connection].error_for(OSError(errno, os.strerror(errno)))
         channels[connection].put_back(unread)
         lanes = memory.lanes[guest.slot, : collective.schedule.lanes].tolist()
@@ -346,6 +364,8 @@ class Engine:
                 )
             if received_bytes:
                 to, is_header, _, offset, _ = transfers[received].item()
+                # These bytes were not kept, but they matched the table, so they can be rebuilt.
+                # `put_back` prepends, which places them before `unread`.
                 whole = header if is_header else table.record(rank + offset)
                 channels[1 - to].put_back(whole[:received_bytes])
             places.append(Place(sent + bool(sent_bytes), received))

@@ -1,8 +1,9 @@
 """The AllGathers' inner loop and the layout of its memory. `emucoll.machine_code` compiles `serve`.
 
-Ranks that can go on are marked, and visited in the order of their slots. A rank sends from the
-table of records, which is right because every byte that it has received was equal to the table's.
-At the first byte that is not, it leaves with that read still in the buffer.
+Ranks that can make progress are marked, and visited in the order of their slots. A rank forwards
+blocks from the table of records instead of keeping what it received. This is correct because every
+received byte is compared with the table. At the first mismatch the rank leaves the loop, with that
+read still in the buffer.
 
 The sockets stay in their network's epoll instance, edge-triggered, and are read as `TcpChannel`
 reads them. Events of other sockets are kept for Python.
@@ -48,13 +49,13 @@ merged.
 READ_BYTES = 192 * 1024
 """The most bytes of one read, so that the buffer fits into the processor's cache beside a piece."""
 SENDFILE_BYTES = 32 * 1024
-"""From this size on, to refer to the pages of the table's file is cheaper than to copy them."""
+"""From this size on, referring to the pages of the table's file is cheaper than copying them."""
 WINDOW_BYTES = 32 * 1024
-"""After so long a read the peer may have waited for the window, and sends more at once. To take
-that as well keeps a piece whole on its way round the ring.
+"""After a read of this size, the peer may have been blocked by the receive window, and then sends
+more at once. Reading that as well keeps a piece whole as it travels round the ring.
 """
 RUNNING, FINISHED, STOPPED = range(3)
-"""The states of a rank. One that is STOPPED has met what the Python driver must handle."""
+"""The states of a rank. One that is STOPPED has met a case that the Python driver must handle."""
 
 TRANSFER = integers(
     "to",  # the connection on which it is sent; it is received on the other one
@@ -72,7 +73,7 @@ COLLECTIVE = integers(
     "first_block",  # the rank whose record is at that address
     "stream_bytes",  # what a rank sends in a cut-through ring; 0 in lockstep
     "lanes",
-    "piece_ranks",  # every so many ranks start a piece of a stream; the others join one that comes
+    "piece_ranks",  # the number of consecutive ranks whose blocks travel as one piece of a stream
 )
 PROGRAM = integers("first", "count")
 """The transfers of one lane of a collective."""
@@ -80,7 +81,7 @@ RANK = integers("collective", "number", "phase", "state")
 END = integers(
     "fd",
     "is_readable",  # False once a read has emptied the socket, until its next event
-    "is_gone",  # the peer has closed, so no further event will come
+    "is_gone",  # the peer has closed, so there will be no further event
     "ahead",  # the byte that was read beyond the last message, or NO_BYTE
     "is_full",  # True once a write has filled the socket, until its next event
     "hears_of_room",  # epoll reports EPOLLOUT
@@ -93,7 +94,7 @@ COUNTS = integers("reads", "writes", "other", "messages", "bytes_sent", "left")
 CONTROL = integers(
     "epoll",
     "in_ring_order",
-    "next_slot",  # where the round of visits goes on
+    "next_slot",  # where the round of visits continues
     "foreign",  # how many of the first events are those of other sockets
     "unread_on",  # of the rank that has stopped: the connection whose bytes are in the buffer,
     "unread_bytes",  # their number,
@@ -145,8 +146,8 @@ def serve(
     scratch: Array,
     budget_ns: int,
 ) -> int:
-    """Poll, then visit ranks until none can go on, one has stopped, or `budget_ns` have passed.
-    Return 1 if marked ranks may be left, else 0.
+    """Poll, then visit ranks until none can make progress, one has stopped, or `budget_ns` have
+    passed. Return 1 if marked ranks may be left, else 0.
     """
     memory = Memory(
         control,
@@ -178,6 +179,7 @@ def serve(
         _visit(memory, slot)
         before, now = now, now_ns(scratch)
         spent_ns[ranks[slot].phase] += now - before
+        # `buffer` and `control` hold the state of one stopped rank, and a visit would overwrite it.
         if ranks[slot].state == STOPPED:
             break
     return int(_next_marked(memory, 0) >= 0)
@@ -207,12 +209,13 @@ def _poll(memory: Memory) -> None:
             end = memory.ends[slot, connection]
             end.is_gone |= event & (EPOLLRDHUP | EPOLLHUP | EPOLLERR) != 0
             end.is_readable |= event != EPOLLOUT
+            # A hangup or an error also clears `is_full`, so that the next write reports it.
             end.is_full &= event == EPOLLIN
             memory.is_marked[slot] = memory.ranks[slot].state == RUNNING
 
 
 def _visit(memory: Memory, slot: int) -> None:
-    """Let one rank go on."""
+    """Advance one rank."""
     rank = memory.ranks[slot]
     collective = memory.collectives[rank.collective]
     is_finished = True
@@ -241,11 +244,13 @@ def _stop(memory: Memory, slot: int, unread_on: int, unread_bytes: int, errno: i
 
 
 def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
-    """Read one piece of a pipelined ring, and forward all that may be. Return whether the rank has
-    finished.
+    """Read one piece of a pipelined ring, and forward everything that is ready. Return whether the
+    rank has finished.
     """
     rank, lane = memory.ranks[slot], memory.lanes[slot, 0]
     size, total = collective.record_bytes, collective.stream_bytes
+    # The table is sorted in the order in which a ring delivers blocks. The rank sends the slice
+    # that starts at its own block, and receives the one that starts a block later.
     own_at = (collective.first_block - rank.number) % collective.n * size
     end, piece_end = memory.ends[slot, TO_PREV], min(total, lane.received_bytes + PIECE_BYTES)
     piece_start, has_fixed_pieces = lane.received_bytes, collective.piece_ranks > 1
@@ -262,7 +267,8 @@ def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
     memory.is_marked[slot] = lane.received_bytes < total and _has_input(end)
     has = min(total, size + lane.received_bytes)
     if has_fixed_pieces and lane.received_bytes < piece_end:
-        # A part that went ahead would stay apart from the rest for all of the ring.
+        # Hold back an incomplete piece: if a part were forwarded now, it would stay separate from
+        # the rest all the way round the ring.
         has = size + piece_start
     while lane.sent_bytes < has and rank.state == RUNNING:
         at = (own_at + lane.sent_bytes) % collective.table_bytes
@@ -279,8 +285,8 @@ def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
 
 
 def _piece_around(collective: Record, rank: int, received_bytes: int) -> tuple[int, int]:
-    """Return where the piece begins and ends in a rank's incoming stream that has its next byte.
-    The rank's own block counts as lying just before that stream.
+    """Return the start and end, in a rank's incoming stream, of the piece that contains its next
+    byte. The rank's own block counts as lying just before that stream.
     """
     size, piece_ranks = collective.record_bytes, collective.piece_ranks
     blocks = received_bytes // size
@@ -292,7 +298,7 @@ def _piece_around(collective: Record, rank: int, received_bytes: int) -> tuple[i
 
 
 def _equals_table(memory: Memory, collective: Record, start: int, count: int) -> bool:
-    """Return whether the buffer's first bytes are the table's from `start` on, round its end."""
+    """Return whether the buffer's first bytes match the table from `start` on, wrapping round."""
     done = 0
     while done < count:
         at = (start + done) % collective.table_bytes
@@ -307,7 +313,7 @@ def _equals_table(memory: Memory, collective: Record, start: int, count: int) ->
 
 
 def _step_lane(memory: Memory, slot: int, collective: Record, index: int) -> bool:
-    """Receive one message of a lane, or in ring order all that have come, and send what is due.
+    """Receive one message of a lane, or in ring order all that have arrived, and send what is due.
     Return whether the lane has ended.
     """
     rank, lane = memory.ranks[slot], memory.lanes[slot, index]
@@ -325,6 +331,7 @@ def _step_lane(memory: Memory, slot: int, collective: Record, index: int) -> boo
         transfer = memory.transfers[program.first + lane.received]
         if lane.sent < transfer.after:
             return False
+        # An empty block is not sent, so there is nothing to wait for.
         if not (transfer.is_header or collective.record_bytes):
             lane.received += 1
         elif not may_read:
@@ -344,6 +351,7 @@ def _message(
     """
     size = collective.record_bytes
     if is_header:
+        # A header is the size as 4 little-endian bytes. `last_errno` overwrites `scratch[0]`.
         memory.scratch[1] = size
         return address_of(memory.scratch) + 8, 4
     at = (collective.first_block - memory.ranks[slot].number - offset) % collective.n * size
@@ -367,7 +375,7 @@ def _send(memory: Memory, slot: int, collective: Record, lane: Record, transfer:
 
 
 def _receive(memory: Memory, slot: int, collective: Record, lane: Record, transfer: Record) -> bool:
-    """Read and compare as much of a transfer as has come. Return whether it is complete."""
+    """Read and compare as much of a transfer as has arrived. Return whether it is complete."""
     address, size = _message(memory, slot, collective, transfer.is_header, transfer.receives)
     while lane.received_bytes < size:
         count = _read(memory, slot, 1 - transfer.to, size - lane.received_bytes)
@@ -407,7 +415,9 @@ def _read(memory: Memory, slot: int, connection: int, limit: int) -> int:
     if count <= 0 and errno != EAGAIN:
         _stop(memory, slot, connection, have, errno)
         return 0
-    # In ring order the rank looks again: this read's acknowledgement lets the peer's queue come.
+    # A short read normally means that the socket is empty, with two exceptions. If the peer has
+    # closed, no further event will announce the end of the stream. In ring order, this read's
+    # acknowledgement lets the peer send what it has queued.
     looks_again = end.is_gone or memory.control[0].in_ring_order
     end.is_readable = count == wanted or (count > 0 and looks_again)
     have += max(count, 0)
@@ -426,7 +436,7 @@ def _write(memory: Memory, slot: int, connection: int, file: int, start: int, si
     counts.writes += 1
     if file == NO_FILE:
         count = send(end.fd, start, size, MSG_DONTWAIT | MSG_NOSIGNAL)
-    else:  # it takes no flags: the socket does not block, and Python ignores SIGPIPE
+    else:  # sendfile takes no flags, but the socket does not block, and Python ignores SIGPIPE
         memory.scratch[0] = start
         count = sendfile(end.fd, file, address_of(memory.scratch), size)
     if count >= 0:

@@ -8,7 +8,7 @@ from emucoll.engine.gather_loop import MAX_LANES
 LINES: tuple[Line, Line] = (NEXT, PREV)
 """The lines by the loop's indices of connections."""
 MAX_ROUNDS = 1 << 17
-"""The most rounds that are translated. So many take a second and 20 MB."""
+"""The most rounds that are translated. Translating this many takes a second and 20 MB."""
 Row = tuple[int, bool, int, int, int]
 """The fields of `emucoll.engine.gather_loop.TRANSFER`."""
 

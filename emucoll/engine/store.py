@@ -1,5 +1,6 @@
-"""Serves a store's clients by the compiled loop for as long as it can, then hands all keys and
-clients to the `StoreServer`. Clients notice nothing, and every count is that server's throughout.
+"""Serves a store's clients with the compiled loop for as long as possible, then hands all keys and
+clients over to the `StoreServer`. Clients cannot observe the handover, and the server's counters
+include the loop's work throughout.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ from emucoll.wire.tcpstore import validate, wait_request
 
 READ_BYTES = 1024
 MAX_KEYS = 1 << 21
-"""The most keys for which there is room. Only the memory of those that come is ever touched."""
+"""The most keys for which there is room. Memory is touched only for the keys that are used."""
 SPARE_DESCRIPTORS = 1024
 """More than a store's process has open besides its clients."""
 
@@ -38,6 +39,7 @@ def allocate(keys: int, workers: Iterable[str] = ()) -> Memory:
         control=np.zeros(1, loop.CONTROL),
         counts=np.zeros(1, loop.COUNTS),
         workers=np.array(addresses, np.int64),
+        # Twice what is expected: the loop stops at the first descriptor in the upper half.
         clients=np.zeros(2 * (keys + SPARE_DESCRIPTORS), loop.CLIENT),
         buckets=np.zeros(keys + 1, np.int64),
         entries=np.zeros(keys + 1, loop.ENTRY),
@@ -69,9 +71,9 @@ class CompiledStore:
         self._stopped = asyncio.Event()
 
     async def serve(self, handshake_s: float) -> list[tuple[float, Channel]]:
-        """Serve until the loop stops, or a client may miss `handshake_s`. Return the clients,
-        oldest first, each with the time of its coming and with its state as requests that were put
-        back.
+        """Serve until the loop stops, or a client is about to exceed `handshake_s`. Return the
+        clients, oldest first, each with the time at which it was accepted. A client's state is put
+        back into its channel as requests, which the server then handles again.
         """
         running, control, clients = (
             asyncio.get_running_loop(),
@@ -83,12 +85,15 @@ class CompiledStore:
             control["epoll"], control["listener"] = epoll.fileno(), self._listener.fileno()
             running.add_reader(epoll.fileno(), self._turn)
             try:
+                # Only the Python server enforces the handshake timeout. Checking every half timeout
+                # for a client that is silent for half of it hands the client over in time.
                 while not (self._stopped.is_set() or self._has_silent_client(handshake_s / 2)):
                     with suppress(TimeoutError):
                         async with asyncio.timeout(handshake_s / 2):
                             await self._stopped.wait()
             except asyncio.CancelledError:
                 for fd in clients["state"].nonzero()[0].tolist():
+                    # No channel owns these descriptors yet, so nothing else would close them.
                     os.close(fd)
                 raise
             finally:
@@ -136,16 +141,18 @@ class CompiledStore:
             state.restore(self._key(index), value, entries["was_read"].item(index))
 
     def _hand_over_client(self, fd: int) -> Channel:
-        """Return a client as a new connection. What the server will count anew is taken
-        off here.
+        """Return a client as a new connection. Whatever the server will count a second time is
+        subtracted from its counters here.
         """
         memory, server, channel = self._memory, self._server, self._network.adopt(fd)
         state, _, waits_for, is_owed_wake = memory.clients[fd].item()
         *_, last, parsed, received, sent, replied = memory.control.item()
         unsent = bytes((loop.STOP_WAITING,)) * is_owed_wake
+        # An unhandled request or unsent reply stops the loop, so only the last client has any.
         if fd == last:
             channel.put_back(memory.requests[parsed:received].tobytes())
             unsent += memory.replies[sent:replied].tobytes()
+        # `put_back` prepends, so the server reads VALIDATE, then WAIT, then the unhandled requests.
         if waits_for:
             channel.put_back(wait_request((self._key(waits_for),)))
         if is_valid := state == loop.VALID:
@@ -153,7 +160,7 @@ class CompiledStore:
         server.connections -= 1
         server.validated -= is_valid
         server.state.requests -= is_valid + bool(waits_for)
-        with suppress(ConnectionClosed, OSError):  # it has left, as the server will find
+        with suppress(ConnectionClosed, OSError):  # the server will notice the disconnect
             if unsent:
                 channel.send(unsent, messages=0)
             if self._listener.hear_of is not None:

@@ -1,8 +1,8 @@
 """The store's inner loop and the layout of its memory. `emucoll.machine_code` compiles `serve`.
 
-It knows the requests of the formation `tcpstore` and no others: VALIDATE, PING, and for each short
-key one SET, one waiting client and one GET, from the run's own workers. At anything else it stops
-for good, before that has had any effect.
+The loop handles only the requests of the formation `tcpstore`, from the run's own workers:
+VALIDATE, PING, and for each short key one SET, one waiting client and one GET. At anything else it
+stops permanently, before that request has had any effect.
 """
 
 from errno import EAGAIN
@@ -32,14 +32,17 @@ from emucoll.libc import (
 
 VALIDATE, SET, GET, WAIT, PING = 0, 1, 3, 6, 13
 MAGIC, STOP_WAITING = 0x3C85F7CE, 0
-"""As in `emucoll.wire.tcpstore`. Kept machine code must not depend on another file."""
+"""Copied from `emucoll.wire.tcpstore`, because cached machine code must not depend on another file.
+"""
 KEY_BYTES, VALUE_BYTES = 64, 32
 """The longest key and value."""
 IDLE_MS = 2
-"""How long the loop waits for a request. To return for each would cost more than to serve it."""
+"""How long the loop waits for a request. Returning to Python for each request would cost more than
+serving it.
+"""
 ACCEPTS_AT_ONCE = 64
 NONE = 0
-"""No entry, or no client: the first of each is not used."""
+"""No entry, or no client. Index 0 of both arrays is unused."""
 ABSENT, NEW, VALID = range(3)
 """The states of a client."""
 
@@ -84,7 +87,7 @@ class Memory(NamedTuple):
     buckets: Array
     entries: Array
     texts: Array
-    """Of each entry the key, and from KEY_BYTES on the value."""
+    """For each entry, its key, followed by its value at offset KEY_BYTES."""
     spans: Array
     """When each read's requests were begun and done, in nanoseconds. A call ends when it
     is full.
@@ -110,8 +113,8 @@ def serve(
     scratch: Array,
     budget_ns: int,
 ) -> int:
-    """Serve clients until none asks, or `budget_ns` have passed. Return 1 if the loop has
-    stopped.
+    """Serve clients until there are no requests, or `budget_ns` have passed. Return 1 if the loop
+    has stopped.
     """
     memory = Memory(
         control,
@@ -131,7 +134,7 @@ def serve(
     while count > 0 and now_ns(scratch) < until:
         counts[0].other += 1
         count = epoll_wait(control[0].epoll, address_of(events), len(events), IDLE_MS)
-        for index in range(count):  # they are level-triggered: those left out come again
+        for index in range(count):  # level-triggered, so skipped events are reported again
             if events[index].fd == control[0].listener:
                 _accept(memory)
             else:
@@ -153,13 +156,15 @@ def _accept(memory: Memory) -> None:
         if fd < 0:
             control.has_stopped = last_errno(memory.scratch) != EAGAIN
             return
-        is_stranger = (peer[0] >> 32) & 0xFFFFFFFF not in memory.workers
+        # Bytes 4 to 7 of a sockaddr_in are the address. An unexpected client is recorded like any
+        # other, so that it is handed over to Python.
+        is_unexpected = (peer[0] >> 32) & 0xFFFFFFFF not in memory.workers
         memory.clients[fd].state, memory.clients[fd].since_ns = NEW, now_ns(memory.scratch)
         counts.connections += 1
         counts.other += 1
         has_failed = watch(memory.scratch, control.epoll, EPOLL_CTL_ADD, fd, EPOLLIN) < 0
         # The kernel gives the lowest free number, so no descriptor ever lies beyond `clients`.
-        if is_stranger or has_failed or fd > len(memory.clients) // 2:
+        if is_unexpected or has_failed or fd > len(memory.clients) // 2:
             control.has_stopped = True
             return
 
@@ -171,6 +176,7 @@ def _serve_client(memory: Memory, fd: int) -> None:
     count = recv(fd, address_of(memory.requests), len(memory.requests), MSG_DONTWAIT)
     if count <= 0:
         if not count or last_errno(memory.scratch) != EAGAIN:
+            # If the client waits for nothing, this writes to the unused entry 0.
             memory.entries[client.waits_for].waiter = NONE
             client.state, client.waits_for = ABSENT, NONE
             close(fd)
@@ -235,6 +241,7 @@ def _set(memory: Memory, index: int, at: int) -> int:
         waiter, memory.scratch[0] = memory.clients[entry.waiter], STOP_WAITING
         memory.counts[0].messages += 1
         if not _send(memory, entry.waiter, address_of(memory.scratch), 1):
+            # The loop has no send queue, so Python sends this reply after the handover.
             waiter.is_owed_wake = memory.control[0].has_stopped = True
         waiter.waits_for = entry.waiter = NONE
     return end
@@ -259,8 +266,8 @@ def _get(memory: Memory, index: int) -> bool:
 
 
 def _wait(memory: Memory, index: int, fd: int) -> bool:
-    """Let a client wait for an entry, or tell it that it need not. Return False if
-    another waits.
+    """Let a client wait for an entry, or reply at once if it is set. Return False if another client
+    already waits for it.
     """
     entry = memory.entries[index]
     if entry.waiter != NONE:
@@ -298,8 +305,8 @@ def _find_or_add(memory: Memory, start: int, end: int) -> int:
 
 
 def _number(memory: Memory, at: int, size: int) -> int:
-    """Return the number in `size` bytes of the requests; a negative one if they have not
-    all come.
+    """Return the number in `size` bytes of the requests; a negative one if they have not all
+    arrived.
     """
     if at + size > memory.control[0].received:
         return -1
@@ -325,7 +332,7 @@ def _reply(memory: Memory, number: int, size: int) -> None:
 
 
 def _send(memory: Memory, fd: int, address: int, size: int) -> int:
-    """Write once, and return how many bytes went."""
+    """Write once, and return how many bytes were sent."""
     count = max(0, send(fd, address, size, MSG_DONTWAIT | MSG_NOSIGNAL))
     memory.counts[0].writes += 1
     memory.counts[0].bytes_sent += count

@@ -38,7 +38,7 @@ class TableFile(mmap.mmap):
         return file
 
     def startswith(self, prefix: Buffer, start: int, /) -> bool:
-        """See bytearray.startswith. To compare a copy is faster than to compare memoryviews."""
+        """See bytearray.startswith. Comparing a copy is faster than comparing memoryviews."""
         return self[start : start + len(prefix)].startswith(prefix)
 
 

@@ -45,9 +45,7 @@ class VirtualChannel(Pollable):
     )
 
     def __init__(self, network: SimulatedProcess, latency_s: float) -> None:
-        """Make one end for the process of `network`. Whoever makes both ends sets `peer` on
-        each.
-        """
+        """Make one end for the process of `network`. The caller must set `peer` on both ends."""
         self.reader = self.writer = None  # as in Pollable, without the cost of a call
         self.both_ways = False
         self.network = network
@@ -87,6 +85,7 @@ class VirtualChannel(Pollable):
         counters.messages += messages
         counters.bytes_sent += size
         counters.writes += 1
+        # The data is kept until the peer reads it, so a mutable buffer has to be copied.
         if type(data) is not bytes:
             data = bytes(data)
         if self._queue is None:
@@ -125,6 +124,7 @@ class VirtualChannel(Pollable):
         if world.links is not None:
             late_s = world.links.late_s(network.host, peer.network.host, leaves)
             arrives = _NEVER if late_s is None else arrives + late_s
+        # TCP delivers in order, so jitter or a retransmission also delays all later data.
         if arrives < self._last_arrival_s:
             arrives = self._last_arrival_s
         self._last_arrival_s = arrives
@@ -164,9 +164,7 @@ class VirtualChannel(Pollable):
                 self.writer.step()
 
     def _on_window_freed(self, _: None = None) -> None:
-        """Go on sending, because news has come that the peer has read and its window has room
-        again.
-        """
+        """Continue sending, now that the peer's window update has arrived."""
         if self._queue is not None:
             self._transmit_queue()
 
@@ -184,7 +182,7 @@ class VirtualChannel(Pollable):
         await self.flush()
         loop = self.network.loop
         if self._last_arrival_s == _NEVER:
-            await loop.create_future()  # the data never arrives, so no acknowledgement ever comes
+            await loop.create_future()  # the data never arrives, so it is never acknowledged
         await sleep_until(loop, self._last_arrival_s + self.latency_s)
         if self._broken or self._closed:
             raise ConnectionClosed("the connection was lost")
@@ -232,8 +230,8 @@ class VirtualChannel(Pollable):
             self._finish_read()
 
     def _is_reading_free(self) -> bool:
-        """Return whether a read takes no time. Its caller is then not suspended for data that is
-        there, since it can't be resumed from inside its own call.
+        """Return whether a read takes no time. A reader whose data has already arrived is then not
+        suspended, because it can't be resumed from inside its own call.
         """
         costs = self.network.costs
         return not (costs.recv_s or (self.both_ways and costs.contention_s))
@@ -244,8 +242,8 @@ class VirtualChannel(Pollable):
             self.reader.step()
 
     def _wait_to_read(self, wanted: int) -> Generator[object, None, None]:
-        """Wait until `wanted` bytes have arrived and are read, or until no more can come. `recv`
-        and `recv_some` have these lines in themselves, which saves a generator for each message.
+        """Wait until `wanted` bytes have arrived and been read, or until no more can arrive. `recv`
+        and `recv_some` inline this code, which saves a generator for each message.
         """
         are_here = len(self._arrived) >= wanted
         if are_here and self._is_reading_free():
@@ -296,6 +294,7 @@ class VirtualChannel(Pollable):
                 if len(self._arrived) >= wanted:
                     parts += self._take_arrived(n - len(parts))
         except BaseException:
+            # A failed or cancelled `recv` must consume nothing, as when it reads in one part.
             self._arrived = bytes(parts) + self._arrived
             self.unread += len(parts)
             raise
@@ -331,8 +330,8 @@ class VirtualChannel(Pollable):
                 return self._take_arrived(limit)
 
     def _take_arrived(self, limit: int) -> bytes:
-        """Return up to `limit` bytes that have arrived, and tell a peer with queued data that the
-        window has room again.
+        """Return up to `limit` bytes that have arrived, and send a window update if the peer has
+        queued data.
         """
         here = self._arrived
         if limit >= len(here):
@@ -362,7 +361,7 @@ class VirtualChannel(Pollable):
         self._close(reset=True)
 
     def _close(self, reset: bool) -> None:
-        """Close this end, and let the peer know after everything that was sent before."""
+        """Close this end, and notify the peer once all earlier data has arrived."""
         if self._closed:
             return
         self._closed = True
@@ -408,10 +407,11 @@ class VirtualChannel(Pollable):
         return _NEVER if late_s is None else late_s
 
     def _on_peer_closed(self, _: None = None) -> None:
-        """Note that the peer has closed the connection. This comes after all data that it sent
-        before.
+        """Note that the peer has closed the connection. This event follows the arrival of all data
+        that the peer sent.
         """
         self._ended = True
+        # If a read is in progress, `_finish_read` resumes the reader once its CPU time is spent.
         if self.reader is not None and not self._is_reading:
             self.reader.step()
 
@@ -426,11 +426,12 @@ class VirtualChannel(Pollable):
         self._resume_waiting()
 
     def _answer_with_reset(self) -> None:
+        # Data can still arrive after both ends have closed and `_close` has deleted `peer`.
         peer: VirtualChannel | None = getattr(self, "peer", None)
         if peer is not None:
             loop = self.network.loop
             loop.at(loop.now + self.latency_s, VirtualChannel._on_reset, peer)
 
 
-# The events of every message. A module's name is found faster than a class's attribute.
+# These events occur for every message, and a global is faster to look up than a class attribute.
 _ARRIVE, _FINISH_READ = VirtualChannel._arrive, VirtualChannel._finish_read

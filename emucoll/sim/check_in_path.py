@@ -1,7 +1,9 @@
-"""Finds what has led to a root's answer to one rank, from the log of `emucoll.sim.check_ins`.
+"""Reconstructs the critical path to a root's answer to one rank, from the log of
+`emucoll.sim.check_ins`.
 
-The chain has the pieces that running ranks and roots record (see `emucoll.sim.path`). It is found
-backward, so no other rank needs one. Pure: a log in, a chain out.
+The chain has the same pieces that running ranks and roots would record (see `emucoll.sim.path`). It
+is built backward from the answer, so the chains of other ranks are never needed. This module is
+pure.
 """
 
 from collections.abc import Iterator
@@ -39,6 +41,7 @@ def _before_answer(check_ins: CheckIns, rank: int) -> Iterator[_Part]:
     root, message = n + int(check_ins.roots[rank]), nvisits + rank
     yield _Part(rank, _RECEIVE, ((float(check_ins.answered_s[rank]), "cpu"),))
     if not log.awaited[message]:
+        # The rank never waited for its answer, so its own check-in is the cause, not the root.
         last_visit = int((check_ins.visitors == rank).nonzero()[0][-1])
         yield from _before_acknowledgement(check_ins, last_visit)
         return
@@ -87,7 +90,7 @@ def _connecting(check_ins: CheckIns, message: int) -> Ends:
 
 
 def _on_its_way(check_ins: CheckIns, message: int) -> Ends:
-    """Return the sender's pieces from then until the arrival that the receiver has waited for."""
+    """Return the sender's pieces from connecting until the arrival that the receiver waited for."""
     sent = _sent(check_ins, message)
     ways: dict[int, Ends] = {
         CONNECTION: ((sent.established, "latency"),),

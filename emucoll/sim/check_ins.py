@@ -1,9 +1,11 @@
-"""Ranks that check in with NCCL's roots and are told their successors, in numbers alone.
+"""A vectorized simulation of ranks that check in with NCCL's roots and receive their successors'
+addresses.
 
 This gives the times of `emucoll.formation.nccl` and `emucoll.servers.root` over
-`emucoll.sim.network`, to the last digit. Only the way into a root's accept queue needs events. A
-root serves one connection at a time and never waits for a rank's CPU, so all that follows from a
-check-in is known as soon as it has its place in that queue. Pure: costs and hosts in, times out.
+`emucoll.sim.network`, to the last digit. Events are needed only until a connection enters a root's
+accept queue. A root serves one connection at a time and never waits for a rank's CPU, so all that
+follows from a check-in is known as soon as it has its place in that queue. This module is pure: it
+computes times from costs and hosts.
 """
 
 import heapq
@@ -21,8 +23,8 @@ from emucoll.sim.rounds import latencies_between
 from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES, CheckInLayout, root_ranks
 
 MIN_COMPILED_RANKS = 1024
-"""The fewest ranks for which the simulation is compiled. Fewer are done long before numba would be
-imported.
+"""The fewest ranks for which the simulation is compiled. With fewer, the interpreter finishes
+sooner than numba can be imported.
 """
 _START, _CONNECT, _SYN, _SYN_ACK, _ESTABLISHED = range(5)
 """The events of a visit, which is a rank's connection to a root for one check-in."""
@@ -67,7 +69,9 @@ class Log(NamedTuple):
     previous: npt.NDArray[np.int64]
     """The message that the root has read or sent before this one, or -1."""
     busy_s: Seconds
-    """Not by message, but by rank and then by root: the seconds that its CPU has worked."""
+    """The CPU seconds of each process. This array is indexed by rank and then by root, not by
+    message.
+    """
 
 
 class CheckIns(NamedTuple):
@@ -116,7 +120,8 @@ def check_in_all(
     something, and each message must fit into half the window. Returns None where this simulation
     would not be exact: when a rank gives up connecting, and when a SYN meets a full queue at the
     very moment at which the root takes a connection from it. The log is empty unless `keeps_log`.
-    It does not cover dropped SYNs, so with it any of those makes the result None.
+    The log cannot represent dropped SYNs, so with `keeps_log` a dropped SYN also makes the result
+    None.
     """
     n, nroots = len(ranks.hosts), len(root_hosts)
     firsts = np.array([*(root_ranks(n, nroots, iroot).start for iroot in range(nroots)), n])
@@ -189,21 +194,24 @@ def _simulate(
     log: Log,
 ) -> bool:
     """Fill `checked_in_s`, `answered_s` and `log`, and return whether they are exact. `firsts` has
-    each root's first rank, and then n. `visitors` and the next three are by visit.
+    each root's first rank, and then n. `visitors`, `roots`, `latency_s` and `handshake_s` are
+    indexed by visit.
 
     The steps are inner functions, so that the same code runs with numba and without it.
     """
     n, nroots, nvisits = len(order), len(firsts) - 1, len(visitors)
     sent, read_s, awaited, previous, busy_s = log
     keeps_log = len(sent) > 0
-    # By process: rank r is process r, and root i is process n + i.
+    # By process: rank r is process r, and root i is process n + i. The costs of a rank's two
+    # listeners are added one at a time, so that the sum is rounded as in `emucoll.sim.network`.
     cpu_free_s = [starts_s[rank] + prices.listen_s + prices.listen_s for rank in range(n)]
     cpu_free_s.extend([prices.listen_s] * nroots)
     wire_free_s = [0.0] * (n + nroots)
     # By root. It has served all connections that are established so far at `ready_s`.
     ready_s, half_open, served = [0.0] * nroots, [0] * nroots, [0] * nroots
     last_message = [-1] * nroots
-    # When each connection in a root's queue is taken from it. The queues lie in one list.
+    # When each queued connection is accepted. The queues of all roots share one list, in which each
+    # has room for its own ranks and for the next root's first rank.
     queued_until_s = [0.0] * (n + nroots)
     heads = [firsts[root] + root for root in range(nroots)]
     tails = heads.copy()
@@ -234,7 +242,7 @@ def _simulate(
         return wire_free_s[process]
 
     def deliver(process: int, now: float, visit: int, message: int, frame_s: float) -> None:
-        """Write a hello and a frame to a connection that this process has got just `now`."""
+        """Write a hello and a frame to a connection that this process obtained at `now`."""
         asked, established = cpu_free_s[process], now + handshake_s[visit]
         hello_leaves = send(process, now, prices.hello_s)
         hello = (cpu_free_s[process], hello_leaves, hello_leaves + latency_s[visit])
@@ -246,11 +254,14 @@ def _simulate(
                 sent[message, field] = time
 
     def receive(process: int, since: float, message: int) -> float:
-        """Accept a connection that is awaited `since` then, and return when all of it is read."""
+        """Accept a connection that the process has awaited from the time `since`, and return when
+        its whole message has been read.
+        """
         established, hello_arrives, frame_arrives = arrivals[message]
         ready = max(since, cpu_free_s[process])
         accepted = spend(process, max(since, established), prices.accept_s)
         has_hello = spend(process, hello_arrives, prices.recv_s)
+        # A frame takes two reads: one for its length and one for its content.
         has_length = spend(process, frame_arrives, prices.recv_s)
         has_frame = spend(process, has_length, prices.recv_s)
         if keeps_log:
@@ -288,6 +299,7 @@ def _simulate(
             while heads[root] < tails[root] and queued_until_s[heads[root]] < now:
                 heads[root] += 1
             next_taken = queued_until_s[heads[root]] if heads[root] < tails[root] else math.inf
+            # The comparison is `<=` because Linux queues one connection more than the backlog.
             if half_open[root] + tails[root] - heads[root] <= backlog:
                 half_open[root] += 1
                 schedule(now + handshake_s[visit], _SYN_ACK, visit)
@@ -306,6 +318,7 @@ def _simulate(
                 schedule(acknowledged, _CONNECT, n + (root - 1) % nroots)
         else:  # queue the connection, and work out all that the root will do about it
             half_open[root] -= 1
+            # An idle root accepts at once, so the connection takes no place in the queue.
             if ready_s[root] >= now:
                 queued_until_s[tails[root]] = ready_s[root]
                 tails[root] += 1
@@ -324,6 +337,7 @@ def _simulate(
             is_last_of_root = nroots > 1 and visit + 1 == firsts[root + 1]
             if visit < n and is_served[n + root if is_last_of_root else (visit + 1) % n]:
                 answer(rank)
+    # No root waits for a rank to read its answer, so these reads need no events.
     for rank in range(n):
         answered_s[rank] = receive(rank, checked_in_s[rank], nvisits + rank)
     return True

@@ -1,9 +1,9 @@
 """The events that `emucoll.sim.clients` simulates, compiled: clients connect to one server, and
 send it the requests that PyTorch's and NCCLX's clients send to their store.
 
-The first half is true of every server: a clock, machines that do one thing at a time, connections
-and a backlog. The second half knows the store's handshake alone. They share a module because
-compiled code is kept until the file of its outermost function changes, whatever other files do.
+The first half applies to any server: a clock, machines that do one thing at a time, connections and
+a backlog. The second half is specific to the store's protocol. They share a module because cached
+code is recompiled only when the file of its outermost function changes.
 
 Importing this module takes 64 to 100 MiB, for numba.
 """
@@ -87,7 +87,7 @@ class Prices(NamedTuple):
     recv_s: float
     serve_s: float  # a read by the server
     byte_s: float
-    prepare_s: float  # what a client does before it tells the server something
+    prepare_s: float  # a client's work before it publishes its data
 
 
 class World(NamedTuple):
@@ -178,6 +178,7 @@ def _handle_syn(world: World, events: Events, syn_retries_s: Seconds, client: Re
     later. Returns False when the client has given up.
     """
     server, latency_s = world.server, client.handshake_latency_s
+    # The comparison is `<=` because Linux queues one connection more than the backlog.
     if server.half_open + server.waiting <= server.backlog:
         server.half_open += 1
         _schedule(world, events, world.clock.now_s + latency_s, SYN_ACK, client)
@@ -219,24 +220,24 @@ def _accept_next(world: World, events: Events, clients: Records, established: li
 CLIENT = np.dtype(
     [
         *CONNECTING,
-        ("tells_bytes", np.int64),  # bytes that it tells the store without getting an answer
+        ("tells_bytes", np.int64),  # bytes that it publishes; the store sends no answer to them
         ("request", np.int64),  # the number of its current request, or of its next one
         ("reads_left", np.int64),  # reads that it still needs for the whole answer
         ("is_accepted", np.bool_),
         ("is_read", np.bool_),  # is the store's CPU busy reading from it?
-        ("has_told", np.bool_),  # has the store received, but not read, what it tells?
+        ("has_told", np.bool_),  # has the store received, but not read, its published data?
         ("has_asked", np.bool_),  # has the store received, but not read, its request?
-        ("is_heard", np.bool_),  # has the store read what it tells?
-        ("is_held", np.bool_),  # does its answer wait until the next client is heard?
+        ("is_heard", np.bool_),  # has the store read its published data?
+        ("is_held", np.bool_),  # does its answer wait for the next client's published data?
     ],
     align=True,
 )
 STORE = np.dtype(
     [
         *LISTENING,
-        ("awaiting", np.int64),  # the request that is answered only after others have told
-        ("awaits_next", np.bool_),  # is that the next client alone, and not all of them?
-        ("untold", np.int64),  # the number of clients that have yet to tell
+        ("awaiting", np.int64),  # the request that is answered only after others have published
+        ("awaits_next", np.bool_),  # does it wait for the next client only, instead of for all?
+        ("untold", np.int64),  # the number of clients that have yet to publish
     ],
     align=True,
 )
@@ -250,15 +251,15 @@ ASK = np.dtype(
 """See `emucoll.sim.clients.Ask`. Arrays of them are indexed by `[client, request]`."""
 
 TOLD, ASKED, READ, ANSWERED, TAKEN = range(4, 9)
-"""The events of a request: what the client tells reaches the store; the request reaches the store;
-the store has read what had arrived; the answer reaches the client; the client has read a part of
-it.
+"""The events of a request: the client's published data reaches the store; the request reaches the
+store; the store has read what had arrived; the answer reaches the client; the client has read a
+part of it.
 """
 
 
 @_inlined
 def _send_request(world: World, events: Events, asks: Records, client: Record) -> None:
-    """Let a client make its next request, preceded by what it has to tell the store."""
+    """Let a client make its next request, preceded by any data that it has to publish."""
     if client.request == world.server.awaiting and client.tells_bytes > 0:
         _spend_cpu(world, client, world.prices.prepare_s)
         _send_to_server(world, events, client, client.tells_bytes, TOLD)
@@ -282,7 +283,7 @@ def _handle(
     world: World, events: Events, asks: Records, clients: Records, held: list[int], client: Record
 ) -> None:
     """Process what the store has read from a client, and answer every client that can be answered
-    now. `held` has the clients whose request is answered only after all have told.
+    now. `held` has the clients whose request is answered only after all clients have published.
     """
     store = world.server
     client.is_read = False
@@ -299,8 +300,8 @@ def _handle(
     if client.has_asked:
         client.has_asked = False
         following = clients[(client.index + 1) % len(clients)]
-        is_told = following.is_heard if store.awaits_next else store.untold == 0
-        if is_told or client.request != store.awaiting:
+        is_published = following.is_heard if store.awaits_next else store.untold == 0
+        if is_published or client.request != store.awaiting:
             _answer(world, events, asks, client)
         elif store.awaits_next:
             client.is_held = True
@@ -364,6 +365,7 @@ def play(
             _connect(world, events, clients[index])
     while _is_event_left(world, events):
         world.clock.now_s, _, what, index = events[0]
+        # The event stays on the heap for now, so that `_schedule` can replace it in one pass.
         world.clock.first_is_past = True
         client = clients[index]
         if what == SYN:
@@ -372,6 +374,7 @@ def play(
         elif what == STARTED:
             _connect(world, events, client)
         elif what == SYN_ACK:
+            # The client is connected now and sends at once, even before the server has accepted.
             arrives = world.clock.now_s + client.handshake_latency_s
             _schedule(world, events, arrives, ESTABLISHED, client)
             _send_request(world, events, asks, client)

@@ -1,9 +1,9 @@
 """Many clients of one server, which all connect and make the same requests, one after another.
 
-This gives the times that `emucoll.sim.network` and `emucoll.sim.channel` would give, event by event
-and in the same order, but computes with numbers alone. It is for a hundred thousand ranks whose
-first step this is, and of which only the time it takes is wanted. The functions are pure: costs and
-bytes in, times out. The events themselves are in `emucoll.sim.client_events`.
+This gives the same times and the same order of events as `emucoll.sim.network` and
+`emucoll.sim.channel`, but uses arrays instead of coroutines and connections. It is meant for the
+first step of a hundred thousand ranks, when only its duration matters. The functions are pure: they
+compute times from costs and sizes. The events themselves are in `emucoll.sim.client_events`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,7 +23,7 @@ class Ask(NamedTuple):
     request_bytes: int | Sequence[int] | npt.NDArray[np.int64]
     """One size for all clients, or one for each."""
     answer_bytes: int | Sequence[int]
-    """Likewise."""
+    """One size for all clients, or one for each."""
     reads: int = 1
     """The number of reads in which the client receives the answer."""
 
@@ -45,11 +45,12 @@ def ask_all(
     `starts_s`, and at equal times in this `order`.
 
     `published` has, by client, the bytes that it sends the server before it makes the request
-    `awaiting`; the server answers that request only after it has heard all of these clients, or
-    with `awaits_next` the next client in a ring. A client works for `prepare_s` before it tells.
-    `latency_s` is that from each client to the server, which listens with that `backlog`. Returns
-    None where this simulation would not be exact: for costs of zero, which leave the order of
-    events open, for answers larger than half the window, and when a client gives up connecting.
+    `awaiting`; the server answers that request only after it has read the data of all these
+    clients, or with `awaits_next` that of the next client in a ring. A client works for `prepare_s`
+    before it publishes. `latency_s` is that from each client to the server, which listens with that
+    `backlog`. Returns None where this simulation would not be exact: for costs of zero, which leave
+    the order of events open, for answers larger than half the window, and when a client gives up
+    connecting.
     """
     widest = max(int(np.max(ask.answer_bytes)) for ask in asks)
     if not (costs.send_s and costs.recv_s and costs.accept_s) or widest > costs.window_bytes // 2:

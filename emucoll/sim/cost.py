@@ -55,9 +55,11 @@ class BatchCosts:
         whenever they parse it; WAIT and CHECK do so only at the end.
         """
         strings = (*request.keys, *request.values)
+        # On the wire: a one-byte opcode, the number of keys, and each string with its length.
         size = 1 + LENGTH_BYTES * (1 + len(strings)) + sum(map(len, strings))
         reads = math.ceil(size / STORE_READ_BYTES)
-        # Read number i of those before the last finds the share i * STORE_READ_BYTES / size.
+        # After read number i the server parses the share i * STORE_READ_BYTES / size of the
+        # request. Sum this over all reads but the last, and add one complete pass.
         passes = 1 + STORE_READ_BYTES / size * reads * (reads - 1) / 2
         lookups = passes if request.op in (Op.MULTI_GET, Op.MULTI_SET) else 1
         return (len(request.keys) - 1) * (passes * self.parse_s + lookups * self.lookup_s)
@@ -92,7 +94,8 @@ class Costs:
     store_read_s: float | None = None
     """Time on a store's CPU for a read of requests, including their lookup; None: `recv_s`."""
     batch: BatchCosts = BatchCosts()
-    """What a program's batches cost beyond that. Those of plans and formations are not charged."""
+    """The additional cost of a program's batches. Batches of plans and formations are not charged.
+    """
     byte_s: float = 0.0
     """LogGP's G: how long one byte keeps the sender's network interface busy."""
     contention_s: float = 0.0

@@ -1,10 +1,10 @@
 """Faults between the hosts of a modelled network, as rules that add up: delay, loss and cuts.
 
 TCP turns loss into delay: a lost packet is sent again after 200 ms, then after intervals that
-double (Linux: TCP_RTO_MIN, tcp_retries2 15). Data that meets a cut without an end never arrives,
-and no process is told: a host without power looks like that.
+double (Linux: TCP_RTO_MIN, tcp_retries2 15). Data sent across a permanent cut never arrives, and no
+process gets an error, just as when a host loses power.
 
-The functions are pure: times and random draws are arguments.
+The functions are pure: times and random numbers are arguments.
 """
 
 from collections.abc import Callable, Sequence
@@ -61,7 +61,7 @@ class Links:
         self._rules = list(rules)
         self._draw = draw
         self.has_one_way_rule = any(rule.one_way for rule in rules)
-        """True if an answer may be lost on a way that the request could pass."""
+        """True if a reply may be lost even though the request got through."""
         self._by_hosts: dict[tuple[int, int], tuple[Link, ...]] = {}
 
     def add_pause(self, hosts: range, everyone: range, from_s: float, to_s: float | None) -> None:
@@ -76,6 +76,7 @@ class Links:
         return all(
             not link.is_cut(at_s) and not (link.loss and self._draw() < link.loss)
             for link in self._links_between(host, other)
+            # A paused process's kernel still answers, so a pause loses no packets.
             if not link.is_pause
         )
 

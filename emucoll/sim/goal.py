@@ -2,7 +2,8 @@
 2010), so that other simulators can run it.
 
 A rank's operations have the order of `emucoll.collectives.driver`: in an exchange the rank sends,
-then receives, each operation after the one before. Each lane is a chain of its own. Pure.
+then receives, each operation after the one before. Each lane is a separate chain of dependencies.
+This module is pure.
 """
 
 from collections.abc import Iterator
@@ -12,8 +13,8 @@ from emucoll.collectives.schedule import NEXT, PREV, Line, Part, Schedule
 from emucoll.errors import UsageError
 
 _TAGS = {NEXT: 1, PREV: 2}
-"""The GOAL tag of each line. Between two ranks both lines lead to the same peer, and the tag tells
-their messages apart.
+"""The GOAL tag of each line. In a ring of two ranks both lines lead to the same peer, and only the
+tag distinguishes their messages.
 """
 
 

@@ -29,7 +29,7 @@ def cached_kernel(function: Function) -> Function:
     write its files.
     """
     kernel: Any = numba.njit(function)
-    # A numba with other internals compiles the kernel in every process, which is only slower.
+    # If numba's internals differ, skip the cache: compiling in every process is slow, but correct.
     if hasattr(compiler.CompileResult, "_reduce") and hasattr(compiler.CompileResult, "_rebuild"):
         kernel._cache = _KernelCache(function)
     compiled: Function = kernel
@@ -56,7 +56,7 @@ class _KernelCache(caching.NullCache):
 
     def save_overload(self, sig: Any, cres: Any) -> None:
         """Keep numba's result of compiling for this signature."""
-        if not cres.library.has_dynamic_globals:  # addresses hold only in this process
+        if not cres.library.has_dynamic_globals:  # its addresses are valid only in this process
             name = self._file_name(sig, cres.codegen)
             dumps: Callable[[object], bytes] = serialize.dumps
             folders = code_cache.folders_for(self._source.parent)

@@ -1,4 +1,4 @@
-"""The limits at which a simulated job fails rather than slows, and their defaults in the real
+"""The limits at which a simulated job fails instead of slowing down, and their defaults in the real
 programs.
 
 This module has numbers and rules only, no clock and no event.
@@ -52,8 +52,8 @@ class Limits:
     connect_retry_sleep_s: float = RETRY_SLEEP_S
     """NCCL_SOCKET_RETRY_SLEEP_MSEC, in seconds."""
     never_gives_up: bool = False
-    """Whether a rank goes on connecting to a root with a full queue when its retries are used up,
-    so that a projection learns how long that would take.
+    """Whether a rank keeps trying to connect to a root with a full queue after its retries are used
+    up, so that a projection can report how long that would take.
     """
 
     def backoff(self, formation: Formation) -> Backoff:

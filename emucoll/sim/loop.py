@@ -1,10 +1,11 @@
 """An asyncio event loop whose clock jumps from event to event.
 
-The earliest event goes first; of several at the same time, the one that was requested first. What
-an event wakes runs up to its next wait before the next event. So a run depends on its inputs alone.
+Events run in order of time, and simultaneous events in the order in which they were scheduled. A
+coroutine that an event wakes runs up to its next wait before the next event starts. A run therefore
+depends only on its inputs.
 
-Long timeouts, called deadlines, don't keep a world alive: one in which only they remain is
-deadlocked, and ends with an error at once instead of after hours of virtual time. To wait for a
+Long timeouts, called deadlines, don't keep a simulation alive. If only deadlines remain, it is
+deadlocked, and ends with an error at once instead of after hours of virtual time. Waiting for a
 real socket, thread, signal or process raises NotInVirtualTime.
 """
 
@@ -30,7 +31,7 @@ _MAX_CANCELLED = 1000
 soon as they are half of all timers.
 """
 WEAK_S = 60.0
-"""Seconds from which on a timeout is a deadline, which exists only to end what hangs."""
+"""A timeout of at least this many seconds is a deadline, which exists only to end a hang."""
 
 
 def _do_nothing(*_: object) -> None:
@@ -39,7 +40,7 @@ def _do_nothing(*_: object) -> None:
 
 class _Timeout(asyncio.TimerHandle):
     """A timer that ends a wait. Nearly every one is cancelled soon, so it is kept cheap: it has no
-    context, and does not tell its loop when it is cancelled.
+    context, and does not notify its loop when it is cancelled.
     """
 
     __slots__ = ()
@@ -52,7 +53,7 @@ class _Timeout(asyncio.TimerHandle):
 
     def cancel(self) -> None:
         self._cancelled = True
-        self._callback, self._args = _do_nothing, ()  # release what it would have ended
+        self._callback, self._args = _do_nothing, ()  # free the waiter while this stays queued
 
     def _run(self) -> None:
         self._callback(*self._args)
@@ -165,7 +166,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         and nearly all are cancelled soon, so the queue stays short.
         """
         queue = self._timeout_queues.get(duration_s)
-        if queue is None:  # only now is it worth rounding, which is slow
+        if queue is None:  # rounding is slow, so it is done only after a miss
+            # Durations computed as `when - now` differ by rounding, but should share a queue.
             duration_s = round(duration_s, 9)
             queue = self._timeout_queues.setdefault(duration_s, _TimeoutQueue(duration_s))
         queue.clear_cancelled()
@@ -228,6 +230,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 due[:] = [event for event in due if not _is_cancelled(event)]
             if not due or (isinstance(due, tuple) and _is_cancelled(due)):
                 del self._due[when]
+        # Update the list in place: `_advance` may be running, and holds a reference to it.
         self._times[:] = self._due
         heapify(self._times)
 
@@ -239,6 +242,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if not ready:
             self._advance()
             return
+        # As in asyncio, callbacks that these callbacks schedule wait for the next iteration.
         for _ in range(len(ready)):
             handle = ready.popleft()
             if not handle._cancelled:
@@ -262,6 +266,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             if current:
                 call, subject, argument = current.pop()
             elif not times:
+                # Deadlines are not in `times`, so pending ones do not hide a deadlock.
                 raise Deadlock(self.now)
             elif self._next_deadline_s < times[0]:
                 self._check_next_deadline()
@@ -279,8 +284,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
             call(subject, argument)
 
     def _check_next_deadline(self) -> None:
-        """Check the queue whose first deadline comes next. If none of its timeouts expires, the
-        clock stays where it was.
+        """Check the queue whose first deadline is the earliest. If none of its timeouts expires,
+        the clock stays where it was.
         """
         when, _, queue = heappop(self._deadlines)
         self._next_deadline_s = self._deadlines[0][0] if self._deadlines else math.inf
@@ -303,6 +308,7 @@ def _is_cancelled(event: _Event) -> bool:
 def _is_timeout(callback: Callable[..., object]) -> bool:
     """Return whether `callback` is one with which asyncio or emucoll ends a wait."""
     owner = type(getattr(callback, "__self__", None))
+    # `asyncio.wait` passes its private function `_release_waiter` as the timeout's callback.
     return owner in _TIMEOUTS or callback.__name__ == "_release_waiter"
 
 

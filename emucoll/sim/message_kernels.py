@@ -1,8 +1,8 @@
 """The compiled loops of `emucoll.sim.messages`.
 
 The first part has the costs of a rank's operations, the second follows a script, and the third
-simulates a schedule with peers. They share a module because compiled code is kept until the file of
-its outermost function changes, whatever other files do.
+simulates a schedule with peers. They share a module because cached code is recompiled only when the
+file of its outermost function changes.
 
 Importing this module takes 64 to 100 MiB, for numba.
 """
@@ -35,8 +35,8 @@ _inlined = numba.njit(inline="always")
 RANK = np.dtype(
     [
         ("now_s", np.float64),  # when it has finished what was simulated so far
-        ("cpu_free_s", np.float64),  # when its CPU has: a rank does not wait for its writes
-        ("wire_free_s", np.float64),  # when its network interface has
+        ("cpu_free_s", np.float64),  # may be later, since a rank does not wait for its writes
+        ("wire_free_s", np.float64),  # when its network interface has finished sending
         ("busy_s", np.float64),  # the seconds that its CPU has worked
         ("slowdown", np.float64),  # the factor by which its CPU is slower than others
         ("host", np.int32),
@@ -161,6 +161,7 @@ def follow_script(
     drained_s = np.zeros(len(ranks))
     writes, window = 0, prices.window_bytes
     for entry in order:
+        # `Script.order` has m for the send of message m, and ~m for its receive.
         message = max(entry, ~entry)
         size = sizes[message]
         if not size:
@@ -181,7 +182,8 @@ def follow_script(
         begins_s = max(receiver.now_s, first_arrival_s[message])
         arrives_s = last_arrival_s[message]
         if size > window:
-            # What the window does not hold leaves only as the receiver's reads are reported.
+            # Bytes beyond the window leave only as window updates return from the receiver. That
+            # takes a round trip for each further window, unless bandwidth is the tighter limit.
             held_back = size - window
             round_trips_s = 2 * latency_s * -(-held_back // window)
             held_back_s = max(2 * latency_s + held_back * prices.byte_s, round_trips_s)
@@ -229,7 +231,7 @@ PROGRESS = np.dtype(
     ],
     align=True,
 )
-"""How far a rank has come in a schedule."""
+"""A rank's progress in a schedule."""
 CONNECTION = np.dtype(
     [
         ("last_arrival_s", np.float64),
@@ -244,7 +246,7 @@ CONNECTION = np.dtype(
     ],
     align=True,
 )
-"""A connection. That which transfer `t` opens to rank `r` of `n` has the index `t * n + r`."""
+"""A connection. The one that transfer `t` opens to rank `r` of `n` has the index `t * n + r`."""
 TRANSFER = np.dtype(
     [
         ("size", np.int64),  # in bytes
@@ -343,10 +345,10 @@ def _receive(
     is_read_paid: bool,
 ) -> bool:
     """Accept and read until the rank has to wait, and return whether it has its whole message.
-    `is_read_paid` says that its CPU has just spent the time of the next read.
+    `is_read_paid` means that its CPU has just spent the time of the next read.
 
     As in `emucoll.p2p.PointToPoint.accept`, the rank must also accept and identify the connections
-    of later transfers that have come before the one that it needs.
+    of later transfers that were queued before the one that it needs.
     """
     while True:
         if progress.reading == NONE:
@@ -415,6 +417,7 @@ def _begin_transfer(
         connection = connections[progress.outgoing]
         connection.sender, connection.receiver, connection.next_unaccepted = index, peer, NONE
         connection.latency_s = _latency_s(prices, rank, ranks[peer])
+        # `VirtualNetwork.connect` waits for a busy CPU even at zero cost, but `_spend` does not.
         began_s = max(_spend(rank, rank.now_s, prices.connect_s), rank.cpu_free_s)
         arrives_s = began_s + _handshake_s(prices, connection.latency_s)
         _schedule(counters, events, arrives_s, SYN, progress.outgoing, 0)
@@ -453,13 +456,14 @@ def run_transfers(
             connection = connections[subject]
             if kind in (SYN, SYN_ACK):
                 answered_s = now_s + _handshake_s(prices, connection.latency_s)
+                # SYN, SYN_ACK and ESTABLISHED are numbered in the order in which they happen.
                 _schedule(counters, events, answered_s, kind + 1, subject, 0)
             if kind == SYN or (kind == WINDOW_FREED and not connection.queued):
                 continue
             sends = kind in (SYN_ACK, WINDOW_FREED)
             index = connection.sender if sends else connection.receiver
         rank, progress = ranks[index], all_progress[index]
-        rank.now_s = now_s  # no event comes to a rank that has finished
+        rank.now_s = now_s  # a finished rank gets no events, so it keeps its end time
         if kind == SYN_ACK:
             _hold_descriptor(progress)
             for part in range(len(opening)):
@@ -481,7 +485,7 @@ def run_transfers(
         if not (sends or receives or kind == BEGIN):
             continue
 
-        # The rank goes on, through as many transfers as need no waiting.
+        # The rank continues through its transfers until it has to wait.
         is_read_paid = kind == READ
         while True:
             outgoing = connections[progress.outgoing]

@@ -12,7 +12,7 @@ ahead connect early. What the CPU does first depends on the times, so here the e
 `emucoll.collectives.driver` are handled in their order, and the times are equal to the last digit.
 
 Accept queues never overflow here, and every rank has a CPU of its own. The loops are in
-`emucoll.sim.message_kernels`, which is imported only when needed. Pure.
+`emucoll.sim.message_kernels`, which is imported only when needed. This module is pure.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,7 +28,9 @@ from emucoll.sim.cost import Costs
 from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES
 
 _EVENTS_PER_CALL = 1 << 22
-"""Compiled code returns after so many events, about a second's, for progress and Ctrl-C."""
+"""Compiled code returns after this many events, which take about a second, so that progress can be
+reported and Ctrl-C handled.
+"""
 _MAX_SCHEDULE_DELAYS = 1 << 22
 """The most delays of jitter that are sampled for a schedule. Further writes use them again."""
 
@@ -95,7 +97,7 @@ class MessageSimulation:
         self._frames, self._jitter = frames, jitter
         self._opening = np.array([HELLO_BYTES, *frames])
         rack_s, handshake_s = costs.intra_rack_latency_s, costs.handshake_latency_s
-        # All seconds are floats, since other types would be compiled again.
+        # All seconds are floats, since numba would compile the kernels again for other types.
         self._prices = kernels.Prices(
             latency_s=float(costs.latency_s),
             intra_rack_latency_s=float(costs.latency_s if rack_s is None else rack_s),
@@ -113,7 +115,7 @@ class MessageSimulation:
 
     def connect(self, pairs: npt.NDArray[np.int64]) -> None:
         """Open the connections of `pairs` (see `Script.pairs`): each rank connects to its lower
-        peers one after another, and then accepts its higher ones as they come.
+        peers one after another, and then accepts its higher ones in order of arrival.
         """
         from emucoll.sim import message_kernels as kernels
 
@@ -168,9 +170,10 @@ class MessageSimulation:
         delays_s = self._sample_delays(min(n * writes, _MAX_SCHEDULE_DELAYS))
 
         pending = np.zeros(n, kernels.EVENT)
-        pending["subject"] = order = np.argsort(self.now_s, kind="stable")  # sorted is a heap
+        pending["subject"] = order = np.argsort(self.now_s, kind="stable")  # already a heap
         pending["when_s"], pending["number"] = self.now_s[order], np.arange(n)
         pending["kind"] = kernels.BEGIN
+        # The BEGIN events have used the first n event numbers.
         counters = np.array([(n, 0)], kernels.COUNTERS)
         while len(pending):
             pending = kernels.run_transfers(

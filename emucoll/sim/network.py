@@ -55,7 +55,7 @@ class VirtualWorld:
         links: Links | None = None,
         path: Path | None = None,
     ) -> None:
-        """Make a world without processes. Without `costs` nothing takes time. `jitter` draws the
+        """Make a world without processes. Without `costs` nothing takes time. `jitter` samples the
         seconds that a message takes beyond its latency. `links` are the faults between hosts.
         `path` records what each process waits for.
         """
@@ -164,6 +164,7 @@ class VirtualNetwork:
         try:
             await wait_readable(connecting)
         finally:
+            # Scheduled events cannot be cancelled, so those still pending check this flag.
             connecting.over = True
         if path is not None:
             now = self.loop.now
@@ -222,7 +223,7 @@ class _Connecting(Pollable):
         self._send_syn(began)
 
     def path_until(self, now: float) -> Piece | None:
-        """Return the chain of causes of a connection that is there at `now`."""
+        """Return the chain of causes of a connection that is established at `now`."""
         path, costs = self.network.world.path, self.network.costs
         assert path is not None
         last_syn_s = self.began + (costs.syn_retries_s[self.tries - 1] if self.tries else 0.0)
@@ -270,6 +271,7 @@ class _Connecting(Pollable):
             again = self.began + costs.syn_retries_s[self.tries]
             self.tries += 1
             if self.network.world.links is None:
+                # Without faults no SYN is lost, so schedule its arrival now and save an event.
                 self._send_syn(again)
             else:
                 loop.at(again, _Connecting._resend_syn, self)
@@ -321,9 +323,12 @@ class _Connecting(Pollable):
         near, listener, latency_s = made
         loop = self.network.loop
         if self.network.world.path is not None:
+            # This first cause is that of the connection itself. The listener removes it, so that
+            # the remaining causes match the messages.
             near.peer.causes = deque([self.path_until(loop.now + latency_s)])
         loop.at(loop.now + latency_s, VirtualListener.established, listener, near.peer)
         if self.over:
+            # The caller timed out or was cancelled during the handshake, so nothing owns this end.
             near.abort()
             return
         self.network.hold(near)

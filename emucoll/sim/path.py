@@ -1,12 +1,12 @@
-"""The chain of causes behind each process's present, recorded as the run goes on: what each process
-waited for.
+"""Records each process's critical path during a run: the chain of causes that explains its current
+time.
 
-A process's time passes in pieces. While the process acts, the pieces are its own: CPU time, or
-sleep, which is time with neither CPU work nor a message. When it has waited for a message, what
-counts is not the wait but what ended it: the piece before is the message on its way, and before
-that comes what the sender did until it sent. So the pieces that lead to an end form a path through
-processes, without a gap from the beginning to that end: each second of the whole belongs to a
-process. Where a process was busy when a message came, its own work is the cause.
+A process's time is divided into pieces. While the process is active, the pieces are its own: CPU
+time, or sleep, which is time with neither CPU work nor a message. A wait for a message is not
+recorded as such. It is replaced by its cause: the message in transit, preceded by what the sender
+did until it sent the message. The pieces therefore form a path through processes without gaps, and
+every second belongs to one process. If a process was busy when a message arrived, its own work is
+the cause.
 
 This module only records. Pieces that are no longer the cause of anything are freed.
 """
@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Literal, NamedTuple, TypeAlias
 
 What: TypeAlias = Literal["cpu", "sleep", "bytes", "latency", "syn-retry", "steps", "barrier"]
-"""What passed the time of a piece."""
+"""The activity that a piece's time was spent on."""
 Ends: TypeAlias = tuple[tuple[float, What], ...]
 """Successive pieces, each as its end time in seconds and its activity."""
 
@@ -73,6 +73,7 @@ class Path:
         last = self._last[process]
         since = 0.0 if last is None else last.until
         if now > since:
+            # Only the total CPU time since the last piece is known. The remainder counts as sleep.
             cpu_s = min(now - since, busy_s - self._busy_s[process])
             ends: Ends = ((now - cpu_s, "sleep"), (now, "cpu"))
             last = self._last[process] = extended(last, process, self._phases[process], ends)

@@ -74,6 +74,8 @@ def play(
                 # Everything comes from the rank before: process as many ranks together as fit into
                 # the first-level cache.
                 busy, noise, left = busy_s[first], pool[places[step, first] :], leaves[0]
+                # Rank 0 reads from the last rank, whose block is processed last, so that rank's
+                # write is computed in advance.
                 left[0] = cpu[n - 1] + send_s
                 if busy > 0.0:
                     left[0] = max(wire[n - 1], left[0]) + busy
@@ -117,7 +119,7 @@ def play_backward(
     """
     n = len(cpu)
     written = np.zeros(_RANKS_PER_BLOCK + _ROUNDS_PER_BLOCK + 1)
-    # Both arrays go on beyond the last rank, around the ring.
+    # Both arrays repeat the first ranks after the last, so that the loops need no modulo.
     before, late = np.empty(n + _ROUNDS_PER_BLOCK), np.empty(n + _ROUNDS_PER_BLOCK)
     for r in range(n):
         late[r] = latency_s[r]
@@ -138,7 +140,8 @@ def play_backward(
             for r in range(len(block) + steps):
                 written[r] = times[r]
             for _ in range(steps - 1):
-                # The copied ranks become wrong from the far end, one in each round.
+                # Each round invalidates one more of the copied ranks, starting at the far end.
+                # There are enough copies that the error never reaches the block itself.
                 for r in range(len(block) + _ROUNDS_PER_BLOCK):
                     arrives = written[r + 1] + busy_s + links[r]
                     written[r] = max(written[r], arrives) + recv_s + send_s

@@ -7,7 +7,7 @@ exchange a rank writes, then reads, and each of these takes its CPU; when it has
 the next exchange begins. Without noise the times are the same as event by event.
 
 Lanes are simulated as if the rank had a CPU for each: lanes that share a CPU are too intricate for
-rounds. Schedules with peers (bruck) are left to `emucoll.sim.messages`. Pure: times in, times out.
+rounds. Schedules with peers (bruck) are left to `emucoll.sim.messages`. This module is pure.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -41,14 +41,14 @@ Times: TypeAlias = npt.NDArray[np.float64]
 
 @dataclass(frozen=True)
 class Noise:
-    """Random delay that messages have beyond their cost. It is read from a pool that is drawn once;
-    each message of all ranks begins to read at another place.
+    """Random delays that messages have beyond their cost. They are read from a pool that is sampled
+    once. For each message, the ranks read consecutive values from a new random offset.
     """
 
     pool: Times
     """Delays in seconds, none below 0; at least twice as many as there are ranks."""
     places: Callable[[int, int], npt.NDArray[np.int64]]
-    """`places(below, count)` draws `count` whole numbers from 0 to `below` - 1."""
+    """`places(below, count)` samples `count` integers from 0 to `below` - 1."""
 
     def starts(self, n: int, count: int) -> npt.NDArray[np.int64]:
         """Return where in the pool each of `count` messages of `n` ranks begins to read. Raises
@@ -107,8 +107,8 @@ class Stretch(NamedTuple):
 
 
 def stretches_of(schedule: Schedule, n: int, rounds: int) -> list[Stretch]:
-    """Ask a schedule of `n` ranks for its first `rounds`. The result holds for all its lanes, and
-    for records of any size.
+    """Ask a schedule of `n` ranks for its first `rounds`. The result is valid for all its lanes,
+    and for records of any size.
     """
     if type(schedule) is Ring:  # a subclass may change any round
         alike_rounds = schedule.alike_rounds(n, rounds)
@@ -123,7 +123,7 @@ def _stretch(rounds: Iterator[tuple[Exchange, ...]]) -> Stretch:
 
 
 def _without_block_numbers(exchanges: tuple[Exchange, ...]) -> object:
-    """Return all of a round that its time depends on."""
+    """Return the properties of a round that affect its duration."""
     return [
         [(each.to, each.part, each.blocks, each.lane) for each in exchange]
         for exchange in exchanges
@@ -162,7 +162,7 @@ def play(
         )
     if stretches is None:
         stretches = stretches_of(schedule, n, rounds)
-    since = float(starts.min())  # small numbers have small rounding errors
+    since = float(starts.min())  # times relative to this have smaller rounding errors
     finish, messages, sent_bytes = starts - since, 0, 0
     for lane in range(schedule.lanes):
         cpu, wire = starts - since, np.zeros(n)
@@ -232,10 +232,10 @@ class _RoundShape:
                 predict(one, times, cpu, _ROUNDING * float(cpu.max())) if one and times else None
             )
             if found is not None:
-                played, cpu[:] = found
+                predicted_rounds, cpu[:] = found
                 wire[:] = cpu  # the network interface is free again before the next message
-                heard(played)
-                times -= played
+                heard(predicted_rounds)
+                times -= predicted_rounds
 
     def _band(self, n: int, costs: Costs, wiring: Wiring, slow: Mapping[int, float]) -> Band | None:
         """Return one round as a `Band`, or None where a round can't be expressed as one."""
@@ -262,10 +262,10 @@ class _RoundShape:
     def _play_one_way(self, times: int, cpu: Times, costs: Costs, wiring: Wiring) -> None:
         """Compute the result of all one-way rounds at once.
 
-        In each exchange a delay of a rank either stays with it or travels to the next rank, over a
-        link and with a message's time on the network. Of all ways that end at a rank, the longest
-        determines its time. On a way over j links the j longest messages travel; there can be at
-        most as many links as exchanges.
+        In each exchange, a rank's delay either stays with it or travels to the next rank, which
+        adds the link's latency and the message's transmission time. Of all paths that end at a
+        rank, the longest determines its time. The longest path over j links carries the j largest
+        messages, and a path has at most as many links as there are exchanges.
         """
         n, unit_s = len(cpu), costs.send_s + costs.recv_s
         total = times * len(self.sizes)
@@ -279,12 +279,15 @@ class _RoundShape:
         fewest, carried_s = 0, 0.0
         for each_s in busy_s:
             most = fewest + times
+            # Within this range of link counts, a path's length is a term of its origin plus a term
+            # of its end. The best origin for every rank is then a sliding-window maximum.
             ahead = start - way - places * each_s
             best = _window_max(ahead, total - most, total - fewest + n - 1, most - fewest + 1)
             here = best + way[total:] + places[total:] * each_s - fewest * each_s + carried_s
             np.maximum(longest, here, out=longest)
             carried_s += times * each_s
             fewest = most
+        # Every path pays one write and one read in each exchange, whether or not it takes a link.
         cpu[:] = longest + total * unit_s
 
     def _play(
@@ -307,6 +310,7 @@ class _RoundShape:
         busy_s = np.array([costs.byte_s * size for size in self.sizes])
         latency_s = np.array([wiring(line) for line in self.lines])
         slow_ranks = np.array(list(slow), dtype=np.int64)
+        # The kernel charges every rank the normal cost, so it needs only the slow ranks' excess.
         slower = np.array(list(slow.values()), dtype=np.float64) - 1.0
         at_once = max(1, _MAX_MESSAGES_PER_CALL // (n * len(self.lines)))
         if (
@@ -352,6 +356,7 @@ def _window_max(values: Times, first: int, last: int, width: int) -> Times:
     """
     best = values[first : last + 1].copy()
     reach = 1
+    # Doubling the window takes log2(width) passes over the array instead of `width`.
     while reach < width:
         step = min(reach, width - reach)
         best = np.maximum(best[step:], best[:-step])

@@ -23,8 +23,8 @@ class Sleeper(Pollable):
 
 
 def sleep_until(loop: VirtualLoop, when: float) -> Awaitable[None]:
-    """Suspend until `when`, or not at all if that has passed. The result must be awaited at
-    once.
+    """Suspend until `when`, or for no virtual time if that has passed. The result must be awaited
+    at once.
     """
     sleeper = Sleeper()
     loop.at(when, Sleeper.end, sleeper)

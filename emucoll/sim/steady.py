@@ -2,17 +2,17 @@
 
 A round without noise is linear in the max-plus algebra: a rank's time after the round is the
 largest of the times that its neighbours had before it, each plus a fixed weight. Over many rounds,
-a rank's time is determined by the longest of all ways that lead to it through the rounds. The cycle
-with the largest weight per round sets the pace, and a way can stay in such a cycle for any number
-of rounds.
+a rank's time is determined by the longest of all paths that lead to it through the rounds. The
+cycle with the largest weight per round sets the pace, and a path can stay in such a cycle for any
+number of rounds.
 
-So subtract the pace from every round's weight. The longest way that passes such a cycle is then the
-answer, if it needs no more rounds than there are; and the longest way with any number of rounds is
-an upper bound. Where the two are equal the answer is exact, and only then is it returned. Where all
-ranks are alike, the slowest way moves on in one direction for ever: to an observer that moves along
-with it, it stays in place.
+The method subtracts the pace from every round's weight. The longest path that touches such a cycle
+is then a lower bound, provided that it needs no more rounds than there are. The longest path with
+any number of rounds is an upper bound. If the two are equal the answer is exact, and only then is
+it returned. If all ranks are alike, the slowest path keeps moving in one direction, so it is
+treated as a cycle in a frame of reference that moves with it.
 
-Pure: times in, times out.
+This module is pure.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,7 +28,7 @@ CYCLE_ROUNDS = (1, 2)
 itself, and a rank with its neighbour in turns.
 """
 _MAX_SWEEPS = 64
-"""The most passes over all ranks in the search for the longest ways."""
+"""The most passes over all ranks in the search for the longest paths."""
 _ROUNDING_OF_MEAN = 1e-6
 """A generous bound on the relative rounding error of a mean of weights."""
 
@@ -106,13 +106,13 @@ def band(exchanges: Sequence[Sequence[Hop]], send_s: Floats, recv_s: Floats) -> 
 
 def predict(round_band: Band, times: int, starts: Floats, same: float) -> tuple[int, Floats] | None:
     """Return how many of the next `times` rounds can be predicted, and the ranks' times after them,
-    if the ranks begin at `starts`. All rounds can, except for a last one that is no whole cycle.
-    Returns None where no exact answer is known. Weights that differ by `same` or less count as
-    equal.
+    if the ranks begin at `starts`. All rounds can be predicted, except for a last one that does not
+    complete a cycle. Returns None where no exact answer is known. Weights that differ by `same` or
+    less count as equal.
     """
     reach, weights = round_band
     if np.all(np.max(weights, axis=0) <= np.min(weights, axis=0) + same):
-        along = int(weights[0].argmax()) - reach  # ranks that the slowest way moves on per round
+        along = int(weights[0].argmax()) - reach  # ranks that the slowest path moves per round
         found = _predict_cycles(round_band.moving_along(along), times, starts, same)
         return None if found is None else (times, np.roll(found, along * times))
     turn = round_band
@@ -137,6 +137,8 @@ def _predict_cycles(turn: Band, times: int, starts: Floats, same: float) -> Floa
     upper, length = starts.copy(), np.zeros(len(starts), dtype=np.int64)
     if not _compiled_search()(upper, length, weights, turn.reach, same, _MAX_SWEEPS):
         return None  # a longer cycle than those tried sets the pace
+    # A path can spend its spare rounds at these ranks without falling behind the pace, so the paths
+    # through them give the lower bound.
     waits = own >= pace - same
     lower = np.where(waits, upper, -np.inf)
     if not _compiled_search()(lower, length, weights, turn.reach, same, _MAX_SWEEPS):
@@ -161,13 +163,14 @@ def _has_simple_cycle_above(turn: Band, mean_s: float) -> bool:
 def _find_longest_paths(
     times: Any, length: Any, weights: Any, reach: int, same: float, most_sweeps: int
 ) -> bool:
-    """Find the longest ways of any length to each rank, and return False if they grow without end;
-    numba compiles this function. `times` gets the ways' durations and `length` the number of bands
-    that each way passes.
+    """Find the longest paths of any length to each rank, and return False if they keep growing.
+    numba compiles this function. `times` gets the paths' durations, and `length` the number of
+    bands that each path passes.
     """
     n = len(times)
     for _ in range(most_sweeps):
         settled = True
+        # Sweep up and then down, so that a path in either direction crosses many ranks at once.
         for number in range(2 * n):
             r = number if number < n else 2 * n - 1 - number
             for k in range(-reach, reach + 1):

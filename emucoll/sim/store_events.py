@@ -60,8 +60,9 @@ SLOT = _record("head tail count is_known", "latest_s")
 """The state of a key, of a list of keys that clients wait for, or of a meeting.
 
 `head` and `tail` delimit a linked list: of the waits for a key, or else of clients. `count` is the
-key's number, the keys that are missing, or the clients that have come. `is_known` says that the key
-is set, or that the wait is in the lists of its missing keys. Slot 0 is the meeting of all clients.
+key's number, the keys that are missing, or the clients that have arrived. `is_known` means that the
+key is set, or that the wait is in the lists of its missing keys. Slot 0 is the meeting of all
+clients.
 """
 LINK = _record("next item", "")
 """An entry of a slot's list. Link 0 ends a list, and link 1 + i belongs to client i."""
@@ -102,7 +103,7 @@ def _next_client(store: Record, events: Records) -> Any:
     size, hole, child = store["events"], 0, 1
     last = events[size]
     while child < size:
-        child += _precedes(events[child + 1], events[child])  # at most `last` itself
+        child += _precedes(events[child + 1], events[child])  # in bounds: at most `last`
         if not _precedes(events[child], last):
             break
         events[hole] = events[child]
@@ -137,7 +138,7 @@ def _reply(store: Record, client: Record, size: int, overlapping_s: float) -> No
 def _publish(
     store: Record, events: Records, clients: Records, slots: Records, links: Records, key: Record
 ) -> None:
-    """Note that a key exists, and answer those who waited for no other."""
+    """Note that a key exists, and answer the clients for which it was the last missing key."""
     wait_link, key["head"], key["is_known"] = key["head"], 0, True
     while wait_link:
         wait = slots[links[wait_link]["item"]]
@@ -169,7 +170,7 @@ def _begin_wait(
 def _end_meeting(
     store: Record, events: Records, clients: Records, links: Records, meeting: Record, at_s: float
 ) -> None:
-    """Let the clients of a meeting go on in the order in which they came. They may meet again."""
+    """Let the clients of a meeting continue in the order of their arrival. They may meet again."""
     link, meeting["head"], meeting["count"] = meeting["head"], 0, 0
     while link:
         clients[links[link]["item"]]["now_s"] = at_s
@@ -192,6 +193,7 @@ def _serve(store: Record, client: Record, operation: Record, key: Record) -> Non
         earliest_end_s = client["arrived_s"] + operation["seconds"] + all_bytes * store["byte_s"]
         overlapping_s = (count - 1) * (store["read_s"] + store["send_s"])
         _reply(store, client, operation["received_bytes"], overlapping_s)
+        # The round trips are sequential, so even an idle store cannot finish them sooner.
         client["now_s"] = max(client["now_s"], earliest_end_s)
     else:
         _reply(store, client, operation["received_bytes"], 0.0)
@@ -232,7 +234,8 @@ def advance(
     computed_s: Records,
 ) -> Any:
     """Run the clients until no event is left, and return NOBODY; or until one of them needs a time
-    of `computed_s` that is still NaN, and return that client. The next call goes on from there.
+    of `computed_s` that is still NaN, and return that client. The next call resumes at that
+    operation.
 
     `parts` is indexed by client and stage. Clients begin before stage 0, at an END.
     """
@@ -244,6 +247,8 @@ def advance(
         client = clients[index]
         operation, part = operations[client["operation"]], parts[index, client["stage"]]
         code, slot = operation["code"], client["first_slot"] + operation["slot"]
+        # A request is visited twice: once to send it, and again when it reaches the store. The heap
+        # in between makes the store serve requests in the order of their arrival.
         if code >= Code.OPEN and not client["has_sent"]:
             is_batch = code == Code.ROUND_TRIPS or code == Code.OPEN
             tallies[operation["tally"]]["requests"] += operation["amount"] if is_batch else 1
@@ -269,6 +274,7 @@ def advance(
                 ]
                 _begin_wait(store, slots, links, keys, client["first_slot"], slot)
             if code == Code.SET:
+                # As in TCPStore, a SET has no reply, so the client continues at once.
                 _publish(store, events, clients, slots, links, slots[slot])
             elif code == Code.WAIT and slots[slot]["count"]:
                 _append(links, slots[slot], 1 + index, index)

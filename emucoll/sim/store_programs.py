@@ -21,7 +21,8 @@ from emucoll.wire.tcpstore import LENGTH_BYTES
 
 Program: TypeAlias = Coroutine[Any, Any, None]
 ComputeSeconds: TypeAlias = Callable[[Sequence[float]], Sequence[float]]
-"""Returns a duration for each member of a team, from the times at which they came to a meeting."""
+"""Returns a duration for each member of a team, from the times at which they arrived at a meeting.
+"""
 
 
 class Operation(NamedTuple):
@@ -114,7 +115,8 @@ class Client:
 
     async def sleep_computed(self, compute: ComputeSeconds, size: int) -> None:
         """Sleep for this client's element of what `compute` returns for its team of `size`, which
-        has just met. It is called for the first team that gets here, and holds for all others.
+        has just met. `compute` is called only for the first team that gets here, and all other
+        teams reuse its result.
         """
         recording = self._recording
         if compute not in recording.computed:
@@ -133,8 +135,8 @@ class Client:
         self._is_in_span = False
 
     async def meet(self, name: Hashable, size: int, takes_s: float) -> None:
-        """Go on `takes_s` after `size` clients have come to this meeting, which does not involve
-        the store. They may then meet again.
+        """Continue `takes_s` after `size` clients have arrived at this meeting, which does not
+        involve the store. They may then meet again.
         """
         slot = self._slots.number(("meeting", name))
         self._operations.append(Operation("MEET", slot=slot, amount=size, seconds=takes_s))
@@ -180,7 +182,8 @@ class Client:
     async def wait(self, keys: tuple[bytes, ...]) -> None:
         """See Store.wait."""
         slots, awaited = self._slots, self._recording.awaited_keys
-        slot = slots.number((keys[0], keys[-1]))  # a list may have a thousand keys
+        # A list may have a thousand keys, so it is identified by its first and last key only.
+        slot = slots.number((keys[0], keys[-1]))
         if slot not in slots.waits:
             slots.waits[slot] = range(len(awaited), len(awaited) + len(keys))
             awaited.extend(map(slots.number, keys))
@@ -195,6 +198,7 @@ class Client:
 
     async def multi_get(self, keys: tuple[bytes, ...], value_bytes: int) -> bytes:
         """See Store.multi_get."""
+        # PyTorch's client sends a WAIT before every GET and MULTI_GET.
         await self.wait(keys)
         received_bytes = len(keys) * (LENGTH_BYTES + value_bytes)
         self._request("GET", sent_bytes=_size(keys), received_bytes=received_bytes)
@@ -207,6 +211,8 @@ class Client:
             self._loop_start = len(operations)
             operations.append(Operation("JUMP_UNLESS_LESS", amount=limit))
             return True
+        # This is the second evaluation of the condition. Its ADD has just been recorded at the end
+        # of the body, so the jump goes back to the test, not to the first ADD.
         operations.append(Operation("JUMP", argument=start))
         operations[start] = operations[start]._replace(argument=len(operations))
         self._loop_start = None
@@ -236,6 +242,7 @@ class _IsEqual:
         self._operations = operations
 
     def __bool__(self) -> bool:
+        # Returning True makes Python record the guarded request, which the jump can then skip.
         after_next = len(self._operations) + 2
         self._operations.append(Operation("JUMP_UNLESS_EQUAL", argument=after_next))
         return True

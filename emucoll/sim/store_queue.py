@@ -1,7 +1,7 @@
 """A TCPStore as a queue: its one thread serves requests in the order of their arrival.
 
-A request is one event, where `emucoll.sim.network` has four. Values are not kept, only their sizes
-count. Unlike there, a reply is written right after its request was read, and no accept queue
+A request is one event, where `emucoll.sim.network` has four. Only the sizes of values are kept.
+Unlike in that module, a reply is written right after its request was read, and no accept queue
 overflows.
 
 Clients pass through stages, and belong to one team in each. What they do there is recorded once for
@@ -95,6 +95,7 @@ def serve(
     functions = {first: compute for compute, first in recording.computed.items()}
     state = store, events, clients, parts, operations, awaited_keys, slots, links, tallies
     while (index := kernel.advance(*state, computed_s)) != kernel.NOBODY:
+        # Compiled code cannot call a Python function, so it has returned for a computed sleep.
         first = int(operations[clients[index]["operation"]]["argument"])
         members = _team_of(index, parts[:, clients[index]["stage"]])
         seconds = functions.pop(first)(clients["arrived_s"][members].tolist())
@@ -131,6 +132,8 @@ def _record(stages: Sequence[Stage], recording: Recording, parts: Any) -> tuple[
             column["position"][teams.members] = positions
             if teams.numbers is not None:
                 column["number"][teams.members] = teams.numbers[:, None]
+            # Programs number their slots from 0. Each team gets its own copy of these slots at an
+            # offset, so that one recording serves all teams.
             copies = 0 if stage.shares_keys else count
             offsets = np.arange(count)[:, None] * len(slots.numbers) if copies else 0
             column["first_slot"][teams.members] = slot_count + offsets

@@ -1,10 +1,10 @@
-"""Effective training time where a failure takes out one of R replicas and the others go on.
+"""Effective training time where a failure takes out one of R replicas and the others continue.
 
-The published unit is a data-parallel replica (FT-HSDP, arXiv 2602.00277: 12 replicas of 8,192
-GPUs). When one fails, all replicas wait for `stall_s` until it is taken out. Then the others go on,
-at (R - 1) / R of the job's speed, until it is back. It takes its state from another replica, so no
-work is repeated. Replicas fail independently, and several may be out at the same time. A replica
-that fails while it recovers begins its recovery again, and stops no other.
+In the published design the unit is a data-parallel replica (FT-HSDP, arXiv 2602.00277: 12 replicas
+of 8,192 GPUs). When one fails, all replicas wait for `stall_s` until it is taken out. The others
+then continue at (R - 1) / R of the job's speed until it is back. It takes its state from another
+replica, so no work is repeated. Replicas fail independently, and several may be out at the same
+time. A replica that fails while it recovers restarts its recovery, without stalling the others.
 
 Two events stop the whole job and still need a checkpoint: a failure that is not confined to one
 replica, and all replicas being out at the same time.

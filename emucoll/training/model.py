@@ -1,6 +1,6 @@
 """Effective training time of a job that restarts from its last checkpoint, in closed forms.
 
-Failures come at a constant rate. After one the job is down until the failure is detected, and
+Failures occur at a constant rate. After one the job is down until the failure is detected, and
 during that time nothing else can fail. Then the job restarts and initializes, which a further
 failure interrupts. Then it repeats what it had done since its last checkpoint. Writing a checkpoint
 stops the work. In the terms of Aupy et al. (2013), D is the detection, R restart and
@@ -35,7 +35,7 @@ class Job:
 
     @property
     def down_s(self) -> float:
-        """Return the time from a failure to the first step after it, if no other failure comes."""
+        """Return the time from a failure to the first step after it, without a further failure."""
         return self.detection_s + self.recovery_s
 
 
@@ -81,13 +81,17 @@ def parts(job: Job, interval_s: float) -> Parts:
         return _failure_free_parts(kept, 1.0 - kept)
     cycle = mtbf + job.detection_s
     reached = mtbf * math.exp(-job.recovery_s / mtbf)  # mean work until the next failure
+    # This is the mean of min(time to failure, restart_s), since a failure cuts a restart short.
     restart = -mtbf * math.expm1(-job.restart_s / mtbf)
     init = mtbf - reached - restart
     if period == 0:  # work is kept at every moment, at no cost
         kept = written = reached
         written = 0.0
     else:
+        # The mean number of completed periods. Period k completes with probability exp(-(R + k T) /
+        # mtbf), and these probabilities form a geometric series.
         completed = reached / mtbf / _expm1(period / mtbf)
+        # The interval may be infinite, and 0 * inf is NaN.
         kept = 0.0 if completed == 0 else completed * interval_s
         written = completed * write
     return Parts(
@@ -111,7 +115,8 @@ def best_interval_s(mtbf_s: float, write_s: float) -> float:
     if write_s == 0:
         return 0.0
     share = write_s / mtbf_s
-    period = share + 1.0  # right of a convex function's root, to which Newton's method descends
+    # The function is convex and this start lies above its root, so Newton's method only descends.
+    period = share + 1.0
     while True:
         step = (period + math.expm1(-period) - share) / -math.expm1(-period)
         if step <= 1e-15 * period:

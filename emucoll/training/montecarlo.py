@@ -1,11 +1,10 @@
 """Simulations of random failures, to check the closed forms, and to see how much jobs differ by
 chance.
 
-From the detection of one failure to that of the next only the last checkpoint is remembered. So
-failures can be drawn independently, and a million of them takes a few passes over an array.
-Replicas that fail independently and may be out together are simulated event by event, for many jobs
-side by side. Random numbers come from the given generator alone: the same seed gives the same
-results.
+The only state that survives a failure is the last checkpoint. Failures can therefore be sampled
+independently, and a million of them take a few passes over an array. Replicas that fail
+independently and may be out together are simulated event by event, for many jobs side by side.
+Random numbers come from the given generator alone: the same seed gives the same results.
 """
 
 import math
@@ -20,7 +19,7 @@ from emucoll.training.model import Job, effective
 Floats = npt.NDArray[np.float64]
 
 _BATCH = 1 << 18
-"""The number of failures to draw at once: 2 MiB per array."""
+"""The number of failures to sample at once: 2 MiB per array."""
 _MAX_JOBS_AT_ONCE = 1_000
 """The most jobs with replicas that are simulated side by side."""
 _MAX_EVENTS_PER_FAILURE = 40
@@ -83,9 +82,9 @@ def play_isolated(
 def play_replicas(
     job: Job, isolation: Isolation, failures: int, draws: np.random.Generator
 ) -> Played:
-    """Simulate replicas that fail, stall all others, recover and return, until there were
-    `failures` failures or too many recoveries in vain. The result is the share of work that is
-    done, in a job that nothing stops as a whole.
+    """Simulate replicas that fail, stall all others, recover and return, until `failures` failures
+    have occurred or too many recoveries have failed. The result is the share of work that is done,
+    in a job that nothing stops as a whole.
     """
     mtbf = isolation.confined_mtbf_s(job)
     if math.isinf(mtbf):
@@ -112,9 +111,11 @@ def play_replicas(
         stalls += fails
         until_failure = draws.exponential(mean_up_s, jobs)
         up[row, which] = returns
+        # A recovery's outcome is decided when it begins: it succeeds if no failure comes first.
         recovers[row, which] = returns | (until_failure >= out_s)
         wait = np.where(returns, until_failure, np.minimum(until_failure, out_s))
         due[row, which] = now + wait
+    # Stalls can be added afterwards: as in `split`, no replica fails or recovers during a stall.
     time = now + stalls * isolation.stall_s
     share = float(work.sum() / time.sum())
     squares = float(((work - share * time) ** 2).sum())
@@ -145,6 +146,7 @@ def jobs_effective(
     if isolation is not None:
         halves = split(job, isolation)
         whole, running = halves.whole, halves.running
+    # These factors have mean 1 and deviation 1 / sqrt(counted), the relative error of such a count.
     rates = np.ones(jobs) if not counted else draws.gamma(counted, 1.0 / counted, jobs)
     shares = _simulate_jobs(whole, interval_s, job_s, rates, draws)
     if isolation is None or running == 1.0:
@@ -153,6 +155,7 @@ def jobs_effective(
     confined = isolation.confined_mtbf_s(job)
     # (1 - running) is the mean loss, with overlaps and repeated recoveries.
     expected = rates * job_s * (1.0 - running) / lost_s if lost_s else rates * job_s / confined
+    # The cap is needed because numpy rejects a Poisson mean near the limit of a 64-bit integer.
     lost = draws.poisson(np.minimum(expected, 1e15)) * lost_s / job_s
     return np.asarray(shares * np.clip(1.0 - lost, 0.0, 1.0))
 
@@ -166,19 +169,22 @@ def _simulate_jobs(
     if math.isinf(job.mtbf_s):
         return np.full(len(rates), effective(job, interval_s))
     longest_s = LONGEST_PLAYED * (job.mtbf_s + job.detection_s)
-    played_s = min(job_s, longest_s)
+    simulated_s = min(job_s, longest_s)
     shares = np.empty(len(rates))
-    columns = int(played_s / (job.mtbf_s + job.detection_s) * 1.1) + 16
+    # Sample more failures than expected, so that `_play_rows` usually needs only one pass.
+    columns = int(simulated_s / (job.mtbf_s + job.detection_s) * 1.1) + 16
     rows = max(1, _BATCH // columns)
     for begin in range(0, len(rates), rows):
         mtbf = job.mtbf_s / rates[begin : begin + rows]
-        shares[begin : begin + rows] = _play_rows(job, interval_s, played_s, mtbf, columns, draws)
-    if played_s == job_s:
+        shares[begin : begin + rows] = _play_rows(
+            job, interval_s, simulated_s, mtbf, columns, draws
+        )
+    if simulated_s == job_s:
         return shares
     exact = np.array(
         [effective(replace(job, mtbf_s=job.mtbf_s / rate), interval_s) for rate in rates]
     )
-    scaled = exact + (shares - exact) * math.sqrt(played_s / job_s)
+    scaled = exact + (shares - exact) * math.sqrt(simulated_s / job_s)
     return np.asarray(np.clip(scaled, 0.0, 1.0))
 
 

@@ -1,6 +1,6 @@
 """What failures cost a fault-tolerant job that was run or simulated, as inputs for the model of
-isolation. The table of choices of `emucoll ft run` and `emucoll ett --recovery` both take them from
-here, so that one job has one effective training time.
+isolation. Both `emucoll ft run`, for its table of choices, and `emucoll ett --recovery` use this
+module, so that they report the same effective training time for a job.
 """
 
 from collections.abc import Sequence
