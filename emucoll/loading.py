@@ -292,7 +292,7 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
             return importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         # The user's module may exist, and itself import a module that is missing.
-        if error.name is None or not module_name.startswith(error.name):
+        if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
             raise _import_failed(kind, path, error) from error
         raise UsageError(
             f"{kind} {path}: there is no module {error.name!r} among what is installed nor in "

@@ -59,7 +59,7 @@ def test_a_failure_has_its_code(arguments: str, exit_code: int, code: str, tmp_p
     [
         ("absent:main", "unknown-module"),
         ("mine:absent", "unknown-attribute"),
-        ("broken:main", "import-failed"),
+        ("absent_user:main", "import-failed"),
         ("mine:raises", "rank-raised"),
         ("mine:forks", "not-emulated"),
     ],
@@ -68,7 +68,7 @@ def test_a_failure_of_a_users_program_has_its_code(
     program: str, code: str, emucoll: Commands, tmp_path: Path
 ) -> None:
     (tmp_path / "mine.py").write_text(USERS_MODULE)
-    (tmp_path / "broken.py").write_text("import a_missing_dependency\n")
+    (tmp_path / "absent_user.py").write_text("import absent\n")
     arguments = ("run", "-np", 2, "--program", program, *VIRTUAL.split(), "--json")
     assert emucoll(*arguments, cwd=tmp_path).error["code"] == code
 

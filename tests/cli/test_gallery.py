@@ -39,8 +39,9 @@ def test_each_change_helps(name: str) -> None:
 
 def assert_story_runs(name: str, folder: Path) -> None:
     """Run a story at its published sizes, and then the command that it suggests."""
+    emucoll = Commands(folder)
     for words in (["gallery", name], shlex.split(STORIES[name].info.command)[1:]):
-        with Commands(folder).start(*words, "--json") as running:
+        with emucoll.start(*words, "--json") as running:
             assert running.end(within_s=400).document["ok"]
 
 
