@@ -347,9 +347,14 @@ def own_cpu_series(programs: Mapping[int, Sequence[ProgramResult]]) -> Series:
     most = {n: [run.max_cpu_s for run in programs[n]] for n in sizes}
     # The first rank of a process warms it up, which takes the same time at every size.
     baseline_s = max(median(typical[sizes[-1]]), min(median(values) for values in most.values()))
-    if median(most[sizes[-1]]) > _MIN_BUSIEST_FACTOR * baseline_s:
-        return {Metric(f"rank {programs[sizes[-1]][-1].busiest_rank}", PROGRAM, "cpu"): most}
-    return {OWN_CPU: typical}
+    if median(most[sizes[-1]]) <= _MIN_BUSIEST_FACTOR * baseline_s:
+        return {OWN_CPU: typical}
+    # A pause of the machine also makes one rank stand out, but rarely at two sizes in a row.
+    before, busiest = sizes[-2], programs[sizes[-1]][-1].busiest_rank
+    is_confirmed = programs[before][-1].busiest_rank == busiest or (
+        median(most[before]) > _MIN_BUSIEST_FACTOR * median(typical[before])
+    )
+    return {Metric(f"rank {busiest}", PROGRAM, "cpu"): most} if is_confirmed else {OWN_CPU: typical}
 
 
 def _skipped_traffic(spec: Spec, plan: Plan) -> tuple[int, int]:

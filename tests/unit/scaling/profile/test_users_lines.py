@@ -120,3 +120,22 @@ def test_one_rank_is_named_only_if_its_cpu_grows(most_s: tuple[float, ...], metr
         for n, cpu_s in zip((8, 16, 32), most_s, strict=True)
     }
     assert list(own_cpu_series(runs)) == [metric]
+
+
+def test_a_pause_in_one_run_is_not_blamed_on_a_rank() -> None:
+    """All ranks do the same work, but the machine was busy during the largest run."""
+    runs = {48: (0.0008, 0.0013, 0), 64: (0.0013, 0.0026, 12), 96: (0.003, 0.0245, 79)}
+    programs = {
+        n: [
+            ProgramResult(
+                name="",
+                kind="store",
+                cpu_s=0,
+                median_cpu_s=usual_s,
+                max_cpu_s=most_s,
+                busiest_rank=rank,
+            )
+        ]
+        for n, (usual_s, most_s, rank) in runs.items()
+    }
+    assert [metric.entity for metric in own_cpu_series(programs)] == ["rank"]
