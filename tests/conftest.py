@@ -56,6 +56,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         is_slow = item.nodeid.startswith(SLOW_DIRECTORIES) or item.get_closest_marker("alone")
         if is_slow and not has_tier:
             raise pytest.UsageError(f"{item.nodeid} needs the marker `ci` or `full`")
+    # The longest tests start first, or all other processes would wait for them at the end.
+    items.sort(key=lambda item: not item.nodeid.startswith("tests/scale/test_planted.py"))
 
 
 @pytest.fixture(scope="session")

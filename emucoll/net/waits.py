@@ -398,6 +398,8 @@ async def drive_all(
     """Run several coroutines side by side as `drive` does, and return their results, in order. The
     first error ends the others. All of them together need a single Future.
     """
+    if not coroutines:
+        return []
     future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     left = [len(coroutines)]
     receivers = [_SharedFutureSetter(future, left) for _ in coroutines]

@@ -293,7 +293,7 @@ class StoreState(Generic[Client]):
         # Only a reply without absent keys is kept, since `_wait` takes it as proof that all exist.
         if len(values) >= _CACHED_FROM_KEYS and all(map(self._values.__contains__, request.keys)):
             self._answered_keys, self._answered_reply = request.keys, reply
-            self._answered = frozenset(request.keys)
+            self._answered, self._waited_keys = frozenset(request.keys), None
         return reply
 
     def _compare_set(self, client: Client, request: Request) -> bytes:

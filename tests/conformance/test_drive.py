@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from emucoll.errors import ConnectionClosed, DriveError
-from emucoll.net.base import Channel, Listener, Network, begin_drive, drive
+from emucoll.net.base import Channel, Listener, Network, begin_drive, drive, drive_all
 from tests.worlds import World, settle
 
 
@@ -259,3 +259,7 @@ async def test_one_drive_closes_the_channel_of_another(world: World) -> None:
     assert await first == "b", "the closing one goes on as if nothing had been"
     with pytest.raises(ConnectionClosed):
         await other_near.recv(1)
+
+
+async def test_driving_no_coroutines_returns_at_once() -> None:
+    assert await asyncio.wait_for(drive_all([]), 10) == []

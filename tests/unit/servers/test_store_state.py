@@ -585,3 +585,16 @@ def test_wait_takes_a_full_queue_for_there(store: Bench) -> None:
     assert store.ask(0, wire.wait_request([b"q"])) == STOP
     store.ask(0, wire.wait_request([b"q", b"z"]))
     assert store.wakes(9, wire.set_request(b"z", b"")) == [0]
+
+
+def test_wait_sees_a_deletion_after_other_keys_were_cached(store: Bench) -> None:
+    first, second = ([b"%s%d" % (prefix, at) for at in range(100)] for prefix in (b"a", b"b"))
+    for key in first + second:
+        store.ask(0, wire.set_request(key, b"1"))
+    store.ask(0, wire.multi_get_request(first))
+    (wait,) = store.parser.feed(wire.wait_request(first))
+    assert store.state.handle(0, wait) == STOP
+    store.ask(0, wire.multi_get_request(second))
+    store.ask(0, wire.delete_request(first[0]))
+    assert store.state.handle(0, wait) == b""
+    assert store.wakes(9, wire.set_request(first[0], b"2")) == [0]
