@@ -50,6 +50,7 @@ nav:
       - reference/commands.md
       - reference/output.md
       - reference/json.md
+      - reference/workloads.md
       - reference/python.md
   - Background:
       - fidelity.md

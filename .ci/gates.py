@@ -12,7 +12,8 @@ import sys
 from fnmatch import fnmatchcase
 
 from emucoll import api
-from emucoll.harness.scaling.check.report import render_check
+from emucoll.harness.report.text import render_full
+from emucoll.harness.scaling.check.report import build_report
 from emucoll.harness.scaling.check.run import ALL_RUNS_GATE
 from emucoll.harness.scaling.check.schema import GateResult
 
@@ -54,13 +55,12 @@ def accepted_regressions(base: str) -> dict[str, str]:
 def failed_gates(file: str, base: str | None, accepted: dict[str, str]) -> dict[str, GateResult]:
     """Run the check and print it. Return the gates that fail and are not accepted, by name."""
     result = api.check(file, base)
-    result.ok = result.verdict != "fail"  # so far it only says that the check could be made
-    print(render_check(result, False))
+    print(render_full(build_report(result)))
     failed = {}
     for gate in result.gates:
         reasons = [why for pattern, why in accepted.items() if fnmatchcase(gate.metric, pattern)]
         if gate.verdict == "inconclusive":
-            print(f"Not decided, and so not counted as a failure: {gate.name}.")
+            print(f"The gate '{gate.name}' is inconclusive, which does not count as a failure.")
         elif gate.verdict == "fail" and reasons and gate.name != ALL_RUNS_GATE:
             print(f"A commit accepts the regression of {gate.name}: {reasons[0]}")
         elif gate.verdict == "fail":
@@ -73,7 +73,7 @@ def run_gates(file: str, base: str | None) -> bool:
     accepted = {} if base is None else accepted_regressions(base)
     failed = failed_gates(file, base, accepted)
     if failed and all(gate.kind == "time" for gate in failed.values()):
-        print("Only measured values have failed. They must fail again, to rule out noise.")
+        print("Only measured values have failed. The check runs again, to rule out noise.")
         again = failed_gates(file, base, accepted)
         failed = {name: gate for name, gate in again.items() if name in failed}
     if failed:

@@ -2,7 +2,7 @@
 
 The options have the same names as on the command line, with underscores for dashes. Example:
 
-    from emucoll.api import law, run, spec, specs
+    from emucoll.api import law, project, run, spec, specs
 
     options = {"formation": "tcpstore", "steps": 1, "world": "virtual", "cluster": "ethernet-64"}
     result = run(spec(np=64, **options))
@@ -12,6 +12,9 @@ The options have the same names as on the command line, with underscores for das
     runs = [run(run_spec) for run_spec in specs(np=[4, 8, 16, 32, 64], **options)]
     growth = law("store.requests", runs)
     assert growth.law == "n"
+
+    projection = project(np=16, cluster="ethernet-64", plan="nccl-2.27.7", draws=0)
+    print(projection.plans[0].total_s)
 
 Without `world` and `cluster` the ranks use real sockets. Invalid options raise `UsageError`. A run
 that fails returns a result whose `ok` is False and whose `error` explains it.

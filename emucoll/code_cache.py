@@ -130,8 +130,8 @@ def describe_ignored_files() -> str | None:
     path, why = ignored[0]
     others = f" (and in {len(ignored) - 1} more)" if len(ignored) > 1 else ""
     return (
-        f"the compiled code in {path}{others} is ignored, because {why}; delete it, or use a cache "
-        "that only you can write (XDG_CACHE_HOME)"
+        f"The compiled code in {path}{others} is ignored, because {why}. Delete it, or set "
+        "XDG_CACHE_HOME to a cache that only you can write."
     )
 
 

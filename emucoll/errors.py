@@ -138,7 +138,8 @@ class Deadlock(EmucollError):
     def __init__(self, at_s: float) -> None:
         """`at_s` is the virtual time of the deadlock, in seconds."""
         super().__init__(
-            f"at {at_s:g} s of virtual time all ranks and servers wait, and nothing is under way"
+            f"at {at_s:g} s of virtual time, all ranks and servers are waiting, and no message is "
+            "in flight"
         )
         self.at_s = at_s
 

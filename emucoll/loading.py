@@ -13,7 +13,7 @@ import sys
 import traceback
 from contextlib import redirect_stdout
 from functools import lru_cache, partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 from emucoll.collectives import ALL_ALLGATHERS, AnyAllGather, CoroutineAllGather
 from emucoll.collectives.schedule import Schedule
@@ -109,7 +109,7 @@ def look_in_working_folder() -> None:
     try:
         look_in(os.getcwd())
     except FileNotFoundError:
-        raise UsageError("the working folder is gone: change to one that is there") from None
+        raise UsageError("the working folder no longer exists. Change to another one.") from None
 
 
 def is_path(name: str) -> bool:
@@ -143,8 +143,8 @@ def find_allgather(name: str) -> AnyAllGather:
     found: AnyAllGather = _load(_ALLGATHER, name)
     if found.flow not in ("lockstep", "cut-through") or found.frames not in ("sized", "bare"):
         raise UsageError(
-            f"AllGather {name}: flow is {found.flow!r} and frames {found.frames!r}: expected "
-            "lockstep or cut-through, and sized or bare"
+            f"AllGather {name}: flow is {found.flow!r} and frames is {found.frames!r}: expected "
+            "lockstep or cut-through for flow, and sized or bare for frames"
         )
     return found
 
@@ -154,7 +154,8 @@ def find_schedule(name: str) -> Schedule:
     found = find_allgather(name)
     if isinstance(found, CoroutineAllGather):
         raise UsageError(
-            f"AllGather {name} is written as a coroutine, and this needs a Schedule, such as ring"
+            f"AllGather {name} is written as a coroutine, but a Schedule such as ring is needed "
+            "here"
         )
     return found
 
@@ -197,8 +198,8 @@ def find_plan(name: str) -> Plan:
     if is_path(name):
         if name.endswith(MULTIROOT):
             raise UsageError(
-                f"plan {name}: {MULTIROOT} goes with emucoll's own plans; give yours the formation "
-                "nccl-multiroot"
+                f"plan {name}: {MULTIROOT} works only with emucoll's own plans. Give your plan the "
+                "formation nccl-multiroot instead."
             )
         return _checked_plan(name, _load(_PLAN, name))
     plan = PLANS[registered_name(name.removesuffix(MULTIROOT)) or name]
@@ -216,13 +217,14 @@ def _checked_plan(path: str, plan: Plan) -> Plan:
         _check_object(_FRONT, f"{path}, its front", plan.front)
     for index, step in enumerate(plan.steps):
         if not isinstance(step, Step):
-            raise UsageError(
-                f"plan {path}: step {index} is {step!r}: expected a Gather, a Local or a Barrier"
-            )
+            kinds = ", ".join(kind.__name__ for kind in get_args(Step))
+            raise UsageError(f"plan {path}: step {index} is {step!r}: expected one of {kinds}")
         if isinstance(step, Gather):
-            _check_object(_ALLGATHER, f"{path}, of step {index}", step.schedule)
+            _check_object(_ALLGATHER, f"{path}, in step {index}", step.schedule)
         elif isinstance(step, Local) and not isinstance(step.work, LocalWork):
-            raise UsageError(f"plan {path}: step {index}: work is {step.work!r}, no LocalWork")
+            raise UsageError(
+                f"plan {path}: step {index}: work is {step.work!r}: expected a LocalWork"
+            )
     for mistake in mistakes(plan):
         raise UsageError(f"plan {path}: {mistake}")
     return plan
@@ -244,8 +246,8 @@ def _load(kind: str, path: str) -> Any:
             found = found()
         except Exception as error:
             raise UsageError(
-                f"{kind} {path}: {attribute} is a class that cannot be made without arguments "
-                f"({error}): name an instance"
+                f"{kind} {path}: {attribute} is a class that cannot be instantiated without "
+                f"arguments ({error}). Name an instance instead."
             ) from error
     _check_object(kind, path, found)
     return found
@@ -261,8 +263,8 @@ def _check_object(kind: str, path: str, found: Any) -> None:
     missing = [name for name in (*attributes, *methods) if not hasattr(found, name)]
     if missing:
         raise UsageError(
-            f"{kind} {path}: an object of type {type(found).__name__} is no {kind}: it lacks "
-            f"{', '.join(missing)}"
+            f"{kind} {path}: an object of type {type(found).__name__} is not a valid {kind}, "
+            f"because it lacks {', '.join(missing)}"
         )
     for name, expected in attributes.items():
         value = getattr(found, name)
@@ -270,11 +272,17 @@ def _check_object(kind: str, path: str, found: Any) -> None:
             raise UsageError(f"{kind} {path}: {name} is {value!r}: expected {expected.__name__}")
     for name in methods:
         if not callable(getattr(found, name)):
-            raise UsageError(f"{kind} {path}: {name} is {getattr(found, name)!r}, no method")
+            raise UsageError(
+                f"{kind} {path}: {name} is {getattr(found, name)!r}: expected a method"
+            )
     if kind == _FORMATION and getattr(type(found), "form", None) is Formation.form:
-        raise UsageError(f"{kind} {path}: it lacks form: write `async def form(self, rank, job)`")
+        raise UsageError(
+            f"{kind} {path}: it lacks the method form. Write `async def form(self, rank, job)`."
+        )
     if kind == _FORMATION and not inspect.iscoroutinefunction(found.form):
-        raise UsageError(f"{kind} {path}: form is no coroutine function: write `async def form`")
+        raise UsageError(
+            f"{kind} {path}: form is not a coroutine function. Write `async def form`."
+        )
 
 
 def _import_module(kind: str, path: str, module_name: str) -> Any:
@@ -284,7 +292,7 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
     is_file = module_name.endswith(".py") and os.path.isfile(module_name)
     if is_file or not all(part.isidentifier() for part in module_name.split(".")):
         raise UsageError(
-            f"{kind} {path}: {module_name!r} is no name of a module: expected package.module:name, "
+            f"{kind} {path}: {module_name!r} is not a module name: expected package.module:name, "
             "without a path or .py"
         )
     try:
@@ -295,8 +303,8 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
         if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
             raise _import_failed(kind, path, error) from error
         raise UsageError(
-            f"{kind} {path}: there is no module {error.name!r} among what is installed nor in "
-            f"{_folder or sys.path[-1]} (PYTHONPATH adds other folders)",
+            f"{kind} {path}: there is no module {error.name!r} among the installed packages or in "
+            f"{_folder or sys.path[-1]}. To search other folders, set PYTHONPATH.",
             error_code=ErrorCode.UNKNOWN_MODULE,
         ) from error
     except (Exception, SystemExit) as error:  # a script may parse its arguments at import

@@ -77,7 +77,7 @@ class PointToPoint:
             try:
                 key = await within(self._job.handshake_s, self._read_sender(channel))
             except TimeoutError:
-                reason = f"silent for {self._job.handshake_s:g} s before it said who sends"
+                reason = f"silent for {self._job.handshake_s:g} s before it identified the sender"
             except RemoteProtocolError as error:
                 reason = str(error)
             else:
@@ -112,7 +112,7 @@ async def _recv_framed(channel: Channel, layout: struct.Struct, what: str) -> tu
     """
     length = unpack_length(await channel.recv(LENGTH_BYTES), layout.size)
     if length != layout.size:
-        raise RemoteProtocolError(f"{length} bytes came instead of {what}")
+        raise RemoteProtocolError(f"received {length} bytes instead of {what}")
     return layout.unpack(await channel.recv(length))
 
 

@@ -30,6 +30,7 @@ from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.compare.schema import CompareResult
 from emucoll.harness.scaling.profile.schema import ProfileResult
+from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.spec import launch
 from emucoll.harness.spec.options.grids import expand_options
@@ -47,6 +48,7 @@ __all__ = [
     "Law",
     "ProfileResult",
     "Progress",
+    "ProjectResult",
     "RunResult",
     "Spec",
     "SweepResult",
@@ -56,6 +58,7 @@ __all__ = [
     "compare",
     "law",
     "profile",
+    "project",
     "run",
     "spec",
     "specs",
@@ -97,7 +100,10 @@ def spec(out: str | Path | None = None, **options: Option) -> Spec:
     """
     combinations = specs(**options)
     if len(combinations) != 1:
-        raise UsageError(f"these options make {len(combinations)} runs: expected one, of specs()")
+        raise UsageError(
+            f"these options describe {len(combinations)} runs, but spec() returns only one. Use "
+            "specs() instead."
+        )
     return msgspec.structs.replace(combinations[0], out=None if out is None else str(out))
 
 
@@ -109,7 +115,10 @@ def _reject_running_loop(name: str) -> None:
         asyncio.get_running_loop()
     except RuntimeError:
         return
-    raise UsageError(f"an event loop runs here: await asyncio.to_thread({name}, …) instead")
+    raise UsageError(
+        f"{name}() cannot be called while an event loop is running, as in a notebook. Use "
+        f"`await asyncio.to_thread({name}, …)` instead."
+    )
 
 
 def _warn_of_untrusted_code_cache() -> None:
@@ -176,8 +185,8 @@ def law(metric: str, results: Sequence[RunResult]) -> Law:
 
 
 def profile(
-    np: Option,
-    target: int | str,
+    np: Option | None = None,
+    target: int | str | None = None,
     out: str | Path | None = None,
     progress: Progress | None = None,
     **options: Option | Path,
@@ -209,6 +218,45 @@ def profile(
     return result
 
 
+def project(
+    np: Option | None = None,
+    cluster: str | Path | None = None,
+    out: str | Path | None = None,
+    progress: Progress | None = None,
+    **options: Option,
+) -> ProjectResult:
+    """Predict how long initialization takes with `np` ranks on `cluster`, as `emucoll project`
+    does. If you give `out`, the result and an HTML report are saved in that directory.
+
+        result = project(np=[16, 32], cluster="ethernet-64", plan="nccl-2.27.7", draws=0)
+        for plan in result.plans:
+            print(plan.name, plan.n, plan.total_s)
+
+    The result is `ok` even if the job would fail to start. Its `fails` lists the sizes at which
+    that happens. Raises UsageError if an option is missing or wrong, Undecided if a plan uses an
+    algorithm that `emucoll validate` has not checked, and HarnessError if a simulation fails.
+    """
+    _reject_running_loop("project")
+    _warn_of_untrusted_code_cache()
+    from emucoll.harness.cli.output import try_save_with_chart
+    from emucoll.harness.results.saving import lock_directory
+    from emucoll.harness.results.storage import PROJECTION_FILE
+    from emucoll.harness.scaling.project.options import parse_project_spec
+    from emucoll.harness.scaling.project.projection import project as run_projection
+
+    project_spec = parse_project_spec({"np": np, "cluster": cluster, **options})
+    project_spec = msgspec.structs.replace(project_spec, out=None if out is None else str(out))
+    reporter = Callback(progress)
+
+    def show_progress(detail: str, share: float) -> None:
+        reporter.step("project", share, detail, time_left_s=None)
+
+    with lock_directory(project_spec.out):
+        result = run_projection(project_spec, show_progress)
+        try_save_with_chart(result, project_spec.out, PROJECTION_FILE)
+    return result
+
+
 def compare(base: Operand, candidate: Operand, force: bool = False) -> CompareResult:
     """Compare two runs or two sweeps, as `emucoll compare` does. Each operand is a result or the
     path where one was saved. `force` compares times even between two machines. Raises UsageError.
@@ -235,7 +283,7 @@ def _load_runs(operand: Operand) -> "Runs":
         return Runs("a sweep", operand.points, is_sweep=True)
     runs = load_runs(str(operand))
     if runs is None:
-        raise UsageError(f"{str(operand)!r} holds no run and no sweep")
+        raise UsageError(f"{str(operand)!r} contains neither a run nor a sweep")
     return runs
 
 

@@ -1,6 +1,9 @@
 """Formats numbers with their units, and makes text from users and peers safe to show."""
 
+from collections.abc import Sequence
+
 NO_VALUE = "-"
+_LOWERCASE_NAMES = ("emucoll", "perf", "torchft", "torchrun")
 
 
 def printable(text: str) -> str:
@@ -49,6 +52,19 @@ def pluralize(count: int, noun: str) -> str:
     """Return a count with its noun, such as `1 rank` or `2,048 ranks`."""
     plural = f"{noun}es" if noun.endswith("s") else f"{noun}s"
     return f"{count:,} {noun if count == 1 else plural}"
+
+
+def as_sentence(text: str) -> str:
+    """Return `text` with a full stop, and with a capital unless it begins with a name from code."""
+    first_word = text.partition(" ")[0]
+    if first_word.isalpha() and first_word.islower() and first_word not in _LOWERCASE_NAMES:
+        text = text[0].upper() + text[1:]
+    return f"{text.rstrip('.')}."
+
+
+def join_words(words: Sequence[str]) -> str:
+    """Return `a`, `a and b`, or `a, b and c`."""
+    return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
 
 
 def format_or_dash(value: float | str | None, spec: str = "") -> str:

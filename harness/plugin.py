@@ -72,4 +72,4 @@ def emucoll() -> Emucoll:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker `scale`."""
-    config.addinivalue_line("markers", 'scale: brings up many ranks; leave out with -m "not scale"')
+    config.addinivalue_line("markers", 'scale: starts many ranks (skip with -m "not scale")')

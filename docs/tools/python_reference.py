@@ -24,6 +24,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "emucoll.api:sweep": "",
         "emucoll.api:law": "",
         "emucoll.api:profile": "",
+        "emucoll.api:project": "",
         "emucoll.api:compare": "",
         "emucoll.api:check": "",
         "emucoll.api:Progress": "",

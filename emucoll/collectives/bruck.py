@@ -22,8 +22,8 @@ class Bruck:
 
     name: str = "bruck"
     text: str = (
-        "Bruck's dissemination: ceil(log2 n) rounds of 1, 2, 4 ... blocks, a connection each; the "
-        "peers' addresses come by a ring AllGather first"
+        "Bruck's algorithm: ceil(log2 n) rounds of 1, 2, 4 ... blocks, with one connection per "
+        "round. A ring AllGather first distributes the peers' addresses."
     )
     frames: Literal["sized", "bare"] = "bare"
     flow: Literal["lockstep", "cut-through"] = "lockstep"

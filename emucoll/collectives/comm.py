@@ -136,7 +136,9 @@ class Comm:
         if self._unawaited is not None:
             self._unawaited.close()  # or Python would warn of it as well
             self._unawaited = None
-            text = "does not await a call of comm before it goes on (calls cannot be gathered)"
+            text = (
+                "does not await a call of comm before it continues (calls cannot run concurrently)"
+            )
             raise CommMisuse(text, self._line)
 
     # -- the checks of a call
@@ -169,7 +171,7 @@ class Comm:
         try:
             blocks = Blocks(given)
         except TypeError as error:
-            raise CommMisuse(f"sends what is no block: {error}", self._line) from None
+            raise CommMisuse(f"sends something that is not a block: {error}", self._line) from None
         if (lacking := blocks - self._have).bounds:
             if (outside := lacking - range(self.nranks)).bounds:
                 text = f"sends {outside}, but there are only {Blocks(range(self.nranks))}"

@@ -40,7 +40,7 @@ class NetworkComm(Comm):
         self._rank, self._function = rank, allgather.function
         self._script = unpack_operations(operations)
         self._channels, self._table, self._wrong = channels, table, wrong
-        self._came_wrong: dict[int, bytearray] = {}
+        self._corrupted: dict[int, bytearray] = {}
         """Wrong blocks by their position in the table. They are sent on as they were received."""
         self._unsent: dict[int, deque[Blocks]] = {}
         """The messages that the network has not taken yet, by peer."""
@@ -89,7 +89,7 @@ class NetworkComm(Comm):
     def _deviation(self, action: str, expected: Operation | None) -> CommMisuse:
         self._rank.peer = None  # the peer of the last receive is not to blame
         return CommMisuse(
-            f"{action}, where in the dry run it {expected or 'returns'}: an AllGather must do the "
+            f"{action}, but in the dry run it {expected or 'returns'}. An AllGather must do the "
             "same each time that it runs",
             self._line,
         )
@@ -121,13 +121,13 @@ class NetworkComm(Comm):
         for block in table.differences(at, piece):
             start = table.stream(block)
             # A block can span several reads, but is reported only once.
-            if start not in self._came_wrong:
+            if start not in self._corrupted:
                 self._wrong.add(
                     BlockMismatch(self.rank, block, "data differs", receive.peer, receive.step)
                 )
-                self._came_wrong[start] = bytearray(table.record(block))
-            received = with_patches(bytes(self._came_wrong[start]), start, {at: bytearray(piece)})
-            self._came_wrong[start][:] = received
+                self._corrupted[start] = bytearray(table.record(block))
+            received = with_patches(bytes(self._corrupted[start]), start, {at: bytearray(piece)})
+            self._corrupted[start][:] = received
 
     # -- sending
 
@@ -162,8 +162,8 @@ class NetworkComm(Comm):
             while segment:
                 taken, segment = segment[:room], segment[room:]
                 piece: Buffer = self._table.rows[taken.start : taken.stop]
-                if self._came_wrong:
-                    piece = with_patches(bytes(piece), taken.start, self._came_wrong)
+                if self._corrupted:
+                    piece = with_patches(bytes(piece), taken.start, self._corrupted)
                 pieces.append(piece)
                 room -= len(taken)
                 if not room:

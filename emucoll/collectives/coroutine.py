@@ -45,7 +45,7 @@ class CoroutineAllGather:
         name = name or getattr(function, "__name__", "own")
         expected = "expected `async def NAME(comm)`"
         if not inspect.iscoroutinefunction(function):
-            raise UsageError(f"AllGather {name}: it is no coroutine function: {expected}")
+            raise UsageError(f"AllGather {name}: it is not a coroutine function: {expected}")
         signature = inspect.signature(function)
         try:
             signature.bind("comm")

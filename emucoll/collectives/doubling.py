@@ -53,12 +53,12 @@ async def double_among(comm: Comm, members: Sequence[int], index: int) -> None:
 RECURSIVE_DOUBLING = CoroutineAllGather(
     recursive_doubling,
     "recursive-doubling",
-    "a coroutine: log2 n exchanges of 1, 2, 4 ... blocks over kept connections, and two more "
-    "messages unless n is a power of two",
+    "A coroutine with log2 n exchanges of 1, 2, 4 ... blocks over connections that stay open. It "
+    "takes two more messages unless n is a power of two.",
 )
 HIERARCHICAL = CoroutineAllGather(
     hierarchical,
     "hierarchical",
-    "a coroutine: each host's first rank gathers the host's blocks, does recursive doubling with "
-    "the other leaders, and hands the result out",
+    "A coroutine in which each host's first rank gathers the host's blocks, does recursive "
+    "doubling with the other hosts' first ranks, and distributes the result.",
 )

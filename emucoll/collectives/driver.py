@@ -197,18 +197,18 @@ async def _run_lockstep(
                 if received_before:
                     received_before -= 1
                 elif transfer.part is Part.HEADER:
-                    came = await lines[transfer.source].recv(HEADER_BYTES)
-                    if came != header:
-                        announced = int.from_bytes(came, "little", signed=True)
-                        what = f"size {announced} announced instead of {size}"
+                    arrived = await lines[transfer.source].recv(HEADER_BYTES)
+                    if arrived != header:
+                        announced = int.from_bytes(arrived, "little", signed=True)
+                        what = f"the size was announced as {announced} instead of {size}"
                         peer = (rank + transfer.source) % n
                         collective.wrong.add(BlockMismatch(rank, block, what, peer, step))
                 elif size:
-                    came = fresh[block] = await lines[transfer.source].recv(size)
+                    arrived = fresh[block] = await lines[transfer.source].recv(size)
                     # The record of an external rank is not known in advance, so it is learned.
-                    if not table.holds(block, came) and not table.learn(block, came):
-                        kept[block] = came
-                        what = _first_difference(came, table.record(block))
+                    if not table.holds(block, arrived) and not table.learn(block, arrived):
+                        kept[block] = arrived
+                        what = _first_difference(arrived, table.record(block))
                         peer = (rank + transfer.source) % n
                         collective.wrong.add(BlockMismatch(rank, block, what, peer, step))
             for transfer in exchange:
@@ -217,9 +217,9 @@ async def _run_lockstep(
                     await written
 
 
-def _first_difference(came: bytes, expected: bytes) -> str:
+def _first_difference(arrived: bytes, expected: bytes) -> str:
     """Return a message that names the first byte in which two blocks of equal length differ."""
-    at = (np.frombuffer(came, np.uint8) != np.frombuffer(expected, np.uint8)).argmax()
+    at = (np.frombuffer(arrived, np.uint8) != np.frombuffer(expected, np.uint8)).argmax()
     return f"data differs from byte {at} on"
 
 
@@ -284,7 +284,7 @@ async def _run_over_peers(rank: Rank, peers: Peers, collective: Collective) -> N
     """
     if not collective.table.record_bytes:
         return
-    came_wrong: dict[int, bytearray] = {}
+    corrupted: dict[int, bytearray] = {}
     keeps, n = keeps_connections(collective.schedule), collective.n
     # The kept connections, by the peer's offset: two lines may lead to the same peer.
     outgoing: dict[int, Channel] = {}
@@ -304,7 +304,7 @@ async def _run_over_peers(rank: Rank, peers: Peers, collective: Collective) -> N
 
     async def receive(transfer: Transfer, step: int) -> None:
         source = incoming.get(transfer.source % n) or await peers.accept(transfer.source, step)
-        blocks = _receive_blocks(rank.rank, source, transfer, step, collective, came_wrong)
+        blocks = _receive_blocks(rank.rank, source, transfer, step, collective, corrupted)
         await _drive(rank, blocks)
         keep_or_close(incoming, transfer.source, source)
 
@@ -312,7 +312,7 @@ async def _run_over_peers(rank: Rank, peers: Peers, collective: Collective) -> N
         for exchange in collective.schedule.exchanges(collective.n, step):
             for transfer in exchange:
                 await _run_concurrently(
-                    send(transfer, step, came_wrong.copy()), receive(transfer, step)
+                    send(transfer, step, corrupted.copy()), receive(transfer, step)
                 )
     for channel in (*outgoing.values(), *incoming.values()):
         channel.close()
@@ -333,7 +333,7 @@ async def _send_blocks(
     to: Channel,
     transfer: Transfer,
     collective: Collective,
-    came_wrong: dict[int, bytearray],
+    corrupted: dict[int, bytearray],
 ) -> None:
     """Send one message, beginning with the highest block, since that is the order of the table.
     Blocks that were received wrong are sent on as they were received.
@@ -341,7 +341,7 @@ async def _send_blocks(
     table = collective.table
     size, last = table.record_bytes, transfer.sent_block(rank, collective.n) + transfer.blocks - 1
     at, total = table.stream(last % collective.n), transfer.blocks * size
-    wrong_at = {(last - block) % collective.n * size: data for block, data in came_wrong.items()}
+    wrong_at = {(last - block) % collective.n * size: data for block, data in corrupted.items()}
     sent = 0
     while sent < total:
         chunk = table.piece(at + sent, min(PEER_CHUNK_BYTES, total - sent))
@@ -370,10 +370,10 @@ async def _receive_blocks(
     transfer: Transfer,
     step: int,
     collective: Collective,
-    came_wrong: dict[int, bytearray],
+    corrupted: dict[int, bytearray],
 ) -> None:
     """Receive and verify one message of `_send_blocks`. A wrong block is reconstructed in
-    `came_wrong` from the table and the pieces that differ.
+    `corrupted` from the table and the pieces that differ.
     """
     n, table = collective.n, collective.table
     size, last = table.record_bytes, transfer.received_block(rank, n) + transfer.blocks - 1
@@ -385,10 +385,10 @@ async def _receive_blocks(
         count = len(data)
         if not table.matches(at + got, data):
             for block in table.differences(at + got, data):
-                if block not in came_wrong:
+                if block not in corrupted:
                     collective.wrong.add(BlockMismatch(rank, block, "data differs", peer, step))
-                    came_wrong[block] = bytearray(table.record(block))
+                    corrupted[block] = bytearray(table.record(block))
                 start = (last - block) % n * size
                 low, high = max(start, got), min(start + size, got + count)
-                came_wrong[block][low - start : high - start] = data[low - got : high - got]
+                corrupted[block][low - start : high - start] = data[low - got : high - got]
         got += count

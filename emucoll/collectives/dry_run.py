@@ -42,7 +42,7 @@ STUCK_S = 5.0
 """The seconds for which a rank may run without sending, receiving or returning."""
 _MAX_NEW_BOUNDS = 1 << 12
 _MAX_RANKS_SHOWN = 6
-_USES_ASYNCIO = "uses asyncio: an AllGather awaits only comm's send, recv and sendrecv"
+_USES_ASYNCIO = "uses asyncio, but an AllGather may await only comm's send, recv and sendrecv"
 _WAITING = object()
 """What a rank's coroutine yields while it waits for a message."""
 
@@ -82,7 +82,9 @@ class _DryComm(Comm):
             self._sends_left -= 1
             if self._sends_left < 0:
                 sent = MAX_SENDS_BASE + MAX_SENDS_PER_RANK * self.nranks
-                raise CommMisuse(f"has sent {sent:,} messages: its loop does not end", self._line)
+                raise CommMisuse(
+                    f"has sent {sent:,} messages, so it seems to be in an endless loop", self._line
+                )
             rank, bounds, number = self.rank, blocks.bounds, run.sent
             run.sent = number + 1
             run.new_messages += (rank, peer, self._chain, len(bounds))
@@ -233,7 +235,7 @@ class DryRun:
             comm = incomplete[0]
             line = self._last_line(comm)
             evidence = [
-                f"its last call: {_quote(line)}" if comm._line[1] else "it made no call of comm",
+                f"its last call: {_quote(line)}" if comm._line[1] else "it never called comm",
                 f"{len(incomplete)} of {self.nranks} ranks lack blocks",
             ]
             text = f"returns without {everything - comm.have}"
@@ -299,9 +301,9 @@ def too_many_messages(name: str, nranks: int, amount: str) -> TooManyMessages:
     messages it sends.
     """
     return TooManyMessages(
-        f"AllGather {name}: a coroutine may send {MAX_MESSAGES:,} messages with twice as many "
-        f"ranges of blocks, and {nranks:,} ranks send {amount}\nuse fewer ranks; a ring that is "
-        "written as a Schedule is simulated at any size"
+        f"AllGather {name}: a coroutine may send at most {MAX_MESSAGES:,} messages, with at most "
+        f"twice as many ranges of blocks, but {nranks:,} ranks send {amount}\n"
+        "Use fewer ranks. A ring that is written as a Schedule can be simulated at any size."
     )
 
 

@@ -93,27 +93,30 @@ def _exchanges(frames: str, step: int, backward: bool) -> tuple[Exchange, ...]:
 
 RING = Ring(
     "ring",
-    "NCCL's ring up to 2.28.6: n-1 steps in lockstep, each the 4-byte size, then the block",
+    "NCCL's ring up to 2.28.6: n-1 steps in lockstep. Each step sends a 4-byte size and then the "
+    "block.",
     "sized",
     "lockstep",
 )
 RING_PIPELINED = Ring(
     "ring-pipelined",
-    "ours, not NCCL's: the same blocks in the same order, bare, each byte forwarded as it comes",
+    "emucoll's own ring, not NCCL's. It sends the same blocks in the same order without sizes, "
+    "and forwards each byte as it arrives.",
     "bare",
     "cut-through",
 )
 RING_BIDIR = Ring(
     "ring-bidir",
-    "NCCL's ring from 2.28.7 on: both ways, floor(n/2) steps of three dependent exchanges: size "
-    "forward, size backward, the blocks",
+    "NCCL's bidirectional ring since 2.28.7: floor(n/2) steps. Each step sends a size forward, "
+    "then a size backward, and then the blocks.",
     "sized",
     "lockstep",
     both_ways=True,
 )
 RING_BIDIR_HEADERLESS = Ring(
     "ring-bidir-headerless",
-    "Meta's proposal (nccl #1791): both ways without sizes, each direction a loop of its own",
+    "Meta's proposal (nccl #1791): a bidirectional ring without sizes, in which the two "
+    "directions run independently.",
     "bare",
     "lockstep",
     both_ways=True,

@@ -41,8 +41,8 @@ def mistakes(schedule: Schedule, n: int, record_bytes: int) -> Iterator[str]:
             one = (Transfer(NEXT, -step, -step - 1),)
             if exchanges != (one,):
                 yield (
-                    f"step {step} is not the one-way ring's: a cut-through schedule may only send "
-                    "block rank - step to rank + 1, without its size"
+                    f"step {step} differs from the one-way ring. A cut-through schedule may only "
+                    "send block rank - step to rank + 1, without its size"
                 )
                 return
         for exchange in exchanges:
@@ -72,12 +72,15 @@ def mistakes(schedule: Schedule, n: int, record_bytes: int) -> Iterator[str]:
     if len(everything) < n:
         first = next(block for block in range(n) if block not in everything)
         yield (
-            f"after {rounds} steps a rank of {n} lacks {n - len(everything)} blocks, the first of "
-            f"them rank + {first}'s"
+            f"after {rounds} steps with {n} ranks, each rank lacks {n - len(everything)} blocks. "
+            f"The first of them is block rank + {first}"
         )
     expected = Traffic(messages, sent_bytes, blocks)
     if (stated := schedule.traffic(n, rounds, record_bytes)) != expected:
-        yield f"traffic({n}, {rounds}, {record_bytes}) is {stated!r}: its exchanges say {expected}"
+        yield (
+            f"traffic({n}, {rounds}, {record_bytes}) is {stated!r}, but its exchanges add up to "
+            f"{expected}"
+        )
     if (reach := schedule.reach(n, rounds)) and min(n, 1 + sum(reach)) < n:
         yield f"reach({n}, {rounds}) is {reach!r}, but all {n} blocks arrive"
 
@@ -87,11 +90,14 @@ def _transfer_mistakes(
 ) -> Iterator[str]:
     """Yield a message for each mistake in one transfer."""
     if transfer.to not in lines:
-        yield f"it sends on line {transfer.to}, which is neither the ring's nor one of peers({n})"
+        yield (
+            f"it sends on line {transfer.to}, which is neither a line of the ring nor one of "
+            f"peers({n})"
+        )
     if not 0 <= transfer.lane < lanes:
-        yield f"a transfer has lane {transfer.lane}, and there are {lanes}"
+        yield f"a transfer has lane {transfer.lane}, but the schedule has lanes = {lanes}"
     if (transfer.source + transfer.sends - transfer.receives) % n:
         yield (
-            f"a rank receives block rank + {transfer.receives}, and rank + {transfer.source} sends "
-            f"rank + {transfer.source + transfer.sends}"
+            f"a rank expects block rank + {transfer.receives}, but rank + {transfer.source} sends "
+            f"block rank + {transfer.source + transfer.sends}"
         )

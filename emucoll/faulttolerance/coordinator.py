@@ -35,7 +35,7 @@ class _WaitingManager:
     """A manager that has asked for a view."""
 
     channel: Channel
-    heard_s: float
+    last_message_s: float
     """When it asked for the view, or was last sent a keepalive message."""
 
 
@@ -99,7 +99,7 @@ class Coordinator:
             with close_on_timeout(self._handshake_s, channel):
                 hello = await reader.receive(Hello)
             if hello.magic != self._magic:
-                raise RemoteProtocolError("a peer of another job")
+                raise RemoteProtocolError("the peer belongs to another job")
             newest = self._newest.get(hello.replica, 0)
             self._newest[hello.replica] = max(newest, hello.incarnation)
             replica = self._id_of(hello)
@@ -108,7 +108,7 @@ class Coordinator:
                 # Checked for every message, since a replica can restart while its old process is
                 # still connected.
                 if hello.incarnation < self._newest[hello.replica]:
-                    raise RemoteProtocolError(f"replica {hello.replica} has been started again")
+                    raise RemoteProtocolError(f"replica {hello.replica} has been restarted")
                 if isinstance(message, Beat):
                     self._views.on_heartbeat(replica, self._clock.now())
                 else:
@@ -162,8 +162,8 @@ class Coordinator:
             self._decide()
             now = self._clock.now()
             for waiting in list(self._waiting.values()):
-                if now >= waiting.heard_s + KEEPALIVE_INTERVAL_S:
-                    waiting.heard_s = now
+                if now >= waiting.last_message_s + KEEPALIVE_INTERVAL_S:
+                    waiting.last_message_s = now
                     _send(waiting.channel, _KEEPALIVE)
 
     def _decide(self) -> None:
@@ -202,7 +202,7 @@ class Coordinator:
 
 def _to_wire_member(member: Member) -> Placed:
     """Convert a member of a view to the form in which it is sent to managers."""
-    assert member.address is not None, "managers tell theirs"
+    assert member.address is not None, "a manager sends its address with its request"
     number = int(member.replica.partition(":")[0])
     return Placed(number, member.incarnation, member.step, pack_address(member.address))
 

@@ -42,19 +42,19 @@ class EpochListener:
         "_magic",
         "_accepting",
         "_ended",
-        "_strangers",
+        "_unexpected_clients",
         "_changed",
     )
 
     def __init__(
-        self, listener: Listener, magic: int, strangers: Strangers, handshake_s: float
+        self, listener: Listener, magic: int, unexpected_clients: Strangers, handshake_s: float
     ) -> None:
         """Make a listener for a job's `magic`. A peer has `handshake_s` to send its hello.
-        `strangers` collects the reasons why peers were turned away.
+        `unexpected_clients` collects the reasons why peers were turned away.
         """
         self._listener = listener
         self._magic = magic
-        self._strangers = strangers
+        self._unexpected_clients = unexpected_clients
         self._handshake_s = handshake_s
         self._ended = 0
         """The last epoch for which connections are refused."""
@@ -105,7 +105,7 @@ class EpochListener:
             if self._error is not None:
                 raise self._error
             if epoch <= self._ended:
-                raise ConnectionClosed(f"view {epoch} is over")
+                raise ConnectionClosed(f"view {epoch} has ended")
             self._changed = asyncio.get_running_loop().create_future()
             await self._changed
 
@@ -146,7 +146,7 @@ class EpochListener:
             expected = self._magic + epoch * is_ours & _MASK
             check_hello(hello, expected, SocketType.BOOTSTRAP)
         except EmucollError as error:
-            self._strangers.append(str(error))
+            self._unexpected_clients.append(str(error))
             channel.close()
             return
         if epoch <= self._ended:
@@ -164,5 +164,7 @@ class EpochListener:
         later = [each for each in self._early if each[0] > self._ended + 1]
         if len(later) > _MAX_EARLY_CONNECTIONS:
             self._early.remove(later[0])
-            self._strangers.append("too many came for views that this rank has not heard of")
+            self._unexpected_clients.append(
+                "too many peers connected for views that this rank has not received"
+            )
             later[0][1].close()

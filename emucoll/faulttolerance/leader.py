@@ -99,7 +99,7 @@ class BuiltinClient:
             ):
                 pass  # there is no view yet, but the coordinator is alive
         except TimeoutError:
-            raise DeadlineExceeded("the coordinator is silent") from None
+            raise DeadlineExceeded("the coordinator does not answer") from None
         return answer
 
     async def send_heartbeats(

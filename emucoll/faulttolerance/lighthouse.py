@@ -81,7 +81,7 @@ def _to_wire_member(member: QuorumMember) -> Placed:
         address = pack_address(Address(host.strip("[]"), int(port)))
         return Placed(int(number), int(incarnation), member.step, address)
     except ValueError:
-        text = (
-            f"the lighthouse has a replica {member.replica_id!r} at {member.address!r}, which is "
-        )
-        raise RemoteProtocolError(f"{text}none of this job's") from None
+        raise RemoteProtocolError(
+            f"the lighthouse lists the replica {member.replica_id!r} at {member.address!r}, which "
+            "does not belong to this job"
+        ) from None

@@ -98,7 +98,7 @@ class Manager:
             with close_on_timeout(self._replica.handshake_s, channel):
                 first = await reader.receive(Joining, Where)
             if first.magic != self._replica.magic:
-                raise RemoteProtocolError("a peer of another job")
+                raise RemoteProtocolError("the peer belongs to another job")
             if isinstance(first, Where):
                 with close_on_timeout(self._replica.deadline_s, channel):
                     await channel.send(pack(self._ranks.address_table()))
@@ -185,7 +185,7 @@ class Manager:
                 heal_s=max(vote.heal_s for vote in votes),
                 reduce_s=max(vote.reduce_s for vote in votes),
                 contributors=sum(plans[0].contribute),
-                why="" if commit else "not all ranks came through",
+                why="" if commit else "not all ranks completed the step",
             )
         )
 
@@ -218,7 +218,9 @@ class Manager:
         asking = Asking(step, self._replica.ranks, self._failures, self.epoch, address)
         issued = await self._leader.next_view(asking)
         if self._replica.key not in map(_key_of, issued.members):
-            raise RemoteProtocolError("the coordinator sent a view of others")
+            raise RemoteProtocolError(
+                "the coordinator sent a view that does not include this replica"
+            )
         self.epoch = issued.epoch
         self.is_first = _key_of(issued.members[0]) == self._replica.key
         return issued
@@ -283,10 +285,12 @@ class Manager:
             try:
                 table = await within(self._replica.deadline_s, self._fetch_address_table(member))
             except TimeoutError:
-                raise DeadlineExceeded(f"replica {member.replica} is silent") from None
+                raise DeadlineExceeded(f"replica {member.replica} does not answer") from None
             size = ADDRESS_BYTES * self._replica.ranks
             if not len(table.ring) == len(table.state) == size:
-                raise RemoteProtocolError(f"replica {member.replica} has another number of ranks")
+                raise RemoteProtocolError(
+                    f"replica {member.replica} has a different number of ranks"
+                )
             self._tables[key] = table
         return self._tables[key]
 

@@ -45,7 +45,9 @@ class MessageReader:
             self._incoming.feed(data)
         if not isinstance(message, kinds):
             wanted = " or ".join(kind.__name__ for kind in kinds)
-            raise RemoteProtocolError(f"a {type(message).__name__} came instead of a {wanted}")
+            raise RemoteProtocolError(
+                f"expected a {wanted}, but received a {type(message).__name__}"
+            )
         return message
 
 

@@ -183,7 +183,7 @@ class Peers:
         try:
             # `leave` may have run during the connect, when it could not close this channel yet.
             if self._is_lost:
-                raise ConnectionClosed(f"view {epoch} was lost meanwhile")
+                raise ConnectionClosed(f"view {epoch} was abandoned in the meantime")
             await channel.send(hello_for(magic, epoch))
         except BaseException:
             channel.close()
@@ -215,5 +215,5 @@ async def _send_and_flush(channel: Channel, data: bytes) -> None:
 
 def _report_bug(error: BaseException) -> None:
     """Report an error that ended the watch on a neighbour. Only a bug of emucoll can cause one."""
-    what = {"message": "the watch on a neighbour failed", "exception": error}
+    what = {"message": "monitoring the connection to a neighbour failed", "exception": error}
     asyncio.get_running_loop().call_exception_handler(what)

@@ -49,7 +49,7 @@ class ReplicaRanks:
         if position >= len(self._ranks):
             raise RemoteProtocolError(f"no rank has position {position} of {len(self._ranks)}")
         if self._ranks[position] is not None:
-            raise RemoteProtocolError(f"the rank at position {position} is there already")
+            raise RemoteProtocolError(f"the rank at position {position} has already joined")
         for address in (joining.ring, joining.state):
             unpack_address(address)  # raises here, before any neighbour uses a bad address
         self._ranks[position] = channel
@@ -61,7 +61,7 @@ class ReplicaRanks:
         it.
         """
         if type(message) is not self._awaited or self._messages[position] is not None:
-            raise RemoteProtocolError(f"it sent a {type(message).__name__} out of turn")
+            raise RemoteProtocolError(f"it sent an unexpected {type(message).__name__}")
         if self._missing == len(self._messages):
             self._first_received_s = self._now()
         self._messages[position] = message
@@ -111,5 +111,5 @@ class ReplicaRanks:
     def address_table(self) -> Table:
         """Return where all ranks listen. Raises RemoteProtocolError before all have joined."""
         if None in self._ranks:
-            raise RemoteProtocolError("its ranks are not all there")
+            raise RemoteProtocolError("not all of its ranks have joined")
         return Table(bytes(self._rings), bytes(self._states))

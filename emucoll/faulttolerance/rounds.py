@@ -31,7 +31,7 @@ class QuorumState:
         self.last = last
         self._policy = policy
         self._limits = limits
-        self._heard_s: dict[str, float] = {}
+        self._last_heartbeat_s: dict[str, float] = {}
         self._asks: dict[str, ViewRequest] = {}
         self._decided_s = float("-inf")
 
@@ -39,8 +39,8 @@ class QuorumState:
         """Note a heartbeat. Returns True if a decision is due, because the replica asks for a view
         and had counted as dead.
         """
-        before_s = self._heard_s.get(replica)
-        self._heard_s[replica] = now_s
+        before_s = self._last_heartbeat_s.get(replica)
+        self._last_heartbeat_s[replica] = now_s
         return replica in self._asks and (
             before_s is None or now_s >= before_s + self._limits.heartbeat_timeout_s
         )
@@ -74,7 +74,9 @@ class QuorumState:
         as if it had just asked: it may be in the next view.
         """
         self._decided_s = now_s
-        view = self._policy(Situation(now_s, self._heard_s, self._asks, self.last), self._limits)
+        view = self._policy(
+            Situation(now_s, self._last_heartbeat_s, self._asks, self.last), self._limits
+        )
         if isinstance(view, View):
             self.last = view
             answered = {member.replica for member in view.members}
@@ -85,10 +87,10 @@ class QuorumState:
             }
             # Forget dead replicas; otherwise a job with many restarts would remember all its
             # processes.
-            self._heard_s = {
-                replica: heard_s
-                for replica, heard_s in self._heard_s.items()
-                if now_s < heard_s + self._limits.heartbeat_timeout_s
+            self._last_heartbeat_s = {
+                replica: heartbeat_s
+                for replica, heartbeat_s in self._last_heartbeat_s.items()
+                if now_s < heartbeat_s + self._limits.heartbeat_timeout_s
             }
         return view
 
@@ -109,5 +111,7 @@ class QuorumState:
             return self._decided_s + TORCHFT_TICK_S
         starts = {s for ask in asks for s in (ask.since_s, ask.again_s) if s is not None}
         ends = [start + limits.join_timeout_s for start in starts]
-        ends += [s + limits.heartbeat_timeout_s for s in starts | set(self._heard_s.values())]
+        ends += [
+            s + limits.heartbeat_timeout_s for s in starts | set(self._last_heartbeat_s.values())
+        ]
         return min((end for end in ends if end > self._decided_s), default=None)

@@ -111,7 +111,9 @@ class Trainer:
                 verdict = await leader.receive(Verdict)
             if verdict.commit:
                 if new_state is None:
-                    raise RemoteProtocolError("a step was to be kept that this rank had not done")
+                    raise RemoteProtocolError(
+                        "the manager committed a step that this rank had not done"
+                    )
                 self.state, self._step = new_state, plan.step + 1
 
     async def _attempt(self, plan: Plan) -> tuple[Vote, Numbers | None]:
@@ -141,7 +143,7 @@ class Trainer:
                 await self._rank.clock.sleep(self._training.heal_s)
             return np.frombuffer(received, dtype=np.uint64)
         if plan.step != self._step:
-            raise RemoteProtocolError(f"step {plan.step} was asked for after {self._step} steps")
+            raise RemoteProtocolError(f"step {plan.step} was requested after {self._step} steps")
         if plan.receivers:
             await self._peers.send_state(self.state.tobytes(), plan.receivers)
         return self.state
@@ -155,7 +157,7 @@ class Trainer:
             total = await self._peers.reduce(own, plan.index)
         if total.tobytes() != expected.tobytes():
             self._on_wrong(self._rank.rank, plan.step)
-            raise WrongSum(f"the sum of step {plan.step} is not that of its gradients")
+            raise WrongSum(f"the sum of the gradients in step {plan.step} is wrong")
         return total
 
     def _gradients(self, plan: Plan) -> tuple[Numbers, Numbers]:

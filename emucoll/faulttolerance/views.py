@@ -146,7 +146,7 @@ def torchft(situation: Situation, limits: Limits) -> View | str:
     if len(asking) < limits.required:
         return f"{len(asking)} of {limits.required} required replicas have asked"
     if len(asking) <= len(living) // 2:
-        return f"{len(asking)} of {len(living)} living replicas have asked: more than half must"
+        return f"{len(asking)} of {len(living)} living replicas have asked, which is not a majority"
     late = living - asking.keys()
     first_s = min((_joined_s(ask) for ask in asking.values()), default=situation.now_s)
     if late and situation.now_s < first_s + limits.join_timeout_s:
@@ -253,10 +253,10 @@ def _reason_to_wait(
     if before:
         late &= before.keys()
     if late and (before is None or not carriers):
-        return f"waiting for {_format_replicas(late)}: the job's state may be theirs alone"
+        return f"waiting for {_format_replicas(late)}, because the others may lack the job's state"
     if before and not carriers:
         return StateLost(
-            f"nobody has the job's state any more: {_format_replicas(before)} died or restarted"
+            f"no replica has the job's state any more: {_format_replicas(before)} died or restarted"
         )
     first_s = min(situation.asks[replica].since_s for replica in carriers)
     if late and now_s < first_s + limits.join_timeout_s:

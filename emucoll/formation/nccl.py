@@ -40,8 +40,8 @@ class NcclRoot(Formation):
 
     name = "nccl-root"
     text = (
-        "NCCL 2.23 and later: check in with one root, which eagerly forwards each rank's address "
-        "to its predecessor"
+        "NCCL 2.23 and later: the ranks check in with one root, which forwards each rank's address "
+        "to its predecessor as soon as it can."
     )
     server = "root"
     unformed_descriptors = 3  # ring and root-reply listener, the connection to or from the root
@@ -152,7 +152,8 @@ class NcclMultiRoot(NcclRoot):
 
     name = "nccl-multiroot"
     text = (
-        "NCCL 2.23 and later with several roots, by default one per 128 ranks, as PyTorch asks for"
+        "NCCL 2.23 and later with several roots. By default there is one root per 128 ranks, as in "
+        "PyTorch."
     )
     ranks_per_root = 128
 
@@ -164,8 +165,8 @@ class NcclRoot222(NcclRoot):
 
     name = "nccl-root-2.22"
     text = (
-        "NCCL 2.22 and before: check in with one root, which answers in rank order once every rank "
-        "has come"
+        "NCCL 2.22 and earlier: the ranks check in with one root, which waits for all of them and "
+        "then answers in rank order."
     )
     windowable = False
 

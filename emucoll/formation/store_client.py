@@ -89,7 +89,7 @@ class _MultiGet:
         if len(wrong):
             its = value_length(rows[wrong[0], :LENGTH_BYTES].tobytes())
             raise RemoteProtocolError(
-                f"the store answered MULTI_GET with {its} bytes of {self.keys[wrong[0]]!r}, not "
+                f"the store answered MULTI_GET with {its} bytes for {self.keys[wrong[0]]!r}, not "
                 f"{self.value_bytes}"
             )
         return rows[:, LENGTH_BYTES:].tobytes()
@@ -195,17 +195,20 @@ class StoreClient:
         """Wait until all keys exist, then return their values as one byte string. This takes two
         requests. Each value must have `value_bytes` bytes.
         """
-        many, came = _prepare_multi_get(keys, value_bytes), b""
+        many, answer = _prepare_multi_get(keys, value_bytes), b""
         await self.wait(many.keys)
         self._rank.trace.requests += 1
         await self.channel.send(many.get)
-        while len(came) < many.answer_bytes:
-            piece = await self.channel.recv_some(min(many.answer_bytes - len(came), READ_BYTES))
+        while len(answer) < many.answer_bytes:
+            piece = await self.channel.recv_some(min(many.answer_bytes - len(answer), READ_BYTES))
             if not len(piece):
-                raise RemoteProtocolError(f"the store left after {len(came)} bytes of MULTI_GET")
+                raise RemoteProtocolError(
+                    f"the store closed the connection after {len(answer)} bytes of its answer to "
+                    "MULTI_GET"
+                )
             # The piece must be copied, because its buffer is reused after the next await.
-            came = came + piece if came else bytes(piece)
-        return many.values(came)
+            answer = answer + piece if answer else bytes(piece)
+        return many.values(answer)
 
     async def wait(self, keys: tuple[bytes, ...]) -> None:
         """Wait until all keys exist."""

@@ -17,8 +17,8 @@ class TcpStoreRing(Formation):
 
     name = "tcpstore"
     text = (
-        "Meta's NCCLX: each rank publishes its address in a TCPStore and reads that of rank + 1; "
-        "no root"
+        "Meta's NCCLX: each rank publishes its address in a TCPStore and reads the address of rank "
+        "+ 1. There is no root."
     )
     server = "store"
     unformed_descriptors = 4  # store connection, ring listener, the two ring sockets

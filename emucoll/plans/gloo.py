@@ -92,7 +92,7 @@ async def _accept_member(
         if 0 <= member < size and member != rank.rank and member not in channels:
             channels[member] = channel
             return
-        reason = f"gloo pair id {member}, which no missing member has"
+        reason = f"gloo pair id {member} does not belong to a member that has yet to connect"
     rank.trace.dropped.append(reason)
     channel.close()
 

@@ -157,7 +157,7 @@ def _ring_check_nested(successor: Any, ring: Any, rank: int) -> int:
 
 RING_CHECK_NESTED = LocalWork(
     name="ring_check",
-    text="walks the ring and looks for each rank in it: n²/2 a channel (to 2.28.6)",
+    text="walks the ring and searches it for each rank: n²/2 per channel (up to 2.28.6)",
     iterations=lambda extent: extent.nranks * (extent.nranks + 1) // 2 + extent.nranks,
     data=_successors,
     code=_ring_check_nested,
@@ -192,7 +192,7 @@ def _ring_check_bitmap(successor: Any, ring: Any, words: Any, rank: int) -> int:
 
 RING_CHECK_BITMAP = LocalWork(
     name="ring_check",
-    text="walks the ring and marks each rank in a bitmap: n a channel (2.28.7 on)",
+    text="walks the ring and marks each rank in a bitmap: n per channel (since 2.28.7)",
     iterations=lambda extent: extent.nranks + extent.nranks // 64 + extent.nranks % 64,
     data=lambda extent: (
         *_successors(extent),

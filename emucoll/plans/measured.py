@@ -41,7 +41,7 @@ class Measured(NamedTuple):
         """Return the step of the work under `connections` that grows with the ranks."""
         return MeasuredWork(
             "connections.tables",
-            text="fills a table of peers for each channel, a copy to the GPU an entry: n a channel",
+            text="fills a table of peers, with one copy to the GPU per entry: n per channel",
             cpu_s=lambda extent: self.table_entry_s * extent.channels * extent.nranks,
         )
 

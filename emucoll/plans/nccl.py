@@ -80,7 +80,10 @@ _BARRIER = Barrier("rest.barrier")
 
 _NCCL_2_22_3 = Plan(
     name="nccl-2.22.3",
-    text="NCCL 2.22.3: a root that collects, 1 ms × rank of stagger, five AllGathers",
+    text=(
+        "NCCL 2.22.3: a root that waits for all ranks, check-ins staggered by 1 ms per rank, five "
+        "AllGathers"
+    ),
     formation=NcclRoot222(),
     listeners=(_PROXY,),
     # In 2.22, the ring's listener also accepts point-to-point connections.
@@ -176,8 +179,11 @@ def _plan_since_2_31(version: str, text: str, records: tuple[int, int, int]) -> 
 _NCCLX = replace(
     _NCCL_2_30_7,
     name="ncclx",
-    text="Meta's NCCLX, CTran on: a TCPStore ring without a root, then as 2.30.7, then CTran's; a "
-    "mixture of its releases: prefer ncclx-2025, which has published times, or ncclx-2026",
+    text=(
+        "Meta's NCCLX with CTran: a ring formed through a TCPStore, the steps of 2.30.7, and then "
+        "CTran's AllGathers. This plan mixes several releases, so prefer ncclx-2025, which has "
+        "published times, or ncclx-2026."
+    ),
     formation=TcpStoreRing(),
     steps=(
         *_NCCL_2_30_7.steps,
@@ -230,8 +236,8 @@ def _ncclx(
 
 _NCCLX_2025 = _ncclx(
     2025,
-    "NCCLX of October 2025, whose initialization times are published: a TCPStore ring, AllGathers "
-    "both ways without sizes, no loop over pairs",
+    "NCCLX of October 2025, whose initialization times are published: a ring formed through a "
+    "TCPStore, bidirectional AllGathers without sizes, no loop over pairs of ranks",
     ALLGATHERS["ring-bidir-headerless"],
     (120, 248, 2288),
     (264, 36, 128),
@@ -240,8 +246,8 @@ _NCCLX_2025 = _ncclx(
 )
 _NCCLX_2026 = _ncclx(
     2026,
-    "NCCLX of August 2026: a TCPStore ring, then NCCL's own AllGathers both ways with sizes, and "
-    "one loop over pairs",
+    "NCCLX of August 2026: a ring formed through a TCPStore, NCCL's own bidirectional AllGathers "
+    "with sizes, one loop over pairs of ranks",
     _BIDIRECTIONAL,
     (120, 320, 2320),
     (264, 36, 128, 128),
@@ -253,7 +259,8 @@ NCCL_PLANS = (
     _NCCL_2_22_3,
     _plan_since_2_23(
         "2.23.4",
-        "NCCL 2.23.4: a root that forwards eagerly, 7,000 check-ins/s of stagger, three AllGathers",
+        "NCCL 2.23.4: a root that forwards addresses eagerly, check-ins staggered to 7,000 per "
+        "second, three AllGathers",
         NcclRoot(CHECK_IN_2_23, nccl_backoff_2_23),
         _UNIDIRECTIONAL,
         (64, 104, 1260),
@@ -262,7 +269,7 @@ NCCL_PLANS = (
     ),
     _plan_since_2_23(
         "2.27.7",
-        "NCCL 2.27.7: as 2.23.4, with larger records and 34 tries of a connection",
+        "NCCL 2.27.7: like 2.23.4, with larger records and 34 attempts to connect",
         NcclRoot(CHECK_IN_2_23),
         _UNIDIRECTIONAL,
         (120, 120, 2288),
@@ -280,7 +287,7 @@ NCCL_PLANS = (
     ),
     _plan_since_2_23(
         "2.29.7",
-        "NCCL 2.29.7: as 2.28.9, with a longer check-in and larger records",
+        "NCCL 2.29.7: like 2.28.9, with a longer check-in and larger records",
         NcclRoot(CHECK_IN_2_29),
         _BIDIRECTIONAL,
         (120, 128, 2300),
@@ -294,10 +301,10 @@ NCCL_PLANS = (
         (120, 152, 2324),
     ),
     _plan_since_2_31(
-        "2.32.3", "NCCL 2.32.3 without TLS: as 2.31.2, with larger peer info", (120, 168, 2324)
+        "2.32.3", "NCCL 2.32.3 without TLS: like 2.31.2, with larger peer info", (120, 168, 2324)
     ),
     _plan_since_2_31(
-        "2.32.7", "NCCL 2.32.7 without TLS: as 2.32.3, with larger records", (120, 184, 2328)
+        "2.32.7", "NCCL 2.32.7 without TLS: like 2.32.3, with larger records", (120, 184, 2328)
     ),
     _NCCLX,
     _NCCLX_2025,
@@ -314,7 +321,7 @@ def with_several_roots(plan: Plan) -> Plan:
         return plan
     # Not `isinstance`: replacing a subclass by `NcclMultiRoot` would lose its behaviour.
     if type(formation) is not NcclRoot:
-        has = "has no root" if formation.server != "root" else "knows one root alone"
-        raise UsageError(f"plan {plan.name}{MULTIROOT}: {plan.name} {has}; leave {MULTIROOT} out")
+        has = "has no root" if formation.server != "root" else "supports only one root"
+        raise UsageError(f"plan {plan.name}{MULTIROOT}: {plan.name} {has}. Leave {MULTIROOT} out.")
     several = NcclMultiRoot(formation.check_in, formation.tries)
     return replace(plan, name=plan.name + MULTIROOT, formation=several)

@@ -35,8 +35,8 @@ COUNT_KEY = b"init/"
 
 
 _FOREIGN_IDS_MESSAGE = (
-    "the store holds unique ids of another run: PyTorch's keys are the same in every run, so a "
-    "store serves one, and has to be new"
+    "the store holds the unique ids of another run. PyTorch uses the same keys in every run, so "
+    "each run needs a new store"
 )
 """The error message for ids that another run has stored."""
 
@@ -78,7 +78,9 @@ class PyTorchStart:
     """PyTorch's part of an initialization (implements `emucoll.plans.steps.Front`)."""
 
     name = "pytorch"
-    text = "store connect, init/, unique ids through the store"
+    text = (
+        "connects to the store, registers under init/, and exchanges unique ids through the store"
+    )
     server = "store"
     initializes_groups_at_once = False
     """Whether `new_group` makes a communicator, or leaves that to the first collective."""
@@ -153,7 +155,10 @@ class PyTorchStart:
 class Nccl2Start(PyTorchStart):
     """The same with the back end nccl2, which is PyTorch's `nccl` since 2.15."""
 
-    text = "store connect, init/, unique ids through the store, for which all ranks wait twice"
+    text = (
+        "connects to the store, registers under init/, and exchanges unique ids through the store, "
+        "for which all ranks wait twice"
+    )
     initializes_groups_at_once = True
 
     def id_keys(self, attempt: int, group: int, nroots: int) -> tuple[bytes, ...]:

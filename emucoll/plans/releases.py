@@ -16,7 +16,8 @@ that were never published by themselves.
 """
 _KNOWN_DIFFERENCES = dict.fromkeys(
     ("nccl-2.28.7", "nccl-2.28.8"),
-    "; but it already gathers both ways round and checks rings by a bitmap, as nccl-2.28.9 does",
+    " Unlike that plan, the release already has the bidirectional rings and the bitmap ring check "
+    "of nccl-2.28.9.",
 )
 _PACKAGE_SUFFIX = "-1"
 _NAME = re.compile(r"(nccl|pytorch)-(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4})(?:-1)?)?", re.ASCII)
@@ -36,19 +37,20 @@ def registered_name(name: str) -> str | None:
     plans = _plans_by_release(library)
     if wanted < min(plans):
         raise UsageError(
-            f"plan {name}: the release is older than all plans, and its protocol may differ: "
-            f"take {plans[min(plans)]}, or describe it in a plan of your own"
+            f"plan {name}: the release is older than all plans, and its protocol may differ. Use "
+            f"{plans[min(plans)]}, or describe the release in a plan of your own."
         )
     below = plans[max(release for release in plans if release <= wanted)]
     if wanted > (2, *max(_LAST_PATCHES[library].items())):
         raise UsageError(
-            f"plan {name}: the release is newer than all that emucoll knows, and even patches "
-            f"change records: take {below}, or describe it in a plan of your own"
+            f"plan {name}: the release is newer than any that emucoll knows, and even a patch "
+            f"release can change the sizes of records. Use {below}, or describe the release in a "
+            "plan of your own."
         )
     if wanted[2] > last_patch:
         raise UsageError(
-            f"plan {name}: there is no such release, the last of {major}.{minor} is "
-            f"{major}.{minor}.{last_patch}: take {below}"
+            f"plan {name}: there is no such release. The last patch of {major}.{minor} is "
+            f"{major}.{minor}.{last_patch}. Use {below}."
         )
     return below
 
@@ -96,6 +98,6 @@ def substitution_text(name: str) -> str | None:
     if taken is None or f"{asked}.".startswith(f"{taken}."):
         return None
     if taken.startswith(f"{asked}."):
-        return f"{asked} is taken as its last patch, {taken}"
-    text = f"{asked} has no plan of its own: it has the steps and sizes of {taken}"
-    return f"{text}, the nearest below{_KNOWN_DIFFERENCES.get(asked, '')}"
+        return f"{asked} is read as its last patch, {taken}."
+    text = f"{asked} has no plan of its own, so it uses the steps and sizes of {taken}"
+    return f"{text}, the nearest earlier plan.{_KNOWN_DIFFERENCES.get(asked, '')}"

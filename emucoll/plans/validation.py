@@ -28,7 +28,7 @@ def mistakes(plan: Plan) -> Iterator[str]:
     if plan.p2p not in plan.published:
         yield f"p2p is {plan.p2p!r}: expected one of its listeners, {', '.join(plan.published)}"
     if len(set(plan.published)) < len(plan.published):
-        yield f"two listeners have one name: {', '.join(plan.published)}"
+        yield f"two listeners have the same name: {', '.join(plan.published)}"
     if not plan.gathers:
         yield "it has no AllGather"
     yield from _phase_mistakes(plan)
@@ -39,19 +39,19 @@ def mistakes(plan: Plan) -> Iterator[str]:
             case Lookup():
                 has_looked_up = True
                 if "store" not in plan.servers:
-                    yield f"{step.phase} is a Lookup, which needs a store, and the plan has none"
+                    yield f"{step.phase} is a Lookup, which needs a store, but the plan has none"
             case Gather():
                 yield from _gather_mistakes(plan, step, known)
                 if step.is_coroutine and not has_looked_up and RING not in known:
                     yield (
-                        f"{step.phase} is {step.schedule.name}, which connects to peers: a Lookup, "
-                        f"or an AllGather of their {RING!r} addresses, has to come before"
+                        f"{step.phase} is {step.schedule.name}, which connects to peers, so it "
+                        f"must follow a Lookup or an AllGather of their {RING!r} addresses"
                     )
                 known.update(published.listener for published in step.addresses)
             case Barrier() if plan.p2p not in known:
                 yield (
-                    f"{step.phase} connects to peers at their {plan.p2p!r} listeners: an AllGather "
-                    "of those addresses has to come before"
+                    f"{step.phase} connects to peers at their {plan.p2p!r} listeners, so it must "
+                    "follow an AllGather of those addresses"
                 )
 
 
@@ -61,13 +61,13 @@ def _phase_mistakes(plan: Plan) -> Iterator[str]:
     for phase in phases:
         if not isinstance(phase, str) or not _PHASE_PATTERN.fullmatch(phase):
             yield (
-                f"phase {phase!r}: expected TIMER.NAME, the timer that covers it and its own name, "
-                "as in allgathers.peer_info; what no timer covers is rest.NAME"
+                f"phase {phase!r}: expected TIMER.NAME, as in allgathers.peer_info. TIMER is the "
+                "NCCL timer that covers the step, or rest if none does"
             )
         elif phases.count(phase) > 1:
-            yield f"two steps have the phase {phase!r}: name them apart"
+            yield f"two steps have the phase {phase!r}. Give them different names"
         elif phase in _RESERVED_PHASES or phase.partition(".")[0] in _RESERVED_TIMERS:
-            yield f"phase {phase!r} is emucoll's own: name the step otherwise"
+            yield f"phase {phase!r} is reserved by emucoll. Give the step another name"
 
 
 def _gather_mistakes(plan: Plan, gather: Gather, known: set[str]) -> Iterator[str]:
@@ -88,12 +88,12 @@ def _gather_mistakes(plan: Plan, gather: Gather, known: set[str]) -> Iterator[st
     for listener, at in addresses:
         if listener not in plan.published or not 0 <= at <= size - ADDRESS_BYTES:
             yield (
-                f"{gather.phase} has no address of a listener {listener!r} at byte {at} of its "
-                f"{size}: listeners are {', '.join(plan.published)}, an address takes "
-                f"{ADDRESS_BYTES} bytes"
+                f"{gather.phase} cannot have the address of a listener {listener!r} at byte {at} "
+                f"of its {size} bytes. The listeners are {', '.join(plan.published)}, and an "
+                f"address takes {ADDRESS_BYTES} bytes"
             )
     if not gather.is_coroutine and gather.has_peers(2) and RING not in known:
         yield (
-            f"{gather.phase} is {gather.schedule.name}, which connects to peers: an AllGather of "
-            f"their {RING!r} addresses has to come before"
+            f"{gather.phase} is {gather.schedule.name}, which connects to peers, so it must follow "
+            f"an AllGather of their {RING!r} addresses"
         )

@@ -34,9 +34,9 @@ def resolve_host(process: EmulatedProcess, name: object) -> int:
         if (host := find(name, process)) is not None:
             return host
     raise NotEmulated(
-        f"the address {name!r}, which is not the job's,",
-        f"ranks reach only each other, at 127.0.0.1 or at a host's name such as {host_name(0)}; "
-        "see socket.gethostname() and MASTER_ADDR",
+        f"the address {name!r}, which is outside the job,",
+        f"ranks can reach only each other, at 127.0.0.1 or at a host name such as {host_name(0)}. "
+        "Use socket.gethostname() or MASTER_ADDR",
     )
 
 
@@ -88,7 +88,7 @@ def bind(process: EmulatedProcess, host: int, port: int) -> Endpoint:
         raise bind_error(errno.EADDRINUSE, host, port)
     raise NotEmulated(
         f"one more server on {address_text(host)}",
-        "its ports are used up; listen on 0.0.0.0 and publish socket.gethostname()",
+        "its ports are used up. Listen on 0.0.0.0 and publish socket.gethostname()",
     )
 
 

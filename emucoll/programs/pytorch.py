@@ -34,8 +34,8 @@ from emucoll.programs.watchdog import paused
 
 _USE_THE_STORE = "it blocks in C++; use the `store` that the program is given"
 _NO_GROUPS = (
-    "process groups are C++ and global to a process; end the program before that. "
-    "`emucoll run --plan pytorch` models their start-up"
+    "process groups are written in C++ and are global to a process, so end the program before it "
+    "creates one. `emucoll run --plan pytorch` models their start-up"
 )
 _WORKERS_KEY, _WORKERS_POLL_S = b"init/", 0.01
 """Where a TCPStore's clients count themselves, and how often its master looks."""

@@ -161,6 +161,6 @@ def _check_result(program: Program, result: object) -> None:
     if inspect.iscoroutine(result):
         result.close()
         raise UsageError(
-            f"program {program.path} has returned a coroutine: write it as `async def` with the "
-            "arguments (rank, world_size), and await that"
+            f"program {program.path} returned a coroutine. Write it as `async def` with the "
+            "arguments (rank, world_size), and await the coroutine there."
         )

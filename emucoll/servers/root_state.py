@@ -15,7 +15,9 @@ from emucoll.errors import RemoteProtocolError
 from emucoll.wire.address import Address
 from emucoll.wire.nccl import CheckIn, CheckInLayout, root_ranks
 
-_CONSEQUENCE = "NCCL's root quits here, and the ranks that it has not answered wait forever"
+_CONSEQUENCE = (
+    "NCCL's root would quit here, and the ranks that it has not answered would wait forever"
+)
 """The end of the error messages for a refused check-in: its effect in a real job."""
 
 
@@ -68,8 +70,8 @@ class _CheckIns:
         if (c.nranks, c.iroot, c.nroots) != (self._nranks, self._iroot, self._nroots):
             raise self._refusal(
                 c,
-                f"takes this for root {c.iroot} of {c.nroots} of a communicator of {c.nranks} "
-                f"ranks, but it is root {self._iroot} of {self._nroots} of one of {self._nranks}",
+                f"expects root {c.iroot} of {c.nroots} for {c.nranks} ranks, but this is root "
+                f"{self._iroot} of {self._nroots} for {self._nranks} ranks",
             )
         if c.offset != 0:
             raise self._refusal(
@@ -79,7 +81,7 @@ class _CheckIns:
         if not 0 <= local < self._slots:
             last = self._first + self._slots - 1
             raise self._refusal(
-                c, f"is not one of {self._first}..{last}, which root {self._iroot} awaits"
+                c, f"is not among the ranks {self._first}..{last} that root {self._iroot} expects"
             )
         if self._seen[local]:
             raise self._refusal(c, "has already checked in")
@@ -171,7 +173,7 @@ class CollectingRootState(_CheckIns):
 
     def __init__(self, nranks: int) -> None:
         super().__init__(nranks)
-        self._came: list[CheckIn | None] = [None] * nranks
+        self._check_ins: list[CheckIn | None] = [None] * nranks
 
     def check_in(self, c: CheckIn) -> list[tuple[Address, Address]]:
         """Record a check-in. Returns an empty list, since all answers come from `finish`.
@@ -179,14 +181,14 @@ class CollectingRootState(_CheckIns):
         Raises RemoteProtocolError, without any change, for a rank that is out of range, one that
         has already checked in, or a communicator of another size.
         """
-        self._came[self._admit(c)] = c
+        self._check_ins[self._admit(c)] = c
         return []
 
     def finish(self) -> list[tuple[Address, Address]]:
         """Return all answers in rank order, each as a pair (reply listener to connect to, ring
         address to send). Must be called once, when `complete` is true.
         """
-        check_ins = [c for c in self._came if c is not None]
+        check_ins = [c for c in self._check_ins if c is not None]
         assert len(check_ins) == self._slots, "somebody has not checked in"
         following = check_ins[1:] + check_ins[:1]
         return [

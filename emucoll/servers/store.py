@@ -66,14 +66,14 @@ class StoreServer:
         """The reasons for which clients were disconnected."""
         self._clock = clock
         self._on_connect = on_connect
-        self._is_stranger = is_stranger
-        self._strangers: set[Channel] = set()
+        self._is_unexpected = is_stranger
+        self._unexpected_clients: set[Channel] = set()
         """The unexpected clients that are connected now."""
         self.spans: SpanLog | None = None
         """Records when requests were handled. The protocol does not identify the sending rank."""
         self.on_batch: Callable[[Request], object] | None = None
         """Called before a request of several keys is handled, so that a model can charge for it."""
-        silence = f"said nothing valid for {handshake_s:g} s"
+        silence = f"sent nothing valid for {handshake_s:g} s"
         self._newcomers = Overdue(clock, handshake_s, silence, self.dropped)
         """Clients that have not sent a valid request yet."""
         standstill = f"left the store's replies unread for {unread_s:g} s"
@@ -141,7 +141,7 @@ class StoreServer:
                     breach = error  # the valid requests before the error are still handled
                 if channel in self._newcomers.since and parser.completed:
                     self._count_valid_client(channel)
-                if self._strangers and channel in self._strangers:
+                if self._unexpected_clients and channel in self._unexpected_clients:
                     self.stranger_requests += len(parser.completed)
                 if self.on_batch is not None:
                     for request in parser.completed:
@@ -175,7 +175,7 @@ class StoreServer:
         finally:
             del self._clients[channel]
             self._newcomers.settle(channel)
-            self._strangers.discard(channel)
+            self._unexpected_clients.discard(channel)
             self.state.disconnect(channel)
             channel.close()
 
@@ -209,8 +209,8 @@ class StoreServer:
     def _count_valid_client(self, channel: Channel) -> None:
         """Count a client that has sent its first valid request."""
         self._newcomers.settle(channel)
-        if self._is_stranger(channel):
-            self._strangers.add(channel)
+        if self._is_unexpected(channel):
+            self._unexpected_clients.add(channel)
             return
         self.validated += 1
         if self._on_connect is not None:

@@ -300,9 +300,9 @@ class VirtualChannel(Pollable):
             raise
         return bytes(parts)
 
-    def _short_read_error(self, came: int, n: int) -> ConnectionClosed:
+    def _short_read_error(self, received: int, n: int) -> ConnectionClosed:
         return self._error or ConnectionClosed(
-            f"the peer closed the connection {n - came} bytes short of {n}"
+            f"the peer closed the connection {n - received} bytes short of {n}"
         )
 
     @types.coroutine

@@ -80,7 +80,7 @@ def _before_connection(check_ins: CheckIns, visit: int) -> Iterator[_Part]:
     woken_s = start_s + float(check_ins.ranks.staggers_s[rank])
     listens_s = min(start_s + listen_s + listen_s, woken_s)
     yield _Part(rank, _DELAY, ((listens_s, "cpu"), (woken_s, "sleep")))
-    yield _Part(rank, _NO_PHASE, ((start_s, "cpu"),))
+    yield _Part(rank, "start-skew", ((start_s, "sleep"),))  # nothing else precedes this formation
 
 
 def _connecting(check_ins: CheckIns, message: int) -> Ends:

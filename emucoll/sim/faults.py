@@ -54,12 +54,12 @@ class Link:
 class Links:
     """All fault rules of one simulated world."""
 
-    def __init__(self, rules: Sequence[Link], draw: Callable[[], float]) -> None:
-        """Take the rules, and `draw`, which returns a random number from 0 to 1 for each possible
+    def __init__(self, rules: Sequence[Link], sample: Callable[[], float]) -> None:
+        """Take the rules, and `sample`, which returns a random number from 0 to 1 for each possible
         loss.
         """
         self._rules = list(rules)
-        self._draw = draw
+        self._sample = sample
         self.has_one_way_rule = any(rule.one_way for rule in rules)
         """True if a reply may be lost even though the request got through."""
         self._by_hosts: dict[tuple[int, int], tuple[Link, ...]] = {}
@@ -74,7 +74,7 @@ class Links:
     def passes(self, host: int, other: int, at_s: float) -> bool:
         """Return whether one packet sent at `at_s` arrives, regardless of delays."""
         return all(
-            not link.is_cut(at_s) and not (link.loss and self._draw() < link.loss)
+            not link.is_cut(at_s) and not (link.loss and self._sample() < link.loss)
             for link in self._links_between(host, other)
             # A paused process's kernel still answers, so a pause loses no packets.
             if not link.is_pause

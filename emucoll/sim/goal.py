@@ -24,7 +24,9 @@ def goal(schedule: Schedule, n: int, rounds: int, record_bytes: int) -> Iterator
     parts of messages.
     """
     if schedule.peers(n) or schedule.flow != "lockstep":
-        raise UsageError(f"{schedule.name} is no ring in lockstep: GOAL cannot say what it does")
+        raise UsageError(
+            f"{schedule.name} is not a ring that runs in lockstep, so GOAL cannot describe it"
+        )
     yield f"num_ranks {n}\n"
     operations = list(_operations(schedule, n, rounds, record_bytes))
     for rank in range(n):

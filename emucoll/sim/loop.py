@@ -332,8 +332,8 @@ def _make_refusing_method(name: str, what: str) -> Callable[..., object]:
 
     def refuse(*_: object, **__: object) -> object:
         raise NotInVirtualTime(
-            f"{name} waits for {what} in real time, which stands still here; use the "
-            "rank's network and clock"
+            f"{name} waits for {what} in real time, which does not pass in a simulation. Use the "
+            "rank's network and clock instead."
         )
 
     return refuse

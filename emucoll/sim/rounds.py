@@ -56,11 +56,11 @@ class Noise:
         """
         spare = len(self.pool) - n
         if spare < n:
-            raise UsageError(f"a pool of {len(self.pool)} draws is too small for {n} ranks")
+            raise UsageError(f"a pool of {len(self.pool)} samples is too small for {n} ranks")
         return self.places(spare + 1, count)
 
 
-class Played(NamedTuple):
+class Simulated(NamedTuple):
     """The result of one simulated AllGather."""
 
     finish: Times
@@ -141,7 +141,7 @@ def play(
     slow: Mapping[int, float] | None = None,
     heard: Callable[[int], object] = lambda rounds: None,
     stretches: Sequence[Stretch] | None = None,
-) -> Played:
+) -> Simulated:
     """Simulate the first `rounds` of `schedule` with records of `record_bytes`, for ranks that
     begin at `starts`.
 
@@ -153,7 +153,9 @@ def play(
     """
     n = len(starts)
     if schedule.peers(n):
-        raise UsageError(f"{schedule.name} is not played in rounds: it connects to peers")
+        raise UsageError(
+            f"{schedule.name} cannot be simulated in rounds, because it connects to peers"
+        )
     if costs.contention_s and both_ways(schedule, n, rounds):
         costs = replace(
             costs,
@@ -169,9 +171,9 @@ def play(
         for shape, times in _shapes(stretches, record_bytes, lane):
             messages += times * len(shape.lines)
             sent_bytes += times * sum(shape.sizes)
-            shape.play(times, cpu, wire, costs, wiring, noise, slow or {}, heard)
+            shape.simulate(times, cpu, wire, costs, wiring, noise, slow or {}, heard)
         finish = np.maximum(finish, cpu)
-    return Played(finish + since, n * messages, n * sent_bytes)
+    return Simulated(finish + since, n * messages, n * sent_bytes)
 
 
 @dataclass(frozen=True)
@@ -187,7 +189,7 @@ class _RoundShape:
     sizes: tuple[int, ...]
     """The bytes of each message."""
 
-    def play(
+    def simulate(
         self,
         times: int,
         cpu: Times,
@@ -196,7 +198,7 @@ class _RoundShape:
         wiring: Wiring,
         noise: Noise | None,
         slow: Mapping[int, float],
-        heard: Callable[[int], object],
+        on_rounds: Callable[[int], object],
     ) -> None:
         """Simulate `times` rounds of this shape, and update `cpu` and `wire`, the times at which
         each rank's CPU and network interface are free.
@@ -211,21 +213,21 @@ class _RoundShape:
             places = noise.starts(n, times * count).reshape(times, count)
             at_once = max(1, _MAX_MESSAGES_PER_CALL // (n * count))
             for first in range(0, times, at_once):
-                its = places[first : first + at_once]
-                self._play(cpu, wire, costs, wiring, noise.pool, its, slow)
-                heard(len(its))
+                chunk = places[first : first + at_once]
+                self._simulate_rounds(cpu, wire, costs, wiring, noise.pool, chunk, slow)
+                on_rounds(len(chunk))
             return
         if self._is_one_way(costs) and not slow:
-            self._play_one_way(times, cpu, costs, wiring)
-            heard(times)
+            self._simulate_one_way(times, cpu, costs, wiring)
+            on_rounds(times)
             return
         no_noise, now = np.zeros(0), _FIRST_ROUNDS
         one = self._band(n, costs, wiring, slow) if times > now else None
         while times:
             now = min(times, now)
             places = np.zeros((now, count), dtype=np.int64)
-            self._play(cpu, wire, costs, wiring, no_noise, places, slow)
-            heard(now)
+            self._simulate_rounds(cpu, wire, costs, wiring, no_noise, places, slow)
+            on_rounds(now)
             times -= now
             now *= 2
             found = (
@@ -234,7 +236,7 @@ class _RoundShape:
             if found is not None:
                 predicted_rounds, cpu[:] = found
                 wire[:] = cpu  # the network interface is free again before the next message
-                heard(predicted_rounds)
+                on_rounds(predicted_rounds)
                 times -= predicted_rounds
 
     def _band(self, n: int, costs: Costs, wiring: Wiring, slow: Mapping[int, float]) -> Band | None:
@@ -259,7 +261,7 @@ class _RoundShape:
         alone = set(self.exchanges) <= {0, 1} and set(self.lines) == {NEXT}
         return alone and costs.byte_s * max(self.sizes) <= costs.send_s + costs.recv_s
 
-    def _play_one_way(self, times: int, cpu: Times, costs: Costs, wiring: Wiring) -> None:
+    def _simulate_one_way(self, times: int, cpu: Times, costs: Costs, wiring: Wiring) -> None:
         """Compute the result of all one-way rounds at once.
 
         In each exchange, a rank's delay either stays with it or travels to the next rank, which
@@ -290,7 +292,7 @@ class _RoundShape:
         # Every path pays one write and one read in each exchange, whether or not it takes a link.
         cpu[:] = longest + total * unit_s
 
-    def _play(
+    def _simulate_rounds(
         self,
         cpu: Times,
         wire: Times,

@@ -105,14 +105,16 @@ def unpack_address(data: Buffer) -> Address:
     there are fewer than 28 bytes, or if the address is neither IPv4 nor IPv6.
     """
     if len(data) < ADDRESS_BYTES:
-        raise RemoteProtocolError(f"an address has {ADDRESS_BYTES} bytes, and {len(data)} came")
+        raise RemoteProtocolError(f"an address has {ADDRESS_BYTES} bytes, but {len(data)} arrived")
     family, port, packed_host = _IPV4.unpack_from(data)
     if family == _AF_INET:
         return Address(_unpack_ipv4_host(packed_host), port)
     if family == _AF_INET6:
         return _unpack_ipv6(data)
     number = int.from_bytes(data[:2], "little")
-    raise RemoteProtocolError(f"an address of family {number} came: not IPv4 (2) and not IPv6 (10)")
+    raise RemoteProtocolError(
+        f"received an address of family {number}: expected IPv4 (2) or IPv6 (10)"
+    )
 
 
 def _unpack_ipv6(data: Buffer) -> Address:

@@ -129,10 +129,12 @@ def unframe(body: Buffer) -> bytes:
         raise RemoteProtocolError(f"a gRPC answer of {len(body)} bytes has no message")
     compressed, size = _PREFIX.unpack_from(body)
     if compressed:
-        raise RemoteProtocolError("a gRPC message came compressed, though nobody asked for that")
+        raise RemoteProtocolError(
+            "a gRPC message arrived compressed, although compression was not requested"
+        )
     if size != len(body) - _PREFIX.size:
         raise RemoteProtocolError(
-            f"a gRPC message of {size} bytes was announced, and {len(body) - _PREFIX.size} came"
+            f"a gRPC message of {size} bytes was announced, but {len(body) - _PREFIX.size} arrived"
         )
     return bytes(body[_PREFIX.size :])
 
@@ -147,7 +149,7 @@ def failure(call: str, headers: Mapping[str, str]) -> EmucollError | None:
     if code is None or not code.isdecimal() or len(code) > _STATUS_DIGITS:
         http = headers.get(":status", "200")
         if http == "200":
-            return RemoteProtocolError(f"{call}: the answer came without a gRPC status")
+            return RemoteProtocolError(f"{call}: the answer has no gRPC status")
         meant = _STATUS_OF_HTTP.get(http, Status.UNKNOWN)
         return call_failed(call, meant, f"HTTP status {http}: is it a gRPC server with this call?")
     status = int(code)

@@ -78,14 +78,14 @@ def check_hello(data: Buffer, magic: int, kind: SocketType) -> None:
     RemoteProtocolError unless `data` has exactly 12 bytes.
     """
     if len(data) != HELLO_BYTES:
-        raise RemoteProtocolError(f"a hello has {HELLO_BYTES} bytes, and {len(data)} came")
+        raise RemoteProtocolError(f"a hello has {HELLO_BYTES} bytes, but {len(data)} arrived")
     received_magic, received_kind = _HELLO.unpack(data)
     if received_magic != magic:
         raise WrongMagic(_describe_magic(bytes(data), received_magic, magic))
     if received_kind != kind:
         raise WrongSocketType(
-            f"a peer with the right magic connected for {_describe_kind(received_kind)} where "
-            f"{_describe_kind(kind)} is served"
+            f"a peer with the right magic connected for {_describe_kind(received_kind)}, but this "
+            f"listener serves {_describe_kind(kind)}"
         )
 
 
@@ -96,24 +96,24 @@ _OTHER_PROTOCOLS = (
 """The first characters of other protocols, and the kind of peer that sends them."""
 
 
-def _describe_magic(hello: bytes, came: int, expected: int) -> str:
+def _describe_magic(hello: bytes, received: int, expected: int) -> str:
     """Return an error message for a hello with a wrong magic, which names the kind of peer that
     probably sent it.
     """
     start = hello[:8]
     # A TLS connection begins with a handshake record (0x16) of major version 3.
     if start[:2] == b"\x16\x03":
-        return f"not an NCCL peer: {start!r} came, probably a TLS client"
+        return f"not an NCCL peer: received {start!r}, probably from a TLS client"
     text = start.decode("ascii", "replace")
     if not all(c.isprintable() or c in "\r\n\t" for c in text) or "\ufffd" in text:
         return (
-            f"magic {came:#018x} came instead of {expected:#018x}: "
-            "a peer of another communicator, or a stray connection"
+            f"received magic {received:#018x} instead of {expected:#018x}, from a peer of another "
+            "communicator or from a stray connection"
         )
     for prefixes, what in _OTHER_PROTOCOLS:
         if text.startswith(prefixes):
-            return f"not an NCCL peer: {start!r} came, probably {what}"
-    return f"not an NCCL peer: the text {start!r} came instead of magic {expected:#018x}"
+            return f"not an NCCL peer: received {start!r}, probably {what}"
+    return f"not an NCCL peer: received the text {start!r} instead of magic {expected:#018x}"
 
 
 def _describe_kind(kind: int) -> str:
@@ -145,7 +145,7 @@ def unpack_length(data: Buffer, limit: int) -> int:
     truncated"), and unless `data` has exactly 4 bytes.
     """
     if len(data) != LENGTH_BYTES:
-        raise RemoteProtocolError(f"a length has {LENGTH_BYTES} bytes, and {len(data)} came")
+        raise RemoteProtocolError(f"a length has {LENGTH_BYTES} bytes, but {len(data)} arrived")
     (size,) = _LENGTH.unpack(data)
     if not 0 <= size <= limit:
         raise RemoteProtocolError(
@@ -157,7 +157,7 @@ def unpack_length(data: Buffer, limit: int) -> int:
 def _require_size(what: str, data: Buffer, size: int) -> None:
     """Raise RemoteProtocolError unless `data`, which should be `what`, has `size` bytes."""
     if len(data) != size:
-        raise RemoteProtocolError(f"{what} has {size} bytes, and {len(data)} came")
+        raise RemoteProtocolError(f"{what} has {size} bytes, but {len(data)} arrived")
 
 
 # Unique id --------------------------------------------------------------------------------------
@@ -304,15 +304,15 @@ class CheckInLayout:
         _require_size("a connect info", data, self.connect_info_bytes)
         return unpack_address(data)
 
-    def _describe_size(self, came: int) -> str:
+    def _describe_size(self, size: int) -> str:
         """Return an error message for a check-in of a wrong length, which names the release that it
         fits.
         """
-        text = f"a check-in of NCCL {self.since} has {self.size} bytes, and {came} came"
+        text = f"a check-in of NCCL {self.since} has {self.size} bytes, but {size} arrived"
         for other in _LAYOUTS:
-            if came == other.size:
+            if size == other.size:
                 peer = "older than 2.23" if other.collects else f"{other.since} or later"
-                return f"{text}: the peer's NCCL is {peer}, with another layout"
+                return f"{text}. The peer's NCCL is {peer}, which has another layout"
         return text
 
 

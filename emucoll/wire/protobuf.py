@@ -103,7 +103,7 @@ def read_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
             raise RemoteProtocolError(f"a protobuf message has a field of unknown wire type {kind}")
         if size > end - at:
             raise RemoteProtocolError(
-                f"field {field} of a protobuf message has {size} bytes, and {end - at} came"
+                f"field {field} of a protobuf message has {size} bytes, but {end - at} arrived"
             )
         yield field, data[at : at + size]
         at += size

@@ -212,7 +212,7 @@ class Layout(Generic[M]):
             except (TypeError, AttributeError, UnicodeDecodeError):
                 name = self._made._fields[number - 1]  # type: ignore[attr-defined]
                 raise RemoteProtocolError(
-                    f"{name} of a torchft {self._made.__name__} has another type than it should"
+                    f"{name} of a torchft {self._made.__name__} has the wrong type"
                 ) from None
             if kind.repeated:
                 several.setdefault(number, []).extend(value)

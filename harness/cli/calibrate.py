@@ -73,14 +73,14 @@ def calibrate(invocation: Invocation, paths: tuple[str, ...], **options: Any) ->
     """
     logs = tuple(options.pop("from_logs", None) or ())
     if paths and not logs:
-        raise UsageError(f"unexpected argument {paths[0]!r}: a job's logs follow --from-logs")
+        raise UsageError(f"unexpected argument {paths[0]!r}: to read logs, use --from-logs PATH")
     spec = CalibrateSpec(from_logs=(*logs, *paths), **options)
     if logs:
         return _calibrate_from_logs(invocation, spec)
     start_fork_server()
     # These take long to import, and --help does not need them.
     from emucoll.harness.scaling.calibrate.measure import calibrate as measure_costs
-    from emucoll.harness.scaling.calibrate.report import render_calibrate
+    from emucoll.harness.scaling.calibrate.report import build_report
 
     def output_after_failure(failed: RunResult) -> Output:
         result = CalibrateResult(
@@ -90,15 +90,15 @@ def calibrate(invocation: Invocation, paths: tuple[str, ...], **options: Any) ->
 
     invocation.on_failure = output_after_failure
     result = measure_costs(spec, invocation.progress)
-    return Output(result, render_calibrate(result))
+    return Output(result, build_report(result))
 
 
 def _calibrate_from_logs(invocation: Invocation, spec: CalibrateSpec) -> Output:
-    from emucoll.harness.scaling.calibrate.logs.report import render_cluster_calibration
+    from emucoll.harness.scaling.calibrate.logs.report import build_report
     from emucoll.harness.scaling.calibrate.logs.run import calibrate_from_logs
 
     invocation.known_fields, progress = {"spec": spec}, invocation.progress
     result = calibrate_from_logs(
         spec, lambda share: progress.step("reading", share, detail="", time_left_s=None)
     )
-    return Output(result, render_cluster_calibration(result))
+    return Output(result, build_report(result))

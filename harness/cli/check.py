@@ -2,26 +2,22 @@
 
 import contextlib
 import os
-from pathlib import Path
 from typing import Any, Literal
 
 import click
 
-from emucoll.errors import ErrorCode, UsageError
+from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.exit_codes import OK, UNDECIDED, WRONG
-from emucoll.harness.results.schema import RunError, RunResult, interrupted_result
+from emucoll.harness.report.markdown import render_markdown
+from emucoll.harness.report.model import Report
+from emucoll.harness.results.failures import interrupted_result
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import check_file_writable, save_file
-from emucoll.harness.scaling.check.answer import render_short_check
-from emucoll.harness.scaling.check.report import (
-    describe_gate,
-    render_annotations,
-    render_check,
-    render_check_markdown,
-    render_junit,
-    summarize_verdicts,
-)
-from emucoll.harness.scaling.check.schema import COMPARISON_GATE, CheckResult
+from emucoll.harness.scaling.check.ci_formats import render_annotations, render_junit
+from emucoll.harness.scaling.check.report import build_report
+from emucoll.harness.scaling.check.schema import CheckResult
+from emucoll.harness.scaling.check.verdict import explain_verdict
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.options.option import Option
 from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, SEVERAL_HOSTS
@@ -102,7 +98,7 @@ def check(
         """Write the reports also if the check could not be made, so that CI can show why."""
         result = CheckResult(ok=False, error=failed.error, **invocation.known_fields)
         with contextlib.suppress(UsageError):  # writing the files may be what failed
-            _save_reports(result, junit, markdown)
+            _save_reports(result, build_report(result), junit, markdown)
         return Output(result, text="", exit_code=failed.exit_code)
 
     def show_progress(detail: str, share: float) -> None:
@@ -122,68 +118,37 @@ def check(
     if update:
         if base is not None or force:
             flag = "--force" if base is None else "--base"
-            raise UsageError(f"--update makes a baseline of what is here: leave {flag} out")
+            raise UsageError(f"--update saves a baseline and compares nothing. Leave out {flag}.")
         # The baseline's path follows from FILE, so that is what an error advises to change.
         check_file_writable(str(baseline_file), "another FILE")
         save_file(to_diffable_json(make_baseline(spec, show_progress)), str(baseline_file))
         result = CheckResult(ok=True, spec=spec, candidate=f"a new baseline in {baseline_file}")
-    else:
-        baseline = None if base is not None else load_baseline(spec, baseline_file)
-        try:
-            result = run_check(spec, base, baseline, force, show_progress)
-        except KeyboardInterrupt:
-            report_failure(interrupted_result("the check was interrupted"))
-            raise
-        _save_reports(result, junit, markdown)
+        return Output(result, build_report(result))
 
-    is_in_github_actions = os.environ.get("GITHUB_ACTIONS") == "true"
-    annotations = render_annotations(result) if is_in_github_actions else ""
-    verdict = result.verdict or "pass"  # --update judges nothing
+    baseline = None if base is not None else load_baseline(spec, baseline_file)
+    try:
+        result = run_check(spec, base, baseline, force, show_progress)
+    except KeyboardInterrupt:
+        report_failure(interrupted_result("the check was interrupted"))
+        raise
+    verdict = result.verdict
+    assert verdict is not None, "a check that was made has a verdict"
     if verdict == "inconclusive" and inconclusive is not None:
         verdict = inconclusive  # the user has chosen what this counts as
     if verdict != "pass":
-        result.ok, result.error = False, _explain_verdict(result, baseline_file)
-    exit_code = _EXIT_CODE_BY_VERDICT[verdict]
-    if invocation.wants_summary:
-        text = render_short_check(result, list_passing, has_baseline=baseline_file.exists())
-    else:
-        text = render_check(result, list_passing)
-    return Output(result, text, exit_code, stderr=annotations)
+        result.ok, result.error = False, explain_verdict(result, baseline_file.exists())
+    report = build_report(result, show_passed=list_passing)
+    _save_reports(result, report, junit, markdown)
+    is_in_github_actions = os.environ.get("GITHUB_ACTIONS") == "true"
+    annotations = render_annotations(result) if is_in_github_actions else ""
+    return Output(result, report, _EXIT_CODE_BY_VERDICT[verdict], stderr=annotations)
 
 
-def _save_reports(result: CheckResult, junit: str | None, markdown: str | None) -> None:
-    """Write the result to the files of `--junit` and `--markdown`, if any. Raises UsageError."""
+def _save_reports(
+    result: CheckResult, report: Report, junit: str | None, markdown: str | None
+) -> None:
+    """Write the files of `--junit` and `--markdown`, if any. Raises UsageError."""
     if junit is not None:
         save_file(render_junit(result), junit)
     if markdown is not None:
-        save_file(render_check_markdown(result).encode(), markdown)
-
-
-def _explain_verdict(result: CheckResult, baseline_file: Path) -> RunError:
-    """Return the error of a check that failed or was inconclusive, with what to do next."""
-    worst_gate = result.gates[0]  # gates are sorted by their verdict
-    if worst_gate.output is not None:
-        what = f"the candidate does not build: {worst_gate.note}"
-        return RunError(
-            code=ErrorCode.BUILD_FAILED,
-            what=what,
-            evidence=worst_gate.output,
-            next="fix it; nothing was run",
-        )
-    if result.verdict == "fail":
-        code = ErrorCode.GATE_FAILED
-        advice = "mend it; if it is meant so, say why where it is reviewed"
-        if baseline_file.exists():
-            advice += ", and make the baseline anew with --update"
-    elif any(gate.name == COMPARISON_GATE for gate in result.gates):
-        code = ErrorCode.NOTHING_TO_COMPARE
-        advice = (
-            "the warnings say what the base lacks. If this change only adds or renames what the "
-            "runs name, --inconclusive pass lets it through"
-        )
-    else:
-        code = ErrorCode.TOO_NOISY
-        advice = "run it again on a quieter machine, or --inconclusive pass|fail"
-    return RunError(
-        code=code, what=summarize_verdicts(result), evidence=describe_gate(worst_gate), next=advice
-    )
+        save_file(render_markdown(report).encode(), markdown)

@@ -18,12 +18,8 @@ from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedGroup, Entry
 from emucoll.harness.cli.output import finish, is_stdout_broken, write_stderr
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.report.failure import render_failure
-from emucoll.harness.results.schema import (
-    Document,
-    RunResult,
-    failure_from_exception,
-    failure_result,
-)
+from emucoll.harness.results.failures import failure_from_exception, failure_result
+from emucoll.harness.results.schema import Document, RunResult
 from emucoll.harness.runtime.processes.helper import defer_signals
 from emucoll.harness.spec.options.remarks import remark
 
@@ -148,15 +144,25 @@ def _document_type() -> type[Document]:
 
 
 _INSTEAD_OF_PROGRAM = {
-    "project": "a program has no model to calculate with; emucoll run --program … --world virtual "
-    "--cluster … simulates it, and emucoll profile --program … --target N extrapolates it",
-    "validate": "it checks the models of emucoll's own algorithms; run the program with and "
-    "without --world virtual, and give both results to emucoll compare",
-    "check": 'write program = "module:function" under [[runs]] in the check file',
-    "compare": "compare two results of emucoll run --program … --out DIR, or two revisions with "
-    '--runs FILE, which has program = "module:function"',
-    "report": "emucoll run --program … --out DIR, then emucoll report DIR",
-    "export": "emucoll run --program … --out DIR, then emucoll export --perfetto FILE --from DIR",
+    "project": (
+        "A program has no model that project could calculate with. Simulate it with `emucoll run "
+        "--program … --world virtual --cluster …`, or extrapolate it with `emucoll profile "
+        "--program … --target N`."
+    ),
+    "validate": (
+        "This command checks the models of emucoll's own algorithms. Run the program with and "
+        "without --world virtual, and give both results to `emucoll compare`."
+    ),
+    "check": 'Write program = "module:function" under [[runs]] in the check file.',
+    "compare": (
+        "Compare two results of `emucoll run --program … --out DIR`. To compare two revisions, use "
+        '--runs FILE, with program = "module:function" in that file.'
+    ),
+    "report": "Run `emucoll run --program … --out DIR`, and then `emucoll report DIR`.",
+    "export": (
+        "Run `emucoll run --program … --out DIR`, and then `emucoll export --perfetto FILE --from "
+        "DIR`."
+    ),
 }
 """What to do instead, by the command that was given `--program`."""
 
@@ -179,13 +185,13 @@ def run_command() -> socket.socket:
     except click.ClickException as error:
         if isinstance(error, click.NoSuchOption) and error.option_name == "--program" and error.ctx:
             name = error.ctx.command_path.partition(" ")[2]
-            advice = _INSTEAD_OF_PROGRAM.get(name, "run, sweep, profile and doctor take --program")
-            what = f"{error.ctx.command_path} takes no --program"
+            advice = _INSTEAD_OF_PROGRAM.get(name, "Use run, sweep, profile or doctor.")
+            what = f"{error.ctx.command_path} has no option --program"
             fail(failure_result(what, code=ErrorCode.UNKNOWN_OPTION, next=advice))
         if "--json" in sys.argv:
             is_unknown = isinstance(error, click.NoSuchOption)
             code = ErrorCode.UNKNOWN_OPTION if is_unknown else ErrorCode.INVALID_INPUT
-            fail(failure_result(error.format_message(), code=code, next="see emucoll --help"))
+            fail(failure_result(error.format_message(), code=code, next="See `emucoll --help`."))
         # click would block on a stderr that nobody reads, which write_stderr does not.
         usage_text = io.StringIO()
         with contextlib.redirect_stderr(usage_text):

@@ -1,13 +1,10 @@
 """`emucoll compare`: compares runs with other runs, or with logs of real jobs."""
 
-import sys
-
 import click
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
-from emucoll.harness.exit_codes import UNDECIDED
-from emucoll.harness.report.failure import render_failure
+from emucoll.harness.exit_codes import OK, UNDECIDED
 from emucoll.harness.scaling.compare.schema import CompareResult
 from emucoll.harness.spec.options.option import COUNT, Option
 
@@ -64,14 +61,14 @@ def compare(
     For details, see docs/topics/results.md and docs/topics/job-logs.md.
     """
     # These take long to import, and --help does not need them.
+    from emucoll.harness.report.markdown import render_markdown
     from emucoll.harness.results.storage import save_file
     from emucoll.harness.scaling.check.compare_revisions import are_revisions, run_revisions
     from emucoll.harness.scaling.check.loader import read_runs
     from emucoll.harness.scaling.check.worktrees import importing_from_working_tree, is_revision
     from emucoll.harness.scaling.compare.logs import compare_logs
-    from emucoll.harness.scaling.compare.logs_report import render_compare
     from emucoll.harness.scaling.compare.operands import LogOperands, Pair, classify_operands
-    from emucoll.harness.scaling.compare.report import render_differences, render_markdown
+    from emucoll.harness.scaling.compare.report import build_report
     from emucoll.harness.scaling.compare.runs import compare_runs
 
     progress = invocation.progress
@@ -83,7 +80,10 @@ def compare(
     inputs: LogOperands | Pair
     if are_revisions(operands):
         if runs is None:
-            raise UsageError("two revisions need --runs FILE: a check or sweep file, whose runs")
+            raise UsageError(
+                "to compare two revisions, add --runs FILE with a check file or sweep file that "
+                "lists the runs"
+            )
         base, candidate = operands
         with importing_from_working_tree():
             planned_runs = read_runs(runs)
@@ -96,22 +96,25 @@ def compare(
         )
     elif runs is not None:  # --runs without two revisions is an error; find out which
         if unknown := [name for name in operands if not is_revision(name)]:
-            raise UsageError(f"there is no revision {unknown[0]!r} here")
-        raise UsageError("--runs FILE is for two revisions, and no file may be called as they are")
+            raise UsageError(f"this repository has no revision {unknown[0]!r}")
+        raise UsageError(
+            "--runs needs exactly two revisions, and no file or directory may have the same name "
+            "as one of them"
+        )
     else:
         inputs = classify_operands(list(operands))
 
     if isinstance(inputs, Pair):  # two runs or two sweeps, and no logs
-        result, render = compare_runs(inputs, force), render_differences
-        if markdown is not None:
-            save_file(render_markdown(result).encode(), markdown)
+        result = compare_runs(inputs, force)
     elif force or markdown is not None:
-        raise UsageError("--force and --markdown are of two results; with logs leave them out")
+        raise UsageError(
+            "--force and --markdown apply only to two results or revisions, not to logs"
+        )
     else:
-        result, render = compare_logs(inputs), render_compare
+        result = compare_logs(inputs)
 
-    if result.error is None:
-        return Output(result, render(result))
-    # The text ends with the error, so on a terminal stderr would only repeat it.
-    stderr = "" if invocation.as_json or sys.stdout.isatty() else render_failure(result)
-    return Output(result, render(result), UNDECIDED, stderr)
+    report = build_report(result)
+    if markdown is not None:
+        save_file(render_markdown(report).encode(), markdown)
+    exit_code = OK if result.error is None else UNDECIDED
+    return Output(result, report, exit_code, invocation.failure_for_stderr(result))

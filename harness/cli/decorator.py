@@ -17,20 +17,17 @@ from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedCommand
 from emucoll.harness.cli.output import finish, write_stderr
 from emucoll.harness.exit_codes import OK
 from emucoll.harness.report.failure import render_failure
+from emucoll.harness.report.model import Report
 from emucoll.harness.report.progress import Progress
-from emucoll.harness.results.schema import (
-    Document,
-    RunFailed,
-    RunResult,
-    failure_from_exception,
-)
+from emucoll.harness.report.text import render_full, render_summary
+from emucoll.harness.results.failures import failure_from_exception
+from emucoll.harness.results.schema import Document, RunFailed, RunResult
 from emucoll.harness.spec.options.option import Option, OptionGroups, SpecType
 
 QUIET = Option("--quiet", "Do not show progress on stderr.")
 VERBOSE = Option(
     "-v, --verbose",
-    "Print all tables instead of the short answer. Output to a pipe or a file always contains all "
-    "tables.",
+    "Print all tables before the verdict. Output to a pipe or a file always contains all tables.",
 )
 RARE = "Rarely needed"
 """The last heading of a command's help."""
@@ -49,7 +46,7 @@ class Output(NamedTuple):
 
     result: Document
     """What goes to stdout with `--json`."""
-    text: str
+    text: Report | str
     """What goes to stdout without `--json`."""
     exit_code: int = OK
     stderr: str = ""
@@ -61,7 +58,8 @@ class Invocation:
 
     as_json: bool
     quiet: bool = False
-    verbose: bool = False
+    verbose: bool | None = None
+    """None if the command has no `-v`, and so always prints its whole report."""
     live: bool = False
     live_port: int | None = None
     known_fields: dict[str, Any] = field(default_factory=dict)
@@ -78,13 +76,19 @@ class Invocation:
         the bar and its imports.
         """
         if self._progress is None:
-            self._progress = Progress(enabled=not self.quiet, verbose=self.verbose)
+            self._progress = Progress(enabled=not self.quiet, verbose=bool(self.verbose))
         return self._progress
 
-    @property
-    def wants_summary(self) -> bool:
-        """Whether stdout is a terminal, and the user has not asked for all tables."""
-        return not self.verbose and sys.stdout.isatty()
+    def render(self, report: Report | str) -> str:
+        """Return the text for stdout. A terminal gets only the verdict, unless `-v` was given."""
+        if isinstance(report, str):
+            return report
+        wants_summary = self.verbose is False and sys.stdout.isatty()
+        return render_summary(report) if wants_summary else render_full(report)
+
+    def failure_for_stderr(self, result: Document) -> str:
+        """Return the result's failure if the user would not see it on stdout, and else nothing."""
+        return "" if self.as_json or sys.stdout.isatty() else render_failure(result)
 
     def close(self) -> None:
         """Remove the progress bar."""
@@ -110,7 +114,7 @@ def command(
         @command(LabResult, [Option("--seeds K", "Number of jobs.", COUNT)], spec_type=LabSpec)
         def lab(invocation: Invocation, **options: Any) -> Output:
             result = run_lab(LabSpec(**options))
-            return Output(result, render_lab(result))
+            return Output(result, build_report(result))
 
     `document` is the type of what `--json` prints, also after a failure. `options` are a list, or
     lists by their heading in the help, of which one must be "Output". Options take their defaults
@@ -167,7 +171,8 @@ def _run_and_exit(
         output = _report_failure(invocation, document, failure_from_exception(error))
     if output.stderr:
         write_stderr(output.stderr)
-    finish(output.result, output.text, invocation.as_json, output.exit_code)
+    text = "" if invocation.as_json else invocation.render(output.text)
+    finish(output.result, text, invocation.as_json, output.exit_code)
 
 
 def _report_failure(invocation: Invocation, document: type[Document], failed: RunResult) -> Output:

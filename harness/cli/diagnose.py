@@ -44,8 +44,9 @@ def diagnose(
     For a guide, see docs/guides/diagnose-a-failed-job.md.
     """
     from emucoll.harness.diagnosis.diagnose.loader import refuse_to_overwrite
-    from emucoll.harness.diagnosis.diagnose.report import render_diagnosis, render_markdown
+    from emucoll.harness.diagnosis.diagnose.report import build_report
     from emucoll.harness.diagnosis.diagnose.verdict import diagnose as diagnose_files
+    from emucoll.harness.report.markdown import render_markdown
     from emucoll.harness.results.storage import save_file
 
     progress = invocation.progress
@@ -60,12 +61,13 @@ def diagnose(
         return Output(result, text="", exit_code=USAGE, stderr=stderr)
     for output in filter(None, (markdown, html)):
         refuse_to_overwrite(output, result.read)
+    report = build_report(result)
     if markdown is not None:
-        save_file(render_markdown(result).encode(), markdown)
+        save_file(render_markdown(report).encode(), markdown)
     if html is not None:
-        from emucoll.harness.diagnosis.diagnose.html_report import diagnosis_page
+        from emucoll.harness.diagnosis.diagnose.charts import page_report
         from emucoll.harness.report.html.page import render_html
 
-        save_file(render_html(diagnosis_page(result)).encode(), html)
+        save_file(render_html(page_report(result)).encode(), html)
     exit_code = UNDECIDED if result.verdict == "unknown" else OK
-    return Output(result, render_diagnosis(result), exit_code)
+    return Output(result, report, exit_code)

@@ -7,11 +7,12 @@ from typing import Any
 from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.exit_codes import OK, USAGE
-from emucoll.harness.formatting import format_bytes
-from emucoll.harness.report.terminal import render_text
+from emucoll.harness.formatting import format_bytes, format_duration, join_words
+from emucoll.harness.report.model import Section, Statement
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import DoctorResult, Estimate, Limit, RunWarning
-from emucoll.harness.runtime.doctor_report import render_doctor
+from emucoll.harness.runtime.doctor_report import build_report, limits_section, machine_verdict
+from emucoll.harness.runtime.preflight.choose_layout import Layout
 from emucoll.harness.runtime.preflight.limits import Limit as PreflightLimit
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.tcp.layout import deadline_warning, lay_out
@@ -19,6 +20,7 @@ from emucoll.harness.runtime.validation import check_killed_workers, validate_ru
 from emucoll.harness.spec.options.run import SHARED_OPTIONS, common_groups_first, make_spec
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 
 
 @command(DoctorResult, common_groups_first(SHARED_OPTIONS), spec_type=Spec)
@@ -35,8 +37,8 @@ def doctor(invocation: Invocation, **options: Any) -> Output:
     """
     spec = make_spec(options)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
-    if spec.library is not None:
-        return _examine_library(spec, spec.library)
+    if not workload_of(spec).uses_workers:
+        return _examine_library(spec)
     if spec.world == "virtual":
         return _examine_simulation(spec)
     resolved = resolve(spec)
@@ -49,12 +51,26 @@ def _examine_this_machine(resolved: Resolved) -> Output:
     spec, layout = resolved.spec, lay_out(resolved)
     # Only now is the number of workers known, and so whether --inject names one that exists.
     check_killed_workers(spec, layout.workers)
-    estimates = layout.estimates
     may_miss_deadline = deadline_warning(spec, layout)
     warnings = [] if may_miss_deadline is None else [may_miss_deadline]
     limits = [_to_result_limit(limit.name, limit) for limit in layout.limits]
     result = _make_result(spec, layout.fits, limits, warnings)
-    result.estimate = Estimate(
+    result.estimate = _estimate(spec, layout)
+    report = build_report(result, machine_verdict(layout, result.estimate), limits_section(layout))
+    return Output(result, report, OK if layout.fits else USAGE)
+
+
+def _estimate(spec: Spec, layout: Layout) -> Estimate:
+    estimates = layout.estimates
+    if not workload_of(spec).has_metric("transfers"):  # the time is estimated from the transfers
+        return Estimate(
+            workers=layout.workers,
+            memory_bytes=estimates.memory_bytes,
+            because="The estimate leaves out the memory of the program's own modules and data. "
+            "Only a run can show the program's time and traffic, and whether it opens more "
+            "connections than emucoll assumes.",
+        )
+    return Estimate(
         workers=layout.workers,
         start_window=layout.window,
         transfers=estimates.transfers,
@@ -63,17 +79,12 @@ def _examine_this_machine(resolved: Resolved) -> Output:
         high_s=estimates.high_s,
         seconds=estimates.seconds,
         memory_bytes=estimates.memory_bytes,
-        because=f"start {estimates.start_s:.1f} s + formation {estimates.formation_s:.1f} s + "
-        f"AllGather {estimates.allgather_s:.1f} s; between {estimates.low_s:.0f} and "
-        f"{estimates.high_s:.0f} s",
+        because=f"The run should take between {format_duration(estimates.low_s)} and "
+        f"{format_duration(estimates.high_s)} (projected). The best estimate is "
+        f"{format_duration(estimates.start_s)} to start the processes, "
+        f"{format_duration(estimates.formation_s)} to form the ring, and "
+        f"{format_duration(estimates.allgather_s)} for the AllGathers.",
     )
-    if spec.program is not None:  # only running it tells how long it takes and what it sends
-        result.estimate = Estimate(
-            workers=layout.workers,
-            memory_bytes=estimates.memory_bytes,
-            because="emucoll's own memory; the program's modules and data come on top",
-        )
-    return Output(result, render_doctor(result, layout), OK if layout.fits else USAGE)
 
 
 def _examine_simulation(spec: Spec) -> Output:
@@ -84,18 +95,23 @@ def _examine_simulation(spec: Spec) -> Output:
 
     prepare(spec)
     have, need = read_environment(LOOP).memory_bytes, spec.nranks * MIN_BYTES_PER_RANK
-    because = f"{spec.nranks:,} ranks × at least {format_bytes(MIN_BYTES_PER_RANK)}"
+    because = (
+        f"The simulation needs more than {format_bytes(need)} of memory, which is "
+        f"{format_bytes(MIN_BYTES_PER_RANK)} per rank."
+    )
     fits = None if have is None else True
     limit = Limit(
         name="memory", have=have, need=need, because=because, fits=fits, severity="refuse"
     )
-    text = render_text(
-        f"{spec.nranks} ranks in virtual time: one process without sockets, limited by memory",
-        f"It would start. It needs more than {format_bytes(need)} ({because}), and this machine "
-        f"has {format_bytes(have)}. How much more depends on what the ranks run: a smaller run "
-        "reports its memory.",
-    )
-    return Output(_make_result(spec, fits=True, limits=[limit], warnings=[]), text)
+    result = _make_result(spec, fits=True, limits=[limit], warnings=[])
+    verdict = [
+        Statement(
+            "OK", "The simulation would start. It uses no sockets, so only memory limits it."
+        ),
+        Statement("cost", because + (f" This machine has {format_bytes(have)}." if have else "")),
+        Statement("next", "To see how much memory your ranks really need, run a smaller size."),
+    ]
+    return Output(result, build_report(result, verdict))
 
 
 def _examine_hosts(resolved: Resolved) -> Output:
@@ -112,12 +128,12 @@ def _examine_hosts(resolved: Resolved) -> Output:
     result = _make_result(
         resolved.spec, fits=True, limits=limits, warnings=limit_warnings(distribution)
     )
-    warnings = (f"WARNING {warning.code}: {warning.text}" for warning in result.warnings)
-    verdict = "It fits, and all hosts reach each other."
-    return Output(result, render_text(distribution_table(distribution), *warnings, verdict))
+    verdict = [Statement("OK", "The run fits these hosts, and they all reach each other.")]
+    hosts = Section("hosts", "Ranks by host", [distribution_table(distribution)])
+    return Output(result, build_report(result, verdict, hosts))
 
 
-def _examine_library(spec: Spec, path: str) -> Output:
+def _examine_library(spec: Spec) -> Output:
     """Compare real ranks with this machine's limits, and see that the library can be linked. Raises
     UsageError if either fails.
     """
@@ -126,14 +142,20 @@ def _examine_library(spec: Spec, path: str) -> Output:
     from emucoll.harness.runtime.preflight.machine import read_machine
 
     if spec.launch is not None:
-        raise UsageError("doctor --library examines this machine alone; `run` checks the hosts")
+        raise UsageError(
+            "doctor --library checks only this machine. Leave out --launcher, or use `emucoll "
+            "run`, which checks the hosts before it starts the ranks."
+        )
     machine = read_machine()
     require_room(spec, machine, spec.nranks, "this machine")
-    prepare(path)
+    prepare(spec.label)
     limits = check_limits(spec, machine, spec.nranks, spec.nranks)
-    needs = ", ".join(limit.because for limit in limits)
-    text = render_text(f"The library can be linked, and the run fits. It needs {needs}.")
-    return Output(_make_result(spec, fits=True, limits=limits, warnings=[]), text)
+    result = _make_result(spec, fits=True, limits=limits, warnings=[])
+    verdict = [
+        Statement("OK", "The library can be linked, and the run fits this machine."),
+        Statement("cost", f"The run needs {join_words([limit.because for limit in limits])}."),
+    ]
+    return Output(result, build_report(result, verdict))
 
 
 def _make_result(

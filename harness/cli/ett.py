@@ -177,8 +177,7 @@ def ett(invocation: Invocation, **options: Any) -> Output:
     For details, see docs/topics/fault-tolerance.md.
     """
     # These take long to import, and --help does not need them.
-    from emucoll.harness.resilience.ett.answer import render_short_ett
-    from emucoll.harness.resilience.ett.report import render_ett
+    from emucoll.harness.resilience.ett.report import build_report
     from emucoll.harness.resilience.ett.training_time import calculate_ett
     from emucoll.harness.results.saving import lock_directory
     from emucoll.harness.results.storage import ETT_CHART_FILE
@@ -190,9 +189,8 @@ def ett(invocation: Invocation, **options: Any) -> Output:
         result = calculate_ett(spec)
         add_remarks(result)  # warnings about the options, which are saved with the result
         try_save_with_chart(result, spec.out, ETT_CHART_FILE)
-    text = render_short_ett(result) if invocation.wants_summary else render_ett(result)
     # A result that could not be saved to --out is not ok.
-    return Output(result, text, OK if result.ok else USAGE)
+    return Output(result, build_report(result), OK if result.ok else USAGE)
 
 
 def make_ett_spec(options: dict[str, Any]) -> EttSpec:

@@ -70,19 +70,21 @@ def choose_format(options: dict[str, Any]) -> str:
     """
     as_goal, perfetto = options["as_goal"], options["perfetto"]
     if not as_goal and perfetto is None:
-        raise UsageError("export: as what? give --goal, or --perfetto FILE --from DIR")
+        raise UsageError("export needs a format. Give --goal, or --perfetto FILE --from DIR.")
     if as_goal and perfetto is not None:
-        raise UsageError("export: --goal and --perfetto: give one of the two")
+        raise UsageError("--goal and --perfetto cannot be combined. Give one of the two.")
     chosen, other = ("goal", "perfetto") if as_goal else ("perfetto", "goal")
     options_of_other = _PERFETTO_OPTIONS if as_goal else _GOAL_OPTIONS
     for option in options_of_other:
         if options[option.name] is not None:
-            raise UsageError(f"export --{chosen}: {option.flag} is of --{other}; leave it out")
+            raise UsageError(
+                f"{option.flag} applies to --{other}, not to --{chosen}. Leave it out."
+            )
     if as_goal and options["nranks"] is None:
-        raise UsageError("export --goal: add -np N")
+        raise UsageError("--goal needs the number of ranks. Add -np N.")
     if not as_goal and options["directory"] is None:
         raise UsageError(
-            "export --perfetto: add --from DIR, the directory that emucoll run --out wrote"
+            "--perfetto needs a saved run. Add --from DIR, where `emucoll run --out DIR` saved it."
         )
     return chosen
 
@@ -106,7 +108,7 @@ def _export_goal(
     record_bytes = _DEFAULT_RECORD_BYTES if record_bytes is None else record_bytes
     check_known_name("AllGather", allgather)
     if as_json and out is None:
-        raise UsageError("--json and the schedule both want stdout: add --out FILE")
+        raise UsageError("--json and the schedule would both go to stdout. Add --out FILE.")
     schedule = find_schedule(allgather)
     rounds = rounds_run(schedule, nranks, steps)
     lines = goal(schedule, nranks, rounds, record_bytes)
@@ -166,8 +168,6 @@ def _render_trace_summary(result: ExportResult) -> str:
     lines = [f"{rank.name}: {rank.spans} spans" for rank in result.ranks]
     lines += [f"{server.name}: {server.spans} spans" for server in result.servers]
     lines += [f"{process}: {', '.join(names)}" for process, names in result.counters.items()]
-    lines.append(
-        f"# {len(result.ranks)} of {result.nranks} ranks in {printable(result.file or '')}"
-    )
-    lines.append("# open it in https://ui.perfetto.dev")
+    lines.append(f"# The trace {result.file} has {len(result.ranks)} of {result.nranks} ranks.")
+    lines.append("# To view it, open it at https://ui.perfetto.dev")
     return "".join(f"{printable(line)}\n" for line in lines)

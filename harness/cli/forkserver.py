@@ -1,9 +1,11 @@
 """Starts the fork server: the process that forks the workers and servers of a command's runs."""
 
 import socket
+from collections.abc import Mapping
 
 from emucoll.harness.runtime.processes.forkserver_client import fork_here
 from emucoll.harness.runtime.processes.helper import defer_signals
+from emucoll.harness.spec.workloads import workload_type
 
 
 class UnwindAfterFork(BaseException):
@@ -27,3 +29,9 @@ def start_fork_server() -> None:
         control = fork_here()
     if control is not None:  # only the new process gets the socket; it leaves the command
         raise UnwindAfterFork(control)
+
+
+def start_fork_server_for(options: Mapping[str, object]) -> None:
+    """Start the fork server if runs with these options have worker processes."""
+    if options.get("world") != "virtual" and workload_type(options).uses_workers:
+        start_fork_server()

@@ -226,9 +226,8 @@ def run(
     if options["world"] == "loopback":
         start_fork_server()
     # These take long to import, and --help does not need them.
-    from emucoll.harness.resilience.ft.answer import render_short_ft
     from emucoll.harness.resilience.ft.artifacts import write_job_artifacts
-    from emucoll.harness.resilience.ft.report import render_ft
+    from emucoll.harness.resilience.ft.report import build_report
     from emucoll.harness.resilience.ft.run import run_job
     from emucoll.harness.resilience.ft.spec import expand_choices
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
@@ -237,7 +236,7 @@ def run(
     specs = expand_choices(options)  # one for each combination of the listed values
     if len(specs) > 1:
         if leave is not None:
-            raise UsageError("--leave writes the files of one job: give no lists")
+            raise UsageError("--leave writes the files of one job, so it cannot be used with lists")
         return _compare_jobs(invocation, specs, gpus, failures_per_1000_node_days)
     [spec] = specs
     # --leave names a folder for the logs and dumps that a real job would leave behind.
@@ -248,8 +247,8 @@ def run(
     for flag, value in for_comparisons.items():
         if value is not None:
             raise UsageError(
-                f"{flag} {value:g} is for several choices, which lists make: "
-                "--world virtual --replicas 8,12"
+                f"{flag} {value:g} applies only when several choices are compared. Give a list of "
+                "values, as in --world virtual --replicas 8,12"
             )
     # With --live and no --out, `out` is a temporary folder, which the result must not name.
     with allow_watching(invocation, spec.out, has_stacks=False) as out:
@@ -258,8 +257,7 @@ def run(
     # There is something to write if the job ended well, or if it recorded failures of replicas.
     if leave is not None and (result.ok or result.failures):
         write_job_artifacts(leave, spec, result)
-    render = render_short_ft if invocation.wants_summary else render_ft
-    return Output(result, render(result), exit_code)
+    return Output(result, build_report(result), exit_code)
 
 
 def _compare_jobs(
@@ -268,20 +266,18 @@ def _compare_jobs(
     """Simulate several configurations of a job, and compare what failures would cost each of them
     on `gpus` GPUs (None: one per rank), at `failure_rate` failures per 1,000 node-days.
     """
-    from emucoll.harness.resilience.ft.answer import render_short_grid
     from emucoll.harness.resilience.ft.compare_choices import (
         FAILURES_PER_1000_NODE_DAYS,
         CostAssumptions,
         compare,
     )
-    from emucoll.harness.resilience.ft.report import render_grid
+    from emucoll.harness.resilience.ft.report import build_grid_report
 
     if failure_rate is None:
         failure_rate = FAILURES_PER_1000_NODE_DAYS
     with allow_watching(invocation, out=None, has_stacks=False):
         comparison = compare(specs, CostAssumptions(gpus, failure_rate), invocation.progress)
-    render = render_short_grid if invocation.wants_summary else render_grid
-    return Output(comparison, render(comparison), OK if comparison.ok else WRONG)
+    return Output(comparison, build_grid_report(comparison), OK if comparison.ok else WRONG)
 
 
 _FUZZ_OPTIONS = [
@@ -315,15 +311,13 @@ def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) ->
     If a job breaks one of these rules, the exit code is 1. The command then prints an
     `emucoll ft run` command that reproduces the problem with as few faults as possible.
     """
-    from emucoll.harness.resilience.ft.answer import render_short_fuzz
     from emucoll.harness.resilience.ft.fuzz import fuzz as run_fuzzer
     from emucoll.harness.resilience.ft.fuzz_case import make_fuzz_job
-    from emucoll.harness.resilience.ft.report import render_fuzz
+    from emucoll.harness.resilience.ft.report import build_fuzz_report
 
     look_in_working_folder()  # lets the user's own policy be imported from there
     result = run_fuzzer(make_fuzz_job(options), seeds, first_seed, invocation.progress)
-    render = render_short_fuzz if invocation.wants_summary else render_fuzz
-    return Output(result, render(result), OK if result.ok else WRONG)
+    return Output(result, build_fuzz_report(result), OK if result.ok else WRONG)
 
 
 _TORCHFT_OPTIONS = [
@@ -356,11 +350,11 @@ def torchft(invocation: Invocation, **options: Any) -> Output:
 
     The exit code is 1 if no quorum formed at one of the sizes.
     """
-    from emucoll.harness.resilience.ft.coordination.report import render_coordination
+    from emucoll.harness.resilience.ft.coordination.report import build_report
     from emucoll.harness.resilience.ft.coordination.run import measure_coordination
 
     result, exit_code = measure_coordination(CoordinationSpec(**options), invocation.progress)
-    return Output(result, render_coordination(result), exit_code)
+    return Output(result, build_report(result), exit_code)
 
 
 @click.group("ft", cls=DocumentedGroup, commands=[run, fuzz, torchft])

@@ -44,7 +44,7 @@ def gallery(invocation: Invocation, **options: Any) -> Output:
     from emucoll.harness.results.saving import lock_directory
     from emucoll.harness.results.storage import GALLERY_FILE
     from emucoll.harness.scaling.gallery.replay import gallery as replay
-    from emucoll.harness.scaling.gallery.report import render_gallery
+    from emucoll.harness.scaling.gallery.report import build_report, list_stories
 
     spec, progress = GallerySpec(**options), invocation.progress
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
@@ -53,5 +53,6 @@ def gallery(invocation: Invocation, **options: Any) -> Output:
             spec, lambda stage, share: progress.step(stage, share, detail="", time_left_s=None)
         )
         try_save_with_chart(result, spec.out, GALLERY_FILE)
+    text = list_stories(result) if spec.name is None else build_report(result)
     # A result that could not be saved to --out is not ok.
-    return Output(result, render_gallery(result), OK if result.ok else USAGE)
+    return Output(result, text, OK if result.ok else USAGE)

@@ -79,9 +79,9 @@ def lab(invocation: Invocation, **options: Any) -> Output:
 
     For details, see docs/topics/job-logs.md.
     """
-    from emucoll.harness.diagnosis.lab.report import render_lab
+    from emucoll.harness.diagnosis.lab.report import build_report
     from emucoll.harness.diagnosis.lab.score import run_lab
 
     progress, spec = invocation.progress, LabSpec(**options)
     result = run_lab(spec, lambda share: progress.step("jobs", share, detail="", time_left_s=None))
-    return Output(result, render_lab(result))
+    return Output(result, build_report(result))

@@ -44,7 +44,7 @@ def allow_watching(
         if has_stacks:
             stack.enter_context(serve_stack_dumps(lambda dump: note(render_stacks(dump).rstrip())))
         else:
-            message = "the ranks of this command tell no stacks; Ctrl-C ends it"
+            message = "This command cannot show the stacks of its ranks. Press Ctrl-C to end it."
             previous_handler = signal.signal(signal.SIGQUIT, lambda *_: note(message))
             stack.callback(signal.signal, signal.SIGQUIT, previous_handler)
         if invocation.live or invocation.live_port is not None:

@@ -47,9 +47,9 @@ def _listen(board: Board, title: str, port: int, note: Callable[[str], None]) ->
         return LiveServer(board, title, port)
     except OSError as error:
         if port == 0:
-            note(f"WARNING live: there is no page: {error.strerror}")
+            note(f"WARNING live: The live page cannot be served ({error.strerror}).")
             return None
-        note(f"WARNING live: port {port} cannot be used ({error.strerror}); taking another")
+        note(f"WARNING live: Port {port} cannot be used ({error.strerror}). Trying another.")
         return _listen(board, title, port=0, note=note)
 
 
@@ -75,5 +75,5 @@ def _make_report(folder: str, is_temporary: bool, note: Callable[[str], None]) -
             save_file(report, str(file))
         note(printable(f"report: {file}"))
     except (UsageError, OSError) as error:
-        note(printable(f"WARNING live: the report is not kept: {error}"))
+        note(printable(f"WARNING live: The report could not be saved: {error}"))
     return report

@@ -63,7 +63,7 @@ def _run_command() -> "socket.socket":
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # numpy's extra threads would only spin
     gc.disable()  # importing a thousand modules leaves nothing to collect
     from emucoll.harness.cli import commands
-    from emucoll.harness.results.schema import interrupted_result
+    from emucoll.harness.results.failures import interrupted_result
     from emucoll.harness.runtime.processes import skip_cleanup
 
     # This process ends after an interrupt, so a simulation need not be freed.

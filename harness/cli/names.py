@@ -16,6 +16,9 @@ from emucoll.plans import PLANS
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.steps import Barrier, Gather, HostGather, Local, MeasuredWork, Plan
 
+_MODELED = "(modeled, not run)"
+"""Follows the description of a step for which ranks are only charged its time."""
+
 
 @command(NamesResult)
 def formations(_: Invocation) -> Output:
@@ -68,16 +71,16 @@ def clusters(_: Invocation, name: str | None) -> Output:
         names = [Name(name=name, text=profile.text)]
         return Output(NamesResult(ok=True, names=names, template=str(template)), template)
     profiles = (find_cluster(shipped, nranks=1).profile for shipped in bundled_names(FOLDER))
-    listing = _list_names([Name(name=profile.name, text=profile.text) for profile in profiles])
-    return listing._replace(
-        text=listing.text + "\nemucoll clusters NAME > mine.toml starts a file of your own.\n"
-        "--cluster NAME+KEY=VALUE changes one value, as in h100-roce-16k+somaxconn=4096.\n"
+    return _list_names(
+        [Name(name=profile.name, text=profile.text) for profile in profiles],
+        footer="\nTo start a file of your own, run `emucoll clusters NAME > mine.toml`.\n"
+        "To change one value, use --cluster NAME+KEY=VALUE, as in h100-roce-16k+somaxconn=4096.\n",
     )
 
 
-def _list_names(names: list[Name]) -> Output:
+def _list_names(names: list[Name], footer: str = "") -> Output:
     """Return a table of two columns: the names, and their descriptions."""
-    text = render_listing([(entry.name, entry.text) for entry in names])
+    text = render_listing([(entry.name, entry.text) for entry in names]) + footer
     return Output(NamesResult(ok=True, names=names), text)
 
 
@@ -100,8 +103,10 @@ def plans(_: Invocation) -> Output:
         blocks.append(f"{entry.name}\n  {entry.text}\n")
         blocks += [f"    {step}\n" for step in entry.does]
     blocks.append(
-        f"\n{MULTIROOT} after a name with a root that forwards eagerly: one root per 128 ranks, "
-        "unless --roots says how many.\nA release between two plans takes the lower one.\n"
+        "\n"
+        f"Append {MULTIROOT} to a plan with the formation nccl-root to get one root per 128 ranks, "
+        "or as many as --roots says.\n"
+        "A release without a plan of its own uses the plan of the nearest earlier release.\n"
     )
     return Output(NamesResult(ok=True, names=entries), "".join(blocks))
 
@@ -119,17 +124,22 @@ def _describe_steps(plan: Plan) -> list[str]:
     for step in plan.steps:
         match step:
             case Gather():
-                traffic = f"{step.schedule.name}, {step.record_bytes} bytes a rank"
-                condition = ", with NVLink multicast" if step.needs_nvls else ""
+                traffic = f"{step.schedule.name}, {step.record_bytes} bytes per rank"
+                condition = ", only with NVLink multicast" if step.needs_nvls else ""
                 lines.append(f"{step.phase}: {traffic}{condition}")
             case Local():
                 lines.append(f"{step.phase}: {step.work.text}")
             case HostGather():
-                traffic = f"a host's ranks, {step.record_bytes} bytes a rank; charged, not sent"
+                traffic = (
+                    f"exchange of {step.record_bytes} bytes per rank within each host {_MODELED}"
+                )
                 lines.append(f"{step.phase}: {traffic}")
             case MeasuredWork():
-                lines.append(f"{step.phase}: {step.text}; charged")
+                lines.append(f"{step.phase}: {step.text} {_MODELED}")
             case Barrier():
-                lines.append(f"{step.phase}: a host's ranks, dissemination, a connection a message")
+                lines.append(
+                    f"{step.phase}: dissemination barrier within each host, one connection per "
+                    "message"
+                )
     store_connections = 0 if plan.front is None else 1  # the framework keeps one open
-    return [*lines, f"keeps {plan.held_descriptors + store_connections} descriptors a rank"]
+    return [*lines, f"keeps {plan.held_descriptors + store_connections} descriptors open per rank"]

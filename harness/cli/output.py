@@ -12,7 +12,8 @@ from emucoll.harness.reflow import fit_for
 from emucoll.harness.report.failure import render_failure
 from emucoll.harness.report.progress import is_ready_to_write
 from emucoll.harness.results.codec import to_json
-from emucoll.harness.results.schema import Document, RunWarning, failure_result
+from emucoll.harness.results.failures import failure_result
+from emucoll.harness.results.schema import Document, RunWarning
 from emucoll.harness.spec.options.remarks import remarks
 
 if TYPE_CHECKING:

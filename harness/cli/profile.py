@@ -3,6 +3,7 @@ machine.
 """
 
 import contextlib
+import sys
 from typing import Any
 
 from msgspec.structs import replace
@@ -11,15 +12,15 @@ from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
 from emucoll.harness.cli.forkserver import start_fork_server
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
-from emucoll.harness.exit_codes import UNDECIDED, USAGE
-from emucoll.harness.results.schema import RunFailed, RunResult, interrupted_result
-from emucoll.harness.scaling.profile.options import PROFILE_OPTIONS
+from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE
+from emucoll.harness.results.failures import interrupted_result
+from emucoll.harness.results.schema import RunFailed, RunResult
+from emucoll.harness.scaling.profile.options import PROFILE_OPTIONS, make_profile_spec
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
-from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.options.option import Option
 from emucoll.harness.spec.options.run import OUTPUT
-from emucoll.loading import look_in_working_folder
+from emucoll.harness.spec.workloads import workload_type
 
 _OPTIONS = {
     **PROFILE_OPTIONS,
@@ -41,6 +42,7 @@ def profile(invocation: Invocation, **options: Any) -> Output:
     CPU time of a rank instead of simulating.
 
         emucoll profile --plan nccl-2.22.3 -np 128..2048 --target 98304
+        emucoll profile --plan pytorch-2.15 --groups megatron-0.19:tp=8,pp=16
         emucoll profile --program mine:main -np 8..128 --target 98304
 
     The exit code is 1 if a rank failed, and 3 if a run failed for another reason. It is 4 if the
@@ -48,42 +50,37 @@ def profile(invocation: Invocation, **options: Any) -> Output:
 
     For a guide, see docs/guides/find-a-bottleneck.md.
     """
-    has_library = options["library"] is not None
-    if not has_library:  # a library's ranks are programs of their own
+    workload = workload_type(options)
+    if workload.uses_workers:
         start_fork_server()
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.cli.html_report.build import write_report
     from emucoll.harness.results.saving import is_saved, try_save
-    from emucoll.harness.scaling.profile.answer import render_short_profile
-    from emucoll.harness.scaling.profile.library.answer import render_short_library_profile
-    from emucoll.harness.scaling.profile.library.report import render_library_profile
-    from emucoll.harness.scaling.profile.report import render_profile
+    from emucoll.harness.scaling.profile.report import build_report
     from emucoll.harness.scaling.profile.run import profile as run_profile
 
-    render, render_short = render_profile, render_short_profile
-    if has_library:
-        render, render_short = render_library_profile, render_short_library_profile
-    look_in_working_folder()  # lets the user's own module:name be imported from there
     result = ProfileResult(ok=False)  # filled in step by step, so that a failure leaves a part
 
     def report_partial_result(failed: RunResult) -> Output:
         """Print and save what was measured before the failure."""
         result.error = failed.error
         restore_out(result, options["out"])
-        has_measurements = bool(result.figures)
-        if has_measurements and result.spec is not None and result.spec.out is not None:
+        if not result.figures:
+            return Output(result, "", failed.exit_code)
+        if options["out"] is not None:
             with contextlib.suppress(UsageError):
-                write_report(result.spec.out)
-        return Output(result, render(result) if has_measurements else "", failed.exit_code)
+                write_report(options["out"])
+        # The failure is on stderr already, which a terminal shows together with stdout.
+        report = replace(build_report(result), explains_error=sys.stdout.isatty())
+        return Output(result, report, failed.exit_code)
 
     def show_progress(stage: str, share: float) -> None:
         invocation.progress.step("profile", share, stage, time_left_s=None)
 
     invocation.on_failure = report_partial_result
     # With --live and no --out, `out` is a temporary folder, which the result must not name.
-    with allow_watching(invocation, options["out"], has_stacks=not has_library) as out:
-        launch = pop_launch(options)
-        spec = replace(ProfileSpec(**options), out=out, launch=launch)
+    with allow_watching(invocation, options["out"], has_stacks=workload.uses_workers) as out:
+        spec = make_profile_spec(options | {"out": out})
         try:
             run_profile(spec, show_progress, result)
         except KeyboardInterrupt:
@@ -93,8 +90,6 @@ def profile(invocation: Invocation, **options: Any) -> Output:
         if out is not None and is_saved(result):
             try_save(result, lambda: write_report(out))
     restore_out(result, options["out"])
-    text = render_short(result) if invocation.wants_summary else render(result)
-    if result.ok:
-        return Output(result, text)
-    # Either the measurements allow no verdict, or a file could not be written.
-    return Output(result, text, UNDECIDED if is_saved(result) else USAGE)
+    # A failure here is either that the measurements allow no verdict, or that a file is not saved.
+    exit_code = OK if result.ok else UNDECIDED if is_saved(result) else USAGE
+    return Output(result, build_report(result), exit_code)

@@ -4,9 +4,8 @@ import click
 
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.cli.html_report.schema import ReportResult
-from emucoll.harness.report.common import warning_notes
-from emucoll.harness.report.model import Line, Part, Reworded
-from emucoll.harness.report.terminal import render_text
+from emucoll.harness.formatting import as_sentence, join_words, pluralize
+from emucoll.harness.report.model import Block, Line, Report, Section, Statement, labelled
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.profile.report import critical_path_table
 from emucoll.harness.spec.options.option import Option
@@ -48,30 +47,39 @@ def report(_: Invocation, directory: str, other: str | None, out: str | None) ->
     # An argument may be the id of a run in the history, or `last`, instead of a folder.
     folders = [History().resolve(name) for name in (directory, other) if name is not None]
     result = write_report(folders[0], out) if other is None else write_pair_report(folders, out)
-    return Output(result, _render_summary(result))
+    return Output(result, build_report(result, folders))
 
 
-def _render_summary(result: ReportResult) -> str:
-    """Return the critical path, the warnings, and what the page shows and lacks, as text."""
-    # A profile's critical path is simulated at its target size; a run's is the run's own.
-    where = "of the run" if result.of == RunResult.schema else "at the target"
-    lines: list[Part] = [critical_path_table(result.critical_path[:_MAX_SEGMENTS], where)]
-    if (omitted := len(result.critical_path) - _MAX_SEGMENTS) > 0:
-        lines.append(Line(f"and {omitted} stretches more, in the page"))
-    lines.append(warning_notes(result))
-    # Scripts match this line, which has always begun with the picture on pages that have one.
-    first = result.sections.index("picture") if "picture" in result.sections else 0
-    above = f", below {', '.join(result.sections[:first])}" if first else ""
-    contents = Line(f"shows {', '.join(result.sections[first:])}{above}")
-    lines.append(
-        Reworded(contents, f"The report has these sections: {', '.join(result.sections)}.")
-    )
-    if result.missing:
-        notes = [Line(f"MISSING {note.what}: {note.why}; {note.next}") for note in result.missing]
-        names = ", ".join(note.what for note in result.missing)
-        lines.append(Reworded(notes, f"There was no data for these sections: {names}."))
-    lines += [Line(f"beside it: {file}") for file in result.beside]
+def build_report(result: ReportResult, folders: list[str]) -> Report:
+    """Say where the page about `folders` is, what it has, and how to get what it lacks."""
     megabytes = (result.bytes or 0) / 1e6
     decimals = 1 if megabytes >= 0.1 else 2  # a page without charts has about 0.01 MB
-    lines.append(Line(f"Report: {result.file}, {megabytes:.{decimals}f} MB"))
-    return render_text(lines)
+    where = f"The HTML report is {result.file} ({megabytes:.{decimals}f} MB)."
+    missing = (
+        f"The section '{note.what}' is missing. {as_sentence(note.why)} {as_sentence(note.next)}"
+        for note in result.missing
+    )
+    verdict = [
+        Statement("OK", where, has_path=True),
+        Statement("contents", f"Its sections are {join_words(result.sections)}."),
+        *labelled("note", missing),
+    ]
+    if result.beside:
+        verdict.append(Statement("files", "The samples are also in these flame graph files:"))
+        verdict += [Statement("", file, has_path=True) for file in result.beside]
+    return Report(
+        result=result,
+        title="HTML report",
+        setup=Line(f"The results are from {join_words(folders)}."),
+        verdict=verdict,
+        sections=[_path_section(result)],
+    )
+
+
+def _path_section(result: ReportResult) -> Section:
+    # A profile's critical path is simulated at its target size; a run's is the run's own.
+    where = "of the run" if result.of == RunResult.schema else "at the target size"
+    blocks: list[Block] = [critical_path_table(result.critical_path[:_MAX_SEGMENTS], where)]
+    if (omitted := len(result.critical_path) - _MAX_SEGMENTS) > 0:
+        blocks.append(f"The HTML report has {pluralize(omitted, 'more segment')}.")
+    return Section("path", "Critical path", [blocks])

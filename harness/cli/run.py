@@ -2,15 +2,13 @@
 every byte.
 """
 
-import sys
 from typing import Any
 
 from msgspec.structs import replace
 
 from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
-from emucoll.harness.cli.forkserver import start_fork_server
+from emucoll.harness.cli.forkserver import start_fork_server_for
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
-from emucoll.harness.report.failure import render_failure, render_stacks
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.spec.options.option import COUNT, Option
 from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, common_groups_first, make_spec
@@ -50,14 +48,11 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
 
     For a guide, see docs/guides/first-steps.md.
     """
-    # Virtual time and a real library need no worker processes.
-    if options["world"] == "loopback" and options["library"] is None:
-        start_fork_server()
+    start_fork_server_for(options)
     # Imported after the fork, so that workers do not inherit these modules.
-    from emucoll.harness.runtime.answer import render_short_run
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
     from emucoll.harness.runtime.repeat import check_repeats, run_repeatedly
-    from emucoll.harness.runtime.report import render_run
+    from emucoll.harness.runtime.report.build import build_report
     from emucoll.harness.scaling.history.recorder import HistoryRecorder
 
     progress = invocation.progress
@@ -73,14 +68,5 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
         result = run_repeatedly(replace(spec, out=out), repeat, warmup, progress)
     restore_out(result, spec.out)
     history_id = recorder.record(result)
-
-    if invocation.wants_summary:
-        return Output(result, render_short_run(result, history_id), result.exit_code)
-    text, stderr = render_run(result), ""
-    # On a terminal the tables show a failure, and only the ranks' stacks are added. If the tables
-    # go into a pipe, the user learns of the failure on stderr.
-    if result.error is not None and sys.stdout.isatty():
-        text += render_stacks(result.error.stacks, indent="# ")
-    elif result.error is not None and not invocation.as_json:
-        stderr = render_failure(result)
-    return Output(result, text, result.exit_code, stderr)
+    report = build_report(result, history_id=history_id)
+    return Output(result, report, result.exit_code, invocation.failure_for_stderr(result))

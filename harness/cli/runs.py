@@ -1,14 +1,12 @@
-"""`emucoll runs`, `show` and `history`: show the runs that sweeps and the history have kept."""
+"""`emucoll runs`, `show` and `history`: show the runs that sweeps and the history have saved."""
 
 import os
-import sys
 from typing import Any
 
 import click
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
-from emucoll.harness.report.failure import render_stacks
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import check_file_writable, save_file
 from emucoll.harness.scaling.history.query import filter_runs, metric_over_commits
@@ -51,7 +49,7 @@ def runs(_: Invocation, directory: str | None, failed: bool, **filters: Any) -> 
 
     The exit code is 2 if there are no saved runs.
     """
-    from emucoll.harness.scaling.sweep.report import render_runs
+    from emucoll.harness.scaling.sweep.listing import render_runs
 
     # The values that a run may have, by the name of the filter.
     wanted = {column: values for column, values in filters.items() if values}
@@ -79,15 +77,11 @@ def show(_: Invocation, run: str, directory: str | None) -> Output:
 
     The exit code is 0 even if the saved run failed. It is 2 if there is no such run.
     """
-    from emucoll.harness.runtime.report import render_run
+    from emucoll.harness.runtime.report.build import build_report
 
     library, run_id = _find_run(run, directory)
     result = library.load(run_id)
-    # As in `emucoll run`, only a terminal gets the ranks' stacks of a failed run.
-    stacks = result.error.stacks if result.error is not None and sys.stdout.isatty() else None
-    # The result of a run without --out has no folder in its spec, so pass the stored one.
-    folder = library.folder(run_id) if result.spec and result.spec.out is None else None
-    return Output(result, render_run(result, kept_in=folder) + render_stacks(stacks, indent="# "))
+    return Output(result, build_report(result, kept_as=library.folder(run_id)))
 
 
 def _find_run(prefix: str, directory: str | None) -> tuple[RunLibrary, str]:
@@ -101,7 +95,7 @@ def _find_run(prefix: str, directory: str | None) -> tuple[RunLibrary, str]:
             return run_history.library, run_id
         if run_history.entries():
             raise UsageError(
-                f"no kept run is called {prefix!r}; emucoll runs lists them",
+                f"no saved run is called {prefix!r}. To list the runs, run `emucoll runs`.",
                 error_code=ErrorCode.UNKNOWN_NAME,
             )
     # This raises if the sweeps have no such run either.
@@ -125,15 +119,16 @@ def history(_: Invocation, metric: str, out: str | None, **filters: Any) -> Outp
 
     For details, see docs/topics/results.md.
     """
-    from emucoll.harness.scaling.history.report import render_history
+    from emucoll.harness.scaling.history.report import build_report
 
     # The values that a run may have, by the name of the filter.
     wanted = {column: values for column, values in filters.items() if values}
     result = metric_over_commits(metric, wanted)
     if out is not None:
-        from emucoll.harness.scaling.history.html_report import render_history_page
+        from emucoll.harness.report.html.page import render_html
+        from emucoll.harness.scaling.history.charts import history_page
 
         check_file_writable(out)
-        save_file(render_history_page(result).encode(errors="backslashreplace"), out)
+        save_file(render_html(history_page(result)).encode(errors="backslashreplace"), out)
         result.file = out
-    return Output(result, render_history(result))
+    return Output(result, build_report(result))

@@ -34,10 +34,12 @@ def _find_only_command() -> int:
     """Return the process id of the one running command. Raises UsageError for none or several."""
     pids = running_commands()
     if not pids:
-        raise UsageError("no emucoll run, sweep or profile of yours is running on this machine")
+        raise UsageError("you have no emucoll run, sweep or profile in progress on this machine")
     if len(pids) > 1:
         listed = "".join(f"\n{pid}: {_command_line(pid)}" for pid in pids)
-        raise UsageError(f"{len(pids)} commands are running: name one, emucoll stacks PID{listed}")
+        raise UsageError(
+            f"{len(pids)} commands are running. Choose one with `emucoll stacks PID`.{listed}"
+        )
     return pids[0]
 
 

@@ -1,4 +1,4 @@
-"""`emucoll sweep`: runs many combinations, and keeps each run."""
+"""`emucoll sweep`: runs many combinations, and saves each run."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from click.core import ParameterSource
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
-from emucoll.harness.cli.forkserver import start_fork_server
+from emucoll.harness.cli.forkserver import start_fork_server_for
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching
 from emucoll.harness.cli.output import add_remarks, try_save_with_chart
 from emucoll.harness.exit_codes import OK, USAGE, WRONG
@@ -56,13 +56,10 @@ def sweep(
 
     For details, see docs/topics/results.md.
     """
-    # Virtual time and a real library need no worker processes.
-    if options["world"] == "loopback" and options["library"] is None:
-        start_fork_server()
+    start_fork_server_for(options)
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.results.storage import SWEEP_CHART_FILE, check_writable
-    from emucoll.harness.scaling.sweep.answer import render_short_sweep
-    from emucoll.harness.scaling.sweep.report import render_sweep
+    from emucoll.harness.scaling.sweep.report import build_report
     from emucoll.harness.scaling.sweep.run import sweep as run_sweep
 
     progress = invocation.progress
@@ -91,8 +88,7 @@ def sweep(
         is_saved = try_save_with_chart(result, out, SWEEP_CHART_FILE)
         if not is_saved and exit_code == OK:  # a failed run matters more than an unwritable --out
             exit_code = USAGE
-    text = render_short_sweep(result) if invocation.wants_summary else render_sweep(result)
-    return Output(result, text, exit_code)
+    return Output(result, build_report(result), exit_code)
 
 
 def _reject_run_options() -> None:
@@ -100,7 +96,9 @@ def _reject_run_options() -> None:
     allowed_beside_file = ("out", "seed", *launch.OPTIONS)
     for option in RUN_OPTIONS_BY_KEY.values():
         if _is_on_command_line(option.name) and option.key not in allowed_beside_file:
-            raise UsageError(f"{option.flag} and a file: the file says what is run; give one")
+            raise UsageError(
+                f"{option.flag} cannot be combined with a sweep file. Put it into the file instead."
+            )
 
 
 def _is_on_command_line(name: str) -> bool:

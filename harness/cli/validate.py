@@ -64,7 +64,7 @@ def validate(invocation: Invocation, **options: Any) -> Output:
     from emucoll.harness.results.codec import to_json
     from emucoll.harness.results.saving import try_save
     from emucoll.harness.results.storage import check_file_writable, save_file
-    from emucoll.harness.scaling.validate.report import render_validate
+    from emucoll.harness.scaling.validate.report import build_report
     from emucoll.harness.scaling.validate.run import validate as validate_model
 
     look_in_working_folder()  # lets the user's own module:name be imported from there
@@ -78,4 +78,4 @@ def validate(invocation: Invocation, **options: Any) -> Output:
         exit_code = USAGE
     if result.decided is False:  # too busy a machine; it is None with --published
         exit_code = UNDECIDED
-    return Output(result, render_validate(result), exit_code)
+    return Output(result, build_report(result), exit_code)

@@ -117,8 +117,8 @@ def _load_patterns(file: "str | Traversable") -> list[tuple[re.Pattern[str], Sig
         table = msgspec.convert(read_toml(file, prefix), _SignatureFile)
     except msgspec.ValidationError as error:
         raise UsageError(
-            f"{prefix}: {error}\neach [[signature]] has name and patterns, and may have cause, "
-            f"next, scope and role ({', '.join(get_args(Role))})"
+            f"{prefix}: {error}\nEach [[signature]] needs name and patterns. It may also have "
+            f"cause, next, scope and role ({', '.join(get_args(Role))})."
         ) from None
     rows = []
     for signature in table.signature:
@@ -135,7 +135,7 @@ def _compile(signature: Signature, error_prefix: str) -> list[re.Pattern[str]]:
         try:
             patterns.append(re.compile(text))
         except (re.error, OverflowError, RecursionError) as error:
-            reason = f"{quoted(text)} is no regular expression: {error}"
+            reason = f"{quoted(text)} is not a valid regular expression: {error}"
             raise UsageError(f"{error_prefix}: {reason}") from None
         if patterns[-1].search(""):
             raise UsageError(f"{error_prefix}: {quoted(text)} matches an empty line")

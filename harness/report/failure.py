@@ -1,12 +1,13 @@
 """Shows why a command failed, as text and on a page: what happened, where, the evidence, the cause,
 what to do next, and which rank waits for which.
 
-The lines end the table on stdout; a command that fails before it has a table prints them on stderr.
+The lines come just before the verdict. A command that fails before it has a report prints them on
+stderr.
 """
 
-from emucoll.harness.formatting import printable
+from emucoll.harness.formatting import pluralize, printable
 from emucoll.harness.reflow import Reflowable
-from emucoll.harness.report.model import Block, Indented, Line, Part, Table, Text
+from emucoll.harness.report.model import Block, Indented, Line, Table, Text
 from emucoll.harness.report.stacks import stack_lines
 from emucoll.harness.report.terminal import WIDTH, text_lines
 from emucoll.harness.results.schema import Document, RunError, RunResult, Waiting
@@ -29,16 +30,16 @@ def render_stacks(stacks: Stacks | None, indent: str = "") -> str:
     """Return where in the code the ranks wait, under a heading; "" for None."""
     if stacks is None:
         return ""
-    lines = ["where ranks are:", *(f"  {printable(line)}" for line in stack_lines(stacks))]
+    lines = ["where the ranks are:", *(f"  {printable(line)}" for line in stack_lines(stacks))]
     return "".join(f"{indent}{line}\n" for line in lines)
 
 
-def failure_lines(result: Document, prefix: str = "# ") -> list[Part]:
+def failure_lines(result: Document, prefix: str = "# ") -> list[Block]:
     """Return the lines that describe a failure: the blocks that an AllGather delivered with wrong
     content, the error with its details, and the waiting ranks. There are none if the result is ok.
     """
     wrong_blocks = _wrong_block_lines(result) if isinstance(result, RunResult) else []
-    lines: list[Part] = [Line(line, prefix) for line in wrong_blocks]
+    lines: list[Block] = [Line(line, prefix) for line in wrong_blocks]
     if (error := result.error) is not None:
         where = ", ".join(f"{name} {value}" for name, value in _location(error)) or None
         details = {"where": where, "evidence": error.evidence, "cause": error.cause}
@@ -66,11 +67,11 @@ def _wrong_block_lines(result: RunResult) -> list[str]:
     """
     lines = []
     for wrong in result.wrong_blocks:
-        block = "" if wrong.block is None else f", block {wrong.block}"
-        lines.append(f"WRONG rank {wrong.rank}{block}: {wrong.what}")
+        block = "data" if wrong.block is None else f"block {wrong.block}"
+        lines.append(f"WRONG {block} at rank {wrong.rank}: {wrong.what}")
     unlisted = (result.wrong or 0) - len(lines)  # `wrong` counts all wrong blocks
     if lines and unlisted > 0:
-        lines.append(f"and {unlisted} more wrong blocks")
+        lines.append(f"and {pluralize(unlisted, 'more wrong block')}")
     return lines
 
 
@@ -80,18 +81,20 @@ def _waiting_lines(waiting_ranks: list[Waiting]) -> list[str]:
     for waiting in waiting_ranks[:_MAX_WAITING_SHOWN]:
         # `for_` is the number of a rank, the name of a server, or None if it is not known.
         peer = f"rank {waiting.for_}" if isinstance(waiting.for_, int) else waiting.for_
+        if peer in ("root", "store"):
+            peer = f"the {peer}"
         phase = "" if waiting.phase is None else f" in {waiting.phase}"
-        lines.append(f"    rank {waiting.rank}{phase} waits for {peer or 'what it did not say'}")
+        lines.append(f"    rank {waiting.rank}{phase} waits for {peer or 'an unknown peer'}")
     if (unlisted := len(waiting_ranks) - _MAX_WAITING_SHOWN) > 0:
         lines.append(f"    and {unlisted} more (--json lists them all)")
     return lines
 
 
-def _labelled_lines(prefix: str, label: str, text: str) -> list[Part]:
+def _labelled_lines(prefix: str, label: str, text: str) -> list[Block]:
     """Return `text` after its label. Line breaks in `text`, as in a traceback, are preserved."""
     margin = prefix + " " * len(label)
     pipe_width = len(margin) + WIDTH - _MAX_LABEL_WIDTH
-    lines: list[Part] = []
+    lines: list[Block] = []
     for line in text.replace("\t", "    ").splitlines() or [""]:
         if line.strip(" "):
             lines.append(Indented(line, margin if lines else prefix + label, margin, pipe_width))
@@ -112,7 +115,7 @@ def failure_blocks(result: Document) -> list[Block]:
     rows = _location(error) + [(label, text) for label, text in details.items() if text is not None]
     wrong_blocks = result.wrong_blocks if isinstance(result, RunResult) else []
     wrong_rows = [(wrong.rank, wrong.block, wrong.what) for wrong in wrong_blocks]
-    wrong_caption = "Wrong blocks, those closest to their sender first"
+    wrong_caption = "Wrong blocks, sorted by their distance from the sender"
     return [
         Text(f"FAILED: {error.what}", look="bad"),
         Table(("", ""), rows, text_columns=2).unless_empty(),

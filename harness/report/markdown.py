@@ -1,10 +1,27 @@
-"""Writes tables and lists as Markdown, for pull requests on GitHub and GitLab."""
+"""Writes a report as Markdown, for pull requests on GitHub and GitLab."""
 
 import re
 
-from emucoll.harness.formatting import one_line
-from emucoll.harness.report.model import Notes, Table
+from emucoll.harness.formatting import as_sentence, one_line, printable_lines
+from emucoll.harness.report.common import warning_notes
+from emucoll.harness.report.model import (
+    Block,
+    Chart,
+    Folded,
+    Indented,
+    Legend,
+    Line,
+    Notes,
+    Report,
+    Section,
+    Statement,
+    Table,
+    Text,
+)
+from emucoll.harness.results.schema import RunError
 
+_MARKS = {"OK": "✅ ", "PASSED": "✅ ", "FAILED": "❌ ", "UNCLEAR": "❔ "}
+"""The symbol before a verdict, by its label."""
 _MARKUP = re.compile(
     r"[\\`*~\[\]<>&|$]|(?<![^\W_])_|_(?![^\W_])|^[-+#](?=[-+#]*\s)|(?<=^\d)[.)](?!\S)"
 )
@@ -26,20 +43,68 @@ def escape_markdown(text: str) -> str:
     return _MENTION.sub("@<!-- -->", line)
 
 
-def render_blocks(*blocks: Table | Notes | None) -> str:
-    """Return tables and lists as Markdown, with cells and list items escaped. None is skipped."""
-    lines = []
-    for block in blocks:
-        if isinstance(block, Notes):
-            for name, text in block.entries:
-                lines.append(f"- {escape_markdown(name)}: {escape_markdown(text)}")
-        elif isinstance(block, Table):
-            lines += [f"| {' | '.join(block.head)} |", f"|{'---|' * len(block.head)}"]
-            lines += [f"| {' | '.join(map(escape_markdown, row))} |" for row in block.cells]
-            lines.append("")  # a table ends at an empty line
-    return "".join(f"{line}\n" for line in lines)
+def render_markdown(report: Report) -> str:
+    """Return the report as a comment for a pull request, which begins with the verdict."""
+    error = None if report.explains_error else report.result.error
+    headline, *statements = [*_error_statements(error), *report.verdict]
+    mark, label = _MARKS.get(headline.label, ""), escape_markdown(headline.label)
+    paragraphs = [
+        f"{mark}**{label}**: {escape_markdown(headline.text)}",
+        _code_block(error.evidence) if error is not None and error.evidence else "",
+        "\n".join(_list_item(statement) for statement in statements if statement.text),
+        *_paragraphs(
+            [section.blocks for section in report.sections if isinstance(section, Section)]
+        ),
+        *_paragraphs(warning_notes(report.result)),
+    ]
+    return "\n\n".join(filter(None, paragraphs)) + "\n"
 
 
-def render_summary(headline: str, *blocks: Table | Notes | None) -> str:
-    """Return a comment for a pull request: `headline`, which is Markdown, and then the blocks."""
-    return f"{headline}\n\n{render_blocks(*blocks)}".rstrip() + "\n"
+def _error_statements(error: RunError | None) -> list[Statement]:
+    if error is None:
+        return []
+    details = {"FAILED": error.what, "cause": error.cause, "next": error.next}
+    return [Statement(label, as_sentence(text)) for label, text in details.items() if text]
+
+
+def _list_item(statement: Statement) -> str:
+    label = f"**{escape_markdown(statement.label)}**: " if statement.label else ""
+    return f"- {label}{escape_markdown(statement.text)}"
+
+
+def _paragraphs(block: Block) -> list[str]:
+    """Return the Markdown of a block, in parts that need an empty line between them."""
+    match block:
+        case None | Chart() | Legend() | Folded():
+            return []
+        case str():
+            return [escape_markdown(block)]
+        case Text() if block.look in ("code", "lines"):
+            return [_code_block(block.text)]
+        case Line():
+            return [
+                escape_markdown(block.text),
+                _code_block(block.command) if block.command else "",
+            ]
+        case Text() | Indented():
+            return [escape_markdown(block.text)]
+        case Notes():
+            items = (f"{block.prefix}{name}: {text}" for name, text in block.entries)
+            return ["\n".join(f"- {escape_markdown(item)}" for item in items)]
+        case Table():
+            return [escape_markdown(block.caption), _table(block)] if block.rows else []
+        case _:
+            return [paragraph for element in block for paragraph in _paragraphs(element)]
+
+
+def _table(table: Table) -> str:
+    head, *rows = (
+        f"| {' | '.join(map(escape_markdown, row))} |" for row in (table.head, *table.cells)
+    )
+    return "\n".join([head, f"|{'---|' * len(table.head)}", *rows])
+
+
+def _code_block(text: str) -> str:
+    # Only a fence that is at least as long as the opening one ends the block.
+    fence = "`" * max([3, *(len(run) + 1 for run in re.findall("`+", text))])
+    return f"{fence}\n{printable_lines(text)}\n{fence}"

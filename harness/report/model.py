@@ -1,16 +1,20 @@
-"""The blocks that reports are built from. Their text is plain, and each writer escapes it.
+"""What a command reports, before a writer has chosen a layout.
 
-Text output is a sequence of `Part`s, which `terminal.render_text` or `markdown.render_blocks`
-writes. An HTML report is a `Page` of `Section`s, which `html.page.render_html` writes. All three
-writers take a `Table`, and all skip a block that is None.
+Each command builds one `Report`: a verdict, and sections of text, tables and charts. There are four
+writers: `text.render_summary` for a terminal, `text.render_full` for a pipe or `-v`,
+`markdown.render_markdown` and `html.page.render_html`. All text here is plain, and each writer
+escapes it.
 """
 
-from collections.abc import Collection, Sequence
-from typing import Any, Literal, Self, TypeAlias
+from collections.abc import Collection, Container, Iterable, Sequence
+from typing import Any, Literal, NamedTuple, Self, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from emucoll.harness.formatting import format_or_dash
+from emucoll.harness.results.schema import Document
+from emucoll.harness.spec.profiles.inputs import Input
 
 Json: TypeAlias = dict[str, Any]
 Row: TypeAlias = Sequence[str | int | None]
@@ -51,7 +55,7 @@ class Table(Struct, frozen=True):
 
 
 class Line(Struct, frozen=True):
-    """A line of text output that is not wrapped in a pipe, for example because it holds a path."""
+    """A line that is not wrapped in a pipe, for example because it holds a path."""
 
     text: str
     prefix: str = "# "
@@ -60,20 +64,13 @@ class Line(Struct, frozen=True):
 
 
 class Indented(Struct, frozen=True):
-    """A paragraph of text output whose lines begin in a way of their own, such as with a label."""
+    """A paragraph whose lines begin in a way of their own, such as with a label."""
 
     text: str
     first_indent: str
     next_indent: str
     pipe_width: int | None = None
     """The columns to which it is wrapped in a pipe, with its indents. None: it is not wrapped."""
-
-
-class Reworded(Struct, frozen=True):
-    """Text output that scripts rely on, with the plainer words that a terminal shows for it."""
-
-    in_pipe: "Part"
-    on_terminal: "Part"
 
 
 class Notes(Struct, frozen=True):
@@ -84,12 +81,8 @@ class Notes(Struct, frozen=True):
     """What precedes each name on a terminal."""
 
 
-Part: TypeAlias = str | Line | Indented | Reworded | Notes | Table | Sequence["Part"] | None
-"""A piece of text output. A string is a paragraph, and a sequence keeps its elements together."""
-
-
 class Text(Struct, frozen=True):
-    """A paragraph of a page. Its `look` is `lead` for a verdict, `bad` for a failure, `quiet` for
+    """A styled paragraph. Its `look` is `lead` for a verdict, `bad` for a failure, `quiet` for
     an explanation, `heading` for the title of a section's part, `code` for a command, and `lines`
     for a command's output, which is not wrapped.
     """
@@ -116,18 +109,22 @@ class Legend(Struct, frozen=True):
 
 
 class Folded(Struct, frozen=True):
-    """A long text that is hidden until the reader clicks on its title."""
+    """A long text that only a page has, hidden until the reader clicks on its title."""
 
     title: str
     text: str
 
 
-Block: TypeAlias = Text | Table | Chart | Legend | Folded | None
-"""A piece of a page's section."""
+PageBlock: TypeAlias = Text | Table | Chart | Legend | Folded
+"""What the template of a page can show."""
+Block: TypeAlias = str | Line | Indented | Notes | PageBlock | Sequence["Block"] | None
+"""A piece of a section. A string is a paragraph, a sequence keeps its elements together, and None
+is skipped. Only a page shows a `Chart`, a `Legend` or a `Folded` text.
+"""
 
 
 class Section(Struct, frozen=True):
-    """A titled part of a page. Programs find it by `name`, which must therefore not change."""
+    """A titled part of a report. Programs find it by `name`, which must therefore not change."""
 
     name: str
     title: str
@@ -135,7 +132,7 @@ class Section(Struct, frozen=True):
 
 
 class Missing(Struct, frozen=True):
-    """A section that a report could not show."""
+    """A section for which a page has no data."""
 
     what: str
     """The name of the section."""
@@ -147,11 +144,77 @@ class Missing(Struct, frozen=True):
     @classmethod
     def after_failure(cls, section: str, why: str, command: str) -> Self:
         """Return the note for a section that is missing because `command` failed too early."""
-        return cls(section, why, f"{command}, once what failed is mended")
+        return cls(section, why, f"Fix the failure, and then run `{command}`.")
+
+
+class Statement(NamedTuple):
+    """One paragraph of a verdict. Without a label it continues the one before."""
+
+    label: str
+    text: str
+    is_failure: bool = False
+    is_command: bool = False
+    """A command is wrapped with backslashes, so that it can be copied."""
+    has_path: bool = False
+    """Such a statement is not wrapped in a pipe, since a path may have spaces."""
+    table: Table | None = None
+    """A small table for a terminal, which does not show the sections."""
+
+
+def labelled(label: str, texts: Iterable[str]) -> list[Statement]:
+    """Return a statement for each text, of which only the first has the label."""
+    return [Statement("" if index else label, text) for index, text in enumerate(texts)]
+
+
+class Report(Struct, frozen=True, kw_only=True):
+    """Everything that a command tells people about its result."""
+
+    result: Document
+    """The writers add its warnings, its error and its environment to the report."""
+    title: str
+    verdict: Sequence[Statement]
+    """The answer to the user's question, in a few sentences."""
+    sections: Sequence[Section | Missing | None] = ()
+    setup: Block = None
+    """What was run or read, and with which options."""
+    inputs: Sequence[Input] = ()
+    """The values that a calculation rests on. A page lists them with their sources."""
+    limits: str | None = None
+    """What the result cannot show."""
+    saved: str | None = None
+    """Where the result is, and how to get a page about it."""
+    explains_error: bool = False
+    """Whether the verdict says all that the result's error does, so that this is not repeated."""
+    routine_warnings: Container[str] = ()
+    """The codes of warnings that nearly every result has. A terminal only counts them."""
+    mild_warnings: Container[str] = ()
+    """The codes of warnings that follow from emucoll's defaults. A terminal shows them as notes."""
+
+    def with_charts(self, name: str, *blocks: Block) -> Self:
+        """Return this report with `blocks` at the beginning of the section `name`, if it has one.
+
+        Charts are added only for a page, since building them is slow and may need further files.
+        """
+        sections = [
+            replace(section, blocks=[*blocks, *section.blocks])
+            if isinstance(section, Section) and section.name == name
+            else section
+            for section in self.sections
+        ]
+        return replace(self, sections=sections)
+
+    def with_sections(self, *sections: Section | Missing | None, before: str | None = None) -> Self:
+        """Return this report with more sections, at its end or before the section `before`."""
+        names = [
+            None if own is None else own.name if isinstance(own, Section) else own.what
+            for own in self.sections
+        ]
+        index = len(names) if before is None else names.index(before)
+        return replace(self, sections=[*self.sections[:index], *sections, *self.sections[index:]])
 
 
 class Page(Struct, frozen=True):
-    """An HTML report: its sections in order, with a note in place of each that has no data."""
+    """A report as an HTML page has it: its sections in order, with a note for each missing one."""
 
     title: str
     contents: Sequence[Section | Missing]

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from io import TextIOBase
 from typing import TextIO, cast
 
-from emucoll.harness.formatting import printable, printable_lines
+from emucoll.harness.formatting import pluralize, printable, printable_lines
 from emucoll.harness.reflow import Reflowable, fit_for
 from emucoll.harness.report.live.board import Bar, current_board
 
@@ -28,7 +28,17 @@ MIN_COLUMNS_FOR_DETAIL = 60
 bar and the time left.
 """
 ESTIMATING = "estimating time left"
-"""The text that stands in place of the time left while too little is done for an estimate."""
+"""What a bar shows in place of the time left while too little is done for an estimate."""
+_STAGE_LABELS = {
+    "launching": "launching processes",
+    "forming": "forming the ring",
+    "records": "preparing the records",
+    "gathering": "gathering blocks",
+    "program": "running the program",
+}
+"""The stages of a run in a log and on the live page. A bar has room only for their names."""
+_STATE_PHASES = ("starting", "done", "never-started", "external", "crashed")
+"""The phases that describe a rank, and so read as `8 done` rather than `8 in done`."""
 
 
 class Progress:
@@ -77,7 +87,8 @@ class Progress:
         is one, but the terminal is not redrawn if it was drawn a moment ago.
         """
         if (board := current_board()) is not None:
-            board.post_phases(Bar(stage, fraction, time_left_s), phase_counts)
+            bar = Bar(_STAGE_LABELS.get(stage, stage), fraction, time_left_s)
+            board.post_phases(bar, phase_counts)
         if self._is_due():
             time_left = ESTIMATING if time_left_s is None else _time_left_text(time_left_s)
             self._show(stage, fraction, time_left, _ranks_text(phase_counts, nranks))
@@ -109,9 +120,10 @@ class Progress:
         if self._bar is not None:
             self._bar.draw(stage, fraction, time_left, detail)
         else:
-            elapsed = now - self._started
-            text = _join_texts(time_left, detail)
-            self._out.write_line(f"[{elapsed:7.1f} s] {stage} {fraction:4.0%}  {text}")
+            text = _join_texts(f"{fraction:.0%} done", "" if time_left == ESTIMATING else time_left)
+            text += f" ({detail})" if detail else ""
+            label = _STAGE_LABELS.get(stage, stage)
+            self._out.write_line(f"[{now - self._started:7.1f} s] {label}: {text}")
 
     def note(self, text: str) -> None:
         """Write a line that stays on the screen, such as a warning, above the bar if there is
@@ -311,21 +323,22 @@ def is_ready_to_write(stream: TextIO, patience_s: float = 0.0) -> bool:
 
 
 def _ranks_text(phase_counts: Mapping[str, int], nranks: int) -> str:
-    """Return the number of ranks in each phase as text:
-    `98304 ranks: bootstrap 30000, allgathers 68304`.
-    """
-    phases = ", ".join(f"{phase} {count}" for phase, count in phase_counts.items() if count)
-    return f"{nranks} ranks: {phases}" if phases else f"{nranks} ranks"
+    """Return the number of ranks in each phase, such as `64 ranks: 60 in bootstrap, 4 done`."""
+    phases = ", ".join(
+        f"{count:,} {phase}" if phase in _STATE_PHASES else f"{count:,} in {phase}"
+        for phase, count in phase_counts.items()
+        if count
+    )
+    return f"{pluralize(nranks, 'rank')}: {phases}" if phases else pluralize(nranks, "rank")
 
 
-def _join_texts(time_left: str, detail: str) -> str:
-    """Join both texts, the time left first, so that it survives when the line is cut at its end."""
-    return ", ".join(text for text in (time_left, detail) if text)
+def _join_texts(*texts: str) -> str:
+    return ", ".join(filter(None, texts))
 
 
 def _time_left_text(seconds: float) -> str:
     """Return the time left as text: `about 1 min 20 s left`."""
     if not 0 <= seconds < 1e6:  # negative, NaN, or more than eleven days
-        return "an unknown time left"
+        return "time left unknown"
     minutes, rest = divmod(round(seconds), 60)
     return f"about {minutes} min {rest} s left" if minutes else f"about {rest} s left"

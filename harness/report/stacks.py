@@ -1,6 +1,8 @@
 """Formats where ranks wait: a few lines for each place in the code."""
 
-from emucoll.harness.formatting import pluralize
+from collections.abc import Sequence
+
+from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.results.stacks import Place, Stacks
 
@@ -17,27 +19,24 @@ def stack_lines(stacks: Stacks) -> list[str]:
     if (more := len(stacks.places) - MAX_PLACES_SHOWN) > 0:
         lines.append(f"and {more} more places (--json lists them all)")
     if stacks.cycle:
-        lines.append(describe_cycle(stacks))
+        lines.append(describe_cycle(stacks.cycle, stacks.cycle_is_guessed))
         lines += [_variables_line(rank, values) for rank, values in stacks.variables.items()]
     if stacks.silent:
-        lines.append(f"no answer from {', '.join(stacks.silent)}")
-    return lines or ["no rank is under way at this moment"]
+        lines.append(f"{join_words(stacks.silent)} did not answer")
+    return lines or ["no rank is running at this moment"]
 
 
-def describe_cycle(stacks: Stacks) -> str:
-    """Describe a deadlock in which each rank waits for the next, as in `3 ranks wait in a circle:
-    0 → 1 → 2 → 0`.
-    """
-    cycle = stacks.cycle
+def describe_cycle(cycle: Sequence[int], is_guessed: bool = False) -> str:
+    """Describe a deadlock, as in `3 ranks wait for each other in a cycle: 0 → 1 → 2 → 0`."""
     if len(cycle) == 1:
         return f"rank {cycle[0]} waits for itself"
     shown = [str(rank) for rank in cycle[:MAX_CYCLE_SHOWN]]
     if len(cycle) > MAX_CYCLE_SHOWN:
         shown.append("…")
-    text = f"{len(cycle)} ranks wait in a circle: {' → '.join(shown)} → {cycle[0]}"
+    text = f"{len(cycle):,} ranks wait for each other in a cycle: {' → '.join(shown)} → {cycle[0]}"
     # Which rank is to set a key of the store can only be guessed from the key's name.
-    if stacks.cycle_is_guessed:
-        text += " (if the last number in a store's key is the rank that sets it)"
+    if is_guessed:
+        text += " (assuming that the last number in a store key is the rank that sets the key)"
     return text
 
 
@@ -49,7 +48,7 @@ def _place_lines(place: Place) -> list[str]:
     if len(place.ranks) > 1:  # `ranks 2 to 9` becomes `8 ranks (2 to 9)`
         ranks = f"{pluralize(len(place.ranks), 'rank')} ({ranks.removeprefix('ranks ')})"
     if place.phase == "bootstrap.barrier":  # emucoll's own barrier after the ring has formed
-        return [f"{ranks}: formed, waiting for the others"]
+        return [f"{ranks}: joined the ring, and waiting for the other ranks"]
     if place.file is None:  # ranks that have not started have a phase, but no line of code
         return [f"{ranks}: {place.phase}"]
     state = "blocking the worker" if place.blocks_worker else "waiting"

@@ -1,4 +1,4 @@
-"""Writes reports as text in the style of nccl-tests: lines for people begin with `#`, and every
+"""Lays out blocks as text in the style of nccl-tests: lines for people begin with `#`, and every
 other line is a row of data. Control characters are escaped, so that none reaches the terminal.
 
 A pipe gets a layout that never changes, and a terminal gets one that fits its width. Below, `width`
@@ -10,14 +10,24 @@ from collections.abc import Container, Sequence
 
 from emucoll.harness.formatting import one_line, printable
 from emucoll.harness.reflow import Reflowable, fit_command, fit_line, fit_words
-from emucoll.harness.report.model import Indented, Line, Notes, Part, Reworded, Table
+from emucoll.harness.report.model import (
+    Block,
+    Chart,
+    Folded,
+    Indented,
+    Legend,
+    Line,
+    Notes,
+    Table,
+    Text,
+)
 from emucoll.harness.report.narrow_tables import GAP, divide_columns, wrap_cells
 
 WIDTH = 100
 """The number of columns to which paragraphs are wrapped in a pipe."""
 
 
-def render_text(*parts: Part) -> Reflowable:
+def render_text(*parts: Block) -> Reflowable:
     """Return the parts as text for stdout, separated by `#` lines. Empty parts are left out."""
 
     def lay_out(width: int | None) -> str:
@@ -27,7 +37,7 @@ def render_text(*parts: Part) -> Reflowable:
     return Reflowable(lay_out)
 
 
-def render_note(part: Part) -> Reflowable:
+def render_note(part: Block) -> Reflowable:
     """Return a part without a final line break, for `Progress.note`."""
     return Reflowable(lambda width: "\n".join(text_lines(part, width)))
 
@@ -42,10 +52,10 @@ def render_listing(rows: Sequence[Sequence[str]]) -> Reflowable:
     return Reflowable(lay_out)
 
 
-def text_lines(part: Part, width: int | None = None) -> list[str]:
+def text_lines(part: Block, width: int | None = None) -> list[str]:
     """Return the lines of text output that show `part`. A string is a paragraph."""
     match part:
-        case None:
+        case None | Chart() | Legend() | Folded():
             return []
         case str():
             return _paragraph_lines(part, width)
@@ -56,11 +66,15 @@ def text_lines(part: Part, width: int | None = None) -> list[str]:
             return fit_command(command, width, text) if command else fit_line(text, width)
         case Indented():
             return _indented_lines(part, width)
-        case Reworded():
-            return text_lines(part.in_pipe if width is None else part.on_terminal, width)
+        case Text() if part.look in ("code", "lines"):
+            return text_lines([Line(line) for line in part.text.splitlines()], width)
+        case Text():
+            return _paragraph_lines(part.text, width)
         case Notes():
             notes = [f"{part.prefix}{name}: {text}" for name, text in part.entries]
             return text_lines(notes, width)
+        case Table() if not part.rows and not part.is_data:
+            return []
         case Table():
             return _paragraph_lines(part.caption, width) + table_lines(part, width)
         case _:  # a sequence of parts

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from emucoll.harness.formatting import printable
+from emucoll.harness.formatting import join_words, printable
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.plans.revisions import CORRECTIONS, FIRST_REVISION
 
@@ -29,10 +29,11 @@ def changed_plan_warnings(results: Iterable[RunResult]) -> list[RunWarning]:
             contents.setdefault(spec.label, set()).add(spec.plan_file.fingerprint)
     warnings = []
     if len(revisions) > 1:
-        text = f"some runs had their plan as it was before a correction: {CORRECTIONS}"
+        text = f"Some runs used their plan as it was before a correction: {CORRECTIONS}."
         warnings.append(RunWarning(code="corrected-plan", text=text))
     for name, fingerprints in contents.items():
         if len(fingerprints) > 1:
-            text = f"{name} was changed between the runs: content {', '.join(sorted(fingerprints))}"
+            versions = join_words(sorted(fingerprints))
+            text = f"{name} was changed between the runs. Its versions are {versions}."
             warnings.append(RunWarning(code="changed-plan", text=printable(text)))
     return warnings

@@ -85,7 +85,7 @@ def decode(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
     data = to_utf8(data)
     schema = read_schema_name(data)
     if schema != expected.schema:
-        raise UsageError(f"this is a result of {schema}, not of {expected.schema}")
+        raise UsageError(f"this result has the schema {schema}, not {expected.schema}")
     try:
         return msgspec.json.decode(data, type=expected)
     except msgspec.DecodeError as error:

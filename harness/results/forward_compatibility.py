@@ -105,10 +105,10 @@ def _warning_text(unknown: _Unknown, writer: str) -> str:
         more = f" and {len(json_paths) - 1} more places" if len(json_paths) > 1 else ""
         texts.append(f"{value!r} in {json_paths[0]}{more}")
     if len(unknown) > _MAX_VALUES_NAMED:
-        texts.append(f"{len(unknown) - _MAX_VALUES_NAMED} more words")
+        texts.append(f"{len(unknown) - _MAX_VALUES_NAMED} more values")
     return (
-        f"this release does not know {', '.join(texts)}: shown as it stands, or left out; "
-        f"{writer}, which wrote it, shows all"
+        f"This release does not know {', '.join(texts)}. Unknown values are shown as they are, or "
+        f"left out. To see everything, use {writer}, which wrote this result."
     )
 
 

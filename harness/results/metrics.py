@@ -25,10 +25,6 @@ _RUN_METRICS = (
 """Metrics of the whole run, for all its roles together."""
 _ROLE_METRICS = tuple(f"{role}.{name}" for role in _ROLES for name in (*COUNTS, "cpu_s"))
 """Metrics of one role, such as `store.requests`."""
-NOT_OF_PROGRAMS = ("formation_s", "transfers", "rounds", "wrong")
-"""The metrics of ring formation and AllGathers, which a program does not have."""
-LIBRARY = "library."
-"""What the metrics of a real library begin with."""
 TIMERS = "library.timers."
 """What precedes NCCL's own name for a timer. Which timers there are depends on its release."""
 _TIMERS = (

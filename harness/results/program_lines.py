@@ -101,9 +101,9 @@ class LineChange(msgspec.Struct, frozen=True, kw_only=True):
             for value in (self.base, self.candidate)
         )
         return printable(
-            f"{self.quantity} of {self.operation} in {self.function} went from {base}{base_at} to "
-            f"{candidate}{candidate_at}, most at {self.location}"
-            + (f": {self.code}" if self.code else "")
+            f"For {self.operation} in {self.function}, {self.quantity} went from {base}{base_at} "
+            f"to {candidate}{candidate_at}. The largest change is at {self.location}"
+            + (f": {self.code}" if self.code else ".")
         )
 
 

@@ -45,20 +45,21 @@ def load_recorded(directory: str) -> RecordedRun:
         largest_run = Path(directory) / RUN_FOLDER
         if is_file(largest_run / RESULT_FILE):
             raise UsageError(
-                f"--from {directory}: that is a profile's directory; its largest run: {largest_run}"
+                f"--from {directory}: this directory holds a profile. Its largest run is in "
+                f"{largest_run}"
             ) from error
         raise UsageError(f"--from {directory}: {error}; {_EXPECTED_DIRECTORY}") from error
     recording = load_recording(directory)
     if recording is None:
         raise UsageError(
-            f"--from {directory}: the run has no recording: {explain_no_recording(result)}"
+            f"--from {directory}: the run has no recording, because {explain_no_recording(result)}."
         )
     spec, totals = result.spec, times.get("total", np.empty(0))  # each rank's total seconds
     # External ranks were run by other programs, and have recorded nothing.
     ranks = [] if spec is None else sorted(set(range(spec.nranks)) - set(spec.external_ranks))
     if spec is None or len(totals) != spec.nranks or not ranks:
         raise UsageError(
-            f"--from {directory}: its files do not belong together; run again with --out"
+            f"--from {directory}: its files do not belong together. Run again with --out."
         )
     return RecordedRun(result, spec, recording, ranks, totals[ranks])
 
@@ -72,15 +73,15 @@ def check_ranks_recorded(run: RecordedRun, requested: Sequence[int]) -> None:
             )
         if rank in run.spec.external_ranks:
             raise UsageError(
-                f"--ranks: rank {rank} was another program, which tells nobody what it did; leave "
-                "it out"
+                f"--ranks: rank {rank} was an external program, so nothing was recorded for it. "
+                "Leave it out."
             )
 
 
 def explain_no_recording(result: RunResult) -> str:
     """Return the reason why a run has no recording, and how to get one."""
     if result.spec is not None and not result.spec.record:
-        return "it was made with --no-record; run again without"
+        return "it was made with --no-record. Run again without that option"
     if result.error is not None:
-        return "it failed before its end, and such a run keeps no recording"
-    return "it is missing, or of a version that kept none; run again with --out"
+        return "it failed, and failed runs are not recorded"
+    return "the file is missing, or an older emucoll did not write it. Run again with --out"

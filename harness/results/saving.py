@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.schema import Document, RunError, RunWarning
 from emucoll.harness.results.storage import check_writable
 
@@ -31,8 +32,8 @@ def lock_directory(directory: str | os.PathLike[str] | None) -> Iterator[None]:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise UsageError(
-                    f"another command is writing its results to {os.fspath(directory)!r}: choose "
-                    "another --out, or wait until it has ended"
+                    f"another command is writing its results to {os.fspath(directory)!r}. Choose "
+                    "another --out, or wait until it has ended."
                 ) from None
             except OSError:  # some network file systems cannot lock folders
                 pass
@@ -51,13 +52,14 @@ def try_save(result: Document, save: Callable[[], object]) -> bool:
     try:
         save()
     except UsageError as error:
-        result.warnings = [*result.warnings, RunWarning(code=NOT_SAVED, text=str(error))]
+        warning = RunWarning(code=NOT_SAVED, text=as_sentence(str(error)))
+        result.warnings = [*result.warnings, warning]
         if result.ok:
             result.ok = False
             result.error = RunError(
                 code=ErrorCode.NOT_SAVED,
                 what=str(error),
-                next="the numbers are in this document alone",
+                next="Keep this output, because the numbers were not saved anywhere else.",
             )
         return False
     return True

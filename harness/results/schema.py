@@ -10,8 +10,6 @@ from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
-from emucoll.errors import AlgorithmError, EmucollError, ErrorCode
-from emucoll.harness.exit_codes import INTERRUPTED, USAGE, exit_code_for_error
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.stacks import Stacks
@@ -523,7 +521,7 @@ class RunFailed(Exception):
 
     def __init__(self, result: RunResult) -> None:
         """`result` is the failed run, whose `error` has the reason."""
-        super().__init__("a run did not end well")
+        super().__init__("a run failed")
         self.result = result
 
 
@@ -671,62 +669,3 @@ def bandwidth(
         return None, None
     received_bytes = transfers / nranks * record_bytes  # by one rank; a block is one rank's record
     return (received_bytes + record_bytes) / seconds / 1e9, received_bytes / seconds / 1e9
-
-
-def error_from_exception(error: EmucollError) -> RunError:
-    """Convert an exception to a RunError: the first line of its message is what happened, and the
-    following lines are the evidence. A list of items that begin with "- " continues the first line.
-    """
-    if isinstance(error, AlgorithmError):
-        return RunError(
-            code=error.error_code,
-            what=error.what,
-            evidence=error.evidence,
-            cause="the algorithm is wrong: a dry run without a network has shown it",
-            next=f"look at {error.line}",
-            rank=error.rank,
-            peer=error.peer,
-        )
-    first_line, _, evidence = str(error).partition("\n")
-    if first_line.endswith(":") and evidence.startswith("- "):
-        return RunError(code=error.error_code, what=str(error))
-    return RunError(code=error.error_code, what=first_line, evidence=evidence or None)
-
-
-def failure_result(
-    what: str,
-    *,
-    code: ErrorCode = ErrorCode.INVALID_INPUT,
-    exit_code: int = USAGE,
-    evidence: str | None = None,
-    cause: str | None = None,
-    next: str | None = None,
-    spec: Spec | None = None,
-    environment: Environment | None = None,
-    warnings: list[RunWarning] | None = None,
-) -> RunResult:
-    """Return the result of a run that failed before anything ran, as `--json` prints it for a usage
-    error. `what` says what happened, and `next` what the user can do about it. `spec` is None if
-    the error came before the options were parsed.
-    """
-    return RunResult(
-        spec=spec,
-        environment=environment,
-        seed=None if spec is None else spec.seed,
-        ok=False,
-        warnings=warnings or [],
-        error=RunError(code=code, what=what, evidence=evidence, cause=cause, next=next),
-        exit_code=exit_code,
-        nranks=None if spec is None else spec.nranks,
-    )
-
-
-def interrupted_result(what: str, next: str | None = None) -> RunResult:
-    """Return the result of a command that a signal has ended."""
-    return failure_result(what, code=ErrorCode.INTERRUPTED, exit_code=INTERRUPTED, next=next)
-
-
-def failure_from_exception(error: EmucollError, spec: Spec | None = None) -> RunResult:
-    """Return the result of a run that `error` has ended before anything ran."""
-    failed = failure_result(str(error), exit_code=exit_code_for_error(error), spec=spec)
-    return msgspec.structs.replace(failed, error=error_from_exception(error))

@@ -316,7 +316,9 @@ def _check_regular_file(path: Path) -> None:
     temporary one, which would replace a device or a pipe.
     """
     if path.exists() and not path.is_file():
-        raise OSError(errno.EINVAL, "it is a folder" if path.is_dir() else "it is no file")
+        raise OSError(
+            errno.EINVAL, "it is a folder" if path.is_dir() else "it is not a regular file"
+        )
 
 
 def _temporary_path(path: Path) -> Path:

@@ -1,80 +1,86 @@
-"""Formats the result of `emucoll doctor` as text: a line for each limit, then the limits that do
-not suffice and their remedies, then the estimate.
-"""
+"""The report of `emucoll doctor`: whether a run fits, what limits it, and what it would cost."""
 
-from emucoll.harness.formatting import format_bytes
-from emucoll.harness.report.common import warning_notes
-from emucoll.harness.report.model import Line, Part, Reworded, Table
-from emucoll.harness.report.terminal import render_text
-from emucoll.harness.results.schema import DoctorResult
-from emucoll.harness.runtime.preflight.choose_layout import Layout, explain_blocking_limits
+from collections.abc import Sequence
+
+from emucoll.harness.formatting import format_bytes, pluralize
+from emucoll.harness.report.model import Block, Line, Report, Section, Statement, Table, labelled
+from emucoll.harness.results.schema import DoctorResult, Estimate
+from emucoll.harness.runtime.preflight.choose_layout import (
+    Layout,
+    describe_fit,
+    describe_largest_fit,
+)
+from emucoll.harness.spec.workloads import workload_of
 
 _UNLIMITED = 2**62
 """The kernel reports a limit that is not set as a number near 2^63."""
+_STATUS_IF_EXCEEDED = {"refuse": "REFUSED", "warn": "warning", "info": "note"}
 
 
-def render_doctor(result: DoctorResult, layout: Layout) -> str:
-    """Return the text of `emucoll doctor`: how the ranks would be laid out on worker processes, a
-    table of this machine's limits beside what the run needs, and whether the run fits.
-    """
-    window = "all ranks start together"
-    if layout.window is not None:  # the start window limits how many ranks bootstrap at once
-        window = f"{layout.window} in formation at once per worker"
-    rows, readable_rows, remedies = [], [], []
-    for limit in layout.limits:
-        verdict = "ok" if limit.ok else "REFUSED"
-        # The conclusion explains the limits that block the run. The others get their remedy here.
-        if not limit.ok and not limit.blocks_run:
-            verdict = "warning" if limit.severity == "warn" else "note"
-            remedy = Line(f"  remedy: {limit.remedy}")
-            remedies.append([Line(f"{limit.name}: {limit.because}"), remedy])
-        have = "unknown" if limit.have is None else f"{limit.have:,.0f}"
-        unit = f" {limit.unit}" if limit.unit else ""
-        rows.append((limit.name, f"{have}{unit}", f"{limit.need:,.0f}{unit}", verdict))
-        amounts = (_format_amount(amount, limit.unit) for amount in (limit.have, limit.need))
-        readable_rows.append((limit.name, *amounts, "" if limit.have is None else verdict))
-    head = ("limit", "have", "need", "")
-    return render_text(
-        f"{layout.nranks} ranks on {layout.workers} workers; {window}",
-        Reworded(Table(head, rows), Table(head, readable_rows)),
-        *remedies,
-        _conclusion(result, layout),
+def build_report(
+    result: DoctorResult, verdict: Sequence[Statement], section: Section | None = None
+) -> Report:
+    """Return the report. Its verdict and its section depend on where the ranks would run."""
+    assert result.spec is not None
+    return Report(
+        result=result,
+        title=f"Preflight check for {pluralize(result.spec.nranks, 'rank')}",
+        setup=f"The ranks would run {workload_of(result.spec).describe()}.",
+        verdict=verdict,
+        sections=[section],
+        explains_error=True,
     )
 
 
-def _format_amount(amount: float | None, unit: str | None) -> str:
+def machine_verdict(layout: Layout, estimate: Estimate) -> list[Statement]:
+    """Say why the run does not fit this machine, or else what it would cost."""
+    largest = describe_largest_fit(layout)
+    if not layout.fits:
+        return [
+            Statement("FAILED", describe_fit(layout), is_failure=True),
+            *labelled("cause", (limit.summary for limit in layout.blocking_limits)),
+            # Two limits may have the same remedy.
+            *labelled("next", dict.fromkeys(str(limit.remedy) for limit in layout.blocking_limits)),
+            Statement("", largest),
+        ]
+    cost = f"The run should need {format_bytes(estimate.memory_bytes)} of memory (projected)."
+    if estimate.transfers is not None:
+        blocks, size = pluralize(estimate.transfers, "block"), format_bytes(estimate.bytes)
+        cost += f" It would deliver {blocks}, with {size} in total."
+    return [
+        Statement("OK", f"{describe_fit(layout)} {largest}".rstrip()),
+        *labelled("cost", [cost, estimate.because or ""]),
+        *labelled("WARNING", (f"{limit.summary} [{limit.name}]" for limit in layout.warnings)),
+    ]
+
+
+def limits_section(layout: Layout) -> Section:
+    """Return this machine's limits beside what the run needs, and details on the exceeded ones."""
+    workers = f"The ranks would run in {pluralize(layout.workers, 'worker process')}"
+    if layout.window is None:
+        workers += ", and all start together."
+    else:
+        workers += f". In each, at most {layout.window:,} ranks would join the ring at a time."
+    rows = [
+        (
+            limit.name,
+            _format_amount(limit.have, limit.unit),
+            _format_amount(limit.need, limit.unit),
+            "ok" if limit.ok else _STATUS_IF_EXCEEDED[limit.severity],
+        )
+        for limit in layout.limits
+    ]
+    # A remedy has a line of its own, so that its command can be copied.
+    exceeded: list[Block] = [
+        [f"{limit.name}: {limit.because}", Line(f"  {limit.remedy}")]
+        for limit in layout.limits
+        if not limit.ok
+    ]
+    table = Table(("limit", "available", "needed", "status"), rows)
+    return Section("limits", "Limits of this machine", [[workers, table], *exceeded])
+
+
+def _format_amount(amount: float | None, unit: str) -> str:
     if amount is None:
         return "unknown"
-    if amount >= _UNLIMITED:
-        return "unlimited"
-    return format_bytes(int(amount)) if unit == "bytes" else f"{amount:,.0f} {unit or ''}".rstrip()
-
-
-def _conclusion(result: DoctorResult, layout: Layout) -> Part:
-    """Return why the run does not fit this machine, or else an estimate of its cost."""
-    if not layout.fits:
-        return [Line(line) for line in explain_blocking_limits(layout).splitlines()]
-    estimate = result.estimate
-    assert estimate is not None
-    verdict = Reworded("It fits.", "The run fits this machine.")
-    if not layout.base.demand.has_groups:  # process groups are given for one number of ranks
-        largest = layout.largest_that_fits
-        verdict = Reworded(
-            f"It fits; with the same flags -np {largest} is the most that would.",
-            f"The run fits this machine. With the same options, up to {largest:,} ranks would fit.",
-        )
-    memory = f"{(estimate.memory_bytes or 0) / 2**30:.1f} GiB"
-    if result.spec is not None and result.spec.program is not None:
-        return [
-            f"projected, not measured: {memory} of {estimate.because}. Only a run can tell its "
-            "time and traffic, and whether it holds more connections than are assumed here.",
-            verdict,
-            warning_notes(result),
-        ]
-    traffic = f"{estimate.transfers:,} blocks delivered, {estimate.bytes:,} bytes moved"
-    return [
-        Line(f"projected, not measured: {estimate.because}"),
-        Line(f"{traffic}, {memory} of memory"),
-        verdict,
-        warning_notes(result),
-    ]
+    return "unlimited" if amount >= _UNLIMITED else f"{amount:,.0f} {unit}".rstrip()

@@ -62,9 +62,9 @@ class Outcome:
     progress: dict[str, Progress] = field(default_factory=dict)
     pids: dict[str, int] = field(default_factory=dict)
     loop: str | None = None
-    strangers: int = 0
+    ignored_messages: int = 0
     """The number of messages to the controller from unexpected clients."""
-    turned_away: int = 0
+    rejected_connections: int = 0
     """The number of connections to the controller without the run's keys."""
     earlier: list[BringUp] = field(default_factory=list)
     """The bring-ups before the last one, in their order."""

@@ -26,8 +26,8 @@ def check_repeats(spec: Spec, repeat: int, warmup: int) -> None:
         return
     if spec.external_ranks or is_endpoint(spec.root):
         raise UsageError(
-            "--repeat and --warmup: external ranks, and a root that runs already, take part only "
-            "once; leave one or the other out"
+            "--repeat and --warmup cannot be used with external ranks or with a root that is "
+            "already running, because emucoll cannot start those again."
         )
     reject_attach(spec.launch, "--repeat and --warmup")
 
@@ -41,7 +41,7 @@ def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> 
     repeats = []
     progress.expects_more_runs = True
     for number in range(1 - warmup, repeat + 1):  # the warm-up runs have the numbers up to 0
-        progress.note(f"run {number} of {repeat}" if number > 0 else "warming up")
+        progress.note(f"Starting run {number} of {repeat}." if number > 0 else "Warming up.")
         result = run(spec, progress)
         if not result.ok:
             return result

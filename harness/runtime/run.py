@@ -4,8 +4,9 @@ ranks or a real library, or virtual time.
 
 from emucoll.errors import AlgorithmError
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.saving import lock_directory, try_save
-from emucoll.harness.results.schema import RunResult, failure_from_exception
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.spec.run import Spec
 
@@ -31,14 +32,8 @@ def _keep_failure(failed: RunResult, out: str | None) -> RunResult:
 
 def _run_in_its_world(spec: Spec, progress: Progress) -> RunResult:
     # Only the engine that is needed is imported: that of virtual time takes half a second.
-    if spec.library is not None and spec.launch is not None:
-        from emucoll.harness.runtime.launch.library_run import run as run_library_on_hosts
-
-        return run_library_on_hosts(spec, progress)
     if spec.library is not None:
-        from emucoll.harness.runtime.library.run import run as run_library
-
-        return run_library(spec, progress)
+        return _run_library(spec, progress)
     if spec.world == "virtual":
         from emucoll.harness.runtime.simulation.run import run as run_simulated
 
@@ -50,3 +45,13 @@ def _run_in_its_world(spec: Spec, progress: Progress) -> RunResult:
     from emucoll.harness.runtime.tcp.loopback import run as run_loopback
 
     return run_loopback(spec, progress)
+
+
+def _run_library(spec: Spec, progress: Progress) -> RunResult:
+    if spec.launch is not None:
+        from emucoll.harness.runtime.launch.library_run import run as run_on_hosts
+
+        return run_on_hosts(spec, progress)
+    from emucoll.harness.runtime.library.run import run as run_here
+
+    return run_here(spec, progress)

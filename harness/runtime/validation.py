@@ -61,7 +61,7 @@ def _check_addresses_arrive(resolved: Resolved) -> None:
         if gather.is_coroutine and spec.steps < source.rounds(spec.nranks, None) and source.limited:
             raise UsageError(
                 f"--steps {spec.steps}: {gather.schedule.name} needs all addresses that "
-                f"{source.phase} gathers: leave --steps out, or give that step limited=False"
+                f"{source.phase} gathers. Leave --steps out, or give that step limited=False."
             )
 
 
@@ -76,7 +76,7 @@ def _check_user_algorithms(resolved: Resolved) -> None:
             continue
         try:
             mistake = next(mistakes(schedule, job_size.nranks, gather.record_bytes), None)
-        except Exception as error:  # the user's code may raise anything; `told` says where and what
+        except Exception as error:  # the user's code may raise anything
             raise UsageError(
                 f"AllGather {schedule.name}: {describe_failure('its formulas', error)}"
             ) from error
@@ -105,18 +105,18 @@ def _check_server_options(resolved: Resolved) -> None:
     formation = f"formation {resolved.formation_name}"
     if spec.root != "builtin" and "root" not in servers:
         raise UsageError(
-            f"--root {spec.root}: {formation} has no root, but a {formation_server}",
+            f"--root {spec.root}: {formation} uses a {formation_server}, and has no root",
             error_code=ErrorCode.UNSUPPORTED_OPTION,
         )
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if (server == "torch" or server.startswith("libnccl")) and spec.ip == "6":
             role = flag.removeprefix("--")
             raise UsageError(
-                f"{flag} {server}: the real {role} listens on an IPv4 address; leave --ip 6 out"
+                f"{flag} {server}: the real {role} listens on an IPv4 address. Leave --ip 6 out."
             )
     if spec.store != "builtin" and "store" not in servers:
         raise UsageError(
-            f"--store {spec.store}: {formation} has no store, but a root",
+            f"--store {spec.store}: {formation} uses a root, and has no store",
             error_code=ErrorCode.UNSUPPORTED_OPTION,
         )
     if spec.store == "torch":
@@ -143,12 +143,14 @@ def _check_external_servers(resolved: Resolved) -> None:
         nroots = resolved.nroots + len(resolved.groups.roots)
         if nroots > 1 or spec.restarts:
             raise UsageError(
-                f"--root {spec.root}: it is one root for one formation, and this run needs "
-                f"{nroots * (spec.restarts + 1)}"
+                f"--root {spec.root}: a root that is already running forms only one ring, but this "
+                f"run needs {nroots * (spec.restarts + 1)} roots"
             )
     for fault in spec.faults(ServerKill):
         if fault.server in external_servers(spec):
-            raise UsageError(f"--inject {fault}: the {fault.server} was not started here")
+            raise UsageError(
+                f"--inject {fault}: emucoll cannot kill a {fault.server} that it did not start"
+            )
     check_servers_listen(spec)
 
 
@@ -164,9 +166,9 @@ def _check_external_ranks(resolved: Resolved) -> None:
         schedule = gather.schedule
         if schedule.flow != "lockstep" or gather.has_peers(spec.nranks):
             raise UsageError(
-                "--external-ranks: an external rank's record is not known before it arrives, and "
-                f"{schedule.name} does not bring records one by one: use --allgather ring or "
-                "another in lockstep"
+                "--external-ranks needs an AllGather that delivers records one by one, because an "
+                f"external rank's record is not known before it arrives. {schedule.name} does not "
+                "do that. Use --allgather ring, or another AllGather that runs in lockstep."
             )
 
 
@@ -178,9 +180,9 @@ def _check_store_barriers(spec: Spec) -> None:
     groups = sum(group_kind.count for group_kind in spec.groups)
     if (requests := BARRIER_REQUESTS * spec.nranks * groups) > MAX_STORE_REQUESTS:
         raise UsageError(
-            f"--group-barrier: {spec.nranks:,} ranks in the barriers of {groups:,} groups make "
-            f"{requests:,} store requests, and a run takes {MAX_STORE_REQUESTS:,}: emucoll "
-            "project takes the same options, or give --group-callers members"
+            f"--group-barrier: the barriers of {groups:,} groups with {spec.nranks:,} ranks would "
+            f"make {requests:,} store requests, but a run is limited to {MAX_STORE_REQUESTS:,}. "
+            "Use `emucoll project` with the same options, or add --group-callers members."
         )
 
 
@@ -190,9 +192,9 @@ def _check_gloo_requests(resolved: Resolved) -> None:
     requests = resolved.spec.nranks * sum(1 + REQUESTS_PER_MEMBER * kind.size for kind in kinds)
     if requests > MAX_STORE_REQUESTS:
         raise UsageError(
-            f"--groups: gloo groups of up to {max(kind.size for kind in kinds):,} ranks make "
-            f"{requests:,} store requests, and a run takes {MAX_STORE_REQUESTS:,}: emucoll project "
-            "takes the same options, or add gloo=0 to the layout"
+            f"--groups: gloo groups of up to {max(kind.size for kind in kinds):,} ranks would make "
+            f"{requests:,} store requests, but a run is limited to {MAX_STORE_REQUESTS:,}. Use "
+            "`emucoll project` with the same options, or add gloo=0 to the layout."
         )
 
 
@@ -205,10 +207,10 @@ def check_group_options(resolved: Resolved) -> None:
         return
     non_rings = [gather for gather in plan.gathers if gather.has_peers(spec.nranks)]
     if non_rings or not plan.gathers:
-        name = non_rings[0].schedule.name if non_rings else "nothing"
+        name = non_rings[0].schedule.name if non_rings else "none"
         raise UsageError(
-            f"--groups: every group runs the AllGathers of all ranks, and {name} is "
-            f"no ring: {'choose another --allgather' if spec.plan is None else 'take another plan'}"
+            "--groups needs ring AllGathers, because every group runs the same AllGathers as the "
+            f"communicator of all ranks. This run has {name}. Choose another --allgather or --plan."
         )
     # A split has no bootstrap of its own. Its ranks connect to the point-to-point listeners whose
     # addresses one of the parent's AllGathers has gathered, so that one must run to its end.
@@ -217,16 +219,16 @@ def check_group_options(resolved: Resolved) -> None:
         address_source = plan.address_book(listener=plan.p2p)
         if address_source is None:
             raise UsageError(
-                f"--group-init {spec.group_init}: ranks find each other by the addresses that an "
-                f"AllGather has brought, and records of {spec.record_bytes} bytes hold none: use "
-                "--record-bytes 28, or a --plan"
+                f"--group-init {spec.group_init} needs an AllGather that distributes the ranks' "
+                f"addresses, but records of {spec.record_bytes} bytes hold no address. Use "
+                "--record-bytes 28, or a --plan."
             )
         gather_index, _ = address_source
         gather = plan.gathers[gather_index]
         if gather.rounds(spec.nranks, spec.steps) < gather.schedule.rounds(spec.nranks):
             raise UsageError(
-                f"--group-init {spec.group_init}: after {spec.steps} steps ranks do not know "
-                "each other's addresses: leave --steps out, or use --group-init new_group"
+                f"--group-init {spec.group_init}: after only {spec.steps} steps, the ranks do not "
+                "know each other's addresses. Leave --steps out, or use --group-init new_group."
             )
 
 
@@ -238,7 +240,9 @@ def check_root_count(resolved: Resolved) -> None:
     # Only a formation with several roots has `ranks_per_root`; for all others it is 0.
     if spec.roots is None or formation.ranks_per_root:
         return
-    its_server = "one root" if formation.server == "root" else f"no root, but a {formation.server}"
+    its_server = (
+        "only one root" if formation.server == "root" else f"a {formation.server} and no root"
+    )
     multiroot_names = [other.name for other in FORMATIONS.values() if other.ranks_per_root]
     alternative = (
         f"--formation {' or '.join(multiroot_names)}"
@@ -246,8 +250,8 @@ def check_root_count(resolved: Resolved) -> None:
         else f"a plan with {MULTIROOT}"
     )
     raise UsageError(
-        f"--roots {spec.roots}: formation {resolved.formation_name} has {its_server}; leave "
-        f"--roots out, or use {alternative}"
+        f"--roots {spec.roots}: formation {resolved.formation_name} has {its_server}. Leave "
+        f"--roots out, or use {alternative}."
     )
 
 
@@ -255,4 +259,4 @@ def check_killed_workers(spec: Spec, workers: int) -> None:
     """Raise UsageError if a fault is injected into a worker that the run will not have."""
     for fault in spec.faults(WorkerKill):
         if fault.worker >= workers:
-            raise UsageError(f"--inject {fault}: expected 0 to {workers - 1}")
+            raise UsageError(f"--inject {fault}: expected a worker from 0 to {workers - 1}")

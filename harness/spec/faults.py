@@ -408,7 +408,7 @@ class LinkDelay(LinkFault, frozen=True, kw_only=True):
             raise ValueError("expected a delay above 0, as in delay=1ms")
 
     def describe(self) -> str:
-        return f"{super().describe()} is {self.delay_s:g} s late"
+        return f"{super().describe()} adds a delay of {self.delay_s:g} s"
 
 
 class LinkLoss(LinkFault, frozen=True, kw_only=True):
@@ -426,7 +426,7 @@ class LinkLoss(LinkFault, frozen=True, kw_only=True):
 
     def check_values(self) -> None:
         if not 0 < self.loss < 1:
-            raise ValueError("expected a share between 0 and 1; cut@T is all")
+            raise ValueError("expected a share between 0 and 1. To lose all messages, use cut@T.")
 
     def describe(self) -> str:
         return f"{super().describe()} loses {self.loss:.0%} of all messages"
@@ -459,7 +459,7 @@ def _parse_host_range(text: str) -> HostRange:
         return STORE_HOST, STORE_HOST
     first, _, last = text.partition("-")
     if last and int(first) > int(last):
-        raise ValueError(f"{text} is no range of hosts")
+        raise ValueError(f"{text} is not a range of hosts")
     return int(first), int(last or first)
 
 
@@ -531,8 +531,8 @@ def parse_injection(typed: str) -> Injection:
     over_tcp = ", ".join(kind.form for kind in KINDS if "loopback" in kind.worlds)
     virtual_only = ", ".join(kind.form for kind in KINDS if "loopback" not in kind.worlds)
     raise UsageError(
-        f"--inject {quoted(typed)}: did you mean {_nearest_example(typed)!r}? "
-        f"expected {over_tcp}; in virtual time {virtual_only}"
+        f"--inject {quoted(typed)}: did you mean {_nearest_example(typed)!r}? The faults are "
+        f"{over_tcp}. Virtual time also has {virtual_only}."
     )
 
 

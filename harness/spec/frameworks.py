@@ -143,8 +143,8 @@ def _torchtitan_communicators(sizes: dict[str, int]) -> tuple[Mesh, ...]:
     if needed := tuple(kind for kind in kinds if kind.backend == "nccl" and kind.size > 1):
         return needed
     raise UsageError(
-        "--groups: with a single dimension torchtitan uses the communicator of all ranks, and "
-        "makes no group: leave --groups out"
+        "--groups: with a single dimension, torchtitan uses the communicator of all ranks and "
+        "creates no group. Leave --groups out."
     )
 
 

@@ -240,10 +240,10 @@ def _parse_grid(dimensions: list[tuple[str, int]], text: str) -> tuple[GroupKind
     """Return the groups along each dimension of a grid. Raises UsageError, which quotes `text`."""
     if (duplicate := first_repeated(name for name, _ in dimensions)) is not None:
         raise UsageError(
-            f"--groups {quoted(text)}: {duplicate} is named twice: name each dimension once"
+            f"--groups {quoted(text)}: {duplicate} is named twice. Name each dimension once."
         )
     if any(size < 1 for _, size in dimensions):
-        raise UsageError(f"--groups {quoted(text)}: sizes are 1 and more")
+        raise UsageError(f"--groups {quoted(text)}: every size must be at least 1")
     total = math.prod(size for _, size in dimensions)
     if total > _MAX_RANKS:
         raise UsageError(f"--groups {quoted(text)}: sizes multiply to more than {_MAX_RANKS}")
@@ -266,7 +266,7 @@ def _with_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     `json` would silently overwrite.
     """
     if (duplicate := first_repeated(name for name, _ in pairs)) is not None:
-        raise UsageError(f"the kind {quoted(duplicate)} is there twice: name each once")
+        raise UsageError(f"the kind {quoted(duplicate)} is named twice. Name each kind once.")
     return dict(pairs)
 
 
@@ -289,9 +289,14 @@ def _parse_listed(path: str) -> tuple[GroupKind, ...]:
         ) from None
     for name, groups in kinds.items():
         if not _NAME.fullmatch(name):
-            raise UsageError(f"{prefix}: {quoted(name)} is no name for a kind of group, as tp is")
+            raise UsageError(
+                f"{prefix}: {quoted(name)} is not a valid name for a kind of group. Use a name "
+                "such as tp."
+            )
         if not groups or not all(groups):
-            raise UsageError(f"{prefix}: {quoted(name)} has no group, or one without ranks")
+            raise UsageError(
+                f"{prefix}: {quoted(name)} has no groups, or has a group without ranks"
+            )
     if not kinds:
         raise UsageError(f"{prefix}: no groups")
     return tuple(
@@ -309,8 +314,9 @@ def check_groups(kinds: tuple[GroupKind, ...], nranks: int) -> None:
         if product != nranks:
             sizes = " × ".join(f"{kind.name} {kind.size}" for kind in grid)
             raise UsageError(
-                f"--groups: {sizes} = {product}, but there are {nranks} ranks: expected sizes "
-                "whose product is the number of ranks; one may be *, and takes the rest"
+                f"--groups: {sizes} = {product}, but there are {nranks} ranks. The product of the "
+                "sizes must be the number of ranks. You can write * for one size, which then takes "
+                "the rest."
             )
     for kind in kinds:
         if isinstance(kind, Listed):
@@ -324,8 +330,8 @@ def _check_listed(kind: Listed, nranks: int) -> None:
         for rank in members:
             if not 0 <= rank < nranks:
                 raise UsageError(
-                    f"--groups: {kind.name} group {index} has rank {rank}, which is none of 0 to "
-                    f"{nranks - 1}"
+                    f"--groups: {kind.name} group {index} has rank {rank}: expected ranks from 0 "
+                    f"to {nranks - 1}"
                 )
             if rank in group_of_rank:
                 is_same_group = group_of_rank[rank] == index
@@ -335,8 +341,8 @@ def _check_listed(kind: Listed, nranks: int) -> None:
                     else f"groups {group_of_rank[rank]} and {index}"
                 )
                 raise UsageError(
-                    f"--groups: rank {rank} is in {kind.name} {where}: groups of a kind must not "
-                    "overlap"
+                    f"--groups: rank {rank} is in {kind.name} {where}. Groups of the same kind "
+                    "must not overlap."
                 )
             group_of_rank[rank] = index
 

@@ -70,7 +70,7 @@ def expand_hosts(text: str, error_prefix: str) -> Iterator[str]:
             return
         word = pending.pop()
         if not _VALID_HOST_NAME.fullmatch(name := _without_slots(word)):
-            raise UsageError(f"{error_prefix}: {quoted(word)} is no name of a host")
+            raise UsageError(f"{error_prefix}: {quoted(word)} is not a host name")
         yield name
     if pending:
         raise UsageError(f"{error_prefix}: there are more than {MAX_LISTED:,} names")
@@ -97,7 +97,9 @@ def _expand_ranges(ranges: str, error_prefix: str) -> list[str]:
         first, _, last = part.partition("-")
         span = range(int(first), int(last or first) + 1)
         if not span or len(numbers) + len(span) > MAX_LISTED:
-            raise UsageError(f"{error_prefix}: [{part}] is no range of 1 to {MAX_LISTED:,} names")
+            raise UsageError(
+                f"{error_prefix}: [{part}] is not a range of 1 to {MAX_LISTED:,} names"
+            )
         numbers += [str(number).zfill(len(first)) for number in span]
     return numbers
 

@@ -72,7 +72,8 @@ def reject_attach(launch: Launch | None, command: str) -> None:
     """Reject `--launcher attach` for a command that starts several runs; `command` names it."""
     if launch is not None and launch.kind == "attach":
         raise UsageError(
-            f"{command}: hosts that attach leave after one run; choose another launcher"
+            f"--launcher attach does not work for {command}, because attached hosts leave after "
+            "one run. Choose another launcher."
         )
 
 
@@ -88,7 +89,7 @@ def pop_launch(options: dict[str, Any]) -> Launch | None:
     if not given:
         return None
     if "launcher" not in given:
-        raise UsageError(f"{_flag(next(iter(given)))} is for several hosts: give --launcher, too")
+        raise UsageError(f"{_flag(next(iter(given)))} needs --launcher")
     launcher = given["launcher"] = _parse_launcher(given["launcher"])
     if "hosts" in given:
         given["hosts"] = parse_hosts(given["hosts"])
@@ -100,11 +101,11 @@ def pop_launch(options: dict[str, Any]) -> Launch | None:
     if not launch.timeout_s > 0:
         raise UsageError(f"--launch-timeout is {launch.timeout_s:g} s: expected more than 0")
     if launch.kind == "command" and not launch.hosts:
-        raise UsageError("--launcher COMMAND: --hosts is missing: expected a,b,c or a file")
+        raise UsageError("--launcher COMMAND needs --hosts, with a list such as a,b,c or a file")
     if launch.kind == "attach" and (launch.hosts or not launch.control_port):
         raise UsageError(
-            "--launcher attach:N takes whichever hosts come to --control-port: give that, "
-            "and no --hosts"
+            "--launcher attach:N accepts any host that connects to --control-port. Give "
+            "--control-port, and leave --hosts out."
         )
     return launch
 
@@ -119,7 +120,7 @@ def _parse_launcher(text: str) -> str:
     if "{host}" not in text or "{command}" not in text or "\0" in text:
         raise UsageError(
             f"--launcher {quoted(text)}: expected slurm, ray, attach:N with N up to {MAX_HOSTS}, "
-            "or a command as 'ssh {host} {command}'"
+            "or a command such as 'ssh {host} {command}'"
         )
     try:
         shlex.split(text)  # only to find unbalanced quotes now
@@ -132,4 +133,6 @@ def _parse_network(text: str) -> str:
     try:
         return str(ipaddress.ip_network(text.strip(), strict=False))
     except ValueError:
-        raise UsageError(f"--network {quoted(text)}: expected one such as 10.1.0.0/16") from None
+        raise UsageError(
+            f"--network {quoted(text)}: expected a network such as 10.1.0.0/16"
+        ) from None

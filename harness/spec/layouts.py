@@ -89,14 +89,14 @@ def parse_grouping(text: str) -> Grouping:
     wildcard_dimensions = _WILDCARD_SIZE.findall(text)  # those whose size is * or -1
     if (bare_name := text.strip(" :").lower()) in FRAMEWORKS and not os.path.exists(text):
         raise UsageError(
-            f"--groups {bare_name} needs the degrees of parallelism: {bare_name}:tp=8,pp=16"
+            f"--groups {bare_name} needs the degrees of parallelism, as in {bare_name}:tp=8,pp=16"
         )
     if os.path.exists(text) or not (framework_match or wildcard_dimensions):
         return parse_groups(text)  # a file, or a grid with all its sizes
 
     if len(wildcard_dimensions) > 1:
         raise UsageError(
-            f"--groups {quoted(text)}: only one size can follow from the number of ranks"
+            f"--groups {quoted(text)}: only one size can be derived from the number of ranks"
         )
     if framework_match:
         name, dimensions = map(str.lower, framework_match.groups())
@@ -124,7 +124,7 @@ def _parse_framework(name: str, dimensions: str, text: str) -> Layout:
     for dimension in sizes:
         if dimension not in known:
             raise UsageError(
-                f"{where}: {name} has no {dimension} that makes groups: expected "
+                f"{where}: {name} has no dimension {dimension} that creates groups: expected "
                 f"{', '.join(known)} (it follows {framework.release})"
             )
     gloo: bool | UnsetType = UNSET
@@ -135,7 +135,7 @@ def _parse_framework(name: str, dimensions: str, text: str) -> Layout:
         del sizes["gloo"]
     wildcard_dimensions = _WILDCARD_SIZE.findall(dimensions)
     if wildcard_dimensions not in ([], ["dp"]):
-        raise UsageError(f"{where}: only dp can follow from the number of ranks")
+        raise UsageError(f"{where}: only dp can be derived from the number of ranks")
     if name.startswith("megatron"):  # there the experts' tensor parallelism defaults to tp
         sizes.setdefault("etp", sizes.get("tp", 1))
     return Layout(
@@ -166,7 +166,7 @@ def describe_release(layout_text: str) -> list[str]:
     lacks_gloo = FRAMEWORKS[name].gloo is not None
     lacks_gloo = lacks_gloo and not _parse_framework(name, sizes, layout_text).has_gloo
     gloo_note = ", without its gloo groups" if lacks_gloo else ""
-    return [f"the layout follows {FRAMEWORKS[name].release}{gloo_note}"]
+    return [f"The layout follows {FRAMEWORKS[name].release}{gloo_note}."]
 
 
 def scalable_layout(grouping: Grouping) -> Layout | None:
@@ -204,16 +204,18 @@ def _check_fit(layout: Layout, nranks: int) -> None:
     per_replica, per_expert_replica = layout.ranks_per_replica, layout.ranks_per_expert_replica
     given_dp = layout.sizes[layout.growing]
     if nranks % unit or nranks < unit:
-        experts = f", of its experts {per_expert_replica}" if unit > per_replica else ""
+        experts = (
+            f" and a replica of its experts has {per_expert_replica}" if unit > per_replica else ""
+        )
         raise UsageError(
-            f"--groups: a replica of the model has {per_replica} ranks{experts}, and {nranks} "
-            f"ranks are no whole number of them: expected a multiple of {unit}, as in -np "
-            f"{max(1, nranks // unit) * unit}"
+            f"--groups: a replica of the model has {per_replica} ranks{experts}, so the number of "
+            f"ranks must be a multiple of {unit}, not {nranks}. Try -np "
+            f"{max(1, nranks // unit) * unit}."
         )
     # An open layout chooses dp itself. Otherwise the user's dp has to be right.
     if not layout.is_open and given_dp * per_replica != nranks:
         raise UsageError(
-            f"--groups: dp {given_dp} × {per_replica} ranks of a replica = "
-            f"{given_dp * per_replica}, but there are {nranks} ranks (ep is no factor: experts "
-            f"share these ranks): give dp={nranks // per_replica}, or leave dp out"
+            f"--groups: dp {given_dp} × {per_replica} ranks per replica = "
+            f"{given_dp * per_replica}, but there are {nranks} ranks. (ep is not a factor, because "
+            f"the experts share these ranks.) Give dp={nranks // per_replica}, or leave dp out."
         )

@@ -1,13 +1,18 @@
-"""What a spec may ask of a real NCCL library (`--library`), and the defaults that it then has."""
+"""The workload in which the ranks run a real NCCL (`--library`)."""
 
+import os
 from collections import defaultdict
-from typing import Any
+from collections.abc import Collection, Iterable
+from pathlib import Path
+from typing import Any, NoReturn
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.spec.faults import RankNeverStart
 from emucoll.harness.spec.groups import GroupKind
+from emucoll.harness.spec.launch import OPTIONS as LAUNCH_OPTIONS
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workload import Metrics, Workload
 from emucoll.hosts import host_sizes
 
 FORMATION = "library"
@@ -16,60 +21,125 @@ MAX_ALL_REAL_BY_DEFAULT = 64
 """Without `--real`, the most ranks that are all real."""
 MAX_RANKS = 1 << 22
 """The most ranks around one real rank. Each impersonated host needs a loopback address."""
-SUPPORTED_FIELDS = frozenset(
-    {
-        *("nranks", "library", "real", "ranks_per_host", "nvls", "inject", "bind"),
-        *("groups", "group_init", "deadline_s", "seed", "out", "record"),
-    }
+_SUPPORTED_FIELDS = (
+    *("nranks", "library", "real", "ranks_per_host", "nvls", "inject", "bind"),
+    *("groups", "group_init", "deadline_s", "seed", "out", "record", "launch", *LAUNCH_OPTIONS),
 )
-"""The options that have an effect on a real library, besides those of `--launcher`."""
-INSTEAD = {
-    "channels": "NCCL chooses them; set NCCL_MIN_NCHANNELS and NCCL_MAX_NCHANNELS",
-    "uid_stagger_rate": "set NCCL_UID_STAGGER_RATE",
-    "uid_stagger_threshold": "set NCCL_UID_STAGGER_THRESHOLD",
-    "leave": "--out DIR keeps NCCL's own logs",
-    "world": "`emucoll profile --library … --save-plan FILE` makes a plan for virtual time",
+"""The options that have an effect on a real library. Any that is added later is refused."""
+_INSTEAD = {
+    "channels": "NCCL chooses the channels. Set NCCL_MIN_NCHANNELS and NCCL_MAX_NCHANNELS instead.",
+    "uid_stagger_rate": "Set NCCL_UID_STAGGER_RATE instead.",
+    "uid_stagger_threshold": "Set NCCL_UID_STAGGER_THRESHOLD instead.",
+    "leave": "Use --out DIR, which keeps NCCL's own logs.",
+    "steps": "The library always runs all steps of its AllGathers.",
+    "world": (
+        "It runs only over real sockets. To simulate it, make a plan with `emucoll profile "
+        "--library … --save-plan FILE`."
+    ),
 }
-"""What to use in place of an option that a real library does not take."""
 ONLY_WITHIN_HOSTS = (
-    "impersonated ranks only take part in splits whose groups lie within a host, the same on every "
-    "host. Use --real all for others"
+    "Impersonated ranks take part only in splits whose groups lie within a host, and are the same "
+    "on every host. Use --real all for other groups."
 )
 _GROUP_INITS = {"split": "split", "split_group": "split", "new": "new", "new_group": "new"}
 """How the library makes a group, for the values of `--group-init` that it has."""
 
 
-def fill_in_library(fields: dict[str, Any]) -> None:
-    """Give the fields of a spec with a library the values that the user has left open. Raises
-    UsageError.
+class LibraryWorkload(Workload):
+    """Some or all ranks are processes that call the library."""
+
+    kind, noun, worlds = "library", "a real library", ("loopback",)
+    metrics = Metrics(
+        main="library.cpu_s",
+        main_subject="A real rank's CPU time",
+        fitted=(
+            *("library.cpu_s", "library.timers.", "library.peak_rss_bytes", "library.device_bytes"),
+            *("library.gpu_calls", "ranks.messages", "ranks.bytes", "ranks.connections"),
+        ),
+    )
+    uses_workers = False
+    profile_sizes = (1024, 2048, 4096, 8192, 16384)
+
+    @classmethod
+    def refusal(cls, field: str) -> str | None:
+        if field in _SUPPORTED_FIELDS:
+            return None
+        return _INSTEAD.get(field, "It only affects emulated ranks.")
+
+    @classmethod
+    def has_metric(cls, name: str) -> bool:
+        return True
+
+    @classmethod
+    def fill_in(cls, fields: dict[str, Any]) -> None:
+        # Imported late, so that the workers of other runs do not inherit the XML parser.
+        from emucoll.harness.spec.topology import users_topology
+
+        fields["formation"] = FORMATION
+        if fields["real"] is None:
+            is_small = fields["nranks"] <= MAX_ALL_REAL_BY_DEFAULT
+            fields["real"] = "all" if is_small or fields["launch"] is not None else "one"
+        if fields["ranks_per_host"] is None and (topology := users_topology()) is not None:
+            fields["ranks_per_host"] = len(topology.gpu_bus_ids)
+        if fields["groups"]:
+            asked = fields["group_init"] or "split"
+            if asked not in _GROUP_INITS:
+                raise UsageError(
+                    f"--group-init {asked} does not apply to a real library. Use split or new.",
+                    error_code=ErrorCode.UNSUPPORTED_OPTION,
+                )
+            fields["group_init"] = _GROUP_INITS[asked]
+
+    def load_plan(self) -> NoReturn:
+        raise UsageError("--library works only with run, doctor, sweep, profile and check")
+
+    def check(self) -> None:
+        _check_hosts(self.spec)
+        is_impersonating = self.spec.real == "one"
+        for fault in self.spec.inject:
+            if is_impersonating or not isinstance(fault, RankNeverStart):
+                raise UsageError(
+                    f"--inject {fault} does not apply to a real library. Its only fault is "
+                    "rank=R:never-start, with --real all. For other faults, send a signal to one "
+                    "of the processes in pids.json.",
+                    error_code=ErrorCode.UNSUPPORTED_OPTION,
+                )
+        if is_impersonating:
+            _check_impersonation(self.spec)
+
+    def describe(self) -> str:
+        return f"the library {self.spec.library}"
+
+    def identity(self, others: Collection[Spec]) -> str:
+        names = library_names(set(filter(None, (other.library for other in others))))
+        return f"{names[self.spec.label]} real {self.spec.real}"
+
+    @property
+    def short_label(self) -> str:
+        return os.path.basename(self.spec.label)
+
+    @property
+    def source_folder(self) -> Path:
+        return Path(self.spec.label).parent
+
+
+def library_names(paths: Collection[str]) -> dict[str, str]:
+    """Return a short name for each of these different paths: the part in which they differ, such as
+    `old` and `new` for `old/lib/libnccl.so` and `new/lib/libnccl.so`. A single path gets its file's
+    name.
     """
-    # Imported late, so that the workers of other runs do not inherit the XML parser.
-    from emucoll.harness.spec.topology import users_topology
-
-    fields["formation"] = FORMATION
-    if fields["real"] is None:
-        is_small = fields["nranks"] <= MAX_ALL_REAL_BY_DEFAULT
-        fields["real"] = "all" if is_small or fields["launch"] is not None else "one"
-    if fields["ranks_per_host"] is None and (topology := users_topology()) is not None:
-        fields["ranks_per_host"] = len(topology.gpu_bus_ids)
-    if fields["groups"]:
-        asked = fields["group_init"] or "split"
-        if asked not in _GROUP_INITS:
-            raise UsageError(f"--library and --group-init {asked}: expected split or new")
-        fields["group_init"] = _GROUP_INITS[asked]
+    parts = {path: path.split("/") for path in paths}
+    shortest = min(map(len, parts.values()), default=0)
+    # The limits leave each name at least one part.
+    start = min(_count_shared_parts(parts.values()), shortest - 1)
+    end = min(_count_shared_parts(own[::-1] for own in parts.values()), shortest - 1 - start)
+    return {path: "/".join(own[start : len(own) - end]) for path, own in parts.items()}
 
 
-def check_library(spec: Spec) -> None:
-    """Raise UsageError for sizes, groups and faults that a real library cannot be run with."""
-    _check_hosts(spec)
-    for fault in spec.inject:
-        if not isinstance(fault, RankNeverStart) or spec.real == "one":
-            raise UsageError(
-                f"--library and --inject {fault}: the only fault is rank=R:never-start, with "
-                "--real all. For others, send a signal to a process of pids.json"
-            )
-    if spec.real == "one":
-        _check_impersonation(spec)
+def _count_shared_parts(paths: Iterable[list[str]]) -> int:
+    """Return how many parts all paths have in common at their beginning."""
+    is_shared = [len(set(parts)) == 1 for parts in zip(*paths, strict=False)]
+    return [*is_shared, False].index(False)
 
 
 def _check_hosts(spec: Spec) -> None:
@@ -80,35 +150,37 @@ def _check_hosts(spec: Spec) -> None:
     gpus = MAX_GPUS if topology is None else len(topology.gpu_bus_ids)
     if max(sizes) > gpus:
         source = "NCCL allows" if topology is None else f"the host in {VARIABLE} has"
-        raise UsageError(f"--ranks-per-host is {max(sizes)}, and {source} {pluralize(gpus, 'GPU')}")
+        raise UsageError(f"--ranks-per-host is {max(sizes)}, but {source} {pluralize(gpus, 'GPU')}")
     # One host that is partly used is an ordinary job. Otherwise this is more likely a mistake.
     if len(sizes) == 1 and spec.nranks > sizes[0] and (rest := spec.nranks % sizes[0]):
         below = spec.nranks - rest
         unequal = " such as 8,4 for unequal hosts" if spec.real == "all" else ""
         raise UsageError(
-            f"-np {spec.nranks} is no multiple of the {sizes[0]} GPUs of a host: use -np {below} "
-            f"or {below + sizes[0]}, or another --ranks-per-host{unequal}"
+            f"-np {spec.nranks} is not a multiple of the {sizes[0]} GPUs of a host: use -np "
+            f"{below} or {below + sizes[0]}, or another --ranks-per-host{unequal}"
         )
 
 
 def _check_impersonation(spec: Spec) -> None:
     """Raise UsageError unless all hosts are like the first, so that they can be impersonated."""
     if spec.launch is not None:
-        raise UsageError("--real one runs on this machine: leave out --launcher, or use --real all")
+        raise UsageError(
+            "--real one runs only on this machine. Leave out --launcher, or use --real all."
+        )
     if not isinstance(gpus := spec.ranks_per_host, int):
         raise UsageError(
-            "--real one needs hosts that are alike: give one number in --ranks-per-host, or use "
-            "--real all"
+            "--real one needs hosts of equal size. Give one number in --ranks-per-host, or use "
+            "--real all."
         )
     if spec.nranks < 2 * gpus:
         raise UsageError(
-            f"--real one impersonates other hosts, so it needs -np {2 * gpus} or more: use "
-            "--real all"
+            f"--real one impersonates other hosts, so it needs -np {2 * gpus} or more. For fewer "
+            "ranks, use --real all."
         )
     if spec.nranks > MAX_RANKS:
         raise UsageError(f"-np is {spec.nranks}: with --library, expected at most {MAX_RANKS}")
     if spec.groups and not kinds_to_make(spec):
-        raise UsageError(f"--real one can make none of these groups: {ONLY_WITHIN_HOSTS}")
+        raise UsageError(f"--real one cannot create any of these groups. {ONLY_WITHIN_HOSTS}")
 
 
 def kinds_to_make(spec: Spec) -> list[GroupKind]:

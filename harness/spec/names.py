@@ -30,7 +30,9 @@ def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str)
         if name in registry:
             return
         error = unknown_name_error(kind, name, registry)
-    raise UsageError(f"{error}; module:name is your own", error_code=error.error_code)
+    raise UsageError(
+        f"{error}. For your own {kind}, write module:name.", error_code=error.error_code
+    )
 
 
 def user_modules(spec: Spec) -> list[str]:

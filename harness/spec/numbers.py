@@ -94,21 +94,22 @@ def parse_count(text: str) -> int:
         return int(text)
     if re.search(r"\w\s*\.\.+\s*\d", text):  # as in 128..2048
         raise UsageError(
-            f"{quoted(text)} is a series: expected one number; emucoll sweep runs series"
+            f"{quoted(text)} is a series: expected one number. To run a series, use `emucoll "
+            "sweep`."
         )
     count = _parse_exact_number(text)
     if count is None:
         raise UsageError(
-            f"{quoted(text)} is no whole number: expected one such as 1024, 98,304, 96K or 1e5"
+            f"{quoted(text)} is not a whole number: expected one such as 1024, 98,304, 96K or 1e5"
         )
     normalized = normalize_text(text).strip()
     if _DOTTED_THOUSANDS.fullmatch(normalized):  # 98.304 means 98,304 in half of Europe
         raise UsageError(
-            f"{quoted(text)} is no whole number: a point separates decimals; expected "
-            f"{normalized.replace('.', '')}, if that is meant"
+            f"{quoted(text)} is not a whole number, because a point separates decimals. Did you "
+            f"mean {normalized.replace('.', '')}?"
         )
     if count.denominator != 1:
-        raise UsageError(f"{quoted(text)} is no whole number, but {float(count):g}")
+        raise UsageError(f"{quoted(text)} is not a whole number: it is {float(count):g}")
     # This limit only keeps the number convertible to a float. The message names a lower one, which
     # is the most that options take.
     if abs(count) > _LARGEST_COUNT:
@@ -120,7 +121,7 @@ def parse_number(text: str) -> float:
     """Return a number, which may have decimals. Raises UsageError."""
     number = _parse_exact_number(text)
     if number is None:
-        raise UsageError(f"{quoted(text)} is no number: expected one such as 6.5, 7000 or 1e-3")
+        raise UsageError(f"{quoted(text)} is not a number: expected one such as 6.5, 7000 or 1e-3")
     try:
         return float(number)
     except OverflowError:
@@ -168,7 +169,7 @@ def expand_series(part: str, parse: Callable[[str], int] = parse_count) -> list[
         return [part]
     if len(ends) > 2 or not 0 < parse(ends[0]) <= parse(ends[1]):
         raise UsageError(
-            f"{quoted(part)} is no series: expected a number from 1 up and a larger one, as in "
+            f"{quoted(part)} is not a series: expected a positive number and a larger one, as in "
             "128..2048"
         )
     first, last = map(parse, ends)
@@ -215,11 +216,13 @@ def parse_ranks(text: str) -> tuple[int, ...]:
         last = first if match["last"] is None else int(match["last"])
         if last < first or last - first >= MAX_RANKS_PER_RANGE:
             raise UsageError(
-                f"{quoted(text)}: {part} is no range of at most {MAX_RANKS_PER_RANGE} ranks"
+                f"{quoted(text)}: {part} is not a range of at most {MAX_RANKS_PER_RANGE} ranks"
             )
         ranges.append(range(first, last + 1))
     if (rank_count := sum(map(len, ranges))) > MAX_RANKS_LISTED:
-        raise UsageError(f"{quoted(text)}: {rank_count} ranks: expected at most {MAX_RANKS_LISTED}")
+        raise UsageError(
+            f"{quoted(text)} names {rank_count} ranks: expected at most {MAX_RANKS_LISTED}"
+        )
     ranks = sorted(chain.from_iterable(ranges))
     if (duplicate := first_repeated(ranks)) is not None:
         raise UsageError(f"{quoted(text)}: rank {duplicate} is named twice")
@@ -252,7 +255,10 @@ def remark_on_number(text: str) -> str | None:
         value = quantities[0].number * MULTIPLES[unit]
         if abs(value) >= _LARGEST_READABLE_NUMBER:
             return None
-        return f"{text.strip()} is taken for {float(value):,.15g}: {unit} is {MULTIPLES[unit]:,}"
+        return (
+            f"{text.strip()} is read as {float(value):,.15g}, because {unit} is "
+            f"{MULTIPLES[unit]:,}."
+        )
     return remark_on_thousands(text)
 
 
@@ -264,7 +270,7 @@ def remark_on_thousands(text: str) -> str | None:
     joined = strip_thousands_commas(text).strip()
     if joined == normalize_text(text).strip():
         return None
-    return f"{text.strip()} is taken for {joined}"
+    return f"{text.strip()} is read as {joined}."
 
 
 def remark_on_numbers(text: str) -> str | None:
@@ -284,7 +290,7 @@ def remark_on_list(text: str) -> str | None:
         joined = match[0].replace(",", "")
         was_taken_for_one_number = _join_if_one_number(match) == joined
         if was_taken_for_one_number:
-            return f"{match[0]} is taken for one number, {joined}"
+            return f"{match[0]} is read as one number, {joined}."
         numbers = match[0].split(",")
         # It was taken for a list. That needs no remark if all items are powers of two, as numbers
         # of ranks often are, or if the one number would be implausibly large.
@@ -292,7 +298,7 @@ def remark_on_list(text: str) -> str | None:
         if int(joined) <= _LARGEST_LIKELY_COUNT and not is_surely_list:
             several = f"{', '.join(numbers[:-1])} and {numbers[-1]}"
             return (
-                f"{match[0]} is taken for {len(numbers)} numbers, {several}; if {joined} is "
-                "meant, leave the comma out"
+                f"{match[0]} is read as {len(numbers)} numbers, {several}. If you meant {joined}, "
+                "leave the comma out."
             )
     return None

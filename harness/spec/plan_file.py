@@ -32,8 +32,10 @@ from emucoll.sim.cost import LOOPBACK_COSTS
 
 _BOOTSTRAP, _ALLGATHERS, _TOPO = "bootstrap", "allgathers", "topo"
 _TAKEN_TIMERS = {
-    "total": "is the sum of the others: leave it out",
-    **dict.fromkeys(("loop", "run", "starting", "admission"), "is emucoll's own: rename it"),
+    "total": "is the sum of the others, so leave it out",
+    **dict.fromkeys(
+        ("loop", "run", "starting", "admission"), "has a name that emucoll reserves, so rename it"
+    ),
 }
 """Names that a result has for other things than a plan's timers."""
 _HEADER = """\
@@ -188,8 +190,8 @@ def read_plan_file(path: str) -> LibraryPlan:
     fields = read_toml(path, f"plan {path}")
     if "format" not in fields:
         raise UsageError(
-            f"plan {path}: it is no plan file: emucoll profile --library PATH --save-plan FILE "
-            "writes one"
+            f"plan {path}: this is not a plan file. To write one, run `emucoll profile --library "
+            "PATH --save-plan FILE`."
         )
     return _checked_content(fields, name=path)
 
@@ -242,7 +244,7 @@ def build_plan(content: LibraryPlan, name: str) -> Plan:
     plan = replace(
         base,
         name=name,
-        text=f"NCCL {content.version} as it was measured",
+        text=f"NCCL {content.version}, measured from the real library",
         steps=tuple(steps),
         channels=lambda _: content.channels,
     )
@@ -279,6 +281,6 @@ def _host_gathers(content: LibraryPlan) -> list[HostGather]:
 def _local_work(timer: Timer) -> MeasuredWork:
     return MeasuredWork(
         f"{timer.name}.local",
-        text=f"the library's own work under its timer {timer.name}",
+        text=f"the library's own CPU time in its timer {timer.name}",
         cpu_s=lambda extent: timer.local.at(extent.nranks),
     )

@@ -1,32 +1,72 @@
-"""What a spec may ask of a user's program (`--program`)."""
+"""The workload in which the ranks run a user's function (`--program`)."""
 
-from emucoll.errors import UsageError
+from typing import Any
+
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.spec.faults import RankCorrupt, WorkerKill
-from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workload import RING_METRICS, Metrics, Workload
 from emucoll.loading import find_program
+from emucoll.plans.steps import Plan
+from emucoll.programs.program import PROGRAM
 
-UNSUPPORTED_FIELDS = frozenset(
-    {
-        *("plan", "formation", "allgather", "record_bytes", "steps", "channels", "plan_revision"),
-        *("groups", "group_init", "group_callers", "group_barrier", "used_groups", "nvls"),
-        *("root", "roots", "unique_id", "uid_stagger_rate", "uid_stagger_threshold", "serve"),
-        *("start_window", "external_ranks", "restarts", "leave", "library", "real"),
-    }
+_REPLACED_FIELDS = (
+    *("plan", "formation", "allgather", "record_bytes", "steps", "channels", "plan_revision"),
+    *("groups", "group_init", "group_callers", "group_barrier", "used_groups", "nvls"),
+    *("root", "roots", "unique_id", "uid_stagger_rate", "uid_stagger_threshold", "serve"),
+    *("start_window", "external_ranks", "restarts", "leave", "library", "real"),
 )
 """The options that configure NCCL's initialization, which a program replaces."""
 
 
-def check_program(spec: Spec) -> None:
-    """Raise UsageError if the program cannot be loaded, or cannot run with these options."""
-    assert spec.program is not None
-    for fault in spec.inject:
-        if isinstance(fault, RankCorrupt | WorkerKill):
-            raise UsageError(f"--program and --inject {fault}: that fault needs an AllGather")
-    is_async = find_program(spec.program).is_async
-    if is_async and spec.launch is not None:
-        raise UsageError(
-            f"--launcher: {spec.program} is a coroutine, whose ranks find each other's servers in "
-            "a folder of one machine; run it there, or with --world virtual"
-        )
-    if is_async and spec.store != "builtin":
-        raise UsageError(f"--store {spec.store}: {spec.program} is a coroutine, and gets no store")
+class ProgramWorkload(Workload):
+    """Each rank calls the user's function."""
+
+    kind, noun = "program", "a program"
+    metrics = Metrics(
+        main="total_s",
+        main_subject="The time",
+        fitted=(
+            *("total_s", "ranks.cpu_s", "store.cpu_s", "ranks.requests", "ranks.messages"),
+            *("ranks.bytes", "ranks.connections", "store.requests", "store.bytes"),
+            *("rss_bytes_per_rank", "peak_rss_bytes"),
+        ),
+    )
+    profile_sizes = (8, 16, 32, 64, 128)
+    _refusals = dict.fromkeys(
+        _REPLACED_FIELDS, "The ranks run only the program, without a ring, a root or an AllGather."
+    )
+
+    @classmethod
+    def has_metric(cls, name: str) -> bool:
+        return name not in RING_METRICS and super().has_metric(name)
+
+    @classmethod
+    def fill_in(cls, fields: dict[str, Any]) -> None:
+        fields["formation"] = PROGRAM
+
+    def load_plan(self) -> Plan:
+        return find_program(self.spec.label).plan
+
+    def check(self) -> None:
+        spec, name = self.spec, self.spec.label
+        for fault in spec.inject:
+            if isinstance(fault, RankCorrupt | WorkerKill):
+                raise UsageError(
+                    f"--inject {fault} does not apply to a program. This fault needs an AllGather.",
+                    error_code=ErrorCode.UNSUPPORTED_OPTION,
+                )
+        is_async = find_program(name).is_async
+        if is_async and spec.launch is not None:
+            raise UsageError(
+                f"--launcher does not apply to {name}, which is a coroutine. Its ranks find each "
+                "other through a local folder, so run it on one machine or with --world virtual.",
+                error_code=ErrorCode.UNSUPPORTED_OPTION,
+            )
+        if is_async and spec.store != "builtin":
+            raise UsageError(
+                f"--store does not apply to {name}, because a coroutine gets no store.",
+                error_code=ErrorCode.UNSUPPORTED_OPTION,
+            )
+
+    def describe(self) -> str:
+        return f"the program {self.spec.program}"

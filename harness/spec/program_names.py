@@ -22,22 +22,22 @@ def _name_function(function: object) -> str:
     module = sys.modules.get(getattr(function, "__module__", ""))
     if module is None or vars(module).get(name) is not function:
         raise UsageError(
-            f"program {name}: {_describe(function, name)}, so workers cannot import it: expected a "
-            "function at the top level of a module"
+            f"program {name}: {_describe(function, name)}, so workers cannot import it. Use a "
+            "function at the top level of a module."
         )
     file = getattr(module, "__file__", None)
     if file is None or not Path(file).is_file():
         raise UsageError(
             f"program {name}: it is defined in a notebook or at a prompt, so workers cannot import "
-            "it: put it into a file, and import it from there"
+            "it. Put it into a file, and import it from there."
         )
     module_name, script = module.__name__, sys.modules["__main__"]
     if module is script:  # as multiprocessing does, import the script once more under its own name
         module_name = Path(file).stem if module.__spec__ is None else module.__spec__.name
     elif file == getattr(script, "__file__", None):
         raise UsageError(
-            f"{file} is imported for its program, and would start runs again: put these under "
-            '`if __name__ == "__main__":`'
+            f"workers import {file} to get its program, and would then start its runs again. Put "
+            'the runs under `if __name__ == "__main__":`'
         )
     find_program.cache_clear()  # the module may have been reloaded since this name was last used
     return f"{module_name}:{name}"

@@ -8,17 +8,16 @@ from functools import cached_property
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.errors import UsageError
 from emucoll.formation.base import count_roots
 from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
-from emucoll.harness.spec.plan_file import build_plan, load_plan
-from emucoll.harness.spec.run import NO_ALLGATHER, Spec
-from emucoll.loading import find_allgather, find_formation, find_program
+from emucoll.harness.spec.plan_file import load_plan
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
+from emucoll.loading import find_program
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort
-from emucoll.plans.revisions import CURRENT_REVISION, FIRST_REVISION, first_revision
-from emucoll.plans.steps import Barrier, Local, Plan, on_hosts, one_allgather, without_nvls
+from emucoll.plans.steps import Barrier, Local, Plan, on_hosts
 from emucoll.programs.program import NO_SERVER, Program
 from emucoll.rank import Job
 from emucoll.sim.cost import Costs
@@ -138,9 +137,7 @@ def resolve(spec: Spec) -> Resolved:
     """Look up the plan, or the formation and AllGather, that `spec` names. Raises the errors of
     `emucoll.loading`.
     """
-    if spec.library is not None:
-        raise UsageError("--library is for run, doctor, sweep, profile and check")
-    plan = on_hosts(_find_or_build_plan(spec), spec.ranks_per_host)
+    plan = on_hosts(workload_of(spec).load_plan(), spec.ranks_per_host)
     return Resolved(
         spec=spec,
         plan=plan,
@@ -150,32 +147,6 @@ def resolve(spec: Spec) -> Resolved:
         ),
         nroots=count_roots(plan.formation, spec.nranks, spec.roots),
     )
-
-
-def _find_or_build_plan(spec: Spec) -> Plan:
-    """Return the plan that the spec names, or one made of its formation and its AllGather."""
-    if spec.program is not None:
-        return find_program(spec.program).plan
-    if spec.plan is not None:
-        content = spec.plan_file
-        plan = load_plan(spec.plan) if content is None else build_plan(content, spec.plan)
-        if spec.plan_revision == FIRST_REVISION:
-            plan = first_revision(plan)
-        elif spec.plan_revision not in (None, CURRENT_REVISION):
-            raise UsageError(
-                f"--plan-revision is {spec.plan_revision}: this emucoll has {FIRST_REVISION} to "
-                f"{CURRENT_REVISION}"
-            )
-        most_ranks_on_a_host = spec.host_map.most
-        # NVLink multicast (NVLS) needs several ranks on a host.
-        return plan if spec.nvls and most_ranks_on_a_host > 1 else without_nvls(plan)
-    assert spec.allgather is not None and spec.record_bytes is not None, "without a plan"
-    if spec.allgather == NO_ALLGATHER:
-        return Plan(
-            name=spec.label, text=spec.label, formation=find_formation(spec.formation), steps=()
-        )
-    schedule = find_allgather(spec.allgather)
-    return one_allgather(find_formation(spec.formation), schedule, spec.record_bytes, spec.nranks)
 
 
 def has_nvls(plan: str | None, hosts_have_it: bool) -> bool:

@@ -205,13 +205,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """Return what runs, in a word or two, such as `nccl-2.27.7` or `tcpstore ring`."""
-        if self.library is not None:
-            return self.library
-        if self.program is not None:
-            return self.program
-        if self.allgather == NO_ALLGATHER:
-            return f"{self.formation} alone"
-        return self.plan or f"{self.formation} {self.allgather}"
+        allgather = "alone" if self.allgather == NO_ALLGATHER else self.allgather
+        return self.library or self.program or self.plan or f"{self.formation} {allgather}"
 
     @property
     def has_revised_plan(self) -> bool:
@@ -255,23 +250,19 @@ def check(spec: Spec) -> None:
     _check_launch(spec)
     if bool(spec.groups) != (spec.group_init is not None):
         raise UsageError(
-            "--groups and --group-init belong together: give both, as in --group-init new_group "
-            "(only PyTorch's plans have a default), or leave both out"
+            "--groups and --group-init belong together. Give both, as in --group-init new_group, "
+            "or leave both out. Only PyTorch's plans have a default for --group-init."
         )
     _check_group_calls(spec)
     if spec.groups and spec.allgather == NO_ALLGATHER:
-        raise UsageError("--groups: every group runs an AllGather; leave --allgather none out")
-    if spec.channels is not None and spec.plan is None:
-        raise UsageError("--channels applies to plans only; give --plan too, or leave it out")
-    if spec.charge_cpu and spec.program is None:
-        raise UsageError("--charge-cpu applies to a --program; leave it out")
-    if spec.plan_revision is not None and not spec.has_revised_plan:
-        raise UsageError("--plan-revision applies to a --plan that is no file; leave it out")
+        raise UsageError(
+            "--groups needs an AllGather, which every group runs. Leave --allgather none out."
+        )
     if spec.plan_file is not None and spec.channels not in (None, spec.plan_file.channels):
         raise UsageError(
             f"--channels {spec.channels}: the CPU times of {spec.plan} were measured with "
-            f"{spec.plan_file.channels} channels; leave --channels out, or save another plan with "
-            "NCCL_MIN_NCHANNELS and NCCL_MAX_NCHANNELS set"
+            f"{spec.plan_file.channels} channels. Leave --channels out, or save another plan with "
+            "NCCL_MIN_NCHANNELS and NCCL_MAX_NCHANNELS set."
         )
     if spec.store not in ("builtin", "torch") and not is_endpoint(spec.store):
         raise UsageError(f"--store {spec.store!r}: expected builtin, torch or HOST:PORT")
@@ -286,7 +277,9 @@ def _check_root(spec: Spec) -> None:
             f"--root {spec.root!r}: expected builtin, libnccl, libnccl:PATH or HOST:PORT"
         )
     if spec.unique_id is not None and not is_endpoint(spec.root):
-        raise UsageError("--unique-id belongs to a root that already runs; give --root HOST:PORT")
+        raise UsageError(
+            "--unique-id is for a root that is already running, so it needs --root HOST:PORT"
+        )
 
 
 def _check_paths(spec: Spec) -> None:
@@ -319,13 +312,15 @@ def _check_delays(spec: Spec) -> None:
             raise UsageError(f"--hop-delay is {delay_s:g} s: expected 0 to {MAX_HOP_DELAY_S:g} s")
     if intra_host_s > spec.hop_delay_s:
         raise UsageError(
-            f"--hop-delay: {intra_host_s:g} s within a host is more than "
-            f"{spec.hop_delay_s:g} s between hosts: expected the longer one first"
+            f"--hop-delay: the delay within a host ({intra_host_s:g} s) must not be longer than "
+            f"the delay between hosts ({spec.hop_delay_s:g} s)"
         )
     if isinstance(spec.start_skew, LateRanks):
         highest_rank = max(spec.start_skew.late_s.keys())
         if highest_rank >= spec.nranks:
-            raise UsageError(f"--start-skew: rank {highest_rank} is none of 0 to {spec.nranks - 1}")
+            raise UsageError(
+                f"--start-skew: there is no rank {highest_rank}, expected 0 to {spec.nranks - 1}"
+            )
     rate = spec.uid_stagger_rate
     if not (rate == 0 or _MIN_STAGGER_RATE <= rate < math.inf):
         raise UsageError(
@@ -350,7 +345,8 @@ def _check_group_calls(spec: Spec) -> None:
     for name in spec.used_groups or ():
         if name not in kind_names:
             raise UsageError(
-                f"--used-groups: no kind is {quoted(name)}: {suggest_name(name, kind_names)}"
+                f"--used-groups: no kind of group is called {quoted(name)}: "
+                f"{suggest_name(name, kind_names)}"
             )
 
 
@@ -370,8 +366,8 @@ def _check_external_ranks(spec: Spec) -> None:
     for flag, given in (("--groups", spec.groups), ("--restarts", spec.restarts)):
         if given:
             raise UsageError(
-                f"--external-ranks and {flag}: external programs join only once, and only the "
-                "communicator of all ranks; leave one of the two out"
+                f"--external-ranks cannot be combined with {flag}. External programs join only "
+                "once, and only the communicator of all ranks."
             )
     external = set(ranks)
     for fault in spec.faults(RankFault):
@@ -396,15 +392,17 @@ def _check_launch(spec: Spec) -> None:
     if spec.launch is None:
         return
     if spec.world == "virtual":
-        raise UsageError("--launcher starts real processes: leave out either it or --world virtual")
+        raise UsageError(
+            "--launcher starts real processes, so it cannot be combined with --world virtual"
+        )
     network = spec.launch.network
     if network is not None and (version := str(ipaddress.ip_network(network).version)) != spec.ip:
         raise UsageError(f"--network {network} is IPv{version}: give --ip {version}")
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if is_endpoint(server):
             raise UsageError(
-                f"{flag} {server}: with --launcher the run starts its servers itself, on the "
-                "host of --servers-on"
+                f"{flag} {server} cannot be combined with --launcher. The run then starts its own "
+                "servers, on the host that --servers-on names."
             )
 
 

@@ -1,11 +1,12 @@
 """Series of runs, which differ only in their number of ranks, and names for them."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 import msgspec
 
 from emucoll.harness.spec.library import MAX_ALL_REAL_BY_DEFAULT
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 
 _IN_THE_LABEL = ("plan", "plan_file", "formation", "allgather", "library", "real", "program")
 
@@ -33,33 +34,10 @@ def series_names(specs: tuple[Spec, ...]) -> dict[Spec, str]:
         for field in Spec.__struct_fields__
         if field not in _IN_THE_LABEL and len({repr(getattr(key, field)) for key in series}) > 1
     ]
-    libraries = library_names({key.library for key in series if key.library is not None})
-    names = {}
-    for key in series:
-        label = _label(key, series)
-        if key.library is not None:
-            label = f"{libraries[key.library]} real {key.real}"
-        names[key] = " ".join([label, *_format_fields(key, differing_fields)])
-    return names
-
-
-def library_names(paths: Collection[str]) -> dict[str, str]:
-    """Return a short name for each of these different paths: the part in which they differ, such as
-    `old` and `new` for `old/lib/libnccl.so` and `new/lib/libnccl.so`. A single path gets its file's
-    name.
-    """
-    parts = {path: path.split("/") for path in paths}
-    shortest = min(map(len, parts.values()), default=0)
-    # The limits leave each name at least one part.
-    start = min(_count_shared_parts(parts.values()), shortest - 1)
-    end = min(_count_shared_parts(own[::-1] for own in parts.values()), shortest - 1 - start)
-    return {path: "/".join(own[start : len(own) - end]) for path, own in parts.items()}
-
-
-def _count_shared_parts(paths: Iterable[list[str]]) -> int:
-    """Return how many parts all paths have in common at their beginning."""
-    is_shared = [len(set(parts)) == 1 for parts in zip(*paths, strict=False)]
-    return [*is_shared, False].index(False)
+    return {
+        key: " ".join([workload_of(key).identity(series), *_format_fields(key, differing_fields)])
+        for key in series
+    }
 
 
 def explain_real_switch(specs: Iterable[Spec]) -> str | None:
@@ -74,21 +52,10 @@ def explain_real_switch(specs: Iterable[Spec]) -> str | None:
     if not any(set(modes.values()) == {"all", "one"} for modes in modes_by_size.values()):
         return None
     return (
-        "some sizes have all ranks real and others only one; by default that changes above "
-        f"{MAX_ALL_REAL_BY_DEFAULT} ranks. The former count all ranks' work and time the waiting, "
-        "the latter count one rank's and time its CPU, so they are two series. --real one (in a "
-        'file: real = "one") makes them one'
+        "Some sizes ran with all ranks real, and others with only one. By default, that changes "
+        f"above {MAX_ALL_REAL_BY_DEFAULT} ranks. The two modes measure different things, so they "
+        'form two series. To get one series, use --real one, or `real = "one"` in a file.'
     )
-
-
-def _label(spec: Spec, series: list[Spec]) -> str:
-    """Return what the spec runs. A plan file that has changed between series is named with the
-    fingerprint of its content.
-    """
-    contents = {other.plan_file for other in series if other.plan == spec.plan}
-    if spec.plan_file is None or len(contents) == 1:
-        return spec.label
-    return f"{spec.label} (content {spec.plan_file.fingerprint})"
 
 
 def _format_fields(spec: Spec, fields: list[str]) -> list[str]:

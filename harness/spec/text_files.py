@@ -42,7 +42,7 @@ def read_text(file: "str | Traversable", error_prefix: str) -> str:
         return to_utf8(data).decode()
     except UnicodeDecodeError as error:
         reason = f"byte {error.start} is 0x{data[error.start]:02x}"
-        raise UsageError(f"{error_prefix}: it is no text in UTF-8: {reason}") from None
+        raise UsageError(f"{error_prefix}: it is not UTF-8 text: {reason}") from None
 
 
 def is_file(path: str | Path) -> bool:
@@ -91,7 +91,7 @@ def read_toml(file: "str | Traversable", error_prefix: str, **hooks: Any) -> dic
     import tomllib  # imported here, since workers import this module but read no TOML
 
     text = read_text(file, error_prefix)
-    with _convert_parser_errors(f"{error_prefix}: it is no TOML"):
+    with _convert_parser_errors(f"{error_prefix}: it is not valid TOML"):
         return tomllib.loads(text, **hooks)
 
 
@@ -99,7 +99,7 @@ def parse_json(text: str, error_prefix: str, **hooks: Any) -> Any:
     """Return the content of a JSON text. `hooks` are passed to json.loads. Raises UsageError, which
     begins with `error_prefix`.
     """
-    with _convert_parser_errors(f"{error_prefix}: it is no JSON"):
+    with _convert_parser_errors(f"{error_prefix}: it is not valid JSON"):
         return json.loads(text, **hooks)
 
 

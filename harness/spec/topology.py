@@ -69,7 +69,7 @@ def users_topology() -> Topology | None:
     try:
         return _complete(ElementTree.fromstring(text.strip()))
     except (ElementTree.ParseError, RecursionError) as error:
-        raise UsageError(f"{prefix}: it is no XML: {error}") from None
+        raise UsageError(f"{prefix}: it is not valid XML: {error}") from None
     except UsageError as error:
         raise UsageError(
             f"{prefix}: {error}. Use the file that NCCL writes to NCCL_TOPO_DUMP_FILE on such a "
@@ -95,7 +95,7 @@ def _built_in_host(gpus: int) -> Element:
 def _complete(system: Element) -> Topology:
     """Add what NCCL would detect on real hardware, and list the devices. Raises UsageError."""
     if system.tag != "system":
-        raise UsageError(f"its outermost element is <{system.tag}>, and NCCL's is <system>")
+        raise UsageError(f"its outermost element is <{system.tag}>, but NCCL's is <system>")
     for cpu in system.iter("cpu"):
         cpu.attrib = _CPU_DEFAULTS | cpu.attrib | {"affinity": _ALL_CORES}
     for pci in system.iter("pci"):
@@ -150,7 +150,9 @@ def _number_gpus(system: Element) -> list[tuple[Element, Element]]:
     gpus.sort(key=lambda pair: _integer(pair[1], "dev", MAX_GPUS))
     for number, (pci, gpu) in enumerate(gpus):
         if not _BUS_ID.fullmatch(bus_id := pci.get("busid", "")):
-            raise UsageError(f"a GPU has the busid {quoted(bus_id)}, expected one as 0000:1a:00.0")
+            raise UsageError(
+                f"a GPU has the busid {quoted(bus_id)}, expected one such as 0000:1a:00.0"
+            )
         pci.set("busid", bus_id.lower())  # NCCL compares it as text
         gpu.attrib = {"sm": str(DEFAULT_SM), "gdr": "1"} | gpu.attrib | {"dev": str(number)}
         gpu.attrib.pop("rank", None)  # a dump has the ranks of the job that wrote it

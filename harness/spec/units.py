@@ -90,7 +90,7 @@ def parse_time(text: str) -> float:
         unit_s = _SECONDS_PER_UNIT.get(unit.lower() or "s")
         if unit_s is None:
             raise UsageError(
-                f"{quoted(text)}: no unit {unit!r}, expected {expected}; units are "
+                f"{quoted(text)}: unknown unit {unit!r}, expected {expected}. The units are "
                 f"{', '.join(TIME_UNITS)}"
             )
         # Units must get smaller from part to part, so `30min 1h` is rejected.
@@ -120,7 +120,9 @@ def parse_hop_delay(text: str) -> tuple[float, float | None]:
         name, _, value = part.partition("=")
         is_given_twice = within_host_s is not None
         if name.strip() != "intra-host" or not value or is_given_twice:
-            raise UsageError(f"{quoted(text)}: expected a time, or one as in 5ms,intra-host=500us")
+            raise UsageError(
+                f"{quoted(text)}: expected a time such as 5ms, or two as in 5ms,intra-host=500us"
+            )
         within_host_s = parse_time(value)
     return parse_time(between_hosts), within_host_s
 
@@ -166,7 +168,7 @@ def parse_size(text: str) -> int:
     unit_bytes = _BYTES_PER_UNIT.get(unit.lower() or "b")
     if unit_bytes is None:
         raise UsageError(
-            f"{quoted(text)}: no unit {unit!r}, expected {expected}; units are "
+            f"{quoted(text)}: unknown unit {unit!r}, expected {expected}. The units are "
             f"{', '.join(SIZE_UNITS)}"
         )
     size = number * unit_bytes
@@ -193,10 +195,11 @@ def parse_bandwidth(text: str) -> int:
     """Return the bytes per second in a text such as `2TB/s` or `500GB/s`. Raises UsageError."""
     size, slash, time_unit = normalize_text(text).rpartition("/")
     if not slash or time_unit.strip().lower() not in ("s", "sec", "second"):
-        raise UsageError(f"{quoted(text)}: expected bytes a second, as in 2TB/s or 500GB/s")
+        raise UsageError(f"{quoted(text)}: expected bytes per second, as in 2TB/s or 500GB/s")
     if size.rstrip().endswith("b"):  # networks are rated in bits, so even `gb` may mean them
         raise UsageError(
-            f"{quoted(text)}: a b may be a bit: expected bytes a second, as in 2TB/s or 500GB/s"
+            f"{quoted(text)}: a lowercase b could mean bits: expected bytes per second, as in "
+            "2TB/s or 500GB/s"
         )
     return parse_size(size)
 

@@ -6,6 +6,7 @@ import pytest
 
 from emucoll.harness.cli.project import project as project_command
 from emucoll.harness.runtime.simulation.run import run
+from emucoll.harness.scaling.project.options import make_project_spec
 from emucoll.harness.scaling.project.projection import project
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.options.grids import expand_options
@@ -14,8 +15,8 @@ from emucoll.harness.spec.options.grids import expand_options
 def parse_project(command: str) -> ProjectSpec:
     """Return the spec that the command line's own parser makes of `emucoll project …`."""
     options = project_command.make_context("project", shlex.split(command)[2:]).params
-    options["groups"], options["groups_text"] = options["groups"]
-    return ProjectSpec(**{name: options[name] for name in ProjectSpec.__struct_fields__})
+    fields = options.keys() & set(ProjectSpec.__struct_fields__)
+    return make_project_spec({name: options[name] for name in fields})
 
 
 def full_run_s(command: str) -> float:

@@ -35,8 +35,9 @@ def _simulate_only_the_size_that_is_asked(monkeypatch: pytest.MonkeyPatch) -> No
         (f"--plan nccl-2.22.3 -np 32 {CLUSTER}", "NCCL 2.28.9"),
         (f"--plan nccl-2.30.7 -np 32 {CLUSTER} --uid-stagger-threshold 8", "stagger off"),
         (f"--plan pytorch-2.16 -np 16 {CLUSTER} --groups tp=4,dp=* --group-barrier on", "barrier"),
+        (f"{SHORT_QUEUE} --start-skew ranks:31=500ms", "accept queue"),
     ],
-    ids=["queue", "release", "stagger", "barrier"],
+    ids=["queue", "release", "stagger", "barrier", "skew"],
 )
 def test_advice_keeps_its_promise(options: str, expected: str) -> None:
     check_advice(options, expected)
@@ -58,10 +59,11 @@ def test_commands_carry_all_options(tmp_path: Path) -> None:
     spec = parse_project(
         f"emucoll project --plan pytorch-2.13,ncclx -np 4 {CLUSTER} --draws 0 --seed 7 --no-nvls "
         f"--groups {shlex.quote(str(path))} --group-init first_use --ranks-per-host 1,3 "
-        "--channels 3 --rank-order random --uid-stagger-rate 0.5 --out kept"
+        "--channels 3 --rank-order random --uid-stagger-rate 0.5 --out kept "
+        "--start-skew normal:20us:5us"
     )
     (advice,) = (advice for advice in project(spec).advice if "one group" in advice.change)
-    assert "a for b, the default group for c" in advice.setting
+    assert "a instead of b; the default group instead of c" in advice.setting
     assert parse_project(advice.command) == msgspec.structs.replace(
         spec, plan=("pytorch-2.13",), used_groups=("a", "d"), out=None
     )

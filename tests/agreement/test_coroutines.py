@@ -170,11 +170,14 @@ def test_a_sweep_keeps_a_mistake_as_a_failed_run(tmp_path: os.PathLike[str]) -> 
     ("options", "text"),
     [
         ({"allgather": f"{PLANTED}:takes_two"}, r"takes \(rank, world_size\)"),
-        ({"allgather": f"{PLANTED}:is_not_async"}, "no coroutine function"),
-        ({"plan": f"{PLANTED}:WITHOUT_ADDRESSES"}, "a Lookup, or an AllGather"),
+        ({"allgather": f"{PLANTED}:is_not_async"}, "not a coroutine function"),
+        ({"plan": f"{PLANTED}:WITHOUT_ADDRESSES"}, "a Lookup or an AllGather"),
         ({"plan": f"{PLANTED}:WITHOUT_STORE"}, "needs a store"),
         ({"plan": f"{PLANTED}:WITH_RING", "steps": 2}, "needs all addresses"),
-        ({"allgather": "hierarchical", "groups": "tp=2,dp=4", "group_init": "new"}, "no ring"),
+        (
+            {"allgather": "hierarchical", "groups": "tp=2,dp=4", "group_init": "new"},
+            "needs ring AllGathers",
+        ),
         ({"allgather": "hierarchical", "inject": "rank=1:corrupt=header"}, "without a header"),
         ({"allgather": "hierarchical", "inject": "rank=1:corrupt=forwarded"}, "forwards no block"),
     ],

@@ -38,7 +38,7 @@ def seen(history: History) -> dict[str, Any]:
         )
         for each in history.attempts
         if each.replica in history.digests and each.incarnation == last[each.replica]
-    }  # what a killed process told last may be lost with it
+    }  # what a killed process reported last may be lost with it
     works = [history.ranks, history.coordinator]
     return {
         "views": [(view.epoch, view.members) for view in history.views],
@@ -67,5 +67,5 @@ TWO_ARE_LOST = ("replica=3:kill@step1", "replica=0:kill@step3")
 def test_a_job_has_the_same_history_in_both_worlds(policy: str, faults: tuple[str, ...]) -> None:
     spec = replace(PLAIN, policy=policy, inject=tuple(map(parse_fault, faults)))
     real = asyncio.run(JobController(spec, Silent()).run())
-    played = VirtualJob(spec, find_cluster(spec.cluster, 12)).run()
-    assert seen(real) == seen(played)
+    simulated = VirtualJob(spec, find_cluster(spec.cluster, 12)).run()
+    assert seen(real) == seen(simulated)

@@ -1,23 +1,26 @@
-"""Drawn faults find mistakes, and what is printed of them finds them again."""
+"""Random faults find mistakes, and what is printed of them finds them again."""
 
 import json
 import os
-import re
 import shlex
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from emucoll.harness.resilience.ft.fuzz_case import (
+    fails_alike,
     first_violation,
     make_fuzz_job,
     shrink_faults,
     with_random_faults,
 )
+from emucoll.harness.resilience.ft.invariants import find_violations
 from emucoll.harness.resilience.ft.spec import FtSpec, format_command_line
+from emucoll.harness.resilience.ft.tracker import History
 from tests.planted.jobs import PLANTS
 
 JOB = make_fuzz_job({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy": "strict"})
@@ -46,11 +49,16 @@ def test_who_kept_a_step_apart_takes_the_state_of_the_others() -> None:
     """
     apart = with_random_faults(JOB, 8745)
     assert first_violation(apart) is None
-    assert "different states" in (first_violation(replace(apart, policy="torchft")) or "")
+    broken = first_violation(replace(apart, policy="torchft"))
+    assert broken is not None and broken.code == "diverged"
 
 
-def _kind(what: str | None) -> str:
-    return re.sub(r"\d+", "N", what or "")
+def test_unfinished_jobs_are_of_one_kind_if_their_reasons_differ_only_in_numbers() -> None:
+    first, alike, other = (
+        find_violations(History(failure=reason), required=1)[0].kind
+        for reason in ("KeyError(1)", "KeyError(23)", "ValueError(1)")
+    )
+    assert first == alike != other
 
 
 def found(first: int) -> FtSpec:
@@ -58,7 +66,7 @@ def found(first: int) -> FtSpec:
     for seed in [*SEEDS[first:], *SEEDS[:first]]:
         if first_violation(with_random_faults(JOB, seed)) is not None:
             return with_random_faults(JOB, seed)
-    raise AssertionError("no drawn faults have found it")
+    raise AssertionError("no random faults have found it")
 
 
 @pytest.mark.parametrize(
@@ -73,8 +81,11 @@ def test_a_planted_mistake_is_found(name: str, repository: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         PLANTS[name](patch)
         spec = found(FIRST.get(name, 0))
-        kind = _kind(first_violation(spec))
-        smallest = shrink_faults(spec, lambda smaller: _kind(first_violation(smaller)) == kind)
+        original = first_violation(spec)
+        assert original is not None
+        smallest = shrink_faults(spec, partial(fails_alike, like=original))
+        shrunk = first_violation(smallest)
+    assert shrunk is not None and shrunk.kind == original.kind
     assert len(smallest.inject) <= 2
     command = shlex.split(format_command_line(smallest))[1:]
     done = subprocess.run(
@@ -85,4 +96,4 @@ def test_a_planted_mistake_is_found(name: str, repository: Path) -> None:
         text=True,
     )
     assert done.returncode in (1, 3), done.stderr
-    assert kind in map(_kind, json.loads(done.stdout)["broken"])
+    assert shrunk.what in json.loads(done.stdout)["broken"]

@@ -16,9 +16,12 @@ from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.layouts import parse_grouping
 from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.harness.spec.skew import LateRanks
 from emucoll.sim.cost import SYN_GIVE_UP_S, SYN_RETRIES_S, syn_schedule
 
 CLUSTER = "h100-roce-16k"
+STORE_TIMEOUT = "init_process_group"
+"""Where a job sets the timeout of the store."""
 
 
 def project_on(cluster: str, plan: str, n: int, **options: Any) -> ProjectResult:
@@ -49,8 +52,14 @@ def confirm(failure: Failure, setting: str, unit: int = 1) -> None:
     ("plan", "changes", "n", "key", "setting"),
     [
         ("pytorch-2.13", "+nofile=50", 64, "limits.nofile", "ulimit -n"),
-        ("pytorch-2.13", "+store_timeout=2ms", 96, "limits.store_timeout", "timeout="),
-        ("ncclx-2025", "+somaxconn=15+store_timeout=2.5s", 64, "limits.store_timeout", "timeout="),
+        ("pytorch-2.13", "+store_timeout=2ms", 96, "limits.store_timeout", STORE_TIMEOUT),
+        (
+            "ncclx-2025",
+            "+somaxconn=15+store_timeout=2.5s",
+            64,
+            "limits.store_timeout",
+            STORE_TIMEOUT,
+        ),
         (
             "nccl-2.30.7",
             "+somaxconn=3+syn_retries=1+connect_retries=1",
@@ -69,6 +78,14 @@ def test_runs_pass_below_and_fail_from_the_projected_size(
     assert result.ok and result.plans[0].total_s > 0
     assert "fails" in [warning.code for warning in result.warnings]
     confirm(first, setting)
+
+
+def test_the_command_of_a_failure_has_a_skew_that_fits_its_size() -> None:
+    skew = LateRanks(late_s={63: 0.5})
+    first = project_on(f"{CLUSTER}+nofile=50", "pytorch-2.13", 64, start_skew=skew).fails[0]
+    failed = run_command(first.command)
+    assert failed.spec is not None and failed.spec.start_skew == LateRanks(late_s={13: 0.5})
+    confirm(first, "ulimit -n")
 
 
 def test_project_answers_where_an_old_release_gives_up() -> None:
@@ -121,7 +138,7 @@ def test_the_command_of_a_later_failure_lifts_the_earlier_limit() -> None:
         "limits.nofile",
         "limits.store_timeout",
     ]
-    confirm(result.fails[1], "timeout=")
+    confirm(result.fails[1], STORE_TIMEOUT)
 
 
 @pytest.mark.full

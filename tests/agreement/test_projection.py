@@ -2,14 +2,18 @@
 give, it repeats by its seed.
 """
 
+import shlex
 from unittest.mock import patch
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
+from emucoll import api
 from emucoll.collectives.rings import Ring
 from emucoll.harness.scaling.project import projection as engine
-from emucoll.harness.scaling.project.projection import project
+from emucoll.harness.scaling.project.command_lines import ett_command
+from emucoll.harness.scaling.project.projection import project, project_init_s
 from emucoll.harness.scaling.project.simulate import Simulators, Task, simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import make_run_spec, make_setting
@@ -20,12 +24,13 @@ from emucoll.harness.scaling.project.uncertainty import (
     total_time_per_sample,
 )
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
+from emucoll.harness.spec.skew import LateRanks
 
 CLUSTER = "h100-roce-98k"
 
 
-def told(_: int) -> None:
-    """Nobody looks."""
+def ignore_progress(_: int) -> None:
+    pass
 
 
 @pytest.mark.full
@@ -41,7 +46,7 @@ def test_the_interval_from_a_small_job_matches_that_of_a_large_one(plan: str) ->
         tasks = [
             Task(make_run_spec(plan, n, spec, cluster), make_setting(c, hosts)) for c in clusters
         ]
-        return Simulators(1).simulate_all(tasks, told)
+        return Simulators(1).simulate_all(tasks, ignore_progress)
 
     small, large = times_at(few), times_at(many)
     carried = total_time_per_sample(large[0], phase_factors(small[0], small[1:]))
@@ -62,7 +67,8 @@ def test_several_processes_project_the_same_as_one(monkeypatch: pytest.MonkeyPat
         for n in (8, 12, 16)
     ]
     with Simulators(2) as simulators:
-        assert simulators.simulate_all(tasks, told) == Simulators(1).simulate_all(tasks, told)
+        in_parallel = simulators.simulate_all(tasks, ignore_progress)
+    assert in_parallel == Simulators(1).simulate_all(tasks, ignore_progress)
 
 
 def test_parts_add_up_to_the_mean_of_the_totals() -> None:
@@ -132,6 +138,31 @@ def test_shuffled_ranks_are_slower_than_ranks_by_host() -> None:
     inside, outside = 15e-6 + 10e-6, 50e-6 + 10e-6
     expected = outside / ((7 * inside + outside) / 8)
     assert by_order["random"] / by_order["host"] == pytest.approx(expected, rel=0.05)
+
+
+@pytest.mark.parametrize("skew", ["uniform:2s", "normal:1s:200ms", "ranks:3=1s,63=2s"])
+def test_a_start_skew_takes_as_long_as_in_a_run(skew: str) -> None:
+    """It replaces the cluster's skew. The smaller sizes for the growth have no rank 63."""
+    cluster = f"{CLUSTER}+start.skew=uniform:60s"
+    job = {"np": 64, "plan": "nccl-2.27.7", "cluster": cluster, "start_skew": skew}
+    result = api.project(**job, draws=0, advice=False)
+    simulated = api.run(api.spec(**job, world="virtual"))
+    assert result.plans[0].total_s == pytest.approx(simulated.total_s, rel=1e-3)
+    assert 1 < result.plans[0].total_s < 3
+    assert result.carried == []
+
+
+def test_the_command_of_ett_has_the_same_start_skew() -> None:
+    job = ProjectSpec(
+        plan=("nccl-2.27.7",),
+        n=(16,),
+        cluster=f"{CLUSTER}+start.skew=uniform:60s+start.skew_factor=3",
+        start_skew=LateRanks(late_s={3: 1.0, 9: 2.0}),
+    )
+    words = shlex.split(ett_command(job) or "")
+    assert "--start-skew" not in words, "ett has no such option"
+    as_in_ett = replace(job, cluster=words[words.index("--cluster") + 1], start_skew=None)
+    assert project_init_s(as_in_ett) == project_init_s(job)
 
 
 def test_a_schedule_is_asked_once_for_all_its_allgathers_and_lanes() -> None:

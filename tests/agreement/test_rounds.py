@@ -278,10 +278,10 @@ def test_noise_of_a_pool_is_as_good_as_independent_draws() -> None:
 
 def test_a_pool_that_is_too_small_is_refused() -> None:
     noise = Noise(np.zeros(15), lambda below, count: np.zeros(count, dtype=np.int64))
-    with pytest.raises(UsageError, match="a pool of 15 draws is too small for 8 ranks"):
+    with pytest.raises(UsageError, match="a pool of 15 samples is too small for 8 ranks"):
         by_rounds("ring", 8, 28, np.zeros(8), CLUSTER, noise)
 
 
 def test_what_connects_to_peers_is_refused() -> None:
-    with pytest.raises(UsageError, match="bruck is not played in rounds"):
+    with pytest.raises(UsageError, match="bruck cannot be simulated in rounds"):
         by_rounds("bruck", 8, 28, np.zeros(8), CLUSTER)

@@ -1,4 +1,4 @@
-"""The short answers of project, ett and sweep on a terminal, and ett with a job's layout."""
+"""The verdicts of project, ett and sweep on a terminal, and ett with a job's layout."""
 
 import json
 import shlex
@@ -8,10 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from emucoll.harness.reflow import fit
-from emucoll.harness.resilience.ett.answer import render_short_ett
+from emucoll.harness.report.text import render_full, render_summary
+from emucoll.harness.resilience.ett.report import build_report as build_ett_report
+from emucoll.harness.resilience.ett.schema import EttResult
 from emucoll.harness.resilience.ett.start_up import replica_spec
-from emucoll.harness.scaling.project.answer import render_short_project
-from emucoll.harness.scaling.project.report import render_project
+from emucoll.harness.scaling.project.report import build_report as build_project_report
 from emucoll.harness.scaling.project.schema import Advice, CarriedPhase, Failure, ProjectResult
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.layouts import make_group_kinds, parse_grouping
@@ -34,6 +35,18 @@ PROJECTION = ProjectResult(
     advice=[Advice(change="do less", saves_s=2.5, setting="A=1", command="c", plan="mine", n=1024)],
     fails=[Failure(what="the store times out", from_n=4096, setting="timeout=300", plan="mine")],
 )
+
+
+def render_short_project(result: ProjectResult) -> str:
+    return render_summary(build_project_report(result))
+
+
+def render_project(result: ProjectResult) -> str:
+    return render_full(build_project_report(result))
+
+
+def render_short_ett(result: EttResult) -> str:
+    return render_summary(build_ett_report(result))
 
 
 def by_label(text: str) -> dict[str, str]:
@@ -80,22 +93,22 @@ def test_several_plans_and_sizes_are_compared() -> None:
 def test_new_sections_add_only_comments_to_a_pipe() -> None:
     lines = render_project(PROJECTION).splitlines()
     before = render_project(replace(PROJECTION, advice=[], fails=[], carried=[])).splitlines()
-    assert [line for line in lines if line in before and line != "#"] == [
-        line for line in before if line != "#"
-    ]
+    rows = [line for line in lines if not line.startswith("#")]
+    assert rows and rows == [line for line in before if not line.startswith("#")]
     added = [line for line in lines if line not in before]
-    assert all(line.startswith("#") for line in added)
     assert all(word in "".join(added) for word in ("A=1", "timeout=300", "kernels"))
 
 
 @pytest.mark.ci
-def test_the_last_line_of_project_is_a_working_command_of_ett(
+def test_the_next_step_of_project_is_a_working_command_of_ett(
     emucoll: Commands, tmp_path: Path
 ) -> None:
     options = ("--plan", "pytorch-2.13", *JOB, "--group-barrier", "on", "--draws", 0, "--no-advice")
     shown = emucoll.on_terminal("project", *options, "--out", tmp_path).out.decode()
     assert shown.startswith("time ")
-    _, command, *flags = shlex.split(shown.replace("\\\n", "").splitlines()[-1])
+    _, command, *flags = shlex.split(
+        by_label(shown.replace("\\\n", ""))["next"].partition("run:")[2]
+    )
     assert command == "ett"
     (projected,) = json.loads((tmp_path / "result.json").read_text())["plans"]
     assert the_point(*flags).init_s == projected["total_s"]
@@ -156,7 +169,7 @@ def test_a_replica_is_whole_copies_of_the_model(
     ("flags", "message"),
     [
         (JOB[:4], "--groups needs a cluster"),
-        (("-np", 30, *JOB[2:]), "expected a multiple of 8"),
+        (("-np", 30, *JOB[2:]), "must be a multiple of 8"),
         ((*JOB, "--isolation", 5), "hold 4 replicas of the model at most"),
         ((*JOB, "--init", "5s"), "--init and --groups"),
         (("-n", 32, "--group-barrier", "on"), "--group-barrier applies only to plans"),
@@ -205,4 +218,4 @@ def test_a_sweep_names_its_smallest_failure_and_its_growth(
     assert "with 64 ranks" in answer["FAILED"]
     assert "mine.py:5" in answer["growth"]
     assert answer["largest"].startswith("At 32 ranks (simulated)")
-    assert "out/sweep" in answer["kept"]
+    assert "out/sweep" in answer["more"]

@@ -10,13 +10,15 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.report.text import render_full
 from emucoll.harness.results.codec import decode, to_json
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
+from emucoll.harness.results.failures import failure_result
+from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.scaling.calibrate import measure as engine
 from emucoll.harness.scaling.calibrate.host_profile import COSTS, find_host
 from emucoll.harness.scaling.calibrate.measure import Sizes, calibrate, calibration_specs
-from emucoll.harness.scaling.calibrate.report import render_calibrate
+from emucoll.harness.scaling.calibrate.report import build_report
 from emucoll.harness.scaling.calibrate.schema import CalibrateResult, CalibrateSpec
 from emucoll.harness.spec.run import Spec
 from tests import measured as known
@@ -225,14 +227,14 @@ def test_the_table(play: Callable[[Play], None], capfd: pytest.CaptureFixture[st
     result = measured(name="two", repeat=2)
     assert capfd.readouterr() == ("", "")
     assert [each.name for each in result.values] == list(COSTS)
-    text = render_calibrate(result)
+    text = render_full(build_report(result))
     assert max(map(len, text.splitlines())) <= 100
     rows = [line.split() for line in text.splitlines() if not line.startswith("#")]
     assert [row[0] for row in rows] == list(COSTS)
     assert ["cpu.message", "8", "8", "8", "us/message"] in [row[:5] for row in rows]
     assert ["cpu.byte", "0.3", "0.3", "0.3", "ns/byte"] in [row[:5] for row in rows]
-    assert "measured 2 times, in turns" in text
-    assert text.endswith("# Result: profiles/hosts/two.toml\n")
+    assert "measured 2 times" in text
+    assert text.endswith("saved them in profiles/hosts/two.toml.\n")
     assert decode(to_json(result), CalibrateResult) == result
     assert find_host("two").profile.text.endswith("measured by emucoll calibrate, --repeat 2")
 
@@ -242,8 +244,8 @@ def test_a_busy_machine_is_told_and_written_down(
 ) -> None:
     monkeypatch.setattr(engine.BackgroundLoad, "share", lambda _: 0.44)
     text = warnings(measured())["busy"]
-    assert "other processes took 44% of the cores' time" in text
-    assert f"on a busy machine: {text}" in find_host(None).profile.text
+    assert "Other processes used 44% of the cores' time" in text
+    assert f"The machine was busy. {text}" in find_host(None).profile.text
 
     factors = iter([1.0, 2.0])
     monkeypatch.setattr(engine.BackgroundLoad, "share", lambda _: 0.0)
@@ -254,8 +256,7 @@ def test_a_busy_machine_is_told_and_written_down(
     monkeypatch.setattr(engine, "find_library", no_library)
     play(answer)
     text = warnings(measured(repeat=2))["busy"]
-    assert "repeats lie more than 30% apart: " in text
-    assert text.split("apart: ")[1].startswith("root.check_in;")
+    assert "The repeats differ by more than 30% for root.check_in. " in text
 
 
 def no_library() -> Path:
@@ -277,9 +278,9 @@ def refuses_libnccl(spec: Spec) -> RunResult:
 @pytest.mark.parametrize(
     ("find", "answer", "why"),
     [
-        (no_library, known.run_of, "there is none: pip install one"),
-        (lambda: None, fails_with_libnccl, "it can't be loaded"),
-        (lambda: None, refuses_libnccl, "it is refused"),
+        (no_library, known.run_of, "There is none: pip install one."),
+        (lambda: None, fails_with_libnccl, "It can't be loaded."),
+        (lambda: None, refuses_libnccl, "It is refused."),
     ],
 )
 def test_without_a_real_root_its_value_is_left_out(
@@ -292,7 +293,7 @@ def test_without_a_real_root_its_value_is_left_out(
     play(answer)
     monkeypatch.setattr(engine, "find_library", find)
     result = measured(repeat=2)
-    assert warnings(result)["no-libnccl"] == f"{LIBNCCL} is left out: {why}"
+    assert warnings(result)["no-libnccl"] == f"The cost {LIBNCCL} was not measured. {why}"
     assert [each.name for each in result.values] == [name for name in COSTS if name != LIBNCCL]
     assert LIBNCCL not in find_host(None).measured
 
@@ -326,10 +327,10 @@ def test_a_run_that_fails_ends_it_and_what_was_there_stays(
         (("--repeat", "0"), "--repeat is 0: expected at least 1"),
         (("--repeat", "-3"), "--repeat is -3: expected at least 1"),
         (("--repeat", "1001"), "--repeat is 1001: expected at most 1000"),
-        (("--repeat", "2.5"), "'2.5' is no whole number"),
+        (("--repeat", "2.5"), "'2.5' is not a whole number"),
         (("--name", ""), "--name '': expected letters, digits"),
         (("--name", "a/b"), "--name 'a/b': expected letters, digits"),
-        (("--name", "../up"), "--out FILE writes to any place"),
+        (("--name", "../up"), "To choose a path, use --out FILE"),
         (("--name", ".hidden"), "a letter or digit first"),
         (("--name", "a\0b"), "--name 'a\\x00b': expected letters"),
         (("--name", "x" * 101), "expected letters, digits"),
@@ -339,7 +340,7 @@ def test_a_run_that_fails_ends_it_and_what_was_there_stays(
         (("--out", "a\udcff"), "expected a file's path, in UTF-8"),
         (("--out", "."), "cannot write '.': it is a folder; choose another place with --out"),
         (("--out", "folder"), "cannot write 'folder': it is a folder"),
-        (("--out", "/dev/null"), "cannot write '/dev/null': it is no file"),
+        (("--out", "/dev/null"), "cannot write '/dev/null': it is not a regular file"),
         (("--out", "file/x.toml"), "cannot write 'file/x.toml': "),
         (("--out", "/proc/x.toml"), "cannot write '/proc/x.toml': "),
         (("--out", "/proc/none/x.toml"), "cannot write '/proc/none/x.toml': "),

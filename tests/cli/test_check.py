@@ -111,6 +111,8 @@ def test_a_change_that_makes_more_work(check: Checking, repository: Path, tmp_pa
     assert int(suite.attrib["failures"]) == len(failed) == len(suite.findall("*/failure"))
     assert int(suite.attrib["tests"]) == len(document["gates"]) == len(suite)
     assert "| store.requests | small |" in markdown.read_text()
+    assert markdown.read_text().startswith(f"❌ **FAILED**: {told.error['what']}\n")
+    assert told.error["next"] in markdown.read_text()
     assert told.err.count("::error title=emucoll check::") == len(failed)
 
 
@@ -118,10 +120,8 @@ def test_a_change_that_makes_more_work(check: Checking, repository: Path, tmp_pa
 def test_a_change_without_more_work_passes(check: Checking, repository: Path) -> None:
     changed(repository, "beyond", "after")
     told = check("--base", "HEAD")
-    assert (told.exit_code, told.out.decode().splitlines()[-1]) == (
-        0,
-        "# PASSED: of 10 gates 10 pass",
-    )
+    assert told.exit_code == 0
+    assert told.out.decode().splitlines()[-1] == "# PASSED   All 10 gates passed."
 
 
 @pytest.mark.ci
@@ -130,7 +130,7 @@ def test_a_check_compares_with_a_stored_baseline(
 ) -> None:
     refused = check("--json")
     assert refused.exit_code == 2
-    assert refused.error["evidence"] == "emucoll check checks/small.toml --update stores one"
+    assert "`emucoll check checks/small.toml --update`" in refused.error["evidence"]
     stored, folder = baseline
     assert stored.exit_code == 0
     assert (folder / "small.json").stat().st_size > 1000
@@ -153,7 +153,8 @@ def test_a_gate_that_the_baseline_lacks_is_refused(
         file.write('[[gates]]\nexact = "rounds"\n')
     told = check("--json")
     assert told.exit_code == 2
-    assert "the baseline has no metric rounds: the file has changed" in told.error["what"]
+    assert "the baseline has no metric rounds" in told.error["what"]
+    assert "The check file has changed" in told.error["evidence"]
 
 
 @pytest.mark.parametrize("against", ["revision", pytest.param("baseline", marks=pytest.mark.full)])
@@ -189,7 +190,7 @@ def test_a_metric_that_the_baseline_lacks_is_not_compared(
     failed = ended.document["gates"][0]
     assert (failed["verdict"], failed["base"], failed["ratio"]) == ("fail", None, None)
     assert "| ranks.messages | small | 5 | - |" in markdown.read_text()
-    assert "→" not in junit.read_text() + ended.error["evidence"]
+    assert "the base has" not in (junit.read_text() + ended.error["evidence"]).lower()
 
 
 @pytest.mark.ci
@@ -213,7 +214,7 @@ def test_a_wrong_byte_fails_the_check(check: Checking, repository: Path) -> None
     assert told.exit_code == 1
     first = told.document["gates"][0]
     assert (first["name"], first["verdict"]) == ("every run ends well", "fail")
-    assert "blocks arrived wrong" in first["note"]
+    assert "blocks arrived with wrong data" in first["note"]
 
 
 @pytest.mark.full
@@ -242,7 +243,8 @@ def test_a_renamed_module_does_not_hide_a_regression(check: Checking, repository
     file.write_text(runs)
     undecided = check("--base", "HEAD", "--json")
     assert (undecided.exit_code, undecided.document["verdict"]) == (4, "inconclusive")
-    assert "noise" not in str(undecided.error)
+    assert undecided.error["code"] == "nothing-to-compare"
+    assert "nois" not in str(undecided.error)
     # Beside a run that both sides make, the same runs are only new.
     file.write_text(runs + '[[runs]]\nnp = 2\nworld = "virtual"\ncluster = "ethernet-64"\n')
     passed = check("--base", "HEAD", "--json")
@@ -268,7 +270,7 @@ def test_a_base_that_fails_in_a_later_repeat_is_rejected(
     changed(repository, fails_second_time(tmp_path), "")
     ended = check("--base", "HEAD", "--json", file="checks/timed.toml")
     assert ended.exit_code == 2
-    assert "cannot make a run that the candidate makes" in ended.error["what"]
+    assert "a run fails in the base" in ended.error["what"]
     assert "FileExistsError" in str(ended.error)
 
 
@@ -288,11 +290,11 @@ def test_a_candidate_that_fails_in_a_later_repeat_fails(
         (('["messages"', '["mesages"'), "gate 1: no metric is called 'mesages': did you mean 'm"),
         (("exact =", "exakt ="), "gate 1: unknown gate 'exakt': did you mean 'exact'?"),
         (("projection =", 'above-base = "3"\nprojection ='), "gate 2: above-base is '3': expected"),
-        (("projection =", 'at-most = "3 pc"\nprojection ='), "gate 2: '3 pc': no unit 'pc'"),
+        (("projection =", 'at-most = "3 pc"\nprojection ='), "gate 2: '3 pc': unknown unit"),
         (("projection =", 'of = "smal"\nprojection ='), "gate 2: no runs are named 'smal': did"),
-        (("projection =", 'at-most = "n"\nlaw ='), "gate 2: a law needs runs of 5 sizes or more"),
+        (("projection =", 'at-most = "n"\nlaw ='), "gate 2: a law gate needs runs of 5 sizes"),
         (("projection =", "time ="), "gate 2: a time gate needs runs that are measured"),
-        (('["messages"', '["store.cpu_s"'), "gate 1: store.cpu_s is measured: put it in a"),
+        (('["messages"', '["store.cpu_s"'), "gate 1: store.cpu_s is not a count. Put it in a"),
         (("np = [5, 40]", ""), "run 1: np is missing"),
         (("[[gates]]", "[[gate]]"), "unknown key 'gate': did you mean 'gates'?"),
         (('name = "small"', "step = 1"), "run 1: unknown key 'step': did you mean 'steps'?"),
@@ -311,13 +313,13 @@ def test_a_mistake_in_the_file(
     assert case[0].tag == "error"
     assert "time" not in ElementTree.parse(junit).getroot().attrib
     assert what in case[0].attrib["message"]
-    assert "not checked" in markdown.read_text()
+    assert markdown.read_text().startswith("❔ **UNCLEAR**: The change was not checked.")
 
 
 def test_what_cannot_be_had(check: Checking, tmp_path: Path) -> None:
     for flags, what in (
         (("--base", "nowhere"), "there is no revision 'nowhere' here"),
-        (("--base", "HEAD", "--update"), "--update makes a baseline of what is here"),
+        (("--base", "HEAD", "--update"), "--update saves a baseline and compares nothing"),
         (("--base", "HEAD", "--junit", tmp_path), "cannot write"),
     ):
         told = check(*flags, "--json")

@@ -87,9 +87,9 @@ def test_the_report_explains_the_limits_of_loopback_times(run: Path) -> None:
     assert all(line.startswith("#") for line in text.splitlines())
     assert max(map(len, text.splitlines())) <= 100
     assert "WARNING loopback-time" in text
-    assert text.startswith("# LATE      ranks 4 to 7")
-    assert "# ranks 4 to 7 (all of host gpu-02; these logs do not show ranks 4 and" in text
-    assert "2 of 8 ranks are unseen (4, 6)" in text
+    assert "\n# LATE     Ranks 4 to 7" in text
+    assert "# problem  Ranks 4 to 7 (all of host gpu-02; these logs do not show ranks 4 and" in text
+    assert "no line from 2 of 8 ranks (4, 6)" in text
     assert " emulated " in text and " real " in text
 
 
@@ -98,11 +98,9 @@ def test_what_the_run_was_put_through_is_said(emucoll: Commands, tmp_path: Path)
     flags = ("--plan", "nccl-2.30.7", "--start-skew", "uniform:50ms", "--restarts", 1)
     assert emucoll("run", "-np", 8, *flags, "--hop-delay", "1ms", "--out", out).exit_code == 0
     warnings = emucoll("compare", out, EXAMPLE, "--json").warnings
-    assert "plan nccl-2.27.7 is nearer" in warnings["other-release"]
+    assert "plan nccl-2.27.7 is closer" in warnings["other-release"]
     said = warnings["run-conditions"]
-    assert said.startswith(
-        "the run had start skew uniform:0.05s, a hop delay of 0.001 s, 1 restart"
-    )
+    assert "start skew uniform:0.05s, a hop delay of 0.001 s and 1 restart" in said
 
 
 def test_a_truncated_result_is_refused(run: Path, tmp_path: Path) -> None:
@@ -110,7 +108,7 @@ def test_a_truncated_result_is_refused(run: Path, tmp_path: Path) -> None:
     cut.write_bytes((run / "result.json").read_bytes()[:-20])
     refused = in_process("compare", cut, EXAMPLE, "--json")
     assert refused.exit_code == 2
-    assert "begins as a document of emucoll, and is cut or broken" in refused.error["what"]
+    assert "looks like a result of emucoll, but is truncated or corrupt" in refused.error["what"]
 
 
 def test_logs_alone_are_described() -> None:
@@ -133,13 +131,13 @@ def test_logs_of_another_size_are_reported(run: Path, tmp_path: Path) -> None:
     logs = write(tmp_path, a=example(4101).replace("nranks 8", "nranks 48"))
     ended = in_process("compare", run, logs, "--json")
     assert ended.exit_code == 4
-    assert ended.error["what"] == "the run has 8 ranks, the logs' communicators have 48"
+    assert ended.error["what"] == "the run has 8 ranks, but the communicators in the logs have 48"
     assert "emucoll run -np 48 --plan nccl-" in ended.error["next"]
     assert ended.document["communicators"][0]["nranks"] == 48
     text = in_process("compare", run, logs)
     assert text.exit_code == 4
     assert text.err.startswith("FAILED: the run has 8 ranks")
-    assert b"nranks 48" in text.out
+    assert b"48 ranks" in text.out
 
 
 def test_logs_without_timing_lines_are_reported(run: Path, tmp_path: Path) -> None:
@@ -147,7 +145,7 @@ def test_logs_without_timing_lines_are_reported(run: Path, tmp_path: Path) -> No
     logs = write(tmp_path, a="\n".join(lines))
     ended = in_process("compare", run, logs, "--json")
     assert ended.exit_code == 4
-    assert "no timings line" in ended.error["what"]
+    assert "no complete timings line" in ended.error["what"]
     assert "2 Init START or COMPLETE lines" in ended.error["evidence"]
     assert "NCCL 2.27.3+cuda12.9" in ended.error["evidence"]
     assert "NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP" in ended.error["next"]
@@ -161,14 +159,14 @@ def test_truncated_logs_are_reported(run: Path, tmp_path: Path) -> None:
     logs = write(tmp_path, a=whole, b=cut[: cut.index("topo")])
     document = in_process("compare", run, logs, "--json").document
     codes = {warning["code"]: warning["text"] for warning in document["warnings"]}
-    assert codes["torn-lines"].startswith("1 line torn, 0 of them put together again")
+    assert codes["torn-lines"].startswith("Found 1 line cut off by other output, and reassembled 0")
     phases = {phase["name"]: phase for phase in document["communicators"][0]["phases"]}
     assert (phases["kernels"]["ranks"], phases["total"]["ranks"]) == (1, 2)
     started = cut[: cut.index("ncclCommInitRankConfig", cut.index("START"))]
     (logs / "b").write_text(started)
     ended = in_process("compare", run, logs, "--json")
     assert ended.exit_code == 0
-    assert ended.warnings["incomplete"].startswith("found 1 initialization that started, missing")
+    assert ended.warnings["incomplete"].startswith("Found 1 initialization that began but did not")
     assert ended.document["communicators"][0]["incomplete_ranks"] == [[1, 1]]
 
 
@@ -184,7 +182,7 @@ def test_logs_of_mixed_versions_are_reported(run: Path, tmp_path: Path) -> None:
 def test_a_file_without_nccl_lines_is_refused(run: Path, tmp_path: Path) -> None:
     ended = in_process("compare", run, write(tmp_path, a="epoch 1\nepoch 2\n", b=""), "--json")
     assert ended.exit_code == 2
-    assert "no line of NCCL in 2 files of 2 lines" in ended.error["what"]
+    assert "no lines from NCCL in 2 files with 2 lines" in ended.error["what"]
     assert "NCCL_DEBUG=INFO" in ended.error["evidence"]
 
 
@@ -193,13 +191,13 @@ def test_a_file_without_nccl_lines_is_refused(run: Path, tmp_path: Path) -> None
     [
         (["RUN"], "there is nothing to compare it with"),
         (["RUN", "RUN", "LOG"], "are both runs, but there are more arguments"),
-        (["SWEEP", "LOG"], "is a sweep, but logs are compared with a single run"),
-        (["LOG", "SWEEP"], "is a sweep: it can be compared with another one"),
-        (["LOG", "RUN"], "comes after logs"),
-        (["NAMES", "LOG"], "is a document of emucoll.names/1"),
+        (["SWEEP", "LOG"], "is a sweep, but logs can be compared only with a single run"),
+        (["LOG", "SWEEP"], "is a sweep, which can be compared only with another sweep"),
+        (["LOG", "RUN"], "comes after the logs"),
+        (["NAMES", "LOG"], "has the schema emucoll.names/1"),
         (["RUN", "nowhere.log"], "there is no file or directory 'nowhere.log'"),
-        (["main", "LOG"], "git does not know it"),
-        (["RUN", "EMPTY"], "holds no file"),
+        (["main", "LOG"], "To compare git revisions"),
+        (["RUN", "EMPTY"], "contains no files"),
         (["RUN", "PACKED"], "needs another program: zstd -d"),
         ([], "Missing argument"),
     ],

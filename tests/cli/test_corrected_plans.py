@@ -46,7 +46,7 @@ def test_a_stored_baseline_is_checked_with_its_own_plan(emucoll: Commands, store
     assert ended.document["verdict"] == "pass"
     totals = [gate for gate in ended.document["gates"] if gate["metric"] == "total_s"]
     assert totals and all(gate["candidate"] == gate["base"] for gate in totals)
-    assert "--update takes the corrected one" in ended.warnings["corrected-plan"]
+    assert "`emucoll check checks/plans.toml --update`" in ended.warnings["corrected-plan"]
 
 
 @pytest.mark.full

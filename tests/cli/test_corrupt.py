@@ -83,8 +83,11 @@ def test_a_flipped_header_is_one_wrong_block(emucoll: Commands) -> None:
         flags = ("-np", 5, "--allgather", allgather, "--record-bytes", size)
         ended = emucoll("run", *flags, "--inject", "rank=4:corrupt=header", "--json")
         assert (ended.exit_code, ended.document["wrong"]) == (1, 1)
-        assert ended.error["what"] == "1 block arrived wrong, first block 4 at rank 0"
-        assert f"announced instead of {size}" in ended.error["evidence"]
+        assert (
+            ended.error["what"]
+            == "1 block arrived with wrong data, starting with block 4 at rank 0"
+        )
+        assert f"announced as {size ^ 0xFF} instead of {size}" in ended.error["evidence"]
 
 
 @pytest.mark.parametrize("rank", [31, 32])
@@ -101,7 +104,7 @@ def test_at_a_workers_edge(emucoll: Commands, rank: int) -> None:
     ("flags", "says"),
     [
         (["-np", "4", "--inject", "rank=1:corrupt=header"], "without a header"),
-        (["-np", "1", "--inject", "rank=0:corrupt=first"], "1 rank sends no block"),
+        (["-np", "1", "--inject", "rank=0:corrupt=first"], "a single rank sends no block"),
         (["-np", "2", "--inject", "rank=0:corrupt=forwarded"], "no block is forwarded"),
         (["-np", "4", "--inject", "rank=0:corrupt=last", "--record-bytes", "0"], "no byte to flip"),
     ],
@@ -115,8 +118,9 @@ def test_corrupting_a_block_that_is_never_sent_is_refused(flags: list[str], says
 def test_the_table_names_them_too(emucoll: Commands) -> None:
     ended = emucoll("run", "-np", 4, "--inject", "rank=1:corrupt=first")
     assert ended.exit_code == 1
-    assert "# WRONG rank 2, block 1:" in ended.out.decode()
-    assert "# FAILED: 3 blocks arrived wrong, first block 1 at rank 2" in ended.out.decode()
+    assert "# WRONG block 1 at rank 2:" in ended.out.decode()
+    failure = "# FAILED: 3 blocks arrived with wrong data, starting with block 1 at rank 2"
+    assert failure in ended.out.decode()
 
 
 def test_restarts_do_not_make_it_the_formations(emucoll: Commands) -> None:
@@ -124,4 +128,4 @@ def test_restarts_do_not_make_it_the_formations(emucoll: Commands) -> None:
     flags = ("--allgather", "ring", "--inject", "rank=1:corrupt=first", "--restarts", 3)
     ended = emucoll("run", "-np", 4, *flags, "--json")
     assert ended.document["wrong"] == 12
-    assert ended.error["cause"].startswith("rank 1 sent it wrong")
+    assert ended.error["cause"].startswith("Rank 1 sent wrong bytes")

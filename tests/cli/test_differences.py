@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from emucoll.errors import ErrorCode
 from tests.cli.command import Commands
 from tests.cli.in_process import in_process
 
@@ -58,7 +59,7 @@ def test_a_run_does_not_differ_from_itself(sweep: Path) -> None:
     assert {row["verdict"] for row in told["rows"]} <= {"same", "noise"}
     run = next((sweep / "runs").iterdir())
     told = in_process("compare", run, run, "--json")
-    assert "some were run 1 times" in told.warnings["few-runs"]
+    assert "have only 1 run" in told.warnings["few-runs"]
 
 
 def test_one_simulated_run_decides_a_comparison(tmp_path: Path) -> None:
@@ -74,8 +75,8 @@ def test_nothing_in_common(emucoll: Commands, sweep: Path, tmp_path: Path) -> No
     assert emucoll("run", "-np", 5, "--plan", "ncclx", "--out", tmp_path / "other").exit_code == 0
     told = emucoll("compare", sweep, tmp_path / "other", "--json")
     assert told.exit_code == 4
-    assert told.error["what"] == "the two have no run in common"
-    assert "ncclx of 5 ranks" in told.error["evidence"]
+    assert told.error["code"] == ErrorCode.NOTHING_TO_COMPARE
+    assert "ncclx with 5 ranks" in told.error["evidence"]
 
 
 def test_an_unfinished_sweep_can_be_compared(sweep: Path, tmp_path: Path) -> None:
@@ -84,8 +85,8 @@ def test_an_unfinished_sweep_can_be_compared(sweep: Path, tmp_path: Path) -> Non
     for operands in ((sweep, tmp_path / "cut"), (tmp_path / "cut", sweep)):
         told = in_process("compare", *operands, "--json")
         assert told.exit_code == 2
-        assert "cut' is a sweep that has not ended" in told.error["what"]
-        assert "--resume ends it" in told.error["evidence"]
+        assert "cut' is a sweep that has not finished" in told.error["what"]
+        assert "with --resume" in told.error["evidence"]
 
 
 def test_seconds_of_another_machine_are_left_out(sweep: Path, tmp_path: Path) -> None:
@@ -93,7 +94,7 @@ def test_seconds_of_another_machine_are_left_out(sweep: Path, tmp_path: Path) ->
     text = (sweep / "result.json").read_text()
     moved.write_text(text.replace('"loop": "', '"loop": "another '))
     told = in_process("compare", sweep, moved, "--json")
-    assert "--force compares them" in told.warnings["other-machine"]
+    assert "--force to compare them" in told.warnings["other-machine"]
     assert "total_s" not in {row["metric"] for row in told.document["rows"]}
     assert "ranks.messages" in {row["metric"] for row in told.document["rows"]}
     forced = in_process("compare", sweep, moved, "--force", "--json").document

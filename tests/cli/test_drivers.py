@@ -56,10 +56,10 @@ def test_what_python_takes_over(
 @pytest.mark.parametrize(
     ("machine", "says"),
     [
-        ("import platform; platform.machine = lambda: 'aarch64'", "this is aarch64"),
+        ("import platform; platform.machine = lambda: 'aarch64'", "machine is aarch64"),
         ("import sys; sys.modules['llvmlite'] = None", "llvmlite cannot be loaded"),
         ("import sys; sys.modules['numba'] = None", "could not be compiled"),
-        ("import os; os.environ.update(XDG_CACHE_HOME='', HOME='/proc')", "no folder can keep"),
+        ("import os; os.environ.update(XDG_CACHE_HOME='', HOME='/proc')", "no safe folder"),
     ],
 )
 def test_runs_fall_back_to_python_without_the_compiled_engine(

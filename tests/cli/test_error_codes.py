@@ -11,7 +11,7 @@ import pytest
 from emucoll import api
 from emucoll.errors import ErrorCode
 from emucoll.harness.results.codec import from_json, to_json
-from emucoll.harness.results.schema import failure_result
+from emucoll.harness.results.failures import failure_result
 from emucoll.harness.scaling.check.run import _lacks_feature
 from tests.cli.command import Commands
 from tests.cli.in_process import in_process

@@ -12,9 +12,10 @@ from types import SimpleNamespace
 import pytest
 
 from emucoll.harness.cli.ett import ett, make_ett_spec
+from emucoll.harness.report.text import render_full
 from emucoll.harness.resilience.ett import start_up
 from emucoll.harness.resilience.ett import training_time as engine
-from emucoll.harness.resilience.ett.report import render_ett
+from emucoll.harness.resilience.ett.report import build_report
 from emucoll.harness.resilience.ett.schema import EttPoint, EttResult
 from emucoll.harness.resilience.ett.spec import MAX_SIZES
 from emucoll.harness.resilience.ett.training_time import calculate_curves, calculate_ett
@@ -295,13 +296,13 @@ def test_ranges_of_a_profile_widen_the_interval() -> None:
     assert ranged.high - ranged.low > 5 * (fixed.high - fixed.low) > 0
 
 
-def test_causes_are_drawn_from_the_counts() -> None:
+def test_causes_are_sampled_from_the_counts() -> None:
     result = asked("--profile", "llama3-16k", "--monte-carlo", 41_900)
-    played = result.points[0].monte_carlo
-    assert played is not None
-    assert sum(played.causes.values()) == played.failures == 41_900
-    assert played.causes["faulty GPU"] == pytest.approx(14_800, rel=0.05)
-    assert list(played.causes) == list(result.causes)
+    simulated = result.points[0].monte_carlo
+    assert simulated is not None
+    assert sum(simulated.causes.values()) == simulated.failures == 41_900
+    assert simulated.causes["faulty GPU"] == pytest.approx(14_800, rel=0.05)
+    assert list(simulated.causes) == list(result.causes)
     assert asked("--profile", "llama3-16k", "--monte-carlo", 0).points[0].monte_carlo is None
 
 
@@ -317,9 +318,9 @@ def test_a_seed_gives_the_same_again_and_a_size_does_not_hang_on_others() -> Non
 def test_warnings() -> None:
     result = asked("--profile", "h100-98k", "-n", "1024,98304")
     texts = {each.code: each.text for each in result.warnings}
-    assert "at 98304 GPUs a failure costs more than 30%" in texts["first-order"]
-    assert "at 1024 GPUs: the profile is for 98304" in texts["other-size"]
-    assert texts["other-size"].endswith("initialization too")
+    assert "At 98,304 GPUs, a failure costs more than 30%" in texts["first-order"]
+    assert "a job of 98,304 GPUs. At 1,024 GPUs" in texts["other-size"]
+    assert texts["other-size"].endswith("includes the initialization time.")
     projected = ("--plan", "ncclx", "--cluster", "h100-roce-16k")
     result = asked("--profile", "h100-98k", "-n", 256, "--monte-carlo", 0, *projected)
     texts = {each.code: each.text for each in result.warnings}
@@ -329,12 +330,23 @@ def test_warnings() -> None:
     assert asked(*LLAMA_10S).warnings == []
 
 
+def test_the_verdict_says_which_inputs_are_assumed() -> None:
+    result = asked("--profile", "h100-98k", "--monte-carlo", 0)
+    assert "recovery.restart" in result.assumed
+    assert "recovery.init" not in result.assumed
+    verdict = {statement.label: statement.text for statement in build_report(result).verdict}
+    assert "to restart (assumed in profile h100-98k)" in verdict["restart"]
+    assert "to initialize (profile h100-98k)" in verdict["restart"]
+    gains = {gain.change: gain.text for gain in result.points[0].worth}
+    assert verdict["advice"].startswith(gains["restart-half"])
+
+
 def test_many_sizes_leave_their_parts_to_the_json() -> None:
     sizes = ",".join(str(1024 * size) for size in range(1, 21))
     result = asked("-n", sizes, *LLAMA_10S[2:], "--monte-carlo", 0)
-    text = render_ett(result)
-    assert text.count("what a change is worth") == 12
-    assert "parts and worth of 8 more sizes: see --json" in text
+    text = render_full(build_report(result))
+    assert text.count("The effect of each change") == 12
+    assert "--json has these numbers for 8 more jobs." in text
     etts = [point.ett for point in result.points]
     assert etts == sorted(etts, reverse=True)
 
@@ -367,7 +379,7 @@ def test_sizes_of_all_kinds_are_numbers() -> None:
             for point in document["points"]:
                 assert 0 <= point["low"] <= point["ett"] <= point["high"] <= 1
                 assert sum(point["parts"].values()) == pytest.approx(1)
-            assert render_ett(result).endswith("\n")
+            assert render_full(build_report(result)).endswith("\n")
 
 
 def test_a_burst_that_has_to_drain_keeps_checkpoints_apart(tmp_path: Path) -> None:
@@ -439,37 +451,38 @@ def test_what_a_plan_takes_comes_from_one_place(monkeypatch: pytest.MonkeyPatch)
         (("-n", "9" * 5000), "expected whole numbers"),
         (("-n", ",".join(map(str, range(1, MAX_SIZES + 2)))), "names 1001 sizes: expected at most"),
         (("-n", 8, "--failures-per-1000-node-days", "-1"), "is -1: expected at least 0"),
-        (("-n", 8, "--failures-per-1000-node-days", "nan"), "'nan' is no number"),
-        (("-n", 8, "--failures-per-1000-node-days", "inf"), "'inf' is no number"),
-        (("-n", 8, "--failures-per-1000-node-days", "x"), "'x' is no number"),
+        (("-n", 8, "--failures-per-1000-node-days", "nan"), "'nan' is not a number"),
+        (("-n", 8, "--failures-per-1000-node-days", "inf"), "'inf' is not a number"),
+        (("-n", 8, "--failures-per-1000-node-days", "x"), "'x' is not a number"),
         (("-n", 8, "--gpus-per-node", "0"), "--gpus-per-node is 0: expected at least 1"),
         (("-n", 8, "--restart", "-5s"), "'-5s' is negative"),
-        (("-n", 8, "--restart", "5 weeks"), "no unit 'weeks'"),
+        (("-n", 8, "--restart", "5 weeks"), "unknown unit 'weeks'"),
         (("-n", 8, "--init", "1e30"), "--init is 1e+30 s: expected at most 1e+12 s"),
         (("-n", 8, "--checkpoint-interval", "often"), "'often' is not a time"),
         (
             ("-n", 8, "--checkpoint-interval", "0", "--checkpoint-write", "5"),
-            "--checkpoint-interval is 0 and a write takes 5 s: nothing but writing would be done",
+            "--checkpoint-interval is 0 and a write takes 5 s, so the job would only write",
         ),
-        (("-n", 8, "--isolation", "12"), "8 GPUs cannot be so many replicas, expected at most 8"),
+        (("-n", 8, "--isolation", "12"), "--isolation is 12: expected at most 8"),
         (
             ("-n", 8, "--stall", "1s"),
-            "--stall applies only with isolation; give --isolation REPLICAS too",
+            "--stall applies only with isolation. Add --isolation REPLICAS",
         ),
         (("-n", 8, "--isolation", 2, "--confined-share", "2"), "is 2: expected at most 1"),
-        (("-n", 8, "--storage-bandwidth", "2TB"), "expected bytes a second, as in 2TB/s"),
+        (("-n", 8, "--storage-bandwidth", "2TB"), "expected bytes per second, as in 2TB/s"),
         (("-n", 8, "--storage-bandwidth", "0B/s"), "--storage-bandwidth is 0: expected at least 1"),
         (("-n", 8, "--storage-bandwidth", "2TB/s"), "needs --checkpoint-size"),
         (("-n", 8, "--checkpoint-size", "2TB"), "needs --storage-bandwidth"),
         (
             ("-n", 8, "--checkpoint-size", "2TB", "--checkpoint-write", "5s"),
-            "the write time follows from those two; leave one of them out",
+            "cannot be combined with --checkpoint-write",
         ),
-        (("-n", 8, "--plan", "ncclx"), "--plan and --cluster belong together"),
+        (("-n", 8, "--plan", "ncclx"), "--plan needs a cluster"),
+        (("-n", 8, "--cluster", "c"), "--cluster applies only to plans"),
         (("-n", 8, "--plan", "a,,b", "--cluster", "c"), "'a,,b': expected names"),
         (
             ("-n", 8, "--plan", "ncclx", "--cluster", "c", "--init", "5s"),
-            "--init and --plan: a plan says how long init takes",
+            "--init and --plan cannot be combined",
         ),
         (("-n", 8, "--job-length", "0"), "--job-length is 0: expected how long the job runs"),
         (("-n", 8, "--monte-carlo", "-1"), "--monte-carlo is -1: expected at least 0"),
@@ -512,12 +525,12 @@ def test_measured_costs_replace_assumptions(tmp_path: Path) -> None:
     ran = in_process("ft", "run", *job.split(), *fault.split(), "--out", tmp_path / "job", "--json")
     [failure] = ran.document["failures"]
     flags = ("-n", 4096, "--failures-per-1000-node-days", 6.5, "--monte-carlo", 0, "--json")
-    told = in_process("ett", *flags, "--recovery", tmp_path / "job").document
-    inputs = {each["name"]: each for each in told["inputs"]}
+    recovered = in_process("ett", *flags, "--recovery", tmp_path / "job").document
+    inputs = {each["name"]: each for each in recovered["inputs"]}
     assert inputs["isolation.stall"]["value"] == failure["stall_s"]
     assert inputs["recovery.restart"]["value"] == failure["out_s"]
     assert inputs["replicas"]["origin"] == "measured"
-    assert told["points"][0]["isolation"] == 4
+    assert recovered["points"][0]["isolation"] == 4
     refused = in_process("ett", *flags, "--recovery", tmp_path / "nothing")
     assert refused.exit_code == 2
-    assert "emucoll ft run --out writes it" in refused.error["what"]
+    assert "`emucoll ft run --out` wrote" in refused.error["what"]

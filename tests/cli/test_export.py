@@ -85,13 +85,13 @@ def test_notable_ranks_are_selected_for_a_trace(kept: Path, tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
-        ((), "export: as what? give --goal, or --perfetto FILE --from DIR"),
-        (("--goal", "--perfetto", "x"), "give one of the two"),
-        (("--goal",), "export --goal: add -np N"),
-        (("--goal", "-np", "8", "--from", "x"), "--from is of --perfetto; leave it out"),
-        (("--perfetto", "x"), "export --perfetto: add --from DIR"),
-        (("--perfetto", "x", "--from", "y", "--out", "z"), "--out is of --goal; leave it out"),
-        (("--perfetto", "x", "--from", "y", "-np", "8"), "-np is of --goal; leave it out"),
+        ((), "Give --goal, or --perfetto FILE --from DIR"),
+        (("--goal", "--perfetto", "x"), "Give one of the two"),
+        (("--goal",), "Add -np N"),
+        (("--goal", "-np", "8", "--from", "x"), "--from applies to --perfetto, not to --goal"),
+        (("--perfetto", "x"), "Add --from DIR"),
+        (("--perfetto", "x", "--from", "y", "--out", "z"), "--out applies to --goal"),
+        (("--perfetto", "x", "--from", "y", "-np", "8"), "-np applies to --goal"),
     ],
 )
 def test_flags_that_do_not_go_together(flags: tuple[str, ...], says: str) -> None:
@@ -102,10 +102,10 @@ def test_flags_that_do_not_go_together(flags: tuple[str, ...], says: str) -> Non
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
-        (("-np", 8), "give --goal, or --perfetto FILE --from DIR"),
+        (("-np", 8), "Give --goal, or --perfetto FILE --from DIR"),
         (("--goal", "-np", 0), "-np is 0"),
         (("--goal", "-np", 8, "--allgather", "rign"), "did you mean 'ring'?"),
-        (("--goal", "-np", 8, "--allgather", "bruck"), "bruck is no ring in lockstep"),
+        (("--goal", "-np", 8, "--allgather", "bruck"), "bruck is not a ring that runs in lockstep"),
         (("--goal", "-np", 8, "--out", "/none/x"), "--out /none/x: No such file"),
     ],
 )
@@ -116,7 +116,7 @@ def test_invalid_exports_are_refused(flags: tuple[object, ...], says: str) -> No
 
 
 def test_a_schedule_and_a_document_do_not_share_stdout() -> None:
-    assert "both want stdout" in in_process("export", "--goal", "-np", 2, "--json").error["what"]
+    assert "both go to stdout" in in_process("export", "--goal", "-np", 2, "--json").error["what"]
 
 
 def test_invalid_ranks_and_paths_are_refused(kept: Path, tmp_path: Path) -> None:

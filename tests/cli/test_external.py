@@ -132,7 +132,7 @@ def test_a_missing_external_rank_is_named(emucoll: Commands) -> None:
 
 @pytest.mark.ci
 def test_an_external_rank_with_a_wrong_magic_is_named(emucoll: Commands, tmp_path: Path) -> None:
-    """It is a stranger: dropped, and the rank has not come."""
+    """It is an unexpected client: dropped, and the rank has not come."""
     out = tmp_path / "out"
     flags = ("--formation", "nccl-root", "--external-ranks", 3, "--out", out, "--deadline", "10s")
     with emucoll.start("run", "-np", 8, *flags, *RING) as running:
@@ -156,28 +156,34 @@ def test_a_rank_taken_twice(emucoll: Commands, tmp_path: Path) -> None:
             ended = running.end()
     assert ended.exit_code == 3
     assert "rank 2" in ended.error["what"]
-    assert "external are 3" in ended.error["cause"]
+    assert "expects external rank 3" in ended.error["cause"]
 
 
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
-        ("--external-ranks 3-1", "3-1 is no range"),
+        ("--external-ranks 3-1", "3-1 is not a range"),
         ("--external-ranks x", "expected ranks and ranges of them, as in 3,7-9"),
         ("--external-ranks 3,2-4", "rank 3 is named twice"),
         ("--external-ranks 8", "there is no rank 8, expected 0 to 7"),
         ("--external-ranks 0-7", "all 8 ranks are external"),
-        ("--external-ranks 3 --allgather ring-pipelined", "does not bring records one by one"),
-        ("--store 127.0.0.1:1 --formation nccl-root", "formation nccl-root has no store"),
+        ("--external-ranks 3 --allgather ring-pipelined", "delivers records one by one"),
+        (
+            "--store 127.0.0.1:1 --formation nccl-root",
+            "formation nccl-root uses a root, and has no store",
+        ),
         ("--store 10.1.2.3:80", "ranks have loopback addresses"),
         ("--store 127.0.0.1:99999", "there is no port 99999"),
         ("--store no-such-host.invalid:1", "--store no-such-host.invalid:1"),
-        ("--root 127.0.0.1:1", "formation tcpstore has no root"),
+        ("--root 127.0.0.1:1", "formation tcpstore uses a store, and has no root"),
         ("--root 127.0.0.1:1 --formation nccl-multiroot --roots 2", "this run needs 2"),
         ("--root 127.0.0.1:1 --formation nccl-root --restarts 1", "this run needs 2"),
         ("--root 127.0.0.1:1 --formation nccl-root --unique-id /none", "No such file"),
-        ("--root 127.0.0.1:1 --formation nccl-root --inject root:kill", "was not started here"),
-        ("--unique-id x", "belongs to a root that already runs"),
+        (
+            "--root 127.0.0.1:1 --formation nccl-root --inject root:kill",
+            "a root that it did not start",
+        ),
+        ("--unique-id x", "for a root that is already running"),
     ],
 )
 def test_what_cannot_be_external(flags: str, why: str) -> None:
@@ -203,8 +209,8 @@ def test_a_store_with_the_unique_ids_of_another_run(emucoll: Commands) -> None:
         assert emucoll("run", *flags).exit_code == 0
         failed = emucoll("run", *flags, "--start-skew", "ranks:0=1s")  # rank 1 reads before it
     assert failed.exit_code == 1
-    assert "the store holds unique ids of another run" in failed.error["evidence"]
-    assert "it holds what another run has left" in failed.error["cause"]
+    assert "the store holds the unique ids of another run" in failed.error["evidence"]
+    assert "still hold data from another run" in failed.error["cause"]
 
 
 @pytest.mark.parametrize("given", ["nothing", "raw", "hexadecimal"])
@@ -227,7 +233,7 @@ def test_an_unreachable_external_server_is_reported() -> None:
         pass
     ended = in_process("run", "-np", 2, "--store", address, "--json")
     assert ended.exit_code == 2
-    assert f"--store {address}: nobody listens there" in ended.error["what"]
+    assert f"--store {address}: nothing listens there" in ended.error["what"]
 
 
 @pytest.mark.ci
@@ -236,5 +242,5 @@ def test_a_silent_external_rank_is_named(emucoll: Commands) -> None:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         ended = emucoll("run", "-np", 2, "--store", address, "--deadline", "10s", "--json")
     assert ended.exit_code == 3
-    assert "the store does not answer" in ended.error["what"]
+    assert "the store did not answer" in ended.error["what"]
     assert f"at {address}" in ended.error["evidence"]

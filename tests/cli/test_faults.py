@@ -22,7 +22,7 @@ LONG_FORMATION = (
 )
 """Rank r checks in after r / 4 s."""
 
-GATHERING = "(the records were handed out|the AllGather was running)"
+GATHERING = "(the workers were receiving the expected records|the AllGather was running)"
 """What such a run was doing when it had formed: handing out takes a moment."""
 
 
@@ -50,7 +50,7 @@ def test_a_rank_that_raises(emucoll: Commands, formation: str, server: str) -> N
     ended = emucoll("run", *flags, "--inject", "rank=9:raise", "--json")
     assert ended.exit_code == 1
     assert ended.error["what"] == "rank 9 failed in phase bootstrap"
-    assert "injected: rank 9 raises" in ended.error["evidence"]
+    assert "--inject made rank 9 raise" in ended.error["evidence"]
     assert (ended.error["rank"], ended.error["worker"]) == (9, 1)
 
 
@@ -68,7 +68,7 @@ def test_a_server_that_is_killed(emucoll: Commands, formation: str, server: str)
     flags = ("-np", 65, "--formation", formation, "--inject", f"{server}:kill")
     ended = emucoll("run", *flags, "--json")
     assert ended.exit_code == 3
-    assert ended.error["what"] == f"{server} was lost"
+    assert ended.error["what"] == f"the {server} was lost"
     assert "was ended by SIGKILL while the ring was forming" in ended.error["evidence"]
     assert (ended.error["peer"], ended.error["phase"]) == (server, "forming")
 
@@ -81,8 +81,8 @@ def test_a_process_killed_during_the_formation_is_named(emucoll: Commands, victi
         send(running.pids()[victim], signal.SIGKILL)
         ended = running.end()
     assert ended.exit_code == 3
-    assert ended.error["what"] == f"{victim} was lost"
-    assert f"its process {running.pids()[victim]} was ended by SIGKILL" in ended.error["evidence"]
+    assert ended.error["what"].removeprefix("the ") == f"{victim} was lost"
+    assert f"Its process {running.pids()[victim]} was ended by SIGKILL" in ended.error["evidence"]
     assert "while the ring was forming" in ended.error["evidence"]
     assert "kernel log" in ended.error["next"]
 
@@ -114,8 +114,8 @@ def test_a_server_killed_before_its_report_ends_the_run(emucoll: Commands) -> No
         running.until(lambda: workers.isdisjoint(running.processes()))
         send(pids["store"], signal.SIGKILL)
         ended = running.end(within_s=10)
-    assert (ended.exit_code, ended.error["what"]) == (3, "store was lost")
-    assert "while the run was closing" in ended.error["evidence"]
+    assert (ended.exit_code, ended.error["what"]) == (3, "the store was lost")
+    assert "while the run was shutting down" in ended.error["evidence"]
 
 
 def test_killed_while_the_processes_start(emucoll: Commands) -> None:
@@ -149,14 +149,14 @@ def test_a_rank_that_never_starts_is_named_with_its_waiters(
     error = ended.error
     assert ended.exit_code == 3
     assert error["what"] == (
-        f"the deadline of 10 s passed while the ring was forming: rank {rank} holds it up"
+        f"the deadline of 10 s passed while the ring was forming, because rank {rank} never started"
     )
     assert (error["rank"], error["phase"], error["peer"]) == (rank, "never-started", None)
     assert error["worker"] == (0 if rank < n / 2 else 1)
     before, after = (rank - 1) % n, (rank + 1) % n
-    assert f"rank {rank} is in phase never-started and waits for nobody" in error["evidence"]
+    assert f"Rank {rank} never started." in error["evidence"]
     low, high = sorted((before, after))
-    assert f"ranks {low}, {high} wait for it" in error["evidence"]
+    assert f"Ranks {low} and {high} are waiting for it" in error["evidence"]
     assert error["waiting"][:2] == sorted(
         [
             {"rank": before, "phase": phase, "for": rank},
@@ -173,10 +173,10 @@ def test_a_missing_rank_is_named_when_the_root_waits_for_all(emucoll: Commands) 
     ended = emucoll("run", *flags, "--inject", "rank=5:never-start", "--json")
     error = ended.error
     assert ended.exit_code == 3
-    assert error["what"].endswith("while the ring was forming: rank 5 holds it up")
+    assert error["what"].endswith("while the ring was forming, because rank 5 never started")
     assert (error["rank"], error["phase"], error["worker"]) == (5, "never-started", 0)
-    assert "11 ranks wait for all ranks, this one among them" in error["evidence"]
-    assert error["cause"] == "injected: --inject rank=5:never-start"
+    assert "11 ranks are waiting for all ranks" in error["evidence"]
+    assert error["cause"] == "The fault was injected with --inject rank=5:never-start."
     assert {wait["phase"] for wait in error["waiting"]} == {"bootstrap.recv"}
     assert len(error["waiting"]) == 11
 
@@ -193,9 +193,9 @@ def test_a_stopped_root_is_named_at_the_deadline(emucoll: Commands) -> None:
         send(pids["root"], signal.SIGSTOP)
         ended = running.end()
     assert (ended.exit_code, ended.error["peer"]) == (3, "root")
-    assert ended.error["what"].endswith("while the ring was forming: the root does not answer")
-    assert "500 of 500 ranks wait for the root" in ended.error["evidence"]
-    assert ended.err.count("bootstrap.recv 500") >= 1
+    assert ended.error["what"].endswith("was forming, because the root did not answer")
+    assert "500 of 500 ranks are waiting for the root" in ended.error["evidence"]
+    assert ended.err.count("500 in bootstrap.recv") >= 1
 
 
 @pytest.mark.ci
@@ -203,7 +203,7 @@ def test_the_only_rank_is_named_when_it_never_starts(emucoll: Commands) -> None:
     flags = ("-np", 1, "--deadline", "10s", "--inject", "rank=0:never-start")
     ended = emucoll("run", *flags)
     assert ended.exit_code == 3
-    assert "rank 0 is in phase never-started and waits for nobody" in " ".join(ended.err.split())
+    assert "Rank 0 never started." in " ".join(ended.err.split())
 
 
 def test_a_deadline_that_passes_at_once(emucoll: Commands) -> None:

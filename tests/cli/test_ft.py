@@ -17,21 +17,21 @@ VIRTUAL = ("--world", "virtual")
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
-        (("--heartbeat-timeout", "9s", "--collective-timeout", "3s"), "the first must be shorter"),
-        (("--min-replicas", 4), "there are 3 replicas"),
+        (("--heartbeat-timeout", "9s", "--collective-timeout", "3s"), "(9s) must be shorter"),
+        (("--min-replicas", 4), "--replicas is only 3"),
         (("--inject", "replica=3:kill@1s"), "there is no replica 3, only 0 to 2"),
-        (("--inject", "replica=1:kill"), "expected one as in replica=1:kill@5s,back=3s"),
-        (("--inject", "replica=1:mute@1s"), "real sockets lose nothing here"),
-        (("--start-skew", "ranks:7=1s"), "there are only 0 to 2"),
+        (("--inject", "replica=1:kill"), "expected a fault such as replica=1:kill@5s,back=3s"),
+        (("--inject", "replica=1:mute@1s"), "cannot drop packets on real sockets"),
+        (("--start-skew", "ranks:7=1s"), "there are only replicas 0 to 2"),
         (("--heal-bandwidth", "0"), "--heal-bandwidth"),
         (("--join-timeout", "0s"), "expected more than 0 s"),
         (("--quorum-timeout", "0s"), "expected more than 0 s"),
-        (("--join-timeout", "1s,2s"), "these lists are 2 jobs"),
+        (("--join-timeout", "1s,2s"), "these lists make 2 jobs"),
         (("--policy", "stric"), "did you mean 'strict'"),
         (("--coordinator", "torchft"), "expected builtin or torchft:PATH"),
         (("--coordinator", "torchft:x", *VIRTUAL), "is a real process"),
         (("--cluster", "ethernet-64"), "needs --world virtual"),
-        (("--plan", "ncclx"), "here the clock is real"),
+        (("--plan", "ncclx"), "Over real sockets, give the initialization time"),
         (("--plan", "ncclx", "--init", "3s", *VIRTUAL), "not both"),
     ],
 )
@@ -84,6 +84,15 @@ def test_a_job_that_loses_everybody_needs_a_checkpoint() -> None:
     assert kept["steps"] == 12
 
 
+def test_a_pipe_gets_a_row_for_each_failure_and_ends_with_the_verdict() -> None:
+    job = (*SMALL, *QUICK, "--steps", 30, "--inject", "replica=1:kill@300ms,back=200ms", *VIRTUAL)
+    lines = in_process("ft", "run", *job).out.decode().splitlines()
+    [row] = [line.split() for line in lines if not line.startswith("#")]
+    assert (row[:3], len(row)) == (["1", "0.300", "0.500"], 10)
+    verdict = lines[len(lines) - lines[::-1].index("#") :]
+    assert verdict[0].startswith("# OK ")
+
+
 def test_replicas_that_train_apart_are_named() -> None:
     late = "ranks:2=170ms,3=170ms,4=170ms"
     job = (
@@ -100,7 +109,7 @@ def test_replicas_that_train_apart_are_named() -> None:
 def test_a_fault_that_never_happened_is_reported() -> None:
     late = ("--inject", "replica=1:kill@step20", "--inject", "replica=2:kill@1h")
     warnings = in_process("ft", "run", *SMALL, "--steps", 5, *late, *VIRTUAL, "--json").warnings
-    assert "replica 1, 2;" in warnings["fault-missed"]
+    assert "replicas 1 and 2 " in warnings["fault-missed"]
 
 
 def test_ctrl_c_ends_every_process(emucoll: Commands) -> None:
@@ -116,6 +125,17 @@ def test_a_closed_terminal_leaves_no_checkpoint(emucoll: Commands, tmp_path: Pat
         send(running.process.pid, signal.SIGHUP)
         assert running.end().exit_code == 130
     assert not any(tmp_path.rglob("checkpoint.npz"))
+
+
+def test_a_comparison_prints_the_sentences_of_its_json() -> None:
+    job = (*SMALL, *QUICK, "--steps", 12, "--spares", "0,1", "--inject", "replica=1:kill@100ms")
+    result = in_process("ft", "run", *job, *VIRTUAL, "--json").document
+    printed = in_process("ft", "run", *job, *VIRTUAL).out.decode()
+    assert sum(not line.startswith("#") for line in printed.splitlines()) == 2
+    assert {warning["code"] for warning in result["warnings"]} == {"not-recovered"}
+    text = " ".join(printed.replace("#", "").split())
+    assert all(warning["text"] in text for warning in result["warnings"])
+    assert all(bound["because"] in text for bound in result["musts"])
 
 
 def test_each_value_of_a_list_is_simulated() -> None:
@@ -154,7 +174,7 @@ def test_impossible_costs_are_refused(cost: tuple[str, object]) -> None:
 def test_costs_of_one_choice_are_refused_rather_than_ignored(flag: str) -> None:
     refused = in_process("ft", "run", *SMALL, "--steps", 3, flag, 0)
     assert refused.exit_code == 2
-    assert f"{flag} 0 is for several choices" in refused.err
+    assert f"{flag} 0 applies only when several choices" in refused.err
 
 
 def test_a_returning_replica_initializes_by_a_plan() -> None:

@@ -1,6 +1,7 @@
 """What `ft run`, its table of choices and `ett --recovery` say that a failure costs."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -61,7 +62,9 @@ def test_a_toy_job_does_not_replace_the_restart_of_a_real_one(tmp_path: Path) ->
     [point] = measured.document["points"]
     assert point["without_isolation"]["ett"] == plain["ett"]
     assert point["ett"] > plain["ett"]
-    assert "isolation.stall 180 -> " in measured.warnings["recovery-replaces"]
+    assert re.search(
+        r"isolation.stall is \S+ s instead of 180 s", measured.warnings["recovery-replaces"]
+    )
 
 
 def test_a_result_with_the_old_accounting_is_read_with_a_warning(tmp_path: Path) -> None:
@@ -97,7 +100,7 @@ def test_healing_that_only_just_times_out_is_named() -> None:
         *("--replicas", 4, "--min-replicas", 4, "--steps", 8, "--step-time", "1s"),
         *("--inject", "replica=1:kill@5.5s,back=20s", "--state-size", "59.5GB"),
     )
-    assert "healing takes 59.5 s" in in_process(*VIRTUAL, *job).warnings["slow-healing"]
+    assert "Healing takes 59.5 s" in in_process(*VIRTUAL, *job).warnings["slow-healing"]
     assert not in_process(*VIRTUAL, *job, "--collective-timeout", "61s").warnings
 
 
@@ -105,7 +108,7 @@ def test_too_many_simulated_failures_are_refused() -> None:
     sizes = ",".join(map(str, range(1001, 2001)))
     refused = in_process("ett", "-n", sizes, "--monte-carlo", "1e8", "--json")
     assert refused.exit_code == 2
-    assert "at most 10,000,000,000 failures in all" in refused.error["what"]
+    assert "at most 10,000,000,000 failures in total" in refused.error["what"]
 
 
 def test_healing_that_outlasts_the_collective_timeout_is_named() -> None:
@@ -115,7 +118,7 @@ def test_healing_that_outlasts_the_collective_timeout_is_named() -> None:
     )
     failed = in_process(*VIRTUAL, *job)
     assert failed.exit_code == 3
-    assert "healing takes 100 s" in failed.error["cause"]
+    assert "Healing takes 100 s" in failed.error["cause"]
     assert failed.document["ett"] == pytest.approx(2 / 400, rel=0.01), "one step of 2 s was kept"
     assert failed.document["stall"]["restart"] == 0, "three replicas ran all the time"
     table = in_process(*VIRTUAL, *job, "--collective-timeout", "60s,120s").document
@@ -133,7 +136,7 @@ def test_a_replica_waits_for_a_view_as_long_as_torchft_does() -> None:
     """torchft's Manager has `quorum_timeout=timedelta(seconds=60)`."""
     failed = in_process(*VIRTUAL, *WAITS_200_S)
     assert failed.exit_code == 3
-    assert "replica 0 got no view within --quorum-timeout (60 s)" in failed.error["cause"]
+    assert "No view reached replica 0 within --quorum-timeout (60 s)" in failed.error["cause"]
     lost_s = [failure["at_s"] for failure in failed.document["failures"]]
     assert lost_s == pytest.approx([1, 61], abs=0.3)
     assert in_process(*VIRTUAL, *WAITS_200_S, "--policy", "strict").exit_code == 0
@@ -152,7 +155,7 @@ def test_a_returning_replica_ends_if_a_step_outlasts_the_quorum_timeout() -> Non
     )
     survived = in_process(*VIRTUAL, *job)
     assert survived.exit_code == 0
-    assert "replica 1 got no view" in survived.warnings["quorum-timeout"]
+    assert "No view reached replica 1" in survived.warnings["quorum-timeout"]
     assert in_process(*VIRTUAL, *job, "--join-timeout", "60s,61s").document["best"] is None
 
 
@@ -164,10 +167,10 @@ def test_the_quorum_timeout_applies_over_sockets(emucoll: Commands) -> None:
     )
     failed = emucoll("ft", "run", *job)
     assert failed.exit_code == 3
-    assert "replica 0 got no view" in failed.error["cause"]
+    assert "No view reached replica 0" in failed.error["cause"]
 
 
 def test_two_incarnations_in_one_view_are_told_apart() -> None:
     kills = ("--inject", "replica=1:kill@1s,back=4s", "--inject", "replica=2:kill@1.1s,back=4s")
     printed = in_process(*VIRTUAL[:-1], "--replicas", 4, "--steps", 25, *kills).out
-    assert b"  0 1.1 2 2.1 3\n" in printed
+    assert b"  0 1.1 2 2.1 3  " in printed

@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from tests.cli.command import Commands, send
+from tests.cli.in_process import in_process
 from tests.planted import policies
 
 JOB = ("--replicas", 3, "--ranks-per-replica", 1, "--steps", 3, "--step-time", "10ms")
@@ -27,6 +28,13 @@ def test_a_failing_policy_is_a_violation(emucoll: Commands, name: str) -> None:
     assert fuzzed.exit_code == 1
     [violation] = fuzzed.document["violations"]
     assert place_of_mistake(name) in violation["what"]
+
+
+def test_only_the_reproducing_command_is_piped_without_a_hash() -> None:
+    lines = in_process("ft", "fuzz", "--seeds", 2, *policy("raises")).out.decode().splitlines()
+    [command] = [line for line in lines if not line.startswith("#")]
+    assert command.startswith(" emucoll ft run ")
+    assert any(line.startswith("# FAILED   A check failed in 2 of 2 jobs") for line in lines[-2:])
 
 
 @pytest.mark.ci

@@ -8,7 +8,7 @@ import pytest
 from emucoll.errors import PreflightRefused
 from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.scaling.gallery.replay import check_memory, compare_with_published, gallery
-from emucoll.harness.scaling.gallery.report import story_rows
+from emucoll.harness.scaling.gallery.report import story_table
 from emucoll.harness.scaling.gallery.scenarios import Timing
 from emucoll.harness.scaling.gallery.schema import GallerySpec, Point
 from emucoll.harness.scaling.gallery.stories import STORIES
@@ -63,12 +63,15 @@ def test_a_story_is_saved_with_its_chart(tmp_path: Path) -> None:
     page = (tmp_path / "story" / "gallery.html").read_text()
     assert "before, published" in page
     for text in (ended.out.decode(), page):
-        assert "Reconstructed: The requests were written after the source" in text
+        assert "The times are reconstructed. The simulated requests follow the source" in text
+    verdict = " ".join(ended.out.decode().rpartition("#\n")[2].replace("#", "").split())
+    close = sum(row[-1] == "ok" for row in rows)
+    assert f"for {close} of the 3 published figures" in verdict
 
 
 def test_a_size_without_a_published_figure_is_not_called_reconstructed() -> None:
     (story,) = gallery(GallerySpec(name="open-mpi", n=(32,), draws=0)).stories
-    assert [row[-2:] for row in story_rows(story)[1:]] == [("-", "-")] * 3
+    assert [row[-2:] for row in story_table(story).rows] == [("-", "-")] * 3
 
 
 def test_misses() -> None:

@@ -54,7 +54,7 @@ def test_a_good_day_beside_a_bad_one(tmp_path: Path) -> None:
     verdicts = {row["metric"]: row["verdict"] for row in found["rows"]}
     assert (verdicts["bootstrap"], verdicts["allgathers"]) == ("worse", "same")
     assert [each["rank"] for each in found["ranks"] if each["candidate_s"] < 1] == [9]
-    assert found["troubles"][0]["what"].startswith("in the candidate, ")
+    assert found["troubles"][0]["what"].endswith("in the candidate.")
     of_one_job = sorted((good / "logs").iterdir())[:2]
     assert in_process("compare", *of_one_job, "--json").document["ranks"] == []
     assert "is not empty" in in_process(*RUN.split(), "--leave", good, "--json").error["what"]
@@ -120,7 +120,12 @@ def test_real_and_scripted_scores_are_apart(emucoll: Commands, tmp_path: Path) -
         ("torchrun", "stderr", "measured", 0),
         ("torchrun", "all", "measured", 1),
     ]
-    assert emucoll("lab", "--kept", tmp_path, detector).out.count(b"# detector") == 2
+    text = emucoll("lab", "--kept", tmp_path, detector).out.decode()
+    assert text.count("# detector") == 2
+    assert sum(not line.startswith("#") for line in text.splitlines()) == 3, "the rows of data"
+    verdict = " ".join(text.rpartition("\n#\n")[2].replace("#", "").split())
+    assert "was right in 2 of 3 trials, and wrong in 1" in verdict
+    assert f"That job is in {tmp_path}/torchrun-1." in verdict
 
 
 @pytest.mark.parametrize(

@@ -51,6 +51,8 @@ def test_history_follows_a_metric_over_commits(
     ] == [(first, False, 2, 20), (second, False, 1, 24), (second, True, 1, 20)]
     drawn = emucoll("history", "store.requests", "--out", tmp_path / "page.html").out.decode()
     assert "+20%" in drawn and "simulated" in drawn and "\x1b" not in drawn
+    words = " ".join(drawn.replace("#", "").split())
+    assert f"store.requests is 20 at {second[:7]}+. It was 24 at {second[:7]}." in words
     assert "&lt;img&gt;" in (tmp_path / "page.html").read_text()
     assert "'store.requests'" in emucoll("history", "store.request").err
     (state / "runs" / series["points"][1]["runs"][0] / "result.json").write_text("{")
@@ -74,7 +76,8 @@ def test_sweeps_are_listed_first_and_not_kept(
     assert f"run {good['id']}".encode() in emucoll("history").out
     both = emucoll("report", good["id"], "last", "--json").document
     assert both["sections"] == ["verdict", "differences", "time", "counts"]
-    assert "two single runs" in emucoll("report", "last", "out/sweep", cwd=tmp_path).err
+    refused = emucoll("report", "last", "out/sweep", "--json", cwd=tmp_path)
+    assert "two single runs" in refused.error["what"]
 
 
 def test_it_is_bounded(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:

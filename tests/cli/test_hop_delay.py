@@ -71,7 +71,7 @@ def test_the_delay_also_applies_to_formations(emucoll: Commands, formation: str)
 def test_a_run_that_is_bound_by_cpu_gets_a_warning(emucoll: Commands) -> None:
     flags = ("--allgather", "ring", "--steps", 100, "--hop-delay", "100us", "--json")
     warnings = emucoll("run", "-np", 512, *flags).warnings
-    assert "take fewer ranks or a longer delay" in warnings["not-latency-bound"]
+    assert "Use fewer ranks or a longer delay" in warnings["not-latency-bound"]
 
 
 @pytest.mark.parametrize(
@@ -79,11 +79,11 @@ def test_a_run_that_is_bound_by_cpu_gets_a_warning(emucoll: Commands) -> None:
     [
         ("11s", "--hop-delay is 11 s: expected 0 to 10 s"),
         ("-1ms", "negative"),
-        ("5ms,intra=1ms", "expected a time, or one as in 5ms,intra-host=500us"),
-        ("5ms,intra-host=", "expected a time, or one as in 5ms,intra-host=500us"),
-        ("5ms,intra-host=1ms,intra-host=2ms", "or one as in 5ms,intra-host=500us"),
-        ("5parsecs", "no unit 'parsecs'"),
-        ("1ms,intra-host=5ms", "0.005 s within a host is more than 0.001 s between hosts"),
+        ("5ms,intra=1ms", "such as 5ms, or two as in 5ms,intra-host=500us"),
+        ("5ms,intra-host=", "such as 5ms, or two as in 5ms,intra-host=500us"),
+        ("5ms,intra-host=1ms,intra-host=2ms", "or two as in 5ms,intra-host=500us"),
+        ("5parsecs", "unknown unit 'parsecs'"),
+        ("1ms,intra-host=5ms", "within a host (0.005 s) must not be longer than"),
     ],
 )
 def test_an_invalid_delay_is_refused(text: str, says: str) -> None:
@@ -110,6 +110,6 @@ def test_the_estimate_knows_hosts_and_their_barrier() -> None:
 
 def test_a_deadline_that_cannot_be_met_is_said_before(emucoll: Commands) -> None:
     flags = ("-np", 8, "--allgather", "ring", "--hop-delay", "1s", "--deadline", "2s", "--json")
-    said = "this takes 17 s or more, and --deadline is 2 s"
+    said = "The run is expected to take at least 17 s, but --deadline is 2 s."
     assert emucoll("doctor", *flags).warnings["deadline"] == said
     assert emucoll("run", *flags).warnings["deadline"] == said

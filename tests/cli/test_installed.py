@@ -75,7 +75,7 @@ def test_a_formation_of_a_harness_of_ones_own(
     installed: Installed, variables: dict[str, str]
 ) -> None:
     words = ("run", "-np", "64", "--formation", "harness.bootstrap:Mine", "--quiet")
-    assert "formation harness.bootstrap:Mine: 64 ranks" in installed("emucoll", *words, **variables)
+    assert "With the formation harness.bootstrap:Mine," in installed("emucoll", *words, **variables)
 
 
 def test_programs_may_import_the_interface_by_its_former_name(installed: Installed) -> None:
@@ -127,7 +127,7 @@ def test_a_formation_is_found_in_a_harness_without_init(
 ) -> None:
     write(tmp_path, {"harness/bootstrap.py": FORMATION})
     words = ("run", "-np", "4", "--formation", "harness.bootstrap:Mine", "--quiet")
-    assert "harness.bootstrap:Mine: 4 ranks" in installed._replace(folder=tmp_path)(
+    assert "With the formation harness.bootstrap:Mine," in installed._replace(folder=tmp_path)(
         "emucoll", *words
     )
 
@@ -155,7 +155,7 @@ def test_the_first_hour(installed: Installed, tmp_path: Path, state: Path) -> No
     stuck = ("--formation", "stuck:Backward", "--deadline", "2s")
     told = user("emucoll", "run", "-np", "8", *stuck, exit_code=3)
     line = source[: source.index(dial)].count("\n") + 1
-    assert "a deadlock of ranks 0 to 7" in " ".join(told.replace("#", "").split())
+    assert "ranks 0 to 7 deadlocked" in " ".join(told.replace("#", "").split())
     assert f"stuck.py:{line}" in told
 
     user("emucoll", "report", "good", "last", "--out", "both.html")

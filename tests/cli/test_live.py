@@ -66,7 +66,7 @@ def test_the_live_page_shows_the_run_and_becomes_its_report(
         gate.touch()
         assert running.end().document["spec"]["out"] is None
         page.until("!!document.querySelector('#chart-heat .main-svg')")
-        assert "16 ranks took" in page.evaluate("document.getElementById('verdict').textContent")
+        assert "All 16 ranks" in page.evaluate("document.getElementById('verdict').textContent")
         assert page.errors == []
         assert all(each.startswith(url) for each in page.requests)
 

@@ -121,4 +121,4 @@ def test_a_working_folder_that_is_gone(emucoll: Commands, tmp_path: Path) -> Non
     code = "cd gone && rmdir ../gone && exec $0 -m emucoll.harness.cli.main run -np 4 --json"
     done = subprocess.run(["sh", "-c", code, sys.executable], cwd=tmp_path, capture_output=True)
     assert done.returncode == 2
-    assert "the working folder is gone" in json.loads(done.stdout)["error"]["what"]
+    assert "the working folder no longer exists" in json.loads(done.stdout)["error"]["what"]

@@ -96,8 +96,8 @@ def test_an_incomplete_schedule_is_reported(emucoll: Commands, tmp_path: Path) -
     """What verification could not see: every byte is as the formulas promise."""
     (tmp_path / "unsound.py").write_text(UNSOUND)
     for name, why in (
-        ("TWICE", "after 15 steps a rank of 16 lacks 14 blocks"),
-        ("BOTH", "is not the one-way ring's"),
+        ("TWICE", "after 15 steps with 16 ranks, each rank lacks 14 blocks"),
+        ("BOTH", "differs from the one-way ring"),
         ("RAISES", "its formulas failed at "),
     ):
         flags = ("-np", 16, "--allgather", f"unsound:{name}", "--json")
@@ -142,7 +142,7 @@ def test_a_users_formation_chooses_its_roots(emucoll: Commands, tmp_path: Path) 
     [delay] = [each for each in document["phases"] if each["name"] == "bootstrap.delay"]
     assert delay["p50_s"] >= 0.2
     refused = emucoll("run", *flags, "--formation", "rooted:Late", "--roots", 2, cwd=tmp_path)
-    assert (refused.exit_code, "has one root" in refused.error["what"]) == (2, True)
+    assert (refused.exit_code, "has only one root" in refused.error["what"]) == (2, True)
 
 
 @pytest.mark.full
@@ -209,11 +209,11 @@ class Asks(TcpStoreRing):
     [
         ("mine:Riases", ["has no 'Riases'", "did you mean 'Raises'?"]),
         ("mine:NUMBER", ["of type int", "it lacks server, unformed_descriptors"]),
-        ("mine:Plain", ["form is no coroutine function"]),
-        ("mine:Formless", ["it lacks form: write `async def form(self, rank, job)`"]),
+        ("mine:Plain", ["form is not a coroutine function"]),
+        ("mine:Formless", ["it lacks the method form. Write `async def form(self, rank, job)`"]),
         ("mine:Elsewhere", ["server is 'etcd': expected 'root' or 'store'"]),
         ("mine:Many", ["listeners is 'two': expected int"]),
-        ("mine:Asks", ["cannot be made without arguments", "name an instance"]),
+        ("mine:Asks", ["cannot be instantiated without arguments", "Name an instance"]),
         ("no_such_module:X", ["there is no module 'no_such_module'"]),
         ("needs:X", ["importing it failed at", "needs.py:1", "No module named 'not_installed'"]),
         ("broken:X", ["importing it failed at", "broken.py:2", "SyntaxError"]),
@@ -269,7 +269,7 @@ def test_a_ring_that_is_wired_wrongly_is_no_fault_of_the_data(
     ended = emucoll("run", "-np", 16, "--formation", "mine:Turned", "--json", cwd=tmp_path)
     assert ended.exit_code == 1
     assert ended.document["wrong"] > 16 * 15 / 2
-    assert "the formation has connected ranks to others" in ended.error["cause"]
+    assert "The formation has probably not connected each rank to" in ended.error["cause"]
 
 
 def test_an_allgather_that_is_none(emucoll: Commands, tmp_path: Path) -> None:

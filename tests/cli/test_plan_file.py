@@ -31,7 +31,7 @@ def test_ranks_on_real_sockets_are_charged_the_measured_work(
     assert phases["allgathers.local"]["mean_s"] == pytest.approx(8 * 1e-4 + 64 * 1e-6)
     assert phases["allgathers.local"]["kind"] == phases["topo.exchange"]["kind"] == "charged"
     assert document["work"]["ranks"]["bytes"] < 3_000_000, "only what was sent is counted"
-    assert "on Some CPU, fitted to 1,024 to 16,384 ranks" in ended.warnings["plan-file"]
+    assert "on Some CPU. They were fitted to runs of 1,024 to 16,384" in ended.warnings["plan-file"]
     assert "far-target" not in ended.warnings
 
 

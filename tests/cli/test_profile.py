@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from emucoll.harness.scaling.profile.known_bottlenecks import STAGGER
 from tests.cli.command import CHECKOUT, Commands, send
 from tests.cli.in_process import in_process
 from tests.unit.report.html.test_page import run_in
@@ -36,13 +37,13 @@ def test_output_and_page_name_the_stagger_and_its_line(emucoll: Commands, tmp_pa
     )  # fmt: skip
     assert told.exit_code == 0
     text = told.out.decode()
-    assert text.startswith("# VERDICT fixed stagger (bootstrap.delay), sleep of a rank")
+    assert "# verdict  At 256 ranks, the bottleneck is the time that a rank waits in the" in text
     assert (tmp_path / "kept" / "result.json").exists()
     page = tmp_path / "kept" / "report.html"
-    assert text.endswith(f", report: {page}\n")
+    assert f"The HTML report is {page}." in text
     assert "132 ranks on this machine. Its AllGathers were cut to 2 steps." in page.read_text()
     assert "emucoll profile --plan nccl-2.22.3 -np 8,16,32,64,132" in page.read_text()
-    assert "fixed stagger (bootstrap.delay)" in page.read_text()
+    assert STAGGER.cause in page.read_text()
     rows = [line for line in text.splitlines() if line and not line.startswith("#")]
     assert rows[0].split()[:2] == ["rank", "bootstrap.delay"]
     kept = json.loads((tmp_path / "kept" / "result.json").read_bytes())
@@ -57,6 +58,18 @@ def test_virtual_time_alone_answers_where_sizes_are_too_few(emucoll: Commands) -
     document = emucoll("profile", *flags, "--no-sample", "--json").document
     assert document["verdict"]["phase"] == "bootstrap.delay"
     assert "too-few-sizes" in [each["code"] for each in document["warnings"]]
+
+
+@pytest.mark.ci
+def test_process_groups_are_run_and_projected(emucoll: Commands, tmp_path: Path) -> None:
+    job = ("--plan", "pytorch-2.15", "--groups", "megatron-0.19:tp=2,pp=2", "--target", 32)
+    ended = emucoll("profile", *job, "-np", "4,8", "--repeat", 1, "--no-sample", "--out", tmp_path)
+    assert ended.exit_code == 0, ended.err
+    assert "# groups   The process groups take " in ended.out.decode()
+    assert "Their largest cost is " in (tmp_path / "report.html").read_text()
+    figures = json.loads((tmp_path / "result.json").read_bytes())["figures"]
+    measured = {figure["phase"] for figure in figures if figure["kind"] == "measured"}
+    assert [phase for phase in measured if phase.startswith("groups")] == ["groups"]
 
 
 @pytest.mark.ci
@@ -109,7 +122,7 @@ def test_what_was_measured_is_told_when_virtual_time_fails(
     assert failed.exit_code == 1
     assert "ValueError: no" in failed.err
     text = failed.out.decode()
-    assert text.startswith("# no verdict")
+    assert "# verdict  No bottleneck was identified." in text
     assert "measured" in text
     kept = json.loads((tmp_path / "kept" / "result.json").read_bytes())
     assert {"cpu", "memory", "connections"} <= {each["resource"] for each in kept["figures"]}
@@ -121,9 +134,9 @@ def test_virtual_time_answers_when_a_run_failed(emucoll: Commands, tmp_path: Pat
     flags = ("--formation", "fails:Fails", "-np", "4,8,12,16,24", "--target", 512, "--repeat", 1)
     failed = emucoll("profile", *flags, "--out", "kept", cwd=tmp_path)
     assert failed.exit_code == 1
-    assert "24 ranks asked for here" in failed.out.decode()
+    assert "emucoll tried to run fails:Fails" in failed.out.decode()
     told = json.loads((tmp_path / "kept" / "result.json").read_bytes())
-    assert "of 24 ranks" in told["error"]["what"]
+    assert "at 24 ranks" in told["error"]["what"]
     assert not told["ok"]
     assert told["verdict"]["kind"] == "simulated"
     assert told["critical_path"]
@@ -165,16 +178,19 @@ def test_an_interrupted_profile_reports_its_measurements(
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
-        (("-np", "16", "--target", 512), "names 1 size: expected 2 to 32, and 5 to"),
+        (("-np", "16", "--target", 512), "has 1 size, but a profile needs 2 to 32"),
         (("-np", "1,2,4,8,16", "--target", 512), "-np is 1: expected 2 to"),
         (("-np", "16,16,32,64,128", "--target", 512), "16 is named twice"),
         ((*SIZES, "--target", 128), "--target is 128: expected 256 to"),
-        ((*SIZES, "--target", 99_999_999), "--target 99999999: h100-roce-98k has 12288 hosts"),
+        ((*SIZES, "--target", 99_999_999), "--target 99999999: h100-roce-98k has only 12288"),
         ((*SIZES, "--target", 512, "--repeat", 0), "--repeat is 0: expected 1 to 100"),
         ((*SIZES, "--target", 512, "--steps", 0), "--steps is 0: expected 1"),
         ((*SIZES, "--target", 512, "--plan", "nccl-2.21"), "nccl-2.22.3"),
         ((*SIZES, "--target", 512, "--formation", "tcpstor"), "tcpstore"),
-        ((*SIZES, "--target", 512, "--plan", "ncclx", "--allgather", "ring"), "of its own"),
+        (
+            (*SIZES, "--target", 512, "--plan", "ncclx", "--allgather", "ring"),
+            "has its own formation",
+        ),
         ((*SIZES, "--target", 512, "--cluster", "moon"), "moon"),
         ((*SIZES, "--target", 200000), "200000"),
         ((*SIZES, "--target", 512, "--out", "/dev/null/x"), "/dev/null/x"),

@@ -39,9 +39,9 @@ def test_a_program_with_real_sockets_is_answered_from_sockets_alone(emucoll: Com
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
-        ((*program("stagger"), "--steps", 4), "--program and --steps"),
-        ((*program("stagger"), "--plan", "ncclx"), "--program and --plan"),
-        (("--charge-cpu",), "--charge-cpu applies to a --program"),
+        ((*program("stagger"), "--steps", 4), "--steps does not apply to a program"),
+        ((*program("stagger"), "--plan", "ncclx"), "--plan does not apply to a program"),
+        (("--charge-cpu",), "It needs --program"),
     ],
 )
 def test_options_that_do_not_go_together_are_refused(
@@ -80,7 +80,7 @@ def test_a_formation_with_a_thread_is_answered_from_sockets_alone(
     flags = ("--formation", "threaded:Threaded", *sizes, "--out", "kept")
     ended = emucoll("profile", *flags, cwd=tmp_path)
     assert ended.exit_code == 0, ended.err
-    assert "virtual time is not possible" in (tmp_path / "kept" / "report.html").read_text()
+    assert "This code cannot be simulated" in (tmp_path / "kept" / "report.html").read_text()
     document = json.loads((tmp_path / "kept" / "result.json").read_bytes())
     assert "a thread" in warnings_of(document)["sockets-only"]
     verdict = document["verdict"]

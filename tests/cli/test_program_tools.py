@@ -10,14 +10,15 @@ from emucoll import api
 from emucoll.errors import UsageError
 from emucoll.harness.cli.html_report.build import write_report
 from emucoll.harness.report.progress import Silent
+from emucoll.harness.report.text import render_full
 from emucoll.harness.runtime.repeat import run_repeatedly
-from emucoll.harness.runtime.report import render_run
+from emucoll.harness.runtime.report.build import build_report as run_report
 from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.loader import read_check
 from emucoll.harness.scaling.check.spec import Gate
-from emucoll.harness.scaling.compare.report import render_differences
+from emucoll.harness.scaling.compare.report import build_report as comparison_report
 from emucoll.harness.scaling.sweep.growth import fit_metric
-from emucoll.harness.scaling.sweep.report import render_sweep
+from emucoll.harness.scaling.sweep.report import build_report as sweep_report
 from tests.cli.command import Commands
 from tests.cli.in_process import in_process
 from tests.planted import startups
@@ -47,8 +48,10 @@ def test_a_sweep_names_the_line_that_grows(tmp_path: Path) -> None:
     assert fastest["everybody"].location.endswith(location)
     # A `get` is two requests, WAIT and GET.
     assert fastest["everybody"].values == [2 * n * n for n in (4, 8, 16, 32, 64)]
-    assert f"{location} (requests as n²)" in render_sweep(result)
-    assert_no_word_of_rings(render_sweep(result))
+    report = sweep_report(result)
+    [growth] = [statement.text for statement in report.verdict if statement.label == "growth"]
+    assert f"{location}, where the number of requests grows as n²" in growth
+    assert_no_word_of_rings(render_full(report))
     assert api.sweep(specs, tmp_path, resume=True).lines == result.lines
 
 
@@ -59,7 +62,7 @@ def test_a_comparison_names_the_lines_that_differ() -> None:
     assert (worst.quantity, worst.candidate) == ("requests", 2 * 8 * 8)
     assert worst.location.endswith(line_of(startups.everybody, "store.get"))
     assert {line.operation for line in result.lines} == {"get"}, "both have the same `set`"
-    assert_no_word_of_rings(render_differences(result))
+    assert_no_word_of_rings(render_full(comparison_report(result)))
 
 
 def test_counts_that_depend_on_timing_are_not_compared_as_exact() -> None:
@@ -74,7 +77,7 @@ def test_the_page_of_a_repeated_run_has_the_calls(tmp_path: Path) -> None:
     spec = api.spec(np=4, program=startups.neighbour, out=tmp_path, record=True, **VIRTUAL)
     result = run_repeatedly(spec, repeat=2, warmup=0, progress=Silent())
     assert len(result.repeats) == 2
-    assert_no_word_of_rings(render_run(result))
+    assert_no_word_of_rings(render_full(run_report(result)))
     report = write_report(str(tmp_path))
     assert {"program", "path"} <= set(report.sections)
     page = Path(report.file).read_text()
@@ -121,7 +124,7 @@ def test_a_function_that_workers_cannot_import_is_refused(program: object, cause
     ("rest", "cause"),
     [
         ('[[gates]]\nprojection = "formation_s"', "a program has no formation_s"),
-        ('charge-cpu = true\n[[gates]]\nprojection = "total_s"', "put them in a time gate"),
+        ('charge-cpu = true\n[[gates]]\nprojection = "total_s"', "Put them in a time gate"),
     ],
 )
 def test_a_gate_that_cannot_apply_is_refused(tmp_path: Path, rest: str, cause: str) -> None:
@@ -154,8 +157,7 @@ def test_doctor_examines_virtual_time(emucoll: Commands) -> None:
     document = emucoll("doctor", "-np", 98_304, "--cluster", "h100-roce-98k", *flags).document
     assert (document["fits"], [limit["name"] for limit in document["limits"]]) == (True, ["memory"])
     assert (
-        "64 places"
-        in emucoll("doctor", "-np", 65, "--cluster", "ethernet-64", *flags).error["what"]
+        "64 GPUs" in emucoll("doctor", "-np", 65, "--cluster", "ethernet-64", *flags).error["what"]
     )
 
 

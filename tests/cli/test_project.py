@@ -1,5 +1,6 @@
 """`emucoll project`: its document, table and picture, and what it refuses."""
 
+import html
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ FEW = ("--plan", "ncclx,nccl-2.22.3", "-np", "16,32", "--cluster", "ethernet-64"
 CLUSTER = (CHECKOUT / "profiles" / "clusters" / "ethernet-64.toml").read_text()
 GPU_PHASES = ["kernels", "alloc", "graphs"]
 """The timers of NCCL's `Init timings` line under which the built-in plans have no step."""
-LEFT_OUT = "Left out of ncclx, nccl-2.22.3: the phases kernels, alloc, graphs"
+LEFT_OUT = "The times of ncclx and nccl-2.22.3 leave out NCCL's phases kernels, alloc and graphs."
 OWN_PLAN = """
 from dataclasses import replace
 from emucoll.collectives import ALLGATHERS
@@ -52,12 +53,12 @@ def test_the_json_is_printed_and_saved(tmp_path: Path) -> None:
         "ncclx is no release that was measured"
     )
     assert (out / "result.json").read_bytes() == ended.out
-    picture = (out / "projection.html").read_text()
+    picture = html.unescape((out / "projection.html").read_text())
     assert "Initialization (projected)" in picture
     assert "<script src=" not in picture
     assert document["left_out"] == GPU_PHASES
-    assert f"{LEFT_OUT} of a real initialization." in picture
-    assert "Left out of topo, connections: the work of GPUs" in picture
+    assert LEFT_OUT in picture
+    assert "GPUs, NICs and drivers is missing from the phases topo and connections" in picture
 
 
 def test_what_is_left_out_depends_on_the_plan(tmp_path: Path) -> None:
@@ -87,6 +88,7 @@ def test_a_pipe_gets_the_table_of_a_projection(emucoll: Commands) -> None:
     words = " ".join(line.lstrip("# ") for line in text.splitlines())
     assert LEFT_OUT in words
     assert "take most of the time" in words
+    assert "ncclx starts 32 ranks in" in words.rpartition("WARNING")[2], "the verdict comes last"
 
 
 @pytest.mark.full
@@ -100,11 +102,12 @@ def test_without_draws_there_is_no_interval(emucoll: Commands) -> None:
 @pytest.mark.parametrize(
     ("flags", "what"),
     [
-        (("-np", 65), "ethernet-64 has 8 hosts × 8 GPUs = 64 places"),
+        (("-np", 65), "ethernet-64 has only 8 hosts × 8 GPUs = 64 GPUs"),
         (("--rank-order", "rack"), "the cluster has no racks"),
         (("--rank-order", "by-host"), "expected host, rack, random or a file"),
         (("--plan", "nccl-9"), "no plan is called 'nccl-9'"),
         (("--plan", "ncclx,ncclx"), "ncclx is named twice"),
+        (("--start-skew", "ranks:16=1s"), "--start-skew: there is no rank 16"),
         (("--draws", -1), "--draws is -1"),
         (("--cluster", "ethernet"), "no cluster is called 'ethernet'"),
         (("--validation", "nowhere.json"), "--validation nowhere.json: No such file"),
@@ -129,13 +132,13 @@ def test_invalid_options_are_refused(flags: tuple[object, ...], what: str) -> No
         (
             "[latency]",
             '[latency]\nwithin_rack = { value = "9us", source = "a" }',
-            "expected hosts_per_rack too",
+            "within_rack needs a hosts_per_rack",
         ),
         (
             "[latency]",
             '[latency]\njitter = { value = "1us", source = "a" }\n'
             'jitter_distribution = { value = "normal", source = "a" }',
-            "no jitter 'normal'",
+            "no jitter distribution 'normal'",
         ),
     ],
 )

@@ -89,9 +89,9 @@ def test_keys_that_diverged_are_named(emucoll: Commands, tmp_path: Path) -> None
     ended = emucoll("run", "-np", 8, *flags, cwd=tmp_path)
     assert ended.exit_code == 3
     evidence = ended.error["evidence"]
-    assert "keys that clients of the store wait for" in evidence
-    assert "b'comm-0-rank-5' (1)" in evidence
-    assert "b'comm-1-rank-6' (1)" in evidence
+    assert "waiting for the store keys" in evidence
+    assert "'comm-0-rank-5' (1 client)" in evidence
+    assert "'comm-1-rank-6' (1 client)" in evidence
     stuck = {(wait["rank"], wait["for"]) for wait in ended.error["waiting"]}
     assert {(4, 5), (5, 6)} <= stuck
 
@@ -111,7 +111,7 @@ def test_an_error_in_an_allgather_reaches_everybody(emucoll: Commands, tmp_path:
     assert ended.error["phase"] == "bootstrap.ring"
     assert ended.error["rank"] in (2, 4), "a neighbour of the one that left"
     assert ended.error["peer"] == 3
-    assert "rank 3 beside it is external" in ended.error["cause"]
+    assert "neighbouring rank 3 is external" in ended.error["cause"]
     assert any(word in ended.error["evidence"] for word in ("closed", "connection was lost"))
 
 
@@ -149,4 +149,4 @@ def test_a_dropped_connection_is_retried_until_the_deadline(emucoll: Commands) -
         root.close()
         ended = running.end()
     assert ended.exit_code == 3
-    assert "the root does not answer" in ended.error["what"]
+    assert "the root did not answer" in ended.error["what"]

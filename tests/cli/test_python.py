@@ -2,10 +2,14 @@
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
+import msgspec
 import pytest
 
-from emucoll.harness.api import UsageError, law, run, spec, specs
+from emucoll.harness.api import UsageError, law, project, run, spec, specs
+from emucoll.harness.results.codec import to_json
+from tests.cli.in_process import in_process
 
 SIZES = [2, 4, 8, 16, 32]
 
@@ -32,3 +36,49 @@ def test_where_an_event_loop_runs(tmp_path: Path) -> None:
 
     asyncio.run(cell())
     assert (tmp_path / "kept" / "result.json").is_file()
+
+
+def test_project_returns_what_the_command_prints(tmp_path: Path) -> None:
+    stages: list[str] = []
+    result = project(
+        np=[8, 16],
+        cluster="ethernet-64",
+        plan=["pytorch-2.13", "ncclx"],
+        groups="tp=4,dp=*",
+        group_init="new_group",
+        start_skew="uniform:1ms",
+        nvls=False,
+        draws=2,
+        out=tmp_path,
+        progress=lambda stage, _share, _detail: stages.append(stage),
+    )
+    assert (tmp_path / "result.json").read_bytes() == to_json(result)
+    assert (tmp_path / "projection.html").is_file()
+    assert set(stages) <= {"project"}
+    flags = (
+        "-np 8,16 --cluster ethernet-64 --plan pytorch-2.13,ncclx --groups tp=4,dp=* --group-init "
+        "new_group --start-skew uniform:1ms --no-nvls --draws 2 --json"
+    )
+    printed = in_process("project", *flags.split(), "--out", tmp_path).document
+    returned = msgspec.json.decode(to_json(result))
+    assert printed | {"environment": None} == returned | {"environment": None}
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"np": None}, "np is missing"),
+        ({"cluster": None}, "cluster is missing"),
+        ({"plan": None}, "--plan is missing"),
+        ({"np": []}, "-np"),
+        ({"draws": "many"}, "--draws"),
+        ({"start_skew": "late"}, "--start-skew"),
+        ({"plans": "ncclx"}, "unknown option 'plans'"),
+        ({"program": "mine:main"}, "unknown option 'program'"),
+        ({"out": ""}, "--out is empty"),
+    ],
+    ids=str,
+)
+def test_project_refuses_missing_and_wrong_options(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        project(**{"np": 8, "cluster": "ethernet-64", "plan": "ncclx"} | options)

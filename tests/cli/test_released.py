@@ -90,7 +90,7 @@ def test_the_costs_of_a_machine_count(theirs: Path) -> None:
         ("report run-virtual", "report.html"),
         ("report failed", "report.html"),
         ("report profile", "report.html"),
-        ("report sweep", "shows picture, numbers, environment"),
+        ("report sweep", "verdict, picture, numbers and environment"),
         ("compare run run", "same"),
         ("compare sweep sweep", "same"),
         ("runs --in sweep", "256"),

@@ -109,8 +109,10 @@ def test_a_run_and_its_report(emucoll: Commands, tmp_path: Path) -> None:
     assert {each["what"] for each in document["missing"]} == {"flames"}
     assert decode(ended.out, ReportResult).ok
     text = emucoll("report", out).out.decode()
-    assert text.splitlines()[-1].startswith(f"# Report: {out}/report.html, ")
-    assert "# MISSING flames: " in text
+    assert all(line.startswith("#") for line in text.splitlines())
+    verdict = text.rpartition("\n#\n")[2]
+    assert verdict.startswith(f"# OK       The HTML report is {out}/report.html (")
+    assert "The section 'flames' is missing." in verdict
 
 
 def test_a_run_that_failed(emucoll: Commands, tmp_path: Path) -> None:
@@ -125,7 +127,7 @@ def test_a_run_that_failed(emucoll: Commands, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (("nowhere",), "is not there: emucoll run"),
+        (("nowhere",), "does not exist. To save a result there"),
         (("run", "--out", "run"), "it is a folder"),
     ],
 )

@@ -3,10 +3,12 @@
 import json
 import sys
 from pathlib import Path
+from statistics import stdev
 
 import pytest
 
 from emucoll.api import UsageError, specs
+from emucoll.harness.formatting import format_duration
 from emucoll.harness.spec.numbers import parse_counts
 from tests.cli.command import Commands
 from tests.cli.test_answers import by_label
@@ -45,7 +47,7 @@ def test_verbose_has_the_tables_and_the_process_ids() -> None:
 def test_a_failure_keeps_its_cause_and_remedy(emucoll: Commands) -> None:
     ended = emucoll.on_terminal("run", "-np", 8, "--inject", "rank=3:never-start", *VIRTUAL)
     assert list(by_label(ended.out.decode()))[-3:] == ["FAILED", "ran", "more"]
-    assert all(word in ended.out for word in (b"cause: injected", b"next: ", b"where ranks are"))
+    assert all(word in ended.out for word in (b"was injected", b"next: ", b"where the ranks are"))
 
 
 def test_a_program_has_its_busiest_line(emucoll: Commands) -> None:
@@ -92,7 +94,10 @@ def test_repeats(emucoll: Commands, tmp_path: Path) -> None:
     kept = json.loads((tmp_path / "out" / "result.json").read_text())
     low, middle, high = sorted(each["total_s"] for each in kept["repeats"])
     assert ended.err.count("process ids") == 4
-    assert f"total {middle:.4g} s, median of 3: {low:.3g} to {high:.3g} s" in ended.out.decode()
+    shown = " ".join(ended.out.decode().replace("#", "").split())
+    times = (middle, low, high, stdev([low, middle, high]), kept["total_s"])
+    assert f"whole run {' '.join(map(format_duration, times))} formation" in shown
+    assert f"The time was {format_duration(middle)} (measured). That is the median of 3" in shown
     assert kept["total_s"] == kept["repeats"][-1]["total_s"]
     assert "--repeat is 0" in emucoll("run", "-np", 4, "--repeat", 0).err
 

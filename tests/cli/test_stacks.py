@@ -30,9 +30,9 @@ def test_a_wrong_parent_in_a_tree_is_shown_as_a_cycle(
     source = [line.strip() for line in (CHECKOUT / "examples/tree.py").read_text().splitlines()]
     line = source.index("table = await up.recv(size)") + 1
     assert ended.exit_code == 3
-    assert error["what"].endswith("a deadlock of ranks 5, 11, 23 and 47")
+    assert error["what"].endswith("ranks 5, 11, 23 and 47 deadlocked")
     assert "5 → 47 → 23 → 11 → 5" in error["evidence"]
-    assert error["next"] == f"look at examples/tree.py:{line}"
+    assert error["next"] == f"Look at examples/tree.py:{line}."
     assert (error["rank"], error["peer"], stacks["cycle_is_guessed"]) == (5, 47, False)
     assert [(place["call"], len(place["ranks"])) for place in stacks["places"]] == [
         ("Channel.recv", 1),
@@ -47,21 +47,22 @@ def test_a_wrong_parent_in_a_tree_is_shown_as_a_cycle(
 @in_both_worlds
 def test_a_late_child_is_no_deadlock(emucoll: Commands, world: tuple[object, ...]) -> None:
     error = emucoll(*planted("LateChild", 3), *world, "--json").error
-    assert error["stacks"]["cycle"] == [] and "circle" not in error["evidence"]
+    assert error["stacks"]["cycle"] == [] and "cycle" not in error["evidence"]
     assert "clock.sleep" in error["evidence"]
 
 
 def test_a_cycle_of_keys_is_told_as_a_guess(emucoll: Commands) -> None:
     ended = emucoll(*planted("KeyOfTheParent", 16), *VIRTUAL)
-    assert "1 → 7 → 3 → 1 (if the last number in a store's key" in ended.err
+    assert "1 → 7 → 3 → 1 (assuming that the last number in a store key" in ended.err
     assert "waiting in StoreClient.get" in ended.err
-    assert b"where ranks are" not in ended.out
+    assert b"where the ranks are" in ended.out
+    assert all(line.startswith(b"#") for line in ended.out.splitlines())
 
 
 @in_both_worlds
 def test_tasks_of_a_rank_are_followed(emucoll: Commands, world: tuple[object, ...]) -> None:
     error = emucoll(*planted("InTasks", 6), *world, "--json").error
-    assert error["what"].endswith("your code has not returned in ranks 0 to 5")
+    assert error["what"].endswith("your code did not return in ranks 0 to 5")
     assert {place["call"] for place in error["stacks"]["places"]} == {"Listener.accept"}
 
 
@@ -70,7 +71,7 @@ def test_a_running_command_answers_and_goes_on(emucoll: Commands) -> None:
         pid = running.process.pid
         running.until(lambda: pid in running_commands() and len(request_stacks(pid).cycle) == 4)
         assert emucoll("stacks", pid, "--json").document["stacks"]["cycle"] == [5, 47, 23, 11]
-        assert "where ranks are" not in running.err
+        assert "where the ranks are" not in running.err
         os.kill(pid, signal.SIGQUIT)
         running.until(lambda: "5 → 47 → 23 → 11 → 5" in running.err)
         os.kill(pid, signal.SIGTERM)

@@ -46,7 +46,7 @@ def test_the_late_rank_is_named_at_the_deadline(emucoll: Commands) -> None:
     ended = emucoll("run", "-np", 16, *flags)
     assert (ended.exit_code, ended.error["rank"]) == (3, 5)
     assert ended.error["phase"] == "start-skew"
-    assert "--start-skew makes it late" in ended.error["cause"]
+    assert "--start-skew delays it" in ended.error["cause"]
 
 
 @pytest.mark.parametrize("skew", ["uniform:300ms", "normal:200ms:50ms"])
@@ -71,10 +71,10 @@ def test_distributions(emucoll: Commands, skew: str) -> None:
         ("ranks:", "expected uniform:T"),
         ("ranks:7", "expected uniform:T"),
         ("ranks:1=1s,1=2s", "a rank is named twice"),
-        ("ranks:16=1s", "rank 16 is none of 0 to 15"),
+        ("ranks:16=1s", "there is no rank 16, expected 0 to 15"),
         ("poisson:1s", "expected uniform:T"),
         ("uniform:-1s", "negative"),
-        ("normal:1s:1x", "no unit 'x'"),
+        ("normal:1s:1x", "unknown unit 'x'"),
     ],
 )
 def test_an_invalid_skew_is_refused(text: str, says: str) -> None:

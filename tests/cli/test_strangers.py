@@ -122,7 +122,7 @@ def test_a_port_scanner_does_not_disturb_a_run(
     finally:
         scanner.leave()
     assert (ended.exit_code, ended.document["wrong"]) == (0, 0)
-    assert "turned away by ranks or servers" in ended.warnings["strangers-dropped"]
+    assert "The ranks and servers rejected" in ended.warnings["strangers-dropped"]
 
 
 def only_listener(running: Running, pid: int) -> tuple[str, int]:
@@ -148,7 +148,7 @@ def test_an_unexpected_client_of_the_store_is_reported(emucoll: Commands) -> Non
         ended = running.end()
     assert (ended.exit_code, ended.document["wrong"]) == (0, 0)
     said = ended.warnings["strangers-served"]
-    assert "1 client that is no rank of this run, the first at 127.0.0.1:" in said
+    assert "1 unexpected client, the first from 127.0.0.1:" in said
     assert "2 requests" in said
 
 
@@ -161,7 +161,7 @@ def test_a_silent_stranger_at_the_root_is_the_cause(emucoll: Commands) -> None:
         with socket.create_connection(root, timeout=30):
             ended = running.end()
     assert (ended.exit_code, ended.error["peer"], ended.error["rank"]) == (3, "root", None)
-    assert ended.error["what"].endswith("the root is held up by a peer that says nothing")
+    assert ended.error["what"].endswith("a silent client blocked the root")
     assert "127.0.0.1:" in ended.error["evidence"]
 
 
@@ -228,7 +228,7 @@ def test_the_controller_ignores_clients_without_the_token(
             ended = running.end()
             assert not stranger.poll(0), "the controller answered a stranger"
     assert (ended.exit_code, ended.document["wrong"]) == (0, 0)
-    assert ended.warnings["controller-strangers"].startswith(f"{len(frames)} messages")
+    assert f"ignored {len(frames)} messages" in ended.warnings["controller-strangers"]
 
 
 @pytest.mark.ci

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.results.schema import failure_result
+from emucoll.harness.results.failures import failure_result
 from emucoll.harness.scaling.sweep.store import RunLibrary
 from emucoll.harness.spec.run import Spec
 from tests.cli.command import CHECKOUT, Commands, Ended
@@ -57,13 +57,25 @@ def test_every_combination_is_run_and_found_again(swept: tuple[Ended, Path]) -> 
     )
 
 
+def test_formations_and_plans_share_a_table_before_that_of_programs(tmp_path: Path) -> None:
+    runs = '[[runs]]\nnp = [4, 2]\nworld = "virtual"\ncluster = "ethernet-64"\n{}\n'
+    program = "tests.planted.startups:neighbour"
+    workloads = (f'program = "{program}"', 'formation = "tcpstore"', 'plan = "ncclx"')
+    (tmp_path / "grid.toml").write_text("".join(map(runs.format, workloads)))
+    lines = in_process("sweep", "grid.toml", cwd=tmp_path).out.decode().splitlines()
+    rows = [line.split()[0] for line in lines if not line.startswith("#")]
+    assert rows == [*2 * ["ncclx"], *2 * ["tcpstore"], *2 * [program]]
+    assert sum(line.startswith("# workload ") for line in lines) == 2
+    assert any(line.startswith("# OK ") for line in lines)
+
+
 def test_more_sizes(emucoll: Commands, tmp_path: Path) -> None:
     """A result is of what its command names, and says what else is kept."""
     flags = "--allgather", "ring", "--out", tmp_path / "kept", "--resume", "--json"
     assert emucoll("sweep", "-np", "2,3", *flags).exit_code == 0
     alone = emucoll("sweep", "-np", 5, *flags)
     assert [each["nranks"] for each in alone.document["points"]] == [5]
-    assert "2 more runs are kept there" in alone.warnings["others-kept"]
+    assert "also has 2 other runs" in alone.warnings["others-kept"]
     whole = emucoll("sweep", "-np", "2,3,5", *flags)
     assert len(whole.document["points"]) == 3
     assert "others-kept" not in whole.warnings
@@ -130,7 +142,7 @@ def test_interrupted_it_says_how_to_go_on(emucoll: Commands, tmp_path: Path) -> 
         told = running.end()
     assert told.exit_code == 130
     assert told.document["schema"] == "emucoll.sweep/1"
-    assert f"{len(kept(out))} runs are kept" in told.error["what"]
+    assert f"saved {len(kept(out))} runs" in told.error["what"]
     assert "--resume" in told.error["next"]
 
 
@@ -145,7 +157,8 @@ def test_a_failed_run_does_not_stop_the_sweep(emucoll: Commands, tmp_path: Path)
     flags = "--formation", "raises:Raises,tcpstore", "--allgather", "ring", "--out", "kept"
     told = emucoll("sweep", "-np", "2,3", *flags, "--json", cwd=tmp_path)
     assert told.exit_code == 1
-    assert "2 of 4 runs failed; the first: raises_Raises-ring-2-" in told.error["what"]
+    assert "2 of 4 runs failed" in told.error["what"]
+    assert "emucoll show raises_Raises-ring-2-" in told.error["next"]
     assert [each["ok"] for each in told.document["points"]] == [False, True, False, True]
     failed = emucoll("runs", "--in", tmp_path / "kept", "--failed", "--json").document["runs"]
     assert {each["formation"] for each in failed} == {"raises:Raises"}
@@ -161,9 +174,9 @@ def test_a_failed_run_does_not_stop_the_sweep(emucoll: Commands, tmp_path: Path)
         (("-np", "2,2"), "2 is named twice"),
         (("-np", "2", "--repeat", 0), "--repeat is 0: expected 1"),
         (("-np", "2", "--formation", "tcpstor"), "tcpstore"),
-        (("-np", "2", "--plan", "ncclx", "--allgather", "ring"), "of its own"),
+        (("-np", "2", "--plan", "ncclx", "--allgather", "ring"), "its own"),
         (("-np", "2", "--out", "/dev/null/x"), "/dev/null/x"),
-        (("grid.toml", "-np", "2"), "the file says what is run"),
+        (("grid.toml", "-np", "2"), "cannot be combined with a sweep file"),
         (("missing.toml",), "missing.toml: No such file"),
         (("grid.toml",), "grid.toml: run 1: unknown key 'form': did you mean 'formation'?"),
         (("other.toml",), "unknown key 'repeats': did you mean 'repeat'?"),
@@ -193,7 +206,7 @@ def test_a_stored_sweep_is_not_overwritten(swept: tuple[Ended, Path]) -> None:
     before = kept(out)
     refused = in_process("sweep", *GRID, "--out", out, "--json")
     assert refused.exit_code == 2
-    assert "holds 8 runs already: go on with --resume" in refused.error["what"]
+    assert "already contains 8 runs. Add --resume" in refused.error["what"]
     assert kept(out) == before
     assert (out / "result.json").is_file()
 
@@ -212,7 +225,7 @@ def test_a_folder_without_stored_runs_is_refused(tmp_path: Path) -> None:
     for command in (("runs",), ("show", "x")):
         refused = in_process(*command, "--in", tmp_path / "none", "--json")
         assert refused.exit_code == 2
-        assert "holds no stored runs" in refused.error["what"]
+        assert "contains no saved runs" in refused.error["what"]
     assert not (tmp_path / "none").exists()
 
 
@@ -257,7 +270,7 @@ def test_a_full_disk_leaves_whole_runs(emucoll: Commands, small_disk: Path) -> N
     full = emucoll(*command)
     assert full.exit_code == 2
     assert re.search("No space left on device|disk is full", full.error["what"])
-    assert "what is there stays" in full.error["what"]
+    assert "The saved runs are intact" in full.error["what"]
     before = kept(small_disk)
     assert 0 < len(before) < 24
     assert all(RunLibrary(str(small_disk)).load(each).ok for each in before)

@@ -12,11 +12,11 @@ PROJECT = ("project", "--plan", "ncclx", "--cluster", "ethernet-64", "--draws", 
 
 def test_an_ambiguous_comma_is_reported_with_both_readings(tmp_path: Path) -> None:
     ended = in_process(*PROJECT, "-np", "8,016", "--out", tmp_path, "--json")
-    assert "-np 8,016 is taken for one number, 8016" in ended.err
+    assert "-np 8,016 is read as one number, 8016." in ended.err
     assert ended.exit_code == 2, "there are 64 places"
     ended = in_process(*PROJECT, "-np", "8,160", "--json")
     assert [ended.document["spec"]["n"], ended.exit_code] == [[8, 160], 2]
-    both = "-np 8,160 is taken for 2 numbers, 8 and 160; if 8160 is meant, leave the comma out"
+    both = "-np 8,160 is read as 2 numbers, 8 and 160. If you meant 8160, leave the comma out."
     assert both in ended.err
     assert ended.warnings["reading"] == both
 
@@ -26,7 +26,7 @@ def test_the_reading_of_an_ambiguous_number_is_saved(tmp_path: Path) -> None:
     ended = in_process("ett", *flags)
     assert ended.document["spec"]["n"] == [16_384]
     assert ended.document["spec"]["restart_s"] == 300
-    assert ended.warnings["reading"] == "-n 16K is taken for 16,384: K is 1,024"
+    assert ended.warnings["reading"] == "-n 16K is read as 16,384, because K is 1,024."
     assert json.loads((tmp_path / "result.json").read_bytes()) == ended.document
 
 

@@ -28,19 +28,19 @@ def allow_files(hard: int) -> Callable[[], None]:
     [
         (["-np", "0"], "-np is 0: expected at least 1"),
         (["-np", "-3"], "-np is -3: expected at least 1"),
-        (["-np", "abc"], "'abc' is no whole number"),
-        (["-np", "1.5"], "'1.5' is no whole number"),
-        (["-np", ""], "'' is no whole number"),
+        (["-np", "abc"], "'abc' is not a whole number"),
+        (["-np", "1.5"], "'1.5' is not a whole number"),
+        (["-np", ""], "'' is not a whole number"),
         (["-np", "9" * 30], "at most 2147483647"),
-        (["-np", "9" * 5000], "is no whole number"),
+        (["-np", "9" * 5000], "is not a whole number"),
         ([], "Missing option '-np'"),
         (["-np", "4", "--workers", "5"], "--workers is 5: expected at most 4"),
         (["-np", "4", "--start-window", "2"], "--start-window is 2: expected at least 3"),
         (["-np", "4", "--record-bytes", "-1"], "'-1' is negative"),
-        (["-np", "4", "--record-bytes", "9EiB"], "no unit 'EiB'"),
+        (["-np", "4", "--record-bytes", "9EiB"], "unknown unit 'EiB'"),
         (["-np", "4", "--record-bytes", "2GiB"], "2147483647"),
         (["-np", "4", "--deadline", "nan"], "'nan' is not a time such as 50us"),
-        (["-np", "4", "--uid-stagger-rate", "inf"], "'inf' is no number"),
+        (["-np", "4", "--uid-stagger-rate", "inf"], "'inf' is not a number"),
         (["-np", "4", "--ip", "5"], "'5' is not one of '4', '6'"),
         (["-np", "4", "--root", "nccl"], "expected builtin, libnccl, libnccl:PATH or HOST:PORT"),
         (["-np", "4", "--formation", "tcp-store"], "did you mean 'tcpstore'?"),
@@ -52,11 +52,14 @@ def allow_files(hard: int) -> Callable[[], None]:
         (["-np", "4", "--inject", "worker=9:kill"], "there is no worker 9, expected 0 to 3"),
         (
             ["-np", "4", "--roots", "2"],
-            "--roots 2: formation tcpstore has no root, but a store; leave --roots out, or use "
+            "--roots 2: formation tcpstore has a store and no root. Leave --roots out, or use "
             "--formation nccl-multiroot",
         ),
-        (["-np", "4", "--formation", "nccl-root", "--roots", "1"], "nccl-root has one root; leave"),
-        (["-np", "4", "--formation", "nccl-root-2.22", "--roots", "2"], "has one root; leave"),
+        (
+            ["-np", "4", "--formation", "nccl-root", "--roots", "1"],
+            "nccl-root has only one root. Leave",
+        ),
+        (["-np", "4", "--formation", "nccl-root-2.22", "--roots", "2"], "has only one root. Leave"),
         (
             ["-np", "4", "--formation", "nccl-multiroot", "--roots", "5"],
             "--roots is 5: expected at most 4",
@@ -108,15 +111,15 @@ def test_too_many_for_the_descriptors_is_refused_with_the_most_that_fits(
     assert refused.error["what"] == "1,000 ranks don't fit this machine."
     said = refused.error["evidence"]
     assert "1,000 ranks × 3" in said
-    assert "have 200 (hard limit of open files of a worker)" in said
-    assert "remedy: --workers" in said
-    most = int(said.partition("With the same flags -np ")[2].split()[0])
+    assert "open files, but its hard limit is 200" in said
+    assert "Use --workers" in said
+    most = int(said.partition("With the same options, -np ")[2].split()[0])
     assert emucoll("run", "-np", most, "--workers", 1, "--json", **few).exit_code == 0
     more = emucoll("doctor", "-np", most + 1, "--workers", 1, "--json", **few)
     assert more.exit_code == 2
 
 
-def test_what_does_not_fit_at_once_is_refused_where_nobody_is_answered_before_all_came(
+def test_a_root_that_waits_for_all_ranks_needs_all_to_fit_at_once(
     emucoll: Commands,
 ) -> None:
     few = {"preexec_fn": allow_files(200)}
@@ -127,8 +130,8 @@ def test_what_does_not_fit_at_once_is_refused_where_nobody_is_answered_before_al
     windowed = emucoll("run", "-np", 64, "--start-window", 5, *collects)
     assert windowed.exit_code == 2
     said = windowed.error["evidence"]
-    assert "this formation answers nobody before everybody has come" in said
-    assert "remedy: no --start-window" in said
+    assert "This formation answers no rank until all have checked in" in said
+    assert "Leave out --start-window" in said
 
 
 def test_a_limit_too_small_for_even_one_rank(emucoll: Commands) -> None:
@@ -156,9 +159,13 @@ def test_doctor_shows_every_limit_with_its_arithmetic() -> None:
     assert {"descriptors", "ports", "memory", "tcp_mem", "open_files"} <= {
         limit["name"] for limit in limits
     }
+    counted_directly = ("ranks", "connection_ports", "backlog_store", "cpu_affinity", "cpu_quota")
     for limit in limits:
         assert limit.keys() >= {"name", "have", "need", "because", "remedy", "fits"}
-        assert " = " in limit["because"]
+        if limit["name"] in counted_directly:
+            assert f" {limit['need']:,}" in limit["because"]
+        else:
+            assert " = " in limit["because"]
 
 
 def test_tcp_mem_too_small_is_refused_with_the_sysctl(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,9 +174,9 @@ def test_tcp_mem_too_small_is_refused_with_the_sysctl(monkeypatch: pytest.Monkey
     with pytest.raises(PreflightRefused) as refused:
         loopback.run(Spec(nranks=1000), Progress(enabled=False))
     said = str(refused.value)
-    assert "tcp_mem: 1,000 ring connections × 2 ends × 1 page" in said
-    assert "have 500 pages (hard limit of tcp_mem, 100 pages of it in use)" in said
-    assert "remedy: sysctl -w net.ipv4.tcp_mem=" in said
+    assert "tcp_mem: " in said and "1,000 ring connections × 2 ends × 1 page" in said
+    assert "hard limit of tcp_mem leaves room for 500 pages (100 pages already in use)" in said
+    assert "Run `sysctl -w net.ipv4.tcp_mem=" in said
     assert "-np 250 is the most that fits" in said
 
 

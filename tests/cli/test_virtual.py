@@ -82,9 +82,9 @@ def test_a_deadlock_is_reported_at_once_with_its_waits() -> None:
     ended = in_process("run", *flags, *VIRTUAL)
     error = ended.error
     assert (ended.exit_code, error["rank"]) == (3, 5)
-    assert error["what"].startswith("nothing is under way at ")
-    assert error["what"].endswith("while the ring was forming: rank 5 holds it up")
-    assert error["cause"] == "injected: --inject rank=5:never-start"
+    assert error["what"].startswith("the run got stuck at ")
+    assert error["what"].endswith("while the ring was forming, because rank 5 never started")
+    assert error["cause"] == "The fault was injected with --inject rank=5:never-start."
     assert {"rank": 4, "phase": "bootstrap.recv", "for": 5} in error["waiting"]
 
 
@@ -137,13 +137,15 @@ def test_a_large_allgather_is_vectorized_with_a_warning() -> None:
 
 
 def test_too_small_a_cluster_and_none() -> None:
-    assert "8 hosts × 8 GPUs = 64 places" in refusal("run", "-np", 65, *VIRTUAL[:-1])
+    assert "8 hosts × 8 GPUs = 64 GPUs" in refusal("run", "-np", 65, *VIRTUAL[:-1])
     missing = refusal("run", "-np", 4, "--world", "virtual")
-    assert "--cluster is missing: ethernet-64, h100-roce-16k, h100-roce-98k" in missing
+    assert "or one of ethernet-64, h100-roce-16k, h100-roce-98k" in missing
     assert "did you mean 'ethernet-64'?" in refusal(
         "run", "-np", 4, "--world", "virtual", "--cluster", "ethernet"
     )
-    assert "it needs --world virtual" in refusal("run", "-np", 4, "--cluster", "ethernet-64")
+    assert "ethernet-64 needs --world virtual" in refusal(
+        "run", "-np", 4, "--cluster", "ethernet-64"
+    )
     assert "expected at most 8 on ethernet-64" in refusal(
         "run", "-np", 4, *VIRTUAL[:-1], "--ranks-per-host", 9
     )
@@ -170,10 +172,10 @@ def test_what_is_real_is_not_there(flags: str) -> None:
         ('value = "30us"', 'value = "-30us"', "latency.between_hosts.value: '-30us' is negative"),
         ('low = "15us"', 'low = "45us"', "latency.between_hosts: expected low ≤ value ≤ high"),
         ('assumption = "a rack"', 'note = "a rack"', "hosts: unknown part 'note'"),
-        (', assumption = "a rack"', "", "hosts: expected its origin: either source or"),
+        (', assumption = "a rack"', "", "hosts: say where the value comes from"),
         ("hosts = { value = 8,", "hosts = { value = 0,", "hosts.value is 0: expected a whole"),
         ("gpus_per_host = {", "gpus = {", "unknown key 'gpus': did you mean 'gpus_per_host'"),
-        ("[cpu]", "[cpu", "it is no TOML"),
+        ("[cpu]", "[cpu", "it is not valid TOML"),
     ],
 )  # fmt: skip
 def test_a_file_that_is_wrong(tmp_path: Path, old: str, new: str, says: str) -> None:
@@ -192,12 +194,12 @@ def test_a_process_that_crashes_is_noticed() -> None:
     flags = ("-np", 16, "--allgather", "ring", "--record-bytes", 120)
     failed = in_process("run", *flags, "--inject", "rank=5:crash@1ms", *VIRTUAL)
     assert failed.exit_code == 1
-    assert failed.error["what"].startswith("rank 5 crashed: rank ")
+    assert failed.error["what"].startswith("rank 5 crashed, so rank ")
     assert failed.error["rank"] == 5, "and not who noticed it"
-    assert failed.error["cause"] == "injected: --inject rank=5:crash@0.001s"
+    assert failed.error["cause"] == "The fault was injected with --inject rank=5:crash@0.001s."
     unharmed = in_process("run", *flags, "--inject", "rank=5:crash@1h", *VIRTUAL)
     assert unharmed.document["ok"] is True
-    assert "the run had ended by then" in unharmed.warnings["fault-too-late"]
+    assert "had no effect, because the run ended" in unharmed.warnings["fault-too-late"]
 
 
 @pytest.mark.parametrize("formation", ["tcpstore", "nccl-root", "nccl-multiroot"])
@@ -207,14 +209,14 @@ def test_a_partition_while_the_ring_forms_ends_with_named_ranks(formation: str) 
     failed = in_process("run", *flags, *VIRTUAL)
     assert failed.exit_code in (1, 3)
     assert failed.error["rank"] is not None
-    assert failed.error["cause"] == "injected: --inject link=0-3/4-7:cut@0s"
+    assert failed.error["cause"] == "The fault was injected with --inject link=0-3/4-7:cut@0s."
 
 
 def test_a_dead_host_is_named_with_its_waiters() -> None:
     flags = ("-np", 32, "--plan", "nccl-2.30.7", "--inject", "host=2:dead@5ms")
     error = in_process("run", *flags, *VIRTUAL).error
-    assert error["what"].startswith("nothing is under way at ")
-    assert error["cause"] == "injected: --inject host=2:dead@0.005s"
+    assert error["what"].startswith("the run got stuck at ")
+    assert error["cause"] == "The fault was injected with --inject host=2:dead@0.005s."
     assert error["waiting"]
 
 
@@ -222,8 +224,8 @@ def test_a_dead_host_is_named_with_its_waiters() -> None:
 def test_a_dead_host_is_the_cause_whoever_does_not_answer(formation: str) -> None:
     flags = ("-np", 64, "--formation", formation, "--inject", "host=3:dead@1ms")
     error = in_process("run", *flags, *VIRTUAL).error
-    assert error["cause"] == "injected: --inject host=3:dead@0.001s"
-    assert error["next"] == "leave --inject out"
+    assert error["cause"] == "The fault was injected with --inject host=3:dead@0.001s."
+    assert error["next"] == "Run the command again without --inject."
 
 
 def test_a_host_that_is_cut_off_is_named_and_no_server() -> None:
@@ -231,39 +233,42 @@ def test_a_host_that_is_cut_off_is_named_and_no_server() -> None:
     flags = ("-np", 64, "--formation", "tcpstore", "--inject", "host=2:dead@1ms")
     error = in_process("run", *flags, *VIRTUAL).error
     assert 16 <= error["rank"] < 24
-    assert error["what"].endswith(": host 2 is dead")
+    assert error["what"].endswith("because host 2 is dead")
 
 
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
-        ("host=1:dead@0s --deadline 20s", "host 1 is dead: rank 8 failed in phase"),
-        ("host=1:dead@0s --formation nccl-root-2.22", "host 1 is dead: rank 8 failed in phase"),
-        ("host=1:slow=100000 --deadline 1s", "host 1 is 100,000 times as slow as others: rank 8"),
+        ("host=1:dead@0s --deadline 20s", "host 1 is dead, so rank 8 failed in phase"),
+        ("host=1:dead@0s --formation nccl-root-2.22", "host 1 is dead, so rank 8 failed in phase"),
+        (
+            "host=1:slow=100000 --deadline 1s",
+            "host 1 is 100,000 times as slow as others, so rank 8",
+        ),
         ("rank=9:slow=100000 --deadline 1s", "rank 9 is 100,000 times as slow as others, and"),
-        ("link=0/1:cut@0s --deadline 20s", ": the link between host 0 and host 1 is cut"),
-        ("link=0/store:cut@0s", ": the link between host 0 and the store is cut"),
-        ("rank=3:never-start --inject rank=4:never-start", ": ranks 3 and 4 never came"),
+        ("link=0/1:cut@0s --deadline 20s", "because the link between host 0 and host 1 is cut"),
+        ("link=0/store:cut@0s", "because the link between host 0 and the store is cut"),
+        ("rank=3:never-start --inject rank=4:never-start", "because ranks 3 and 4 never started"),
     ],
 )
 def test_the_fault_is_blamed_and_not_who_notices_it_first(flags: str, says: str) -> None:
     failed = in_process("run", "-np", 16, *VIRTUAL, "--inject", *flags.split())
     assert failed.exit_code == 3
     assert says in failed.error["what"]
-    assert "injected: --inject" in failed.error["cause"]
+    assert "injected with --inject" in failed.error["cause"]
     assert "algorithm" not in failed.error["next"]
 
 
 @pytest.mark.parametrize(
     ("at", "end"),
-    [("2ms", ";"), ("2ms-1h", ";"), ("4ms", ", which is done: what it sent")],
+    [("2ms", "\n"), ("2ms-1h", "\n"), ("4ms", " Rank 7 has finished")],
 )
 def test_who_waits_across_a_cut_is_named(at: str, end: str) -> None:
-    """Later all ranks wait in a circle, or for what was lost of one that is done."""
+    """Later all ranks wait in a cycle, or for what was lost of one that is done."""
     flags = ("-np", 64, "--allgather", "ring", "--inject", f"link=0/1:cut@{at}")
     error = in_process("run", *flags, *VIRTUAL).error
     assert error["rank"] == 8
-    assert f"waits for rank 7{end}" in error["evidence"]
+    assert f"waiting for rank 7.{end}" in error["evidence"]
 
 
 @pytest.mark.parametrize(
@@ -293,8 +298,9 @@ def test_a_short_accept_queue_is_blamed_and_not_the_store(tmp_path: Path) -> Non
     ran, reported = in_process("run", "-np", 64, *flags), in_process("report", out)
     for said in (ran.out.decode(), reported.out.decode()):
         said = " ".join(said.replace("\n#", "").split())
-        assert "the accept queue of the store is 4 long (net.core.somaxconn)" in said
+        assert "The accept queue of the store was full" in said
+        assert "limited to 4 by net.core.somaxconn" in said
         assert "sysctl -w net.core.somaxconn=64" in said
     blamed = [line.split() for line in reported.out.decode().splitlines() if "# store" in line]
     assert [words[3] for words in blamed] == ["syn-retry"]
-    assert "the accept queue of the store is 4 long" in (out / "report.html").read_text()
+    assert "The accept queue of the store was full" in (out / "report.html").read_text()

@@ -172,7 +172,7 @@ def test_a_host_is_cut_off_at_the_end(emucoll: Commands, lab: Lab, tmp_path: Pat
     command = (*SMALL, "--formation", "last:TcpStoreRing", *lab.flags)
     with emucoll.start(*command, prefix=lab.enter(HEAD), cwd=tmp_path) as running:
         running.until((tmp_path / "cut").exists)
-        assert_ends(running, lab, 3, "host n2 was lost while the run was closing")
+        assert_ends(running, lab, 3, "host n2 was lost while the run was shutting down")
 
 
 @pytest.mark.full
@@ -210,7 +210,7 @@ def refusal(emucoll: Commands, lab: Lab, *flags: object) -> str:
         ("--servers-on n7", "expected one of n1, n2, n3"),
         ("--hosts n2 --remote-python /no/python", "host n2 has no Python"),
         (f"--hosts n2 --remote-python {sys.base_prefix}/bin/python3", "host n2 has no emucoll"),
-        ("-np 1000000", "by its ports"),
+        ("-np 1000000", "limited by ports"),
     ],
     ids=["unknown", "one address", "network", "servers", "no python", "no emucoll", "too many"],
 )
@@ -258,7 +258,7 @@ def test_another_version(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("blocked", "says"),
     [
-        ("n2", "host n2 cannot connect to host n3: open TCP ports"),
+        ("n2", "host n2 cannot connect to host n3. Open TCP ports"),
         (HEAD, "host n3 cannot reach the controller"),
     ],
 )
@@ -270,7 +270,7 @@ def test_a_firewall(emucoll: Commands, lab: Lab, blocked: str, says: str) -> Non
 @pytest.mark.full
 def test_a_launcher_that_only_echoes(emucoll: Commands, lab: Lab) -> None:
     said = refusal(emucoll, lab, "--launcher", "sh -c 'head -n 1' {host} {command}")
-    assert "try the launcher by hand" in said and '"credentials":"… … …"' in said
+    assert "Try the launcher by hand" in said and '"credentials":"… … …"' in said
 
 
 @pytest.mark.full
@@ -280,7 +280,9 @@ def test_a_path_that_breaks_during_the_run(emucoll: Commands, lab: Lab) -> None:
         running.until(lambda: "forming" in running.err)
         lab.shell("n2", f"ip neigh replace {ADDRESSES['n3']} lladdr 02:00:00:00:00:99 dev eth0")
         assert running.process.wait() == 3
-        assert "host n2 cannot connect to host n3, as it could" in " ".join(running.err.split())
+        assert "host n2 cannot connect to host n3, although it could" in " ".join(
+            running.err.split()
+        )
 
 
 @pytest.mark.full
@@ -313,4 +315,4 @@ def test_untrusted_compiled_code_on_the_hosts_is_reported_once(emucoll: Commands
     flags = ("--launcher", launcher, "--hosts", "n1:8,n2:8", "--json")
     ended = emucoll("run", "-np", 32, *flags, prefix=lab.enter(HEAD))
     assert ended.exit_code == 0 and ended.err.count("untrusted-cache") == 1
-    assert ended.warnings["untrusted-cache"].startswith(f"on host n1, the compiled code in {file}")
+    assert ended.warnings["untrusted-cache"].startswith(f"Host n1: The compiled code in {file}")

@@ -51,7 +51,7 @@ async def is_closed(talk: MessageReader) -> bool:
     return True
 
 
-async def test_strangers_do_no_harm(world: World) -> None:
+async def test_unexpected_clients_do_no_harm(world: World) -> None:
     play = Play(world, handshake_s=0.05)
     http = await play.come()
     await http.channel.send(b"GET / HTTP/1.1\r\n\r\n")

@@ -83,7 +83,7 @@ async def test_epochs_may_begin_anew(world: World) -> None:
     assert await (await visitors.listener.accept(1)).recv(4) == b"anew"
 
 
-async def test_strangers_are_told_from_members(world: World) -> None:
+async def test_unexpected_clients_are_told_from_members(world: World) -> None:
     visitors = Visitors(world)
     accepting = asyncio.ensure_future(visitors.listener.accept(1))
     strangers = [

@@ -77,7 +77,7 @@ async def is_closed(talk: MessageReader) -> bool:
     return True
 
 
-async def test_strangers_do_no_harm(world: World) -> None:
+async def test_unexpected_clients_do_no_harm(world: World) -> None:
     play = Play(world)
     here = play.here
     await play.join(0)
@@ -99,7 +99,7 @@ async def test_strangers_do_no_harm(world: World) -> None:
     assert (await (await play.come(Where(MAGIC))).receive(Table)).ring == here + here
 
 
-async def test_a_silent_stranger_is_not_kept(world: World) -> None:
+async def test_a_silent_client_is_not_kept(world: World) -> None:
     play = Play(world, handshake_s=0.05)
     assert await is_closed(await play.come())
     assert play.manager.dropped == ["the peer took longer than 0.05 s"]

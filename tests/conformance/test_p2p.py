@@ -35,7 +35,7 @@ async def test_whoever_comes_early_is_kept_until_waited_for(world: World) -> Non
         channel.close()
 
 
-async def test_strangers_are_dropped_and_the_rank_goes_on(world: World) -> None:
+async def test_unexpected_clients_are_dropped_and_the_rank_goes_on(world: World) -> None:
     here, rank, listener = end(world, 0, handshake_s=0.2)
     stranger: Network = world.network()
     hello = pack_hello(MAGIC, SocketType.BOOTSTRAP)
@@ -63,8 +63,8 @@ async def test_strangers_are_dropped_and_the_rank_goes_on(world: World) -> None:
     assert len(rank.trace.dropped) == 6, dropped
     for reason in (
         "an HTTP request",
-        "silent for 0.2 s before it said who sends",
-        "4 bytes came instead of a sender's rank and tag",
+        "silent for 0.2 s before it identified the sender",
+        "received 4 bytes instead of a sender's rank and tag",
         "a frame of 2147483647 bytes was announced",
         "rank 0 connected with tag 0 a second time",
         "closed the connection",

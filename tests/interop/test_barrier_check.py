@@ -60,7 +60,7 @@ def test_the_old_barrier_fails_against_todays(tmp_path: Path) -> None:
     failed = {gate["kind"]: gate for gate in ended.document["gates"] if gate["verdict"] == "fail"}
     n = 64
     assert (failed["exact"]["base"], failed["exact"]["candidate"]) == (2 * n + 1, 2 * n**2 + 4 * n)
-    assert failed["law"]["note"].startswith("grows as n²")
+    assert failed["law"]["note"].startswith("It grows as n²")
     line = 1 + old[: old.index("store.get(f")].count("\n")
     locations = {kind: gate["location"] for kind, gate in failed.items()}
     assert locations == dict.fromkeys(("exact", "law", "projection"), f"elastic_store.py:{line}")

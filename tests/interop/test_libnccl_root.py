@@ -312,7 +312,7 @@ def fails(library: Path, environment: dict[str, str]) -> str:
 def test_an_interface_without_such_an_address(library: Path) -> None:
     said = fails(library, {"NCCL_SOCKET_FAMILY": "AF_INET6"})
     assert "UsageError" in said
-    assert "Has interface lo an address of family AF_INET6 (NCCL_SOCKET_FAMILY) other" in said
+    assert "Does interface lo have an address of family AF_INET6 (NCCL_SOCKET_FAMILY) other" in said
 
 
 def test_nccl_comm_id_leaves_the_root_to_a_rank(library: Path) -> None:

@@ -58,7 +58,7 @@ def test_one_root(emucoll: Commands, version: str, formation: str, n: int) -> No
     if formation == OWN[version]:
         assert "root-version" not in ended.warnings
     else:
-        assert f"formation {OWN[version]} goes" in ended.warnings["root-version"]
+        assert f"matches this root is {OWN[version]}." in ended.warnings["root-version"]
 
 
 @pytest.mark.parametrize("version", ["2.23.4", "2.28.9", "2.32.3"])
@@ -80,8 +80,8 @@ def test_a_release_with_one_root_cannot_be_several(emucoll: Commands) -> None:
     flags = ("--formation", "nccl-multiroot", "--root", f"libnccl:{library('2.22.3')}")
     refused = emucoll("run", "-np", 64, *flags, "--json")
     assert refused.exit_code == 2
-    assert "NCCL 2.22.3 knows one root alone" in refused.error["what"]
-    assert "use NCCL 2.23 or later, or a formation or plan of one root" in refused.error["what"]
+    assert "NCCL 2.22.3 supports only one root" in refused.error["what"]
+    assert "Use NCCL 2.23 or later, or a formation or plan with one root" in refused.error["what"]
 
 
 def test_a_window_before_a_root_that_collects(emucoll: Commands) -> None:
@@ -89,8 +89,8 @@ def test_a_window_before_a_root_that_collects(emucoll: Commands) -> None:
     flags = ("--formation", "nccl-root", "--root", f"libnccl:{library('2.22.3')}")
     refused = emucoll("run", "-np", 64, *flags, "--start-window", 5, "--json")
     assert refused.exit_code == 2
-    assert "answers nobody before all 64 ranks have come" in refused.error["what"]
-    assert "Leave --start-window out" in refused.error["what"]
+    assert "answers only after all 64 ranks have checked in" in refused.error["what"]
+    assert "Remove --start-window" in refused.error["what"]
 
 
 def test_a_killed_root_that_collects(emucoll: Commands) -> None:

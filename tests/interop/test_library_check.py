@@ -206,7 +206,7 @@ def test_a_crash_fails_the_candidate_and_rejects_the_base(user: User, top: Path)
     commit(top, {"build.sh": "mkdir -p build && cc -shared -xc /dev/null -o build/libnccl.so"})
     write(top, {"build.sh": script, "init.c": WRAPPER})
     refused = user("check", "small.toml", "--base", "HEAD", "--json")
-    assert (refused.exit_code, "it is no NCCL" in refused.error["what"]) == (2, True)
+    assert (refused.exit_code, "it is not NCCL" in refused.error["what"]) == (2, True)
 
 
 @pytest.mark.full
@@ -275,7 +275,7 @@ def test_sweeps_across_the_switch_of_real_are_two_series(top: Path) -> None:
     assert "real-switch" in {warning.code for warning in new.warnings}
     sizes = {law.of: law.sizes for law in new.laws if law.metric == "library.timers.allgathers"}
     assert sizes == {"libnccl.so real all": [4, 8], "libnccl.so real one": [128, 256]}
-    with pytest.raises(UsageError, match="no law of growth"):
+    with pytest.raises(UsageError, match="cannot fit the growth"):
         api.law("ranks.messages", new.points)
     compared = api.compare(old, new)
     assert "apart" not in {warning.code for warning in compared.warnings}  # only counts differ
@@ -314,7 +314,8 @@ def test_the_history_has_the_librarys_commit_and_variables(user: User, top: Path
         run = "run", "-np", 2, "--library", build_in(top)
         assert elsewhere(*run, cwd=top.parent, env=history | variables).exit_code == 0
     assert "libnccl.so real all" in user("runs", **history).out.decode()
-    assert "NCCL 2.22.3, 2 real ranks" in user("show", "last", **history).out.decode()
+    shown = user("show", "last", **history).out.decode()
+    assert "NCCL 2.22.3" in shown and "2 real ranks" in shown
     plain, limited = user("history", "library.channels", "--json", **history).document["series"]
     assert plain["repository"] == str(top)
     assert "NCCL_MAX_NCHANNELS=2" in limited["name"]

@@ -123,18 +123,15 @@ def test_what_the_real_rank_passes_on_is_verified(emucoll: Commands, tmp_path: P
     env = planted(tmp_path, on_record="if (number == 150) record[300] ^= 1;")
     error = failed(emucoll, 1, *ONE_REAL, env=env)
     # It sends its own record first, that of rank 1, and then goes backwards round the ring.
-    assert (
-        error["cause"] == f"the record of rank {1 - 149 + 200}, of 1228 bytes, differs in byte 1200"
-    )
+    assert error["cause"] == f"the 1228-byte record of rank {1 - 149 + 200} differs in byte 1200"
 
 
 @pytest.mark.full
 def test_a_field_that_does_not_grow_evenly(emucoll: Commands, tmp_path: Path) -> None:
     env = planted(tmp_path, on_record="if (number == 1) record[300] = rank / 2 * (rank / 2);")
     error = failed(emucoll, 2, *ONE_REAL, env=env)
-    assert (
-        "AllGather 5" in error["cause"] and "byte 1200 of its 1228 is 0, 1 and 4" in error["cause"]
-    )
+    for fact in ("AllGather 5", "byte 1200 of the 1228-byte record", "is 0, 1 and 4"):
+        assert fact in error["cause"]
     assert "--real all" in error["next"]
 
 

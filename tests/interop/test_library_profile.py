@@ -83,6 +83,7 @@ def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(
 
 
 @pytest.mark.full
+@pytest.mark.alone
 @needs_perf
 def test_a_planted_loop_is_named(tmp_path: Path) -> None:
     loop = "for (volatile long step = 0; step < n * n * n / 4; step++) {}"

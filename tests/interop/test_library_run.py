@@ -71,7 +71,8 @@ def test_sixteen_real_ranks(emucoll: Commands, tmp_path: Path) -> None:
 
     page = emucoll("report", tmp_path / "out", "--json").document
     assert "library" in page["sections"] and page["missing"] == []
-    assert "NCCL 2.22.3, 16 real ranks" in (tmp_path / "out" / "report.html").read_text()
+    html = (tmp_path / "out" / "report.html").read_text()
+    assert "NCCL 2.22.3 initialized" in html and "16 real ranks" in html
     diagnosis = json.loads(emucoll("diagnose", tmp_path / "out" / "nccl-logs", "--json").out)
     assert diagnosis["verdict"] in ("healthy", "late")  # on shared cores a rank may start late
 

@@ -67,7 +67,7 @@ def test_the_real_store_killed(emucoll: Commands, torch_path: dict[str, str]) ->
     flags = ("--store", "torch", "--start-skew", "uniform:2s", "--inject", "store:kill")
     ended = emucoll("run", "-np", 64, *flags, "--deadline", "60s", "--json", env=torch_path)
     assert ended.exit_code == 3
-    assert ended.error["what"] == "store was lost"
+    assert ended.error["what"] == "the store was lost"
     assert "injected" in ended.error["cause"]
 
 

@@ -167,7 +167,7 @@ def test_a_manager_needs_a_lighthouse(torchft: str) -> None:
         listener.close()
         nobody = Manager("a", listener.address, "store", 1, connect_timeout_s=0.3)
         with (
-            pytest.raises(HarnessError, match=r"Manager fails: .*connect"),
+            pytest.raises(HarnessError, match=r"Manager failed: .*connect"),
             run_torchft_server(torchft, nobody),
         ):
             pass

@@ -87,7 +87,7 @@ def test_a_view_is_as_large_as_calculated(release: str) -> None:
 
 
 def test_a_view_that_is_too_large_for_managers(emucoll: Commands) -> None:
-    """Its ranks are told nothing: a manager's log is."""
+    """Only a manager's log reports it. Its ranks get no error."""
     sizes = ("--replicas", 16, "--ranks-per-replica", 2900, "--rounds", 1)
     ended = emucoll("ft", "torchft", torchft(NIGHTLY), *sizes, "--json")
     assert ended.exit_code == 1
@@ -98,7 +98,7 @@ def test_a_view_that_is_too_large_for_managers(emucoll: Commands) -> None:
     assert said == pytest.approx(point["view_bytes"], abs=100)
     assert said > LARGEST_REPLY_BYTES
     assert (ended.document["breaks"]["ranks"], ended.document["breaks"]["seen"]) == (2900, True)
-    assert "1 of 1 sizes" in ended.error["what"]
+    assert "1 of 1 size," in ended.error["what"]
 
 
 def test_interrupted(emucoll: Commands) -> None:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import tests.planted
+from emucoll.harness.scaling.profile import known_bottlenecks as causes
 from tests.cases import in_full_tier
 from tests.cli.command import Commands
 
@@ -32,7 +33,8 @@ class Case(NamedTuple):
     laws: set[str]
     server: str | None = None
     target: int = 98_304
-    known: str | None = None
+    known: str | tuple[str, ...] | None = None
+    """How the cause begins."""
 
 
 def profiled(folder: Path, *arguments: object, **popen: Any) -> dict[str, Any]:
@@ -50,35 +52,35 @@ def formation(name: str, allgather: str = "ring") -> tuple[object, ...]:
 
 CASES = (
     Case("nested-ring-check", LARGE, ("--plan", "bottlenecks:NestedRingCheck", "--channels", 32),
-         "rank", "allgathers.ring_check", "cpu", {"n²"}, known="ring check by nested loops"),
+         "rank", "allgathers.ring_check", "cpu", {"n²"}, known=causes.RING_CHECK.cause),
     Case("slow-root", LARGE, ("--formation", "nccl-root", "--allgather", "ring"),
-         "root", "serve", "wait", {"n"}, server="slow-root", known="one root serves"),
+         "root", "serve", "wait", {"n"}, server="slow-root", known=causes.ONE_ROOT.cause),
     Case("fixed-stagger", MIDDLE, formation("FixedStagger"),
-         "rank", "bootstrap.delay", "wait", {"n"}, known="fixed stagger"),
+         "rank", "bootstrap.delay", "wait", {"n"}, known=causes.STAGGER.cause),
     Case("hot-key", MIDDLE, formation("HotKey"),
          "store", "serve", "cpu or wait", {"n"},  # a fast machine's store waits for its link
-         known="one key of the store is read by all"),
+         known=causes.HOT_KEY.cause),
     Case("small-backlog", LARGE, formation("SmallBacklog"),
          "rank", "bootstrap.hello", "wait", {"constant", "log n", "none fits"}, target=8192,
-         known="overflows a backlog"),
+         known=causes.BACKLOG.cause),
     Case("scanning-store", "512,896,1280,1664,2048",
          ("--formation", "tcpstore", "--allgather", "ring", "--driver", "python"),
          "store", "serve", "cpu", {"n²", "n² log n"}, server="scanning-store",
-         known="one store serves"),
+         known=(causes.STORE.cause, causes.SCANNED_STORE.cause)),
     # Below 128 ranks the loop's constant and linear costs outweigh its quadratic one. No law has
     # three terms, so precise measurements at such sizes rightly fit none.
     Case("busy-polling", "128,256,512,768,1024", formation("BusyPolling"),
          "rank", "bootstrap.poll", "cpu", {"n²", "n² log n"}),
     Case("connection-per-message", SMALL, formation("ConnectionPerMessage"),
-         "rank", "all", "connections", {"n²"}, known="connections grow"),
+         "rank", "all", "connections", {"n²"}, known=causes.CONNECTIONS.cause),
     Case("result-per-rank", MIDDLE, formation("ResultPerRank"),
-         "rank", "all", "memory", {"n²"}, known="each rank keeps"),
+         "rank", "all", "memory", {"n²"}, known=causes.MEMORY.cause),
     Case("slow-rank", SMALL, formation("SlowRank"),
          "rank 7", "bootstrap.create", "wait", {"constant"}),
     Case("full-mesh", MIDDLE, formation("FullMesh"),
-         "rank", "all", "connections", {"n²"}, known="connections grow"),
+         "rank", "all", "connections", {"n²"}, known=causes.CONNECTIONS.cause),
     Case("store-barrier", MIDDLE, formation("StoreBarrier"),
-         "store", "serve", "cpu", {"n", "n²", "none fits"}, known="asked for again and again"),
+         "store", "serve", "cpu", {"n", "n²", "none fits"}, known=causes.POLLED_KEY.cause),
 )  # fmt: skip
 PLANTED_CASES = {case.name: case for case in CASES}
 
@@ -94,7 +96,7 @@ def assert_is_named_first(case: Case, folder: Path) -> None:
     assert verdict["resource"] in case.resource.split(" or "), verdict["text"]
     assert set(verdict["laws"]) & case.laws, verdict["text"]
     if case.known is not None:
-        assert case.known in verdict["text"]
+        assert verdict["cause"].startswith(case.known)
 
 
 @pytest.mark.parametrize("name", ["fixed-stagger", "hot-key"])
@@ -122,7 +124,7 @@ class Release(NamedTuple):
 RELEASES = {
     "stagger": Release("nccl-2.22.3", 16, "bootstrap.delay", "98.3 s", "allgathers.ring_check"),
     "ring-check": Release("nccl-2.22.3", 64, "allgathers.ring_check", "nested loops", None),
-    "step-chain": Release("nccl-2.30.7", 16, "AllGathers", "step chain", "rest.same_process"),
+    "step-chain": Release("nccl-2.30.7", 16, "AllGathers", causes.RING_STEPS, "rest.same_process"),
 }
 
 
@@ -148,4 +150,4 @@ def test_without_a_planted_bottleneck_the_allgathers_dominate(tmp_path: Path) ->
     sizes = ("-np", LARGE, "--target", 98_304, "--repeat", 2)
     verdict = profiled(tmp_path, "--plan", "ncclx", *sizes)["verdict"]
     assert (verdict["entity"], verdict["phase"]) == ("rank", "AllGathers"), verdict["text"]
-    assert "step chain" in verdict["text"]
+    assert verdict["cause"] == causes.RING_STEPS

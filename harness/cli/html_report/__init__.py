@@ -1,3 +1,3 @@
 """`emucoll report` and the pages that other commands save: `build` loads a directory and chooses
-its sections. Each command's own `html_report.py` builds them, and `report.html` writes them.
+its report. Each command's own `charts.py` adds the charts, and `report.html` writes the page.
 """

@@ -1,5 +1,6 @@
-"""Loads the directory that a command has saved, chooses the sections of its HTML report, and writes
-the report. Whatever is missing or damaged raises a UsageError that says what to do.
+"""Loads the directory that a command has saved, and writes its report as an HTML page.
+
+Whatever is missing or damaged raises a UsageError that says what to do.
 """
 
 from pathlib import Path
@@ -10,14 +11,14 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.html_report.schema import ReportResult
-from emucoll.harness.formatting import printable
-from emucoll.harness.report.common import environment_section
+from emucoll.harness.formatting import join_words, printable
 from emucoll.harness.report.html.page import render_html
-from emucoll.harness.report.model import Missing, Page, Section, Text
+from emucoll.harness.report.html.sections import to_page
+from emucoll.harness.report.model import Missing, Page, Report, Statement
 from emucoll.harness.report.phase_colours import phase_colours
-from emucoll.harness.resilience.ett.html_report import ett_page
+from emucoll.harness.resilience.ett.charts import ett_page
 from emucoll.harness.resilience.ett.schema import EttResult
-from emucoll.harness.resilience.ft.html_report import job_page
+from emucoll.harness.resilience.ft.charts import job_page
 from emucoll.harness.resilience.ft.schema import FtResult
 from emucoll.harness.results.codec import decode, read_schema_name
 from emucoll.harness.results.forward_compatibility import unknown_keys, writer_release
@@ -34,47 +35,38 @@ from emucoll.harness.results.storage import (
     save_file,
 )
 from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
-from emucoll.harness.runtime.html_ranks import ranks_section
-from emucoll.harness.runtime.html_report import (
-    counts_section,
-    longest_phases,
-    phases_section,
-    program_section,
-    verdict_section,
-)
-from emucoll.harness.runtime.html_servers import servers_section
-from emucoll.harness.runtime.library.report import describe_ranks, library_section, library_verdict
-from emucoll.harness.runtime.report import describe_caveat
-from emucoll.harness.scaling.compare.html_report import Side, two_runs_page
-from emucoll.harness.scaling.gallery.html_report import gallery_page
+from emucoll.harness.runtime.report.build import build_report
+from emucoll.harness.runtime.report.phase_chart import longest_phases, phases_chart
+from emucoll.harness.runtime.report.ranks_chart import ranks_section
+from emucoll.harness.runtime.report.servers_chart import servers_section
+from emucoll.harness.scaling.compare.charts import Side, two_runs_page
+from emucoll.harness.scaling.gallery.charts import gallery_page
 from emucoll.harness.scaling.gallery.schema import GalleryResult
 from emucoll.harness.scaling.history.store import ENTRY_FILE, History
+from emucoll.harness.scaling.profile.charts import profile_page
 from emucoll.harness.scaling.profile.html_critical_path import (
     critical_path_section,
     critical_path_to_show,
     path_phases,
 )
 from emucoll.harness.scaling.profile.html_flame_graphs import export_files, flames_section
-from emucoll.harness.scaling.profile.html_report import (
-    growth_phases,
-    growth_section,
-    profile_verdict_section,
-)
-from emucoll.harness.scaling.profile.library.html_report import library_profile_page
-from emucoll.harness.scaling.profile.report import describe_limits
 from emucoll.harness.scaling.profile.samples import Samples, load_samples
 from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
-from emucoll.harness.scaling.project.html_report import projection_page
+from emucoll.harness.scaling.project.charts import projection_page
 from emucoll.harness.scaling.project.schema import ProjectResult
-from emucoll.harness.scaling.sweep.html_report import sweep_page
+from emucoll.harness.scaling.sweep.charts import sweep_page
 from emucoll.harness.scaling.sweep.schema import SweepResult
-from emucoll.harness.spec.run import INT_MAX, Spec
+from emucoll.harness.spec.run import INT_MAX
+from emucoll.harness.spec.workloads import workload_of
 
 MultiSizeResult: TypeAlias = ProjectResult | SweepResult | EttResult | GalleryResult
 """Results over many sizes, whose page begins with a chart over the number of ranks."""
 AnyResult: TypeAlias = RunResult | ProfileResult | FtResult | MultiSizeResult
 _TYPES_BY_SCHEMA: dict[str, type[AnyResult]] = {cls.schema: cls for cls in get_args(AnyResult)}
-_HOW_TO_MAKE = "emucoll run … --out {0} writes one, and so do emucoll profile and emucoll ft run"
+_HOW_TO_MAKE = (
+    "To save a result there, add `--out {0}` to a command such as `emucoll run`, `emucoll profile` "
+    "or `emucoll ft run`."
+)
 
 
 class _SavedResults(NamedTuple):
@@ -110,31 +102,33 @@ def write_report(directory: str, out: str | None = None) -> ReportResult:
     check_file_writable(file)
 
     critical_path: list[PathSegment] | Missing = []
-    if isinstance(result, ProfileResult) and result.spec is not None and result.spec.library:
-        page = library_profile_page(result, saved.samples, saved.run, saved.command)
-    elif isinstance(result, RunResult | ProfileResult):
-        critical_path = critical_path_to_show(result, saved.recording, saved.command)
-        if isinstance(result, RunResult) and result.program and result.program.kind == "asyncio":
-            why = "the waits of an asyncio program's tasks are not recorded"
-            critical_path = Missing("path", why, "the calls by line have their mean times")
-        page = _run_or_profile_page(result, saved, critical_path)
-    elif isinstance(result, FtResult):
-        page = job_page(result, saved.command)
-    else:
-        page = _multi_size_page(result)
+    match result:
+        case RunResult():
+            critical_path = _critical_path_of_run(result, saved)
+            report = _run_page(result, saved, critical_path)
+        case ProfileResult():
+            critical_path = critical_path_to_show(result, saved.recording, saved.command)
+            report = profile_page(
+                result, saved.run, saved.recording, saved.samples, critical_path, saved.command
+            )
+        case FtResult():
+            report = job_page(result, saved.command)
+        case _:
+            report = _multi_size_page(result)
 
     flame_graph_files = export_files(saved.samples) if out is None else {}
     extra_files = {str(Path(directory, name)): data for name, data in flame_graph_files.items()}
-    report = _save_page(page, file, result.schema, extra_files)
+    written = _save_page(to_page(report), file, result.schema, extra_files)
 
     # Of the result's warnings, only that about a full accept queue is repeated in the summary.
-    report.warnings = [warning for warning in result.warnings if warning.code == QUEUE_WARNING]
-    report.critical_path = [] if isinstance(critical_path, Missing) else critical_path
+    written.warnings = [warning for warning in result.warnings if warning.code == QUEUE_WARNING]
+    written.critical_path = [] if isinstance(critical_path, Missing) else critical_path
     # A newer release may have written fields that this one cannot show.
     for key in unknown_keys(Path(directory, RESULT_FILE).read_bytes(), type(result)):
-        advice = f"{writer_release(result)}, which wrote it, shows it"
-        report.missing.append(Missing(key, "this release of emucoll does not know it", advice))
-    return report
+        why = "This release of emucoll does not know this part of the result."
+        advice = f"Use {writer_release(result)}, which wrote the result."
+        written.missing.append(Missing(key, why, advice))
+    return written
 
 
 def write_pair_report(directories: list[str], out: str | None) -> ReportResult:
@@ -172,7 +166,7 @@ def render_chart_page(result: MultiSizeResult) -> str:
     return render_html(_multi_size_page(result))
 
 
-def _multi_size_page(result: MultiSizeResult) -> Page:
+def _multi_size_page(result: MultiSizeResult) -> Report:
     match result:
         case ProjectResult():
             return projection_page(result)
@@ -184,68 +178,45 @@ def _multi_size_page(result: MultiSizeResult) -> Page:
             return gallery_page(result)
 
 
-def _run_or_profile_page(
-    result: RunResult | ProfileResult, saved: _SavedResults, path: list[PathSegment] | Missing
-) -> Page:
-    """Return the page of a run or a profile, whose critical path is `path`. In a profile, the
-    sections about ranks, servers and counts describe its largest run, and get a note that says so.
-    """
+def _critical_path_of_run(result: RunResult, saved: _SavedResults) -> list[PathSegment] | Missing:
+    if result.program is not None and result.program.kind == "asyncio":
+        why = "emucoll does not record what the tasks of an asyncio program wait for."
+        return Missing("path", why, "See the mean waits in the table of calls by source line.")
+    return critical_path_to_show(result, saved.recording, saved.command)
+
+
+def _run_page(result: RunResult, saved: _SavedResults, path: list[PathSegment] | Missing) -> Report:
+    """Return a run's report with its charts. `path` is its critical path."""
     command = saved.command  # a section that lacks data advises to run this again
-    if isinstance(result, RunResult) and result.spec is not None and result.spec.library:
-        return _library_run_page(result, result.spec, command)
-    growing = growth_phases(result) if isinstance(result, ProfileResult) else []
-    colours = phase_colours([*growing, *path_phases(path), *longest_phases(saved.run)])
-    ranks = ranks_section(saved.run, saved.recording, colours, command)
-    servers, counts = servers_section(saved.recording), counts_section(saved.run, command)
-    if isinstance(result, RunResult):
-        size = "" if result.spec is None else f"{result.spec.nranks:,} ranks"
-        verdict, timing = verdict_section(result), phases_section(result, colours, command)
-        environment = environment_section(result, describe_caveat(result))
-    else:
-        size = "" if result.spec is None else f"profile for {result.spec.target:,} ranks"
-        verdict, timing = profile_verdict_section(result), growth_section(result, colours, command)
-        environment = environment_section(result, describe_limits(result), result.inputs)
-        ranks, servers, counts = (
-            _with_run_note(part, saved.run) for part in (ranks, servers, counts)
-        )
-    flames = flames_section(result, saved.samples, command)
-    chain = path if isinstance(path, Missing) else critical_path_section(result, path, colours)
-    sections = [verdict, timing, flames, ranks, chain, servers, counts, environment]
-    if isinstance(result, RunResult) and result.program is not None:
-        sections.insert(1, program_section(result.program))
-    return Page("emucoll" if result.spec is None else f"{result.spec.label}: {size}", sections)
-
-
-def _library_run_page(result: RunResult, spec: Spec, command: str) -> Page:
-    """Return the page of a run with a real library, which records no spans of its ranks."""
-    sections = [
-        library_verdict(result) or verdict_section(result),
-        library_section(result),
-        phases_section(result, phase_colours(longest_phases(result)), command),
-        counts_section(result, command),
-        environment_section(result, describe_caveat(result)),
+    colours = phase_colours([*path_phases(path), *longest_phases(result)])
+    report = build_report(result, command=command)
+    report = report.with_charts("time", phases_chart(result, colours))
+    # A page lists warnings at its end, but a full queue explains the times that it begins with.
+    full_queues = [
+        Statement("WARNING", warning.text, is_failure=True)
+        for warning in result.warnings
+        if warning.code == QUEUE_WARNING
     ]
-    title = f"{spec.label}: {describe_ranks(spec)}"
-    return Page(title, [section for section in sections if section is not None])
-
-
-def _with_run_note(section: Section | Missing, run: RunResult | None) -> Section | Missing:
-    """Begin a section of a profile's page with a note that it describes only the run `run`."""
-    if run is None or isinstance(section, Missing):
-        return section
-    steps = None if run.spec is None else run.spec.steps
-    note = f"This section shows one run of {run.nranks:,} ranks on this machine."
-    if steps is not None:
-        note += f" Its AllGathers were cut to {steps} steps."
-    return replace(section, blocks=[Text(note, look="quiet"), *section.blocks])
+    report = replace(report, verdict=[*report.verdict, *full_queues])
+    if result.spec is not None and not workload_of(result.spec).uses_workers:
+        return report
+    return report.with_sections(
+        flames_section(result, saved.samples, command),
+        ranks_section(result, saved.recording, colours, command),
+        path if isinstance(path, Missing) else critical_path_section(result, path, colours),
+        servers_section(saved.recording),
+        before="counts",
+    )
 
 
 def _load_side(directory: str) -> Side:
     """Load one of two runs to compare. Raises UsageError if the directory holds anything else."""
     saved = _load_directory(directory)
     if not isinstance(saved.result, RunResult):
-        expected = "expected two single runs; emucoll compare takes sweeps"
-        raise UsageError(f"{directory} holds {saved.result.schema}: {expected}")
+        raise UsageError(
+            f"{directory} holds a result of the type {saved.result.schema}, but a report can only "
+            "compare two single runs. For sweeps, use `emucoll compare`."
+        )
     # A run of the history is introduced by its id and commit, any other by its directory.
     source, history = directory, History()
     for run in history.entries():
@@ -272,10 +243,10 @@ def _load_directory(directory: str) -> _SavedResults:
         nranks = INT_MAX if run is None else run.nranks or INT_MAX
         if recording is not None and not _is_consistent(recording, nranks):
             file = Path(run_directory, RECORDING_FILE)
-            raise UsageError(f"cannot read {file}: its arrays do not belong together")
+            raise UsageError(f"cannot read {file}: its arrays are inconsistent")
     except UsageError as error:
         advice = _HOW_TO_MAKE.format(printable(directory))
-        advice += "; or remove that file, for a report without it"
+        advice += " Or remove that file, to get a report without it."
         raise UsageError(f"{error}\n{advice}") from error
     return _SavedResults(directory, result, run, recording, samples)
 
@@ -304,16 +275,18 @@ def _load_result(directory: str) -> AnyResult:
     try:
         schema = read_schema_name(data)
     except UsageError as error:
-        problem = f"is cut or is no result of emucoll ({error.__cause__})"
-        raise UsageError(f"{name}/{RESULT_FILE} {problem}: {advice}") from None
+        problem = f"is truncated, or is not a result of emucoll ({error.__cause__})"
+        raise UsageError(f"{name}/{RESULT_FILE} {problem}. {advice}") from None
     if schema not in _TYPES_BY_SCHEMA:
-        expected = f"{' or '.join(_TYPES_BY_SCHEMA)}, as this version's commands write with --out"
-        raise UsageError(f"{name} holds {printable(schema)}: expected {expected}")
+        raise UsageError(
+            f"{name} holds a result of the type {printable(schema)}, for which this release has no "
+            f"HTML report. It has reports for {join_words(list(_TYPES_BY_SCHEMA))}."
+        )
     try:
         return decode(data, _TYPES_BY_SCHEMA[schema])
     except UsageError as error:
-        problem = f"lacks what this version of emucoll writes ({error})"
-        raise UsageError(f"{name}/{RESULT_FILE} {problem}: {advice}") from error
+        problem = f"does not have the fields that this release of emucoll expects ({error})"
+        raise UsageError(f"{name}/{RESULT_FILE} {problem}. {advice}") from error
 
 
 def _read_result_file(directory: str) -> bytes:
@@ -322,13 +295,13 @@ def _read_result_file(directory: str) -> bytes:
     advice = _HOW_TO_MAKE.format(name)
     try:
         if not path.is_dir():
-            problem = "is no directory" if path.exists() else "is not there"
-            raise UsageError(f"{name} {problem}: {advice}")
+            problem = "is not a directory" if path.exists() else "does not exist"
+            raise UsageError(f"{name} {problem}. {advice}")
         return (path / RESULT_FILE).read_bytes()
     except FileNotFoundError:
         first_files = sorted(entry.name for entry in path.iterdir())[:8]
         contents = f"it holds {printable(', '.join(first_files))}" if first_files else "it is empty"
-        raise UsageError(f"{name} has no {RESULT_FILE} ({contents}): {advice}") from None
+        raise UsageError(f"{name} has no {RESULT_FILE} ({contents}). {advice}") from None
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise UsageError(f"cannot read {name}/{RESULT_FILE}: {reason}") from None

@@ -48,7 +48,7 @@ def suspect(
     # Name the call site unless the evidence has it; an unknown one is "", which is in any text.
     site = f" (called at {first.call_site})" if first.call_site not in evidence else ""
     since = f"{datetime.fromtimestamp(first.created_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
-    evidence = f"dumps, {first.name}{site}: {evidence}"
+    evidence = f"Dumps of {first.name}{site}: {evidence}"
     return Suspicion(Finding(kind, frozenset(ranks), first.name, evidence, certain, since), calls)
 
 
@@ -67,20 +67,28 @@ def explain_all_waiting(calls: dict[int, Call], entered: str) -> Suspicion:
     # If only some GPUs have begun the collective, the others hold it up.
     not_started = [rank for rank, call in calls.items() if not call.has_started]
     if 0 < len(not_started) < len(calls):
-        evidence = f"{entered}, but no GPU of {format_ranks(not_started)} has begun it"
+        evidence = f"{entered}, but it has not started on the GPU of {format_ranks(not_started)}"
         suspicion = suspect(Kind.NEVER_CAME, not_started, calls, evidence)
-        return suspicion.amend(advice="see what that GPU still runs, and look for an Xid in dmesg")
+        return suspicion.amend(
+            advice="Check what that GPU is still running, and look for Xid errors in dmesg."
+        )
     sizes = {call.elements for call in calls.values()}
     # Some collectives allow different sizes, so this is only a hint.
     if len(sizes) > 1:
-        evidence = f"{entered} with {min(sizes):,} to {max(sizes):,} elements, which may be meant"
+        evidence = (
+            f"{entered}. They passed between {min(sizes):,} and {max(sizes):,} elements, which "
+            "this collective allows"
+        )
         suspicion = suspect(Kind.NOBODY_RETURNED, calls, calls, evidence)
         advice = (
-            f"see whether each expects what the others send; if so, {Kind.NOBODY_RETURNED.advice}"
+            "First check that each rank expects the sizes that the others send. "
+            f"{Kind.NOBODY_RETURNED.advice}"
         )
         return suspicion.amend(advice=advice)
     is_settled = all(call.group.members and not call.is_p2p for call in calls.values())
-    return suspect(Kind.NOBODY_RETURNED, calls, calls, f"{entered}, all alike", is_settled)
+    return suspect(
+        Kind.NOBODY_RETURNED, calls, calls, f"{entered} with the same arguments", is_settled
+    )
 
 
 def find_mismatch(
@@ -112,7 +120,7 @@ def find_mismatch(
             is_tie = weight(majority) == weight(runner_up)
             blamed = calls.keys() if is_tie else calls.keys() - set(majority)
             evidence = "; ".join(
-                f"{format_ranks(side)}: {format_call(calls[side[0]])}"
+                f"{format_ranks(side)} called {format_call(calls[side[0]])}"
                 for side in sides[:MAX_LISTED]
             )
             expected = {rank: calls[rank] for rank in majority}

@@ -5,8 +5,9 @@ import re
 from emucoll.harness.spec.releases import Release, parse_release
 
 _LOG_ADVICE = (
-    "keep every rank's stderr and log (NCCL_DEBUG=INFO NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV "
-    "NCCL_DEBUG_FILE=nccl.%h.%p), and the output of ncclras -v while the job hangs"
+    "Next time, save every rank's stderr and NCCL log (NCCL_DEBUG=INFO "
+    "NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV NCCL_DEBUG_FILE=nccl.%h.%p), and run `ncclras -v` while "
+    "the job hangs."
 )
 _OLDEST: Release = (0, 0)
 _NEWEST: Release = (999, 0)
@@ -69,8 +70,8 @@ class ReleaseHints:
         # Signs that contradict each other tell nothing.
         first, last = (self._first, self._last) if self._first <= self._last else (_OLDEST, _NEWEST)
         if self._mentions_gloo and not self._mentions_nccl:
-            return f"keep every rank's stderr. {_gloo_dump_advice(last)}"
-        return f"{_LOG_ADVICE}. {_nccl_dump_advice(first, last)}"
+            return f"Next time, save every rank's stderr. {_gloo_dump_advice(last)}"
+        return f"{_LOG_ADVICE} {_nccl_dump_advice(first, last)}"
 
     def _narrow(self, first: Release, last: Release) -> None:
         self._first, self._last = max(self._first, first), min(self._last, last)
@@ -78,16 +79,17 @@ class ReleaseHints:
 
 def _gloo_dump_advice(last: Release) -> str:
     if last < _NEUTRAL_NAMES:
-        return "Dumps of gloo's collectives need PyTorch 2.8 or later"
+        return "Flight-recorder dumps of gloo's collectives need PyTorch 2.8 or later."
     return (
-        "gloo writes no dump by itself: set TORCH_FR_BUFFER_SIZE=2000, and on an error let rank N "
-        "write the bytes of torch._C._distributed_c10d._dump_fr_trace() to trace_N"
+        "gloo writes no dump by itself. Set TORCH_FR_BUFFER_SIZE=2000, and after an error have "
+        "rank N write the bytes of torch._C._distributed_c10d._dump_fr_trace() to the file "
+        "trace_N."
     )
 
 
 def _nccl_dump_advice(first: Release, last: Release) -> str:
     if last < _READABLE_DUMPS:
-        return "Flight-recorder dumps that emucoll can read need PyTorch 2.4 or later"
+        return "emucoll can read flight-recorder dumps only from PyTorch 2.4 or later."
     size, prefix = "TORCH_FR_BUFFER_SIZE=2000", "TORCH_FR_DUMP_TEMP_FILE"
     old_size, old_prefix = "TORCH_NCCL_TRACE_BUFFER_SIZE=2000", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE"
     if last < _NEUTRAL_NAMES:
@@ -96,6 +98,7 @@ def _nccl_dump_advice(first: Release, last: Release) -> str:
         size, prefix = f"{size} (before PyTorch 2.8: {old_size})", old_prefix
     places = (files for since, until, files in _DEFAULT_FILES if since <= first and last <= until)
     return (
-        f"For dumps, set TORCH_NCCL_DUMP_ON_TIMEOUT=1 and {size}; they land on each host in "
-        f"{next(places, '~/.cache/torch or /tmp')}, unless {prefix} names another prefix"
+        f"For flight-recorder dumps, set TORCH_NCCL_DUMP_ON_TIMEOUT=1 and {size}. Each host "
+        f"writes them to {next(places, '~/.cache/torch or /tmp')}, unless {prefix} sets another "
+        "prefix."
     )

@@ -40,7 +40,10 @@ def describe_common_hosts(
             return f"host {hosts[0]}" if len(hosts) == 1 else f"host number {numbers[0]}"
         are_consecutive = numbers[-1] - numbers[0] + 1 == len(numbers)
         if are_consecutive:
-            return f"hosts number {numbers[0]} to {numbers[-1]}, in a row as in a rack or a stage"
+            return (
+                f"the consecutive hosts {numbers[0]} to {numbers[-1]}, perhaps a rack or a "
+                "pipeline stage"
+            )
         return f"{len(numbers)} whole hosts"
     local_rank = min(ranks) % per_host
     is_on_every_host = ranks == frozenset(range(local_rank, nranks, per_host))

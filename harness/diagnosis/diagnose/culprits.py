@@ -14,6 +14,7 @@ from emucoll.harness.diagnosis.diagnose.rules.order import choose, may_be_certai
 from emucoll.harness.diagnosis.diagnose.rules.wording import UNKNOWN_PHASE
 from emucoll.harness.diagnosis.diagnose.schema import Culprit, SourceLine
 from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
+from emucoll.harness.formatting import as_sentence
 
 MAX_EVIDENCE = 3
 """The most sentences for one culprit."""
@@ -85,16 +86,15 @@ def _make_culprit(finding: Finding, job: Job) -> Culprit:
         subject = f"{subject} (process {process.host}:{process.pid})"
     elif ranks and len(hosts) == 1:
         subject = f"{subject} on {hosts[0]}"
-    cause = finding.cause or finding.kind.text
     return Culprit(
         ranks=sorted(ranks),
         group=in_common,
         phase=finding.phase,
         kind=finding.kind.code,
-        what=f"{subject}: {cause}" if subject else finding.evidence,
+        what=as_sentence(finding.describe(subject) if subject else finding.evidence),
         certain=finding.certain and may_be_certain(finding, evidence),
         since=finding.since,
-        cause=cause,
+        cause=finding.cause or finding.kind.text,
         signature=finding.signature,
         hosts=hosts[:MAX_HOSTS],
     )
@@ -119,7 +119,7 @@ def _describe_common_trait(ranks: frozenset[int], job: Job) -> str | None:
 
 def _first_evidence(findings: list[Finding]) -> list[str]:
     """Return the first `MAX_EVIDENCE` distinct sentences of evidence, and a count of the rest."""
-    sentences = list(dict.fromkeys(finding.evidence for finding in findings))
+    sentences = list(dict.fromkeys(as_sentence(finding.evidence) for finding in findings))
     if (more := len(sentences) - MAX_EVIDENCE) > 0:
-        return [*sentences[:MAX_EVIDENCE], f"and {more:,} more like these"]
+        return [*sentences[:MAX_EVIDENCE], f"The evidence includes {more:,} more like these."]
     return sentences

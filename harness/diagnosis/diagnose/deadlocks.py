@@ -64,7 +64,10 @@ class _Transfers:
         for rank, running in self._running.items():
             if all(self._is_served(rank, peer, call) for peer, call in running):
                 peer, call = running[0]
-                evidence = f"{format_ranks([rank, peer])} wait in calls that match"
+                evidence = (
+                    f"{format_ranks([rank, peer])} wait for each other in a send and a receive "
+                    "that match"
+                )
                 calls = {rank: call, peer: self._answers(rank, peer, call)[0]}
                 yield suspect(Kind.NOBODY_RETURNED, calls, calls, evidence)
 
@@ -80,7 +83,7 @@ class _Transfers:
                 candidates = answers or self._open.get((call.group, peer, rank), [])
                 if candidates and self._index.waits_in(peer, candidates[0]):
                     calls = {rank: call, peer: candidates[0]}
-                    sides = (f"rank {side}: {format_call(calls[side])}" for side in calls)
+                    sides = (f"rank {side} called {format_call(calls[side])}" for side in calls)
                     kind = Kind.OTHER_SIZE if answers else Kind.OTHER_COLLECTIVE
                     yield suspect(kind, calls, calls, "; ".join(sides))
 
@@ -97,8 +100,9 @@ class _Transfers:
         if unanswered:
             _, rank, peer, call = min(unanswered, key=lambda transfer: transfer[:2])
             evidence = (
-                f"every rank that is awaited waits itself; rank {peer} has no open call that "
-                f"matches this one of rank {rank}: it has finished its side, or skipped it"
+                f"every rank that others wait for is waiting too. Rank {peer} has no open call "
+                f"that matches this call of rank {rank}, so it has either finished or skipped its "
+                "side"
             )
             yield suspect(Kind.NEVER_RETURNED, [rank], {rank: call}, evidence)
 
@@ -111,6 +115,6 @@ def _explain_order_of_groups(index: CallIndex) -> Suspicion:
     sizes = {group: max(1, len(index.members(group))) for group in waiting}
     emptiest = min(waiting, key=lambda group: len(waiting[group]) / sizes[group])
     waits = [f"{format_ranks(waiting[group])} in {group}" for group in list(waiting)[:MAX_LISTED]]
-    evidence = f"every rank that is awaited waits itself: {'; '.join(waits)}"
+    evidence = f"every rank that others wait for is waiting too ({'; '.join(waits)})"
     kind = Kind.OTHER_ORDER if len(waiting) > 1 else Kind.NOBODY_RETURNED
     return suspect(kind, waiting[emptiest], waiting[emptiest], evidence)

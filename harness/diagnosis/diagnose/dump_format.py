@@ -13,6 +13,7 @@ from emucoll.harness.diagnosis.diagnose.unpickler import (
     load_plain,
     memory_bounded_by,
 )
+from emucoll.harness.diagnosis.nccl_logs.archives import DAMAGED
 from emucoll.harness.diagnosis.nccl_logs.files import Content
 from emucoll.harness.spec.text_files import to_utf8
 from emucoll.harness.spec.user_text import quoted
@@ -114,7 +115,7 @@ def decode_dump(data: bytes) -> DumpFile:
     except msgspec.ValidationError as error:
         raise UsageError(_why_unreadable(content, error)) from None
     except (msgspec.DecodeError, UnicodeError, RecursionError, MemoryError) as error:
-        raise UsageError(f"a torn or broken dump: {str(error) or type(error).__name__}") from None
+        raise UsageError(f"{DAMAGED} dump ({str(error) or type(error).__name__})") from None
 
 
 def _why_unreadable(content: object, error: msgspec.ValidationError) -> str:
@@ -124,13 +125,13 @@ def _why_unreadable(content: object, error: msgspec.ValidationError) -> str:
     first = entries[0] if isinstance(entries, list) and entries else None
     if isinstance(first, dict) and "seq_id" in first:
         return (
-            "a dump of PyTorch 2.2 or 2.3, whose calls cannot be matched across ranks: each "
-            "process numbers its groups itself, and counts sends and receives as collectives; "
-            "give the job's stderr, or use PyTorch 2.4 or later"
+            "this dump is from PyTorch 2.2 or 2.3, whose calls cannot be matched across ranks. In "
+            "those releases, each process numbers its groups by itself, and counts sends and "
+            "receives as collectives. Pass the job's stderr, or use PyTorch 2.4 or later"
         )
     if not isinstance(version, str):
-        return "no dump of the flight recorder: it has no version"
+        return "this is not a flight-recorder dump, because it has no version"
     return (
-        f"a dump of format {quoted(version)} that emucoll cannot read ({error}): try a newer "
-        "emucoll, or torchfrtrace of the PyTorch that wrote it"
+        f"emucoll cannot read this dump of format {quoted(version)} ({error}). Try a newer "
+        "emucoll, or torchfrtrace from the PyTorch that wrote the dump"
     )

@@ -4,6 +4,8 @@ from collections.abc import Iterator
 
 from emucoll.harness.diagnosis.diagnose.job import Job
 from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
+from emucoll.harness.diagnosis.nccl_logs.archives import DAMAGED
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.schema import RunWarning
 
 MAX_NAMED = 3
@@ -13,45 +15,59 @@ MAX_NAMED = 3
 def file_warnings(job: Job) -> Iterator[RunWarning]:
     """Yield the warnings about a job's files."""
     unread = [file for file in job.files.files_read if file.why]  # `why` it was not read
-    unread.sort(key=lambda file: "torn" in (file.why or ""))  # torn files come last
+    # Damaged files come last, because the user can do least about them.
+    unread.sort(key=lambda file: (file.why or "").startswith(DAMAGED))
     for file in unread[:MAX_NAMED]:
-        yield RunWarning(code="unread", text=f"{file.file}: {file.why}")
+        yield RunWarning(code="unread", text=f"Could not read all of {file.file}: {file.why}.")
     if (more := len(unread) - MAX_NAMED) > 0:
-        yield RunWarning(code="unread", text=f"{more:,} more files; --json names them")
+        yield RunWarning(
+            code="unread",
+            text=f"Could not read all of {pluralize(more, 'further file')}. --json lists them.",
+        )
     if torn := [file.file for file in job.files.files_read if file.unread and not file.why]:
-        others = f", and in {len(torn) - 1:,} more files" if len(torn) > 1 else ""
-        yield RunWarning(code="unread", text=f"lines are torn or cut off in {torn[0]}{others}")
+        others = f" and in {pluralize(len(torn) - 1, 'other file')}" if len(torn) > 1 else ""
+        yield RunWarning(
+            code="unread", text=f"Some lines are garbled or truncated in {torn[0]}{others}."
+        )
     for source, seen in (("dump", job.files.dumps.by_rank), ("Init line", job.inits.processes)):
         # A source of which there is nothing at all was not collected, and needs no warning.
         if seen and (missing := set(range(job.nranks)) - seen.keys()):
-            yield RunWarning(code="missing", text=f"no {source} of {format_ranks(missing)}")
+            yield RunWarning(
+                code="missing", text=f"The files contain no {source} for {format_ranks(missing)}."
+            )
     if restart := job.evidence.restart_notice:
         text = (
-            f"torchrun restarted the ranks at {restart.file}:{restart.line}, and the first failure "
-            "counts; for a later attempt, give only the lines after that"
+            f"torchrun restarted the ranks at {restart.file}:{restart.line}. This diagnosis is "
+            "about the first failure. For a later attempt, pass only the lines after the restart."
         )
         yield RunWarning(code="restarted", text=text)
     if stale := job.collectives.stale_ranks:
-        text = f"left out, as older than the others' or of another job: {format_ranks(stale)}"
-        yield RunWarning(code="stale", text=f"dumps {text}")
+        text = (
+            f"Ignored the dumps of {format_ranks(stale)}, because they are older than the other "
+            "dumps, or come from another job."
+        )
+        yield RunWarning(code="stale", text=text)
     if empty := job.files.empty_files:
-        yield RunWarning(code="empty", text=f"empty files: {len(empty):,}, such as {empty[0]}")
+        yield RunWarning(
+            code="empty", text=f"Found {pluralize(len(empty), 'empty file')}, such as {empty[0]}."
+        )
     if versions := sorted(job.files.dumps.unknown_versions):
         text = (
-            f"dumps of the unknown format {', '.join(versions[:MAX_NAMED])} were read as if "
-            "their keys meant the same, so nothing is certain: try a newer emucoll"
+            f"The dumps have an unknown format ({', '.join(versions[:MAX_NAMED])}). They were "
+            "read like the known formats, so no finding is certain. Try a newer emucoll."
         )
         yield RunWarning(code="unknown-release", text=text)
     if job.inits.has_other_jobs:
         text = (
-            "some communicators share no process, as those of several jobs: ranks are numbered "
-            "within theirs, and nothing is certain; give the files of one job"
+            "Some communicators have no process in common, so the files may come from several "
+            "jobs. Each job numbers its own ranks, so no finding is certain. Pass the files of "
+            "only one job."
         )
         yield RunWarning(code="mixed-jobs", text=text)
     elif job.may_be_several_jobs:
         releases = ", ".join(list(job.logs.versions)[:MAX_NAMED])
         text = (
-            f"the logs are of the releases {releases}, so nothing is certain: give the files "
-            "of one job; if they are, let all ranks load the same library"
+            f"The logs come from several releases ({releases}), so no finding is certain. Pass "
+            "the files of only one job. If this is one job, make all ranks load the same library."
         )
         yield RunWarning(code="mixed-jobs", text=text)

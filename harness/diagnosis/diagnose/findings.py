@@ -5,49 +5,61 @@ from typing import NamedTuple
 
 from emucoll.harness.diagnosis.diagnose.schema import SourceLine
 
-_STACK_ADVICE = "see where it is, with py-spy dump --native --pid PID on its host"
-_DIVERGENCE_ADVICE = "compare the code and data that lead to this call with another rank's"
-_HARDWARE_ADVICE = "look at GPUs and links there (Xid in dmesg, the NICs' error counters)"
+_STACK_ADVICE = "Run `py-spy dump --native --pid PID` on the rank's host to see where it is stuck."
+_DIVERGENCE_ADVICE = "Compare the code and the data that lead to this call with another rank's."
+_HARDWARE_ADVICE = (
+    "Check the GPUs and their links: look for Xid errors in dmesg, and at the NICs' error counters."
+)
 
 
 class Kind(Enum):
-    """The ways in which ranks can block a job, causes before symptoms. Each value is a description
-    and advice.
+    """The ways in which ranks can block a job, causes before symptoms. Each value is what the ranks
+    did, and advice. The former is in the past tense, so that it fits one rank as well as many.
     """
 
-    RANK_TWICE = "claimed by several processes", "give each process a rank of its own"
-    SIZES_DIFFER = "disagree on the number of ranks", "start all with one WORLD_SIZE"
-    FAILED = "failed", "read the last lines of its log"
-    DIED = "died, or cannot be reached", "see its launcher's log, and dmesg on its host"
-    OTHER_COLLECTIVE = "came with another collective", _DIVERGENCE_ADVICE
-    OTHER_DTYPE = "came with another dtype", _DIVERGENCE_ADVICE
-    OTHER_SIZE = "came with another size", _DIVERGENCE_ADVICE
-    NEVER_CAME = "never came", f"{_STACK_ADVICE}; if it has ended, see its launcher's log"
-    NETWORK = "cannot be reached over the network", _HARDWARE_ADVICE
-    NEVER_RETURNED = "entered and never returned", _HARDWARE_ADVICE
-    STUCK_CONNECTING = "past the bootstrap, and stuck while connecting", _HARDWARE_ADVICE
-    NOBODY_RETURNED = "all entered, and nobody returned", _HARDWARE_ADVICE
-    NO_TRACE = (
-        "left no trace, while all others wait",
-        "see in the launcher's log whether it ever started, or has died",
+    RANK_TWICE = "appeared in more than one process", "Give each process a different rank."
+    SIZES_DIFFER = "disagreed on the number of ranks", "Start all ranks with the same WORLD_SIZE."
+    FAILED = "failed", "Read the last lines of the rank's log."
+    DIED = "died or became unreachable", "Read the launcher's log, and dmesg on the rank's host."
+    OTHER_COLLECTIVE = "called a different collective", _DIVERGENCE_ADVICE
+    OTHER_DTYPE = "passed a tensor of a different dtype", _DIVERGENCE_ADVICE
+    OTHER_SIZE = "passed a tensor of a different size", _DIVERGENCE_ADVICE
+    NEVER_CAME = (
+        "never made the call that other ranks wait for",
+        f"{_STACK_ADVICE} If the process has exited, read its launcher's log.",
     )
-    OTHER_ORDER = "waiting in one group while awaited in another", _DIVERGENCE_ADVICE
+    NETWORK = "became unreachable over the network", _HARDWARE_ADVICE
+    NEVER_RETURNED = "entered a call and never returned from it", _HARDWARE_ADVICE
+    STUCK_CONNECTING = "finished the bootstrap, but got stuck while connecting", _HARDWARE_ADVICE
+    NOBODY_RETURNED = "entered the same call, and none of them returned", _HARDWARE_ADVICE
+    NO_TRACE = (
+        "left no trace in these files, while all other ranks wait",
+        "Check in the launcher's log whether the rank ever started, or has died.",
+    )
+    OTHER_ORDER = "waited in one group while being needed in another", _DIVERGENCE_ADVICE
     NO_DUMP = (
-        "left no dump, and gloo does not record whether the others' last collective failed",
-        "see in the launcher's log whether it ended before the others",
+        "left no dump, and gloo does not record whether the other ranks' last collective failed",
+        "Check in the launcher's log whether the rank exited before the others.",
     )
     BEHIND = (
-        "launched fewer collectives",
-        f"ask RAS again; if the counts stand still, {_STACK_ADVICE}",
+        "launched fewer collectives than the other ranks",
+        f"Query RAS again. If the counts have not advanced, the job hangs. {_STACK_ADVICE}",
     )
-    SILENT = "reported no timeout, while others did", _STACK_ADVICE
+    SILENT = "reported no timeout, although other ranks did", _STACK_ADVICE
     TIMED_OUT = (
-        "a wait timed out",
-        "give the logs of all ranks, and look for calls that only some ranks make",
+        "timed out while waiting",
+        "Pass the logs of all ranks, and look for calls that only some ranks make.",
     )
-    STOPPED = "ended from outside", "see who sent the signal"
-    PEER_LOST = "closed its connections, and left no error in these files", "read its own log"
-    LATE = "came late", "see what it did before: loading data, compiling, collecting garbage"
+    STOPPED = "got stopped from outside", "Find out who sent the signal."
+    PEER_LOST = (
+        "dropped the connections to other ranks, and left no error in these files",
+        "Read the log of the process that was lost.",
+    )
+    LATE = (
+        "arrived late",
+        "Check what the rank did before the call, such as loading data, compiling or garbage "
+        "collection.",
+    )
 
     def __init__(self, text: str, advice: str) -> None:
         self.text, self.advice = text, advice
@@ -75,12 +87,15 @@ class Finding(NamedTuple):
     ranks: frozenset[int]
     phase: str
     evidence: str
+    """One or more sentences. The capital and the last full stop may be left out."""
     certain: bool = False
     since: str | None = None
     advice: str | None = None
     """Advice that replaces the general one of `kind`."""
     cause: str | None = None
     """A phrase that replaces the general description of `kind`, such as `CUDA out of memory`."""
+    cause_is_error: bool = False
+    """Whether `cause` names an error. Otherwise it continues a sentence about the suspects."""
     lines: tuple[SourceLine, ...] = ()
     """The few lines that decide it."""
     hosts: tuple[str, ...] = ()
@@ -90,3 +105,9 @@ class Finding(NamedTuple):
     signature: str | None = None
     is_remark: bool = False
     """True if it only adds evidence, and blames nobody."""
+
+    def describe(self, subject: str) -> str:
+        """Return what the suspects did, or which error they had. `subject` is their name."""
+        if self.cause and self.cause_is_error:
+            return f"{subject}: {self.cause}"
+        return f"{subject} {self.cause or self.kind.text}"

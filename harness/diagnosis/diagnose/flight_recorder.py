@@ -174,7 +174,10 @@ class Dumps:
         """
         file = decode_dump(data)
         if (rank := rank_in_name(name)) is None or rank >= MAX_RANKS:
-            raise UsageError("a dump does not hold its rank: let its name end in it, as trace_7")
+            raise UsageError(
+                "the name of a dump must end in its rank, as in trace_7, because a dump does not "
+                "record its rank"
+            )
         self.versions.add(file.version)
         if not OLDEST_VERSION <= parse_release(file.version) <= NEWEST_VERSION:
             self.unknown_versions.add(file.version)
@@ -183,7 +186,10 @@ class Dumps:
         # The default group has all ranks of the job, so the rank must be below its size.
         for pg_name, config in configs.items():
             if config.desc == DEFAULT_GROUP and 0 < (size := len(groups[pg_name].members)) <= rank:
-                self.misnamed = f"{name} would be of rank {rank}, in a job of {size:,} ranks"
+                self.misnamed = (
+                    f"By its name, {name} belongs to rank {rank}, but the job has only {size:,} "
+                    "ranks."
+                )
         for pg_name, description in dict.fromkeys(map(_PROCESS_GROUP, file.entries)):
             if pg_name not in groups:
                 groups[pg_name] = self._intern_group(pg_name, GroupConfig(description))
@@ -214,7 +220,7 @@ class Dumps:
         earlier, later = sorted(both, key=attrgetter("first_s", "last_s"))
         if 0 < earlier.last_s < later.first_s:
             files = f"{earlier.file} and {later.file}"
-            self.conflict = f"{files} are both of rank {rank}, and share no entry"
+            self.conflict = f"{files} both belong to rank {rank}, but have no entry in common."
         self.by_rank[rank] = later
         return len(file.entries)
 

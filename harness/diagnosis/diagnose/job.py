@@ -55,11 +55,14 @@ class Job:
         worlds = (group for group in groups if group.description == DEFAULT_GROUP)
         sizes = sorted({len(world.members) for world in worlds if world.members})
         if len(sizes) > 1:
-            return f"dumps have {' and '.join(map(str, sizes[:_MAX_LISTED_SIZES]))} ranks"
+            return (
+                "The dumps disagree on the number of ranks "
+                f"({' and '.join(map(str, sizes[:_MAX_LISTED_SIZES]))})."
+            )
         # Logs and RAS may show only a part of the job, but never more ranks than it has.
-        for source, nranks in (("logs", self.inits.nranks), ("RAS", self.files.ras.nranks)):
+        for source, nranks in (("logs", self.inits.nranks), ("RAS reports", self.files.ras.nranks)):
             if sizes and nranks > sizes[0]:
-                return f"dumps have {sizes[0]} ranks, {source} {nranks}"
+                return f"The dumps show {sizes[0]} ranks, but the {source} show {nranks}."
         return self.files.dumps.conflict
 
     def findings(self) -> list[Finding]:
@@ -116,8 +119,8 @@ class Job:
         if (group := self.collectives.unused_group_among(frozenset().union(*absent))) is None:
             return findings
         advice = (
-            f"some of them may only wait for the others to initialize {group}, which no dump "
-            f"shows: give NCCL's logs too, or {Kind.NEVER_CAME.advice}"
+            f"Some of these ranks may only be waiting for the others to initialize {group}. Dumps "
+            f"do not show that, so pass NCCL's logs too. {Kind.NEVER_CAME.advice}"
         )
         return [
             finding._replace(certain=False, advice=advice)

@@ -33,7 +33,10 @@ def find_late_ranks(index: CallIndex) -> Iterator[Suspicion]:
             unblocked_s = max(previous.completed_s, all_entered_s)
             late_s = call.created_s - max(unblocked_s, median_entry_s[call.group, call.number])
             if late_s >= MIN_LATE_S:
-                evidence = f"rank {rank} came {late_s:.1f} s after the others, by its own clock"
+                evidence = (
+                    f"rank {rank} entered the call {late_s:.1f} s after the others, according to "
+                    "its host's clock"
+                )
                 # Date the finding to when the others began to wait.
                 awaited = call._replace(created_s=call.created_s - late_s)
                 yield suspect(Kind.LATE, [rank], {rank: awaited}, evidence)

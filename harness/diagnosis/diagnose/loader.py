@@ -151,5 +151,6 @@ def refuse_to_overwrite(output: str, files: Sequence[FileRead]) -> None:
         name = os.path.realpath(file.file)
         if name == target or name.startswith(f"{target}:"):
             raise UsageError(
-                f"{output!r} is among the files that were read: write to another place"
+                f"{output!r} is one of the files that were read, and would be overwritten. Choose "
+                "another name."
             )

@@ -123,7 +123,7 @@ class DiagnoseResult(Document, kw_only=True, tag="emucoll.diagnose/1"):
     outcome: Outcome = "unknown"
     """What happened to the job."""
     summary: str | None = None
-    """The diagnosis in one sentence."""
+    """The diagnosis in one or two sentences."""
     nranks: int | None = None
     """The number of ranks in the job, as far as the files show it."""
     culprits: list[Culprit] = msgspec.field(default_factory=list)

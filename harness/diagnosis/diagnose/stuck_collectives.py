@@ -138,9 +138,11 @@ class Collectives:
         all_have_begun = has_completed and sample.operation.startswith(NEED_ALL_RANKS)
         if all_have_begun:  # so dumps that do not tell are of ranks that have finished, too
             absent = {rank for rank in absent if self._index.has_entered(rank, sample) is False}
-        entered = f"{len(members) - len(absent) - len(no_dump)} of {len(members)} ranks entered"
+        entered = (
+            f"{len(members) - len(absent) - len(no_dump)} of {len(members)} ranks entered the call"
+        )
         if no_dump:
-            entered += f", {len(no_dump)} left no dump"
+            entered += f" ({len(no_dump)} left no dump)"
         if idle := {rank for rank in absent - self._initializing if rank not in self.stuck_in}:
             # A collective that has ended anywhere may just be newer than the others' dumps.
             return self._blame_idle(idle, calls, entered, bool(waiting) and not has_completed)
@@ -154,7 +156,10 @@ class Collectives:
         if not waiting:
             return None
         return suspect(
-            Kind.NEVER_RETURNED, waiting, calls, f"{entered}; it has ended on all others"
+            Kind.NEVER_RETURNED,
+            waiting,
+            calls,
+            f"{entered}. It has finished on all ranks except {format_ranks(waiting)}",
         )
 
     def _blame_idle(
@@ -162,19 +167,27 @@ class Collectives:
     ) -> Suspicion:
         """Blame the ranks that are absent from a collective and have no open call."""
         sample = next(iter(calls.values()))
-        evidence = f"{entered}; {format_ranks(idle)} did not, with no other call open"
+        evidence = (
+            f"{entered}. {format_ranks(idle).capitalize()} did not, and had no other open call"
+        )
         certain = is_blocked and all(self._index.is_surely_absent(rank, sample) for rank in idle)
         if any(self._index.has_entered(rank, sample) is None for rank in idle):
-            evidence = f"{entered}; {format_ranks(idle)} did not, or finished it and kept no entry"
+            evidence = (
+                f"{entered}. {format_ranks(idle).capitalize()} either did not, or finished it and "
+                "kept no entry"
+            )
         elif hasty := [rank for rank in calls if self._dumps[rank].has_skipped_unrecorded_call]:
-            evidence += f"; {format_ranks(hasty)} entered after fewer sends and receives than usual"
-            cause = "skipped a send or receive, in which another rank waits"
+            evidence += (
+                f". Before this call, {format_ranks(hasty)} made fewer sends and receives than "
+                "usual"
+            )
+            cause = "skipped a send or receive that another rank waits for"
             return suspect(Kind.OTHER_COLLECTIVE, hasty, calls, evidence).amend(cause=cause)
         elif len(calls) == 1 and len(idle) == len(self._dumps) - 1 > 2:
             cause = "made a call that the other ranks never made"
             return suspect(Kind.OTHER_COLLECTIVE, calls, calls, evidence).amend(cause=cause)
         elif self._may_wait_unrecorded(calls):
-            evidence += "; gloo records no send or receive, in which a rank may wait for another"
+            evidence += ". A rank could be waiting in a send or receive, which gloo does not record"
             certain = False
         return suspect(Kind.NEVER_CAME, idle, calls, evidence, certain)
 
@@ -198,7 +211,10 @@ class Collectives:
         in_subgroup = {rank for rank, dump in self._dumps.items() if dump.has_unnamed_group}
         if not (idle := in_subgroup - self.stuck_in.keys()):
             return None
-        evidence = f"{format_ranks(calls)} entered, and gloo does not list the other members"
+        evidence = (
+            f"{format_ranks(calls)} entered the call, but gloo does not list the other members of "
+            "the group"
+        )
         return suspect(Kind.NEVER_CAME, idle, calls, evidence)
 
     def _check_peers(self) -> Iterator[Suspicion]:

@@ -217,13 +217,16 @@ class Initializations:
         finding = Finding(
             kind=Kind.NEVER_CAME,
             ranks=frozenset(absent),
-            phase="creation of a further communicator, probably by ncclCommSplit",
+            phase="creation of another communicator, probably by ncclCommSplit",
             evidence=(
-                f"NCCL's logs: {format_ranks(self._splitting)} asked for a further communicator "
-                f"and never reached its Init START; {format_ranks(absent)} did not ask for it"
+                f"NCCL's logs show that {format_ranks(self._splitting)} began to create another "
+                "communicator, and never reached its Init START. They show no such attempt by "
+                f"{format_ranks(absent)}"
             ),
-            advice="every rank of the parent must call ncclCommSplit, even one that joins no "
-            f"group; {Kind.NEVER_CAME.advice}",
+            advice=(
+                "Every rank of the parent communicator must call ncclCommSplit, even a rank that "
+                f"joins no group. {Kind.NEVER_CAME.advice}"
+            ),
         )
         suspect, waiting = self.processes[min(absent)], self._splitting[min(self._splitting)]
         yield finding, [Quote(suspect, suspect.last_line), _call_quote(waiting)]
@@ -250,11 +253,14 @@ class Initializations:
             ranks=frozenset(),
             phase="bootstrap of the first communicator",
             evidence=(
-                f"NCCL's logs: {format_processes(self._bootstrapping)} asked for a communicator "
-                "and never reached Init START, which NCCL up to 2.22 prints once all ranks have met"
+                f"NCCL's logs show that {format_processes(self._bootstrapping)} began to create a "
+                "communicator, and never reached Init START. Up to release 2.22, NCCL prints that "
+                "line only after all ranks have joined"
             ),
-            advice="compare these processes with the launcher's: one may be missing, or unable to "
-            "reach the root",
+            advice=(
+                "Compare these processes with the ones that the launcher started. One may be "
+                "missing, or unable to reach the root."
+            ),
         )
         yield finding, [_call_quote(self._bootstrapping[0])]
 
@@ -272,8 +278,8 @@ class Initializations:
                 kind=Kind.BEHIND if deviation.is_behind else Kind.OTHER_COLLECTIVE,
                 ranks=ranks,
                 phase=f"collectives of communicator {comm.comm_id or f'of {comm.nranks} ranks'}",
-                evidence=f"NCCL's logs: {format_ranks(ranks)} called {deviation.text}",
-                advice=f"if the logs no longer grow, {Kind.NEVER_CAME.advice}"
+                evidence=f"NCCL's logs show that {format_ranks(ranks)} called {deviation.text}",
+                advice=f"If the logs have stopped growing, the job hangs. {Kind.NEVER_CAME.advice}"
                 if deviation.is_behind
                 else None,
             )

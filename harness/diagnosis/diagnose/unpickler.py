@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from emucoll.errors import UsageError
+from emucoll.harness.diagnosis.nccl_logs.archives import DAMAGED
 from emucoll.harness.spec.user_text import quoted
 
 PICKLE_BEGINNINGS = tuple(pickle.PROTO + bytes((protocol,)) for protocol in range(2, 6))
@@ -21,8 +22,8 @@ class _PlainUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> NoReturn:
         """Refuse every class or function that a pickle names, since loading one could run code."""
         raise UsageError(
-            f"refused: the pickle names {quoted(f'{module}.{name}')}, and a dump has only plain "
-            "data; nothing was run"
+            f"the pickle refers to {quoted(f'{module}.{name}')}, although a dump contains only "
+            "plain data. It was refused, and no code was run"
         )
 
 
@@ -53,4 +54,4 @@ def load_plain(data: bytes) -> object:
     except UsageError:
         raise
     except Exception as error:  # a broken pickle can raise nearly any exception
-        raise UsageError(f"a torn or broken pickle: {str(error) or type(error).__name__}") from None
+        raise UsageError(f"{DAMAGED} pickle ({str(error) or type(error).__name__})") from None

@@ -16,7 +16,7 @@ from emucoll.harness.diagnosis.diagnose.states import build_timeline, find_victi
 from emucoll.harness.diagnosis.init_analysis.collector import Logs
 from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
 from emucoll.harness.diagnosis.signatures import SignatureTable
-from emucoll.harness.formatting import pluralize
+from emucoll.harness.formatting import as_sentence, pluralize
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 
@@ -51,11 +51,11 @@ def diagnose_files(files: JobFiles, logs: Logs) -> DiagnoseResult:
         result.ok, result.error = False, _nothing_read_error(files)
         return result
     if files.dumps.misnamed is not None:
-        result.summary = f"I can't tell whose the dumps are: {files.dumps.misnamed}"
-        result.next = "let the name of each dump end in its rank in the job, counted from 0"
+        result.summary = f"It is unclear which rank wrote which dump. {files.dumps.misnamed}"
+        result.next = "Rename each dump so that its name ends in its global rank, counted from 0."
     elif (mixed := job.sign_of_mixed_jobs()) is not None:
-        result.summary = f"I can't tell: these are files of several jobs: {mixed}"
-        result.next = "give the files of one job, and of one attempt of it"
+        result.summary = f"These files seem to come from several jobs. {mixed}"
+        result.next = "Pass only the files from one attempt of one job."
     else:
         _conclude(result, job)
     result.verdict = "hang" if result.outcome == "crash" else result.outcome
@@ -64,9 +64,12 @@ def diagnose_files(files: JobFiles, logs: Logs) -> DiagnoseResult:
 
 def _nothing_read_error(files: JobFiles) -> RunError:
     names = [f"{file.file}: {file.why}" if file.why else file.file for file in files.files_read]
-    text = "no NCCL log, flight-recorder dump, RAS status or error of a job could be read"
+    text = (
+        "the files contain no readable NCCL log, flight-recorder dump, RAS report or error "
+        "message of a job"
+    )
     if files.empty_files:
-        text += f"; found {pluralize(len(files.empty_files), 'empty file')}"
+        text += f" (found {pluralize(len(files.empty_files), 'empty file')})"
     advice = files.release.collect_advice()
     return RunError(
         code=ErrorCode.NO_EVIDENCE, what=text, evidence="; ".join(names[:MAX_EVIDENCE]), next=advice
@@ -101,7 +104,7 @@ def _blame(result: DiagnoseResult, job: Job, blames: list[Blame], findings: list
     result.outcome = _outcome(kind, job)
     result.summary, result.next = culprit.what, worst.advice or kind.advice
     if kind in _NEED_MORE_EVIDENCE and not worst.advice and not job.files.dumps.by_rank:
-        result.next += f"; next time {collect_advice}"
+        result.next += f" {collect_advice}"
     # Unrelated ranks without a trace may just be files that were not collected.
     are_scattered = kind is Kind.NO_TRACE and len(culprit.ranks) > 1 and not culprit.group
     heard_of = job.seen_ranks | set(job.evidence.ranks_with_events())
@@ -110,25 +113,28 @@ def _blame(result: DiagnoseResult, job: Job, blames: list[Blame], findings: list
     rests_on_absence = kind not in CRASHES and not worst.subject
     if kind in (Kind.NO_TRACE, Kind.NO_DUMP) and len(heard_of) < job.nranks / 2:
         result.outcome, result.culprits = "unknown", []
-        result.summary, result.next = f"I can't tell: {_coverage_text(job)}", collect_advice
+        result.summary, result.next = _coverage_text(job), collect_advice
     elif kind in (Kind.BEHIND, Kind.NO_DUMP) and not (
         job.files.ras.repeats_counts or job.evidence.has_failed
     ):
         result.outcome = "unknown"  # the job may be running, or have ended
-        result.summary = f"I can't tell whether it hangs; {culprit.what}"
+        result.summary = f"It is unclear whether the job hangs. {culprit.what}"
     elif are_scattered or not (culprit.ranks or worst.subject or kind is Kind.STOPPED):
         # A timeout of the launchers, or in a wait for their store, is not about any rank.
-        is_before_ranks = kind is Kind.TIMED_OUT and worst.signature in _WAITS_OF_LAUNCHERS
-        unknown = "" if is_before_ranks else "I can't tell which rank it is; "
-        result.summary = unknown + (culprit.cause if is_before_ranks else culprit.what)
+        if kind is Kind.TIMED_OUT and worst.signature in _WAITS_OF_LAUNCHERS:
+            result.summary = as_sentence(culprit.cause)
+        else:
+            result.summary = f"It is unclear which rank is at fault. {culprit.what}"
     elif (
         rests_on_absence
         and not worst.certain
         and (unseen or any(file.unread for file in result.read))
     ):
-        result.summary = f"I can't tell, as files are missing or torn; perhaps {culprit.what}"
+        result.summary = (
+            f"Files are missing or truncated, so this is only a suspicion. {culprit.what}"
+        )
         result.next = (
-            f"give the whole files of all ranks; if this rank is the culprit, {result.next}"
+            f"Pass the complete files of all ranks to confirm the suspicion. {result.next}"
         )
 
 
@@ -145,9 +151,9 @@ def _outcome(kind: Kind, job: Job) -> Outcome:
 
 def _remarks(findings: list[Finding], worst: Finding, blamed: set[int]) -> list[str]:
     """Return sentences about what does not point at the culprits, but a reader should know."""
-    remarks = [finding.evidence for finding in findings if finding.is_remark]
+    remarks = [as_sentence(finding.evidence) for finding in findings if finding.is_remark]
     remarks += [
-        f"not blamed, but also seen: {finding.evidence}"
+        f"{as_sentence(finding.evidence)} This is not considered the cause."
         for finding in findings
         if finding.kind in (Kind.FAILED, Kind.DIED)
         and finding.kind is not worst.kind
@@ -158,10 +164,8 @@ def _remarks(findings: list[Finding], worst: Finding, blamed: set[int]) -> list[
         *(finding.ranks for finding in findings if finding.kind is Kind.BEHIND)
     )
     if worst.certain and behind - blamed:
-        remarks.append(
-            f"fewer collectives were launched by {format_ranks(behind - blamed)}, as is usual for "
-            "ranks that only wait"
-        )
+        ranks = format_ranks(behind - blamed)
+        remarks.append(f"It is normal that {ranks} launched fewer collectives while waiting.")
     return remarks
 
 
@@ -183,31 +187,37 @@ def _conclude_without_culprit(result: DiagnoseResult, job: Job) -> None:
     elif evidence.has_failed or evidence.unexplained:
         _admit_unexplained_error(result, job)
     elif job.logs.folded:
-        result.summary = "I can't tell: Ray has left out lines that resemble others"
-        result.next = "set RAY_DEDUP_LOGS=0 in the driver's environment"
+        result.summary = (
+            "The logs are inconclusive, because Ray has removed lines that resemble others."
+        )
+        result.next = "Set RAY_DEDUP_LOGS=0 in the driver's environment."
     elif warning := next((trouble for trouble in warnings if trouble.kind == "warning"), None):
-        result.summary = f"I can't tell whether it hangs; {warning.what}"
+        result.summary = f"It is unclear whether the job hangs. {warning.what}"
         result.next = warning.next
     elif files.dumps.unknown_versions:
-        result.summary = "I can't tell: nobody is seen waiting, in dumps of an unknown format"
+        result.summary = "No rank seems to wait, but the dumps have an unknown format."
     elif not (has_calls or has_inits):
-        result.summary = "I can't tell: the files show no error, but no finished collective either"
+        result.summary = (
+            "The files show no error, but they do not show a finished collective either."
+        )
     elif any(dump.has_unrecorded_calls for dump in files.dumps.by_rank.values()):
         result.summary = (
-            "I can't tell: every collective has ended, but gloo records no send or receive"
+            "Every collective has finished, but the job could hang in a send or receive, which "
+            "gloo does not record."
         )
-        result.next = "if the job has failed, give the stderr of its ranks"
+        result.next = "If the job has failed, pass the stderr of its ranks."
     elif 2 * len(job.seen_ranks) <= job.nranks:
-        result.summary = f"I can't tell: {_coverage_text(job)}"
+        result.summary = _coverage_text(job)
     elif unread := _unread_files(result):
         names = unread[0] + (f" and {len(unread) - 1:,} more files" if len(unread) > 1 else "")
-        result.summary = f"I can't tell: all else is well, but I could not read {names}"
-        result.next = "give the whole files, or leave out those that are not the job's logs"
+        result.summary = f"The job looks healthy so far, but {names} could not be read completely."
+        result.next = "Pass the complete files, or leave out those that are not the job's logs."
     else:
         checked = {"initialization": has_inits, "collective": has_calls}
         kinds = " and ".join(name for name, is_seen in checked.items() if is_seen)
-        result.outcome, result.summary = "healthy", f"every {kinds} in these files has ended"
-        result.next = None if has_calls else f"to see a hang in a later collective, {result.next}"
+        result.outcome, result.summary = "healthy", f"Every {kinds} in these files has finished."
+        caveat = "These files would not show a hang in a later collective."
+        result.next = None if has_calls else f"{caveat} {result.next}"
 
 
 def _admit_unexplained_error(result: DiagnoseResult, job: Job) -> None:
@@ -220,20 +230,18 @@ def _admit_unexplained_error(result: DiagnoseResult, job: Job) -> None:
         dict.fromkeys(filter(None, (*evidence.unexplained, notice if has_failed else None)))
     )
     if not result.lines:
-        result.summary = "I can't tell: the job has failed, and these files do not show why"
+        result.summary = "The job has failed, but these files do not show why."
         return
     first = result.lines[0]
     quote = f"{format_place(first)}: {shorten(first.text, _MAX_QUOTE_CHARACTERS)}"
     if has_failed:
-        result.summary = f"I can't tell why the job failed; the first sign is {quote}"
-        result.next = "give the stderr of all ranks and of their launchers, from its beginning"
-    else:
         result.summary = (
-            f"I can't tell: nothing shows that the job failed, but it logged an error at {quote}"
+            f"The job has failed for an unknown reason. The first sign of trouble is at {quote}"
         )
-        result.next = (
-            "read that line; a signature (--signatures) can mark it as a cause or as harmless"
-        )
+        result.next = "Pass the complete stderr of all ranks and of their launchers."
+    else:
+        result.summary = f"Nothing shows that the job failed, but it logged an error at {quote}"
+        result.next = "Read that line. With --signatures you can mark it as a cause or as harmless."
 
 
 def _unread_files(result: DiagnoseResult) -> list[str]:
@@ -243,4 +251,7 @@ def _unread_files(result: DiagnoseResult) -> list[str]:
 
 
 def _coverage_text(job: Job) -> str:
-    return f"logs and dumps show {len(job.seen_ranks):,} of {job.nranks:,} ranks"
+    return (
+        f"The logs and dumps cover only {len(job.seen_ranks):,} of {job.nranks:,} ranks, which is "
+        "too few for a diagnosis."
+    )

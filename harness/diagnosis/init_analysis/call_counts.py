@@ -3,7 +3,7 @@
 from typing import NamedTuple, TypeAlias
 
 from emucoll.harness.diagnosis.init_analysis.communicators import Communicator
-from emucoll.harness.diagnosis.init_analysis.naming import join_words
+from emucoll.harness.formatting import join_words
 
 _Counts: TypeAlias = frozenset[tuple[str, int]]
 
@@ -49,7 +49,10 @@ def find_deviating_ranks(communicator: Communicator) -> Deviation | None:
         ranks=sorted(rank for counts in deviating for rank in ranks_by_counts[counts]),
         usual_rank=ranks_by_counts[usual][0],
         is_behind=not different,
-        text=f"{own_text}{' or the like' if len(deviating) > 1 else ''}; the others {usual_text}",
+        text=(
+            f"{own_text}{' or similar' if len(deviating) > 1 else ''}, while the other ranks "
+            f"called {usual_text}"
+        ),
     )
 
 

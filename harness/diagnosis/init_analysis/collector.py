@@ -72,7 +72,7 @@ class LogCollector:
         findings = format_warnings(matcher.warnings)
         listed_warnings = sum(warning.times for warning in matcher.warnings)
         if (more := matcher.warning_count - listed_warnings) > 0:
-            findings.append(f"{more} more WARN lines")
+            findings.append(f"The logs have {more} more WARN lines.")
         return Logs(
             files=self.files,
             communicators=communicators,

@@ -2,9 +2,10 @@
 and counts.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from emucoll.harness.diagnosis.init_analysis.communicators import Process
+from emucoll.harness.formatting import as_sentence, join_words, pluralize
 
 _MAX_RANGES = 6
 """The highest number of ranges that a text names; further ranges are only counted."""
@@ -69,7 +70,11 @@ def format_hosts(hosts: Iterable[str]) -> str:
     return f"host{'s' if len(names) > 1 else ''} {join_words(names)}"
 
 
-def join_words(words: Sequence[str]) -> str:
-    """Join words into an enumeration, such as `a, b and c`."""
-    all_but_last = ", ".join(words[:-1])
-    return " and ".join(filter(None, (all_but_last, *words[-1:])))
+def format_versions(versions: Mapping[str, int]) -> str:
+    """Return NCCL's versions as text, each with the number of processes that logged it."""
+    return ", ".join(f"{name} ({pluralize(count, 'process')})" for name, count in versions.items())
+
+
+def join_sentences(*clauses: str | None) -> str:
+    """Return the clauses that are not empty as sentences, each with a capital and a full stop."""
+    return " ".join(map(as_sentence, filter(None, clauses)))

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from emucoll.harness.diagnosis.init_analysis.communicators import LoggedWarning
+from emucoll.harness.diagnosis.init_analysis.naming import join_sentences
 from emucoll.harness.diagnosis.init_analysis.unexpected_clients import identify_client
 from emucoll.harness.diagnosis.nccl_logs.records import Warn
 from emucoll.harness.diagnosis.signatures import shipped_signatures
@@ -40,6 +41,7 @@ class Meaning:
     relevance: Relevance
 
 
+AFTER_INIT = "This came after Init COMPLETE, so the initialization did not fail."
 _CAUSE_ROLES = ("failed", "killed", "mismatch", "network")
 """The roles of the signatures that name the cause of a failure."""
 _MAGIC = re.compile(r"magic (?:0x)?(?P<hex>[0-9a-f]{1,16})\b")
@@ -53,8 +55,10 @@ def interpret_warning(warn: Warn) -> Meaning:
     # NCCL prints a wrong magic number if a program that is no rank has connected to it.
     if (magic := _MAGIC.search(warn.text)) is not None:
         protocol, sender = identify_client(int(magic["hex"], 16))
-        advice = "keep it away from the ports of the job; NCCL drops it and goes on"
-        explanation = f"{protocol} reached the socket: {sender}"
+        advice = (
+            "Keep that client away from the job's ports. NCCL drops the connection and continues."
+        )
+        explanation = f"{protocol} reached one of NCCL's sockets, probably from {sender}"
         return Meaning(explanation, advice, Relevance.UNEXPECTED_CLIENT)
     known = shipped_signatures().recognize(warn.text, True)
     if known is not None and (advice_by_table := known.signature.next) is not None:
@@ -63,7 +67,7 @@ def interpret_warning(warn: Warn) -> Meaning:
         relevance = Relevance.CAUSE if is_cause else Relevance.CONSEQUENCE
         return Meaning(explanation_by_table, advice_by_table, relevance)
     relevance = Relevance.CAUSE if warn.level == "FATAL" else Relevance.UNKNOWN
-    return Meaning(None, "look at the lines before it in this process's log", relevance)
+    return Meaning(None, "Read the preceding lines in the log of this process.", relevance)
 
 
 def most_relevant_warning(warns: Iterable[Warn]) -> Warn | None:
@@ -86,8 +90,6 @@ def format_warnings(warnings: Iterable[LoggedWarning]) -> list[str]:
         location = "" if warn.where is None else f" at {warn.where}"
         times = f" ({warning.times} times)" if warning.times > 1 else ""
         process = f"{warn.origin.host or 'process'}:{warn.origin.pid}"
-        sentence = f"{warn.level} of {process}{location}{times}: {explain_warning(warn)}"
-        if warning.after_init:
-            sentence += "; after Init COMPLETE, so not a failure of initialization"
-        sentences.append(sentence)
+        sentence = f"{warn.level} from {process}{location}{times}: {explain_warning(warn)}"
+        sentences.append(join_sentences(sentence, AFTER_INIT if warning.after_init else None))
     return sentences

@@ -31,6 +31,7 @@ from emucoll.harness.diagnosis.init_analysis.unfinished import (
     find_stuck_ranks,
 )
 from emucoll.harness.diagnosis.nccl_logs.records import BOOTSTRAP_PARTS
+from emucoll.harness.formatting import as_sentence, join_words, pluralize
 from emucoll.harness.results.phases import NCCL_INIT_PHASES
 
 TOTAL = "total"
@@ -208,19 +209,24 @@ def _largest_phases_text(phases: Sequence[LogPhase]) -> Iterator[str]:
     while parts and share < 0.5:
         largest.append(parts.pop(0))
         share += largest[-1].share or 0.0
-    text = f"largest phase{'s' if len(largest) > 1 else ''} of Init ({total.mean_s:.3f} s): "
-    texts = (f"{part.name} {part.mean_s:.3f} s, {_format_share(part)}" for part in largest)
-    text += " and ".join(texts)
+    names = join_words(
+        [f"{part.name} ({part.mean_s:.3f} s, {_format_share(part)})" for part in largest]
+    )
+    text = f"The initialization took {total.mean_s:.3f} s on average. "
+    if len(largest) > 1:
+        text += f"Its largest phases are {names}, which together take {share:.0%}."
+    else:
+        text += f"Its largest phase is {names}."
     # A torn line may have kept its total and lost its parts.
     if largest[0].ranks < total.ranks:
-        text += f" (parts of {largest[0].ranks} of {total.ranks} ranks)"
-    yield f"{text}; together {share:.0%}" if len(largest) > 1 else text
+        text += f" The phases are known for only {largest[0].ranks} of {total.ranks} ranks."
+    yield text
 
 
 def _format_share(phase: LogPhase) -> str:
     """Return the phase's share as text, followed by its range over the ranks."""
     low, high = f"{phase.share_min or 0.0:.0%}", f"{phase.share_max or 0.0:.0%}"
-    by_rank = "" if low == high else f" ({low} to {high} by rank)"
+    by_rank = "" if low == high else f", between {low} and {high} per rank"
     return f"{phase.share or 0.0:.0%}{by_rank}"
 
 
@@ -229,19 +235,19 @@ def _unexplained_text(phases: Iterable[LogPhase]) -> Iterator[str]:
     for phase in phases:
         if phase.name == UNEXPLAINED and (phase.share or 0.0) >= _MIN_SHARE_TO_MENTION:
             yield (
-                f"no timer covers {phase.mean_s:.3f} s of bootstrap, {_format_share(phase)}: "
-                "connecting to the next rank, accepting from the one before, RAS and proxy set-up "
-                "show in its total only"
+                f"NCCL has no timer for {phase.mean_s:.3f} s of the bootstrap "
+                f"({_format_share(phase)}). This time includes connecting to the next rank, "
+                "accepting the previous rank, and setting up RAS and the proxy."
             )
 
 
 def _late_texts(groups: Sequence[LateGroup]) -> list[str]:
     """Return sentences about late ranks."""
-    sentences = [f"{group.text}: {group.evidence}" for group in groups[:_MAX_LATE_SENTENCES]]
+    sentences = [f"{group.text} {group.evidence}" for group in groups[:_MAX_LATE_SENTENCES]]
     if len(groups) > _MAX_LATE_SENTENCES:
         others = groups[_MAX_LATE_SENTENCES:]
         more = sorted(rank_range for group in others for rank_range in group.ranks)
-        sentences.append(f"more ranks came late: {format_ranges(more)}")
+        sentences.append(f"These ranks also arrived late: {format_ranges(more)}.")
     return sentences
 
 
@@ -258,17 +264,19 @@ def _unseen_text(
     # A communicator without a size only collects the Bootstrap lines of unknown ranks.
     if nranks is None:
         return [
-            f"{seen} Bootstrap lines whose rank no line tells: their threads wrote no Init line "
-            "that could say it (NCCL_DEBUG_SUBSYS without INIT, or a part of a log)"
+            f"The rank of {pluralize(seen, 'Bootstrap line')} is unknown, because the same thread "
+            "wrote no Init line. Either NCCL_DEBUG_SUBSYS lacks INIT, or the log is incomplete."
         ]
     # Missing ranks are explained if their processes took another rank, or never began.
     are_explained = stuck is not None and (communicator.duplicate_claims or not stuck.unseen)
     if seen == nranks or are_explained:
         return []
-    text = f"{nranks - seen} of {nranks} ranks are unseen ({format_ranges(gaps)}): "
+    text = f"The logs have no line from {nranks - seen} of {nranks} ranks ({format_ranges(gaps)})."
     if deduplicated_by_ray:
-        return [f"{text}Ray leaves out lines that resemble others; RAY_DEDUP_LOGS=0 keeps them"]
-    return [f"{text}not in these logs, which does not say that they failed; give their files too"]
+        return [
+            f"{text} Ray removes lines that resemble others. Set RAY_DEDUP_LOGS=0 to keep them."
+        ]
+    return [f"{text} That does not mean that those ranks failed. Pass their logs too."]
 
 
 def _incomplete_text(stuck: StuckRanks | None, communicator: Communicator) -> list[str]:
@@ -279,15 +287,17 @@ def _incomplete_text(stuck: StuckRanks | None, communicator: Communicator) -> li
         return []
     pending = [*stuck.ranks, *stuck.ahead]
     text = (
-        f"{len(pending)} of {len(communicator.members)} ranks that started did not complete in "
-        f"these logs ({format_ranges(rank_ranges(pending))})"
+        f"{len(pending)} of the {len(communicator.members)} ranks that began the initialization "
+        f"did not complete it in these logs ({format_ranges(rank_ranges(pending))})."
     )
     is_past_bootstrap = stuck.step is not InitProgress.BEGUN
     if is_past_bootstrap:
-        text += f": {format_ranks_are(stuck.ranks)} {STUCK_AT_TEXTS[stuck.step]}"
+        text += " " + as_sentence(f"{format_ranks_are(stuck.ranks)} {STUCK_AT_TEXTS[stuck.step]}")
     elif stuck.missing:
-        others = "the unseen ones" if stuck.unseen else "those that never began"
-        text += f"; none of them has left the bootstrap, so they may wait for {others}"
+        others = (
+            "the ranks that are not in the logs" if stuck.unseen else "the ranks that never began"
+        )
+        text += f" None of them has finished the bootstrap, so they may be waiting for {others}."
     return [text]
 
 
@@ -298,20 +308,22 @@ def _host_texts(communicator: Communicator, nodes: int | None, hosts: set[str]) 
     members = communicator.members
     if len(communicator.nodes) > 1:
         counts = ", ".join(map(str, sorted(communicator.nodes)))
-        yield f"ranks disagree on the number of nodes: {counts}"
+        yield f"The ranks disagree on the number of nodes: {counts}."
     all_ranks_are_seen = len(members) == communicator.nranks
     if nodes is not None and nodes > len(hosts) > 0 and all_ranks_are_seen:
-        named = f"{len(hosts)} host{'s' if len(hosts) > 1 else ''}"
-        yield f"NCCL counts {nodes} nodes, the lines name {named}: nodes share a host name"
+        yield (
+            f"NCCL counts {nodes} nodes, but the logs name only {pluralize(len(hosts), 'host')}. "
+            "So some nodes share a host name."
+        )
     ring = [members[rank].host for rank in sorted(members) if members[rank].host]
     blocks = [host for host, _ in groupby(ring)]  # one for each run of ranks on the same host
     if len(blocks) > len(hosts):
         yield (
-            f"ranks of a host are not neighbours: along the ring the host name changes "
-            f"{len(blocks) - 1} times among {len(ring)} ranks of {len(hosts)} hosts"
+            f"The ranks of a host are not neighbours in the ring. Among {len(ring)} ranks on "
+            f"{len(hosts)} hosts, the host changes {len(blocks) - 1} times."
         )
     elif blocks != sorted(blocks, key=_natural_key):
-        yield "rank order is not the order of host names"
+        yield "The order of the ranks differs from the order of the host names."
 
 
 def _natural_key(host: str) -> list[tuple[int, str]]:
@@ -326,8 +338,9 @@ def _device_text(members: Iterable[Member]) -> Iterator[str]:
     known = (member for member in members if None not in (member.nvml_dev, member.cuda_dev))
     if ranks := [member.rank for member in known if member.nvml_dev != member.cuda_dev]:
         yield (
-            f"cudaDev and nvmlDev differ at {len(ranks)} ranks "
-            f"({format_ranges(rank_ranges(ranks))}): CUDA_VISIBLE_DEVICES renumbers their GPUs"
+            f"cudaDev and nvmlDev differ on {pluralize(len(ranks), 'rank')} "
+            f"({format_ranges(rank_ranges(ranks))}), because CUDA_VISIBLE_DEVICES renumbers the "
+            "GPUs."
         )
 
 
@@ -337,19 +350,20 @@ def _caveat_texts(communicator: Communicator, phases: Iterable[LogPhase]) -> Ite
     """
     if adopted := [rank for rank, member in communicator.members.items() if member.adopted]:
         yield (
-            f"times of {len(adopted)} ranks ({format_ranges(rank_ranges(adopted))}) are in lines "
-            "that name no communicator: counted here, the only one of this size that lacks them"
+            f"The timings of {pluralize(len(adopted), 'rank')} "
+            f"({format_ranges(rank_ranges(adopted))}) name no communicator. They are counted "
+            "here, because this is the only communicator of that size that lacks them."
         )
     if not communicator.named and communicator.nranks is not None:
         yield (
-            "no Init START or COMPLETE line says which communicator this is: its ranks were put "
-            "together by nranks, in the order of the lines"
+            "No Init START or COMPLETE line identifies this communicator. Its ranks were grouped "
+            "by nranks, in the order of their lines."
         )
     rest = next((phase for phase in phases if phase.name == "rest"), None)
     if communicator.is_child and rest is not None and (rest.share or 0.0) >= _MIN_SHARE_TO_MENTION:
         yield (
-            f"rest is {_format_share(rest)} of a split: it holds the parent's AllGather, "
-            "and so the wait for the last rank to call"
+            f"The timer rest takes much of this split ({_format_share(rest)}). It includes the "
+            "AllGather on the parent, and therefore the wait for the last rank to make the call."
         )
 
 

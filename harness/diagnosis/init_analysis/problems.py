@@ -20,10 +20,11 @@ from emucoll.harness.diagnosis.init_analysis.naming import (
     format_processes,
     format_ranks,
     format_ranks_are,
-    join_words,
+    join_sentences,
     rank_ranges,
 )
 from emucoll.harness.diagnosis.init_analysis.nccl_warnings import (
+    AFTER_INIT,
     Relevance,
     explain_warning,
     interpret_warning,
@@ -39,6 +40,7 @@ from emucoll.harness.diagnosis.init_analysis.unfinished import (
     StuckRanks,
     find_stuck_ranks,
 )
+from emucoll.harness.formatting import as_sentence, join_words
 from emucoll.harness.spec.releases import parse_release
 
 MIN_LATE_SHARE = 0.1
@@ -51,14 +53,14 @@ MAX_LISTED = 1000
 """The highest number of ranges of ranks, and of processes, that a trouble lists."""
 _PRINTS_BOOTSTRAP_SINCE = (2, 23)
 """The first NCCL release that prints Bootstrap timings."""
-TRUNCATED_LOG_HINT = "; or its log is cut"
+_TRUNCATED_LOG_HINT = "It is also possible that the log is only truncated."
 _SLOW_GPU_SETUP_ADVICE = (
-    "see what slows the GPU's set-up there: a cold file system under the CUDA libraries, "
-    "or a busy GPU or CPU"
+    "Check what slows down the GPU setup of these ranks. Likely causes are a cold file system "
+    "cache for the CUDA libraries, and a busy GPU or CPU."
 )
 _LATE_START_ADVICE = (
-    "see when the late processes started, and what was done there before NCCL was called: "
-    "loading data, compiling, waiting for a file"
+    "Check when the late processes started, and what they did before they called NCCL, such as "
+    "loading data, compiling or waiting for a file."
 )
 
 
@@ -93,12 +95,12 @@ def find_troubles(
             if any(process.is_stuck for process in stuck.absent.processes):
                 secondary.add(index)
         comm_id = "" if communicator.comm_id is None else f" ({communicator.comm_id})"
-        prefix = f"communicator {index}{comm_id}: " if len(communicators) > 1 else ""
+        prefix = f"Communicator {index}{comm_id}: " if len(communicators) > 1 else ""
         for trouble in (*blocking, *_late_rank_troubles(descriptions[index])):
             troubles.append(replace(trouble, communicator=index, what=prefix + trouble.what))
     # Add the warnings that no trouble quotes yet.
     reported = " ".join(trouble.what for trouble in troubles)
-    unreported = (warning for warning in warnings if warning.warn.text not in reported)
+    unreported = (warning for warning in warnings if warning.warn.text.rstrip(".") not in reported)
     troubles += _warning_troubles(unreported)
     return sorted(
         troubles,
@@ -114,30 +116,30 @@ def summarize_troubles(
     communicators: Sequence[LogCommunicator],
     deduplicated_by_ray: bool = False,
 ) -> str | None:
-    """Return one sentence: the worst trouble, that Ray has left out too much to tell, or that all
+    """Return a summary: the worst trouble, that Ray has left out too much to tell, or that all
     went well. Return None if the logs are inconclusive for another reason.
     """
     if troubles:
         return troubles[0].what
     if deduplicated_by_ray:
         return (
-            "these logs cannot tell whether all ranks completed: Ray left out lines that resemble "
-            "others; RAY_DEDUP_LOGS=0 keeps them"
+            "These logs do not show whether all ranks finished initializing, because Ray removed "
+            "lines that resemble others. Set RAY_DEDUP_LOGS=0 to keep them."
         )
     # A communicator without a size only collects the Bootstrap lines of unknown ranks.
     sized = [communicator for communicator in communicators if communicator.nranks is not None]
     if not sized or any(communicator.incomplete for communicator in sized):
         return None
     if len(sized) > 1:
-        return f"nothing is wrong: all ranks of {len(sized)} communicators completed"
+        return f"All ranks of {len(sized)} communicators completed their initialization."
     (only,) = sized
     if only.nranks == 1:
-        return "nothing is wrong: the only rank completed its initialization"
+        return "The only rank completed its initialization."
     if not only.unseen:
-        return f"nothing is wrong: all {only.nranks} ranks completed their initialization"
+        return f"All {only.nranks} ranks completed their initialization."
     return (
-        f"nothing is wrong in these logs: the {only.seen} of {only.nranks} ranks that they show "
-        "completed"
+        f"These logs show {only.seen} of {only.nranks} ranks, and all of those completed their "
+        "initialization."
     )
 
 
@@ -155,7 +157,7 @@ def _make_trouble(
         kind=kind,
         ranks=rank_ranges(ranks)[:MAX_LISTED],
         processes=[f"{process.host}:{process.pid}" for process in processes][:MAX_LISTED],
-        what=description,
+        what=as_sentence(description),
         next=advice,
     )
 
@@ -187,13 +189,12 @@ def _size_mismatch_trouble(sides: Sequence[Communicator]) -> Trouble:
     for side in sides:
         claimants = side.processes_by_rank().values()
         processes += claimants
-        verb = "says" if len(side.members) == 1 else "say"
-        claims.append(f"{format_processes(claimants)} {verb} {side.nranks}")
-    text = f"processes of one communicator ({sides[0].comm_id}) disagree on how many ranks it has"
+        claims.append(f"{format_processes(claimants)} passed {side.nranks}")
+    text = f"the processes of communicator {sides[0].comm_id} disagree on its number of ranks"
     text += f": {join_words(claims)}"
     advice = (
-        "start all of them with one WORLD_SIZE (nodes × processes per node), and each job with a "
-        "port of its own"
+        "Start all processes with the same WORLD_SIZE (nodes × processes per node), and give each "
+        "job its own port."
     )
     return _make_trouble(
         "sizes-differ", ranks=[], processes=processes, description=text, advice=advice
@@ -208,16 +209,19 @@ def _duplicate_rank_trouble(communicator: Communicator) -> Trouble:
         claimants = (communicator.members[rank], *communicator.duplicate_claims[rank])
         processes += [member.process for member in claimants if member.process]
     if len(ranks) == 1:
-        text = f"{format_processes(processes)} say that they are {format_ranks(ranks)}"
+        text = f"{format_processes(processes)} claim to be {format_ranks(ranks)}"
     else:
         text = f"{format_ranks(ranks)} are each claimed by several processes"
     if unclaimed := communicator.missing_ranks():
-        text += f", and none is {format_ranks(unclaimed)}"
-        advice = "give each process a rank of its own: RANK, or what the launcher sets for it"
+        text += f", and no process claims {format_ranks(unclaimed)}"
+        advice = (
+            "Give each process a different rank, through RANK or the variable that your launcher "
+            "sets."
+        )
     else:
         advice = (
-            "stop one of the jobs: it was launched twice, or again with the same NCCL_COMM_ID "
-            "before the first one had ended"
+            "The job was launched twice, or was launched again with the same NCCL_COMM_ID before "
+            "the first launch had ended. Stop one of the two."
         )
     return _make_trouble("rank-twice", ranks, processes, text, advice)
 
@@ -249,12 +253,11 @@ def _warning_troubles(warnings: Iterable[LoggedWarning]) -> Iterator[Trouble]:
         meaning, origin = interpret_warning(warning.warn), warning.warn.origin
         process = f"{origin.host or 'pid'}:{origin.pid}"
         if meaning.relevance is Relevance.UNEXPECTED_CLIENT:
-            text = f"process {process}: {meaning.explanation}"
+            text = f"Process {process}: {meaning.explanation}."
             yield Trouble(kind="stranger", processes=[process], what=text, next=meaning.advice)
         elif meaning.relevance is Relevance.CAUSE:
-            text = f"process {process}: {explain_warning(warning.warn)}"
-            if warning.after_init:
-                text += "; its initializations were complete"
+            text = f"process {process} logged: {explain_warning(warning.warn)}"
+            text = join_sentences(text, AFTER_INIT if warning.after_init else None)
             yield Trouble(kind="warning", processes=[process], what=text, next=meaning.advice)
 
 
@@ -291,7 +294,7 @@ def _explain_by_failure(communicator: Communicator, stuck: StuckRanks) -> Troubl
         subject = f"{format_ranks(failed)} ({name})" if failed else name
         text = f"{subject} failed: {explain_warning(warn)}"
         if waiting := involved.keys() - set(failed):
-            text += f"; {_format_ranks_wait(waiting)} for it"
+            text = join_sentences(text, f"{_format_ranks_wait(waiting)} for it")
         return _make_trouble("failed", failed, [process], text, meaning.advice)
     return None
 
@@ -304,12 +307,22 @@ def _explain_by_absent_process(stuck: StuckRanks) -> Trouble | None:
     # If it is unknown which process is which rank, name all missing ranks.
     ranks = sorted(stuck.absent.by_rank) or stuck.missing
     pronoun = "it" if len(processes) == 1 else "them"
-    absence, advice = "never began this initialization", _stack_advice(processes[0])
+    absence = "never began this initialization"
+    advice = f"{_stack_advice(processes[0])} {_TRUNCATED_LOG_HINT}"
     if all(process.is_stuck for process in processes):
-        absence += f", being stuck in {'another one' if len(processes) == 1 else 'others'}"
-        advice = "look there first: all processes must make their communicators in the same order"
-    text = f"{format_ranks_are(ranks)} missing: {format_processes(processes)} {absence}"
-    text += f"; {_format_ranks_wait([*stuck.ranks, *stuck.ahead])} for {pronoun}"
+        absence += (
+            ", because "
+            f"{'it is stuck in another one' if len(processes) == 1 else 'they are stuck in others'}"
+        )
+        advice = (
+            "Look at the other initialization first. All processes must create their "
+            "communicators in the same order."
+        )
+    text = join_sentences(
+        f"{format_ranks_are(ranks)} missing",
+        f"{format_processes(processes)} {absence}",
+        f"{_format_ranks_wait([*stuck.ranks, *stuck.ahead])} for {pronoun}",
+    )
     return _make_trouble("hang", ranks, processes, text, advice)
 
 
@@ -320,10 +333,13 @@ def _explain_by_unseen_ranks(stuck: StuckRanks) -> Trouble | None:
     if stuck.step is not InitProgress.BEGUN or not stuck.unseen:
         return None
     waiting = _format_ranks_wait(stuck.ranks)
-    text = f"{format_ranks_are(stuck.unseen)} not in these logs, and {waiting} until all have begun"
+    text = (
+        f"{format_ranks_are(stuck.unseen)} not in these logs, and {waiting} for all ranks to "
+        "begin the initialization"
+    )
     advice = (
-        f"give the log of {format_ranks(stuck.unseen)} too; where there is none, the process never "
-        "started or died before it called NCCL: its launcher's log says why"
+        f"Also pass the log of {format_ranks(stuck.unseen)}. If there is none, the process never "
+        "started, or died before it called NCCL. Its launcher's log should say why."
     )
     return _make_trouble("hang", stuck.unseen, processes=[], description=text, advice=advice)
 
@@ -338,19 +354,22 @@ def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
     if is_past_bootstrap:
         text = f"{format_ranks_are(ranks)} {STUCK_AT_TEXTS[stuck.step]}"
     elif _prints_bootstrap_timings(communicator):
-        text = f"all {len(ranks)} ranks began, and none is past the bootstrap"
+        text = (
+            f"all {len(ranks)} ranks began the initialization, but none has finished the bootstrap"
+        )
     else:
-        text = f"{format_ranks(ranks)} began this initialization and did not complete it"
+        text = f"{format_ranks(ranks)} began this initialization, but did not complete it"
     if stuck.ahead:
-        text += f"; {_format_ranks_wait(stuck.ahead)} for {'it' if len(ranks) == 1 else 'them'}"
+        pronoun = "it" if len(ranks) == 1 else "them"
+        text = join_sentences(text, f"{_format_ranks_wait(stuck.ahead)} for {pronoun}")
     advice = _advice_for_step(communicator, stuck.step, processes)
     # A rank that is past the bootstrap has printed its timings if others have.
     with_timings = {rank for rank, member in members.items() if member.bootstrap}
     lacks_timings = any(rank not in with_timings for rank in ranks)
     if is_past_bootstrap and with_timings and lacks_timings:
-        advice = f"the log lacks lines that came before: give the whole one; else {advice}"
-    elif not advice.endswith(TRUNCATED_LOG_HINT):
-        advice += TRUNCATED_LOG_HINT
+        advice = f"Earlier lines are missing from the log, so first pass the complete log. {advice}"
+    else:
+        advice = f"{advice} {_TRUNCATED_LOG_HINT}"
     return _make_trouble("hang", ranks, processes, text, advice)
 
 
@@ -363,29 +382,29 @@ def _advice_for_step(
     hosts = {member.host for member in communicator.members.values()}
     if step is InitProgress.BEGUN and len(hosts) > 1:
         return (
-            "see whether these hosts reach each other over the interface that the lines "
-            "`Bootstrap: Using` name; NCCL_SOCKET_IFNAME chooses another"
+            "Check that these hosts can reach each other over the interface in NCCL's `Bootstrap: "
+            "Using` lines. NCCL_SOCKET_IFNAME selects a different one."
         )
     # Nodes may share a host name, so NCCL's own count of nodes is checked, too.
     if step is InitProgress.MAPPED and (len(hosts) > 1 or max(communicator.nodes, default=1) > 1):
         return (
-            "see whether their hosts reach each other over the network that the lines `NET/` name; "
-            "NCCL_IB_HCA and NCCL_SOCKET_IFNAME choose another"
+            "Check that the hosts can reach each other over the network in NCCL's `NET/` lines. "
+            "NCCL_IB_HCA and NCCL_SOCKET_IFNAME select a different one."
         )
     if step is InitProgress.MAPPED:
         return (
-            "on one host GPUs connect directly or by shared memory: try NCCL_P2P_DISABLE=1, and "
-            "see whether /dev/shm has room"
+            "GPUs on the same host connect directly or through shared memory. Try "
+            "NCCL_P2P_DISABLE=1, and check that /dev/shm has free space."
         )
     if not processes:
-        return "see where these processes are: py-spy dump --pid PID"
+        return "Run `py-spy dump --pid PID` to see where these processes are stuck."
     return _stack_advice(processes[0])
 
 
 def _stack_advice(process: Process) -> str:
     """Return advice on how to see the stack of a process that seems stuck."""
     on_host = f" on {process.host}" if process.host else ""
-    return f"see where it is: `py-spy dump --pid {process.pid}`{on_host}{TRUNCATED_LOG_HINT}"
+    return f"Run `py-spy dump --pid {process.pid}`{on_host} to see where the process is stuck."
 
 
 def _format_ranks_wait(ranks: Collection[int]) -> str:

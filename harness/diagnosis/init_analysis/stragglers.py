@@ -22,11 +22,11 @@ from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, 
 from emucoll.harness.diagnosis.init_analysis.naming import (
     format_hosts,
     format_ranks,
-    join_words,
     rank_ranges,
 )
 from emucoll.harness.diagnosis.init_analysis.schema import LateGroup, LateRank
 from emucoll.harness.diagnosis.nccl_logs.records import BOOTSTRAP_RESOLUTION_S, INIT_RESOLUTION_S
+from emucoll.harness.formatting import as_sentence, join_words
 
 MIN_DELAY_S = 0.01
 """The shortest delay in seconds that is reported."""
@@ -87,8 +87,8 @@ def find_late_ranks(communicator: Communicator) -> LateRanks:
     is_long_at_most_ranks = len(long_recvs) > max(1, len(recvs) / 2)
     if is_long_at_most_ranks:
         notes.append(
-            f"recv is long at {len(long_recvs)} of {len(recvs)} ranks: the root, or the way to it, "
-            "is slow; no single rank is late by it"
+            f"{len(long_recvs)} of {len(recvs)} ranks waited long in recv. So the root or the "
+            "network path to it is slow, and no single rank caused this wait."
         )
     else:
         late |= _late_by_recv(long_recvs, recvs, durations, nranks)
@@ -147,9 +147,12 @@ def _late_by_recv(
         # If the peer had been the cause, its own bootstrap would be shorter by the wait.
         if seen and durations[peer].seconds > duration_s - LONG_WAIT_SHARE * recv:
             continue
-        text = f"rank {rank} waited {recv:.3f} s of {duration_s:.3f} s in recv, for its check-in"
+        text = (
+            f"Rank {rank} waited {recv:.3f} s of its {duration_s:.3f} s bootstrap in recv, for "
+            f"rank {peer} to check in at the root."
+        )
         if usual_s is None:
-            text += "; a slow root would look the same in the line of one rank"
+            text += " With the timings of only one rank, a slow root would look the same."
         # The waiting rank may have come late itself, so its own delay is added.
         late_s = longest_s - duration_s + recv
         late[peer] = LateRank(rank=peer, seen=seen, late_s=late_s, text=text)
@@ -194,11 +197,11 @@ def _late_by_duration(
     late = {}
     for rank, late_s in behind.items():
         text = (
-            f"its bootstrap took {durations[rank].seconds:.3f} s, that of rank {longest} "
-            f"{longest_duration.seconds:.3f} s"
+            f"The bootstrap took {durations[rank].seconds:.3f} s on rank {rank}, but "
+            f"{longest_duration.seconds:.3f} s on rank {longest}."
         )
         if rank in known:
-            text = f"{known[rank].text}; {text}"
+            text = f"{known[rank].text} {text}"
         late[rank] = LateRank(rank=rank, seen=True, late_s=late_s, text=text)
     return late
 
@@ -249,21 +252,21 @@ def _describe_group(
     ranks = sorted(straggler.rank for straggler in group)
     unseen = sorted(straggler.rank for straggler in group if not straggler.seen)
     if len(group) == 1:
-        when = f"came late by about {max_late_s:.3f} s"
+        when = f"arrived about {max_late_s:.3f} s late"
     else:
         spread_s = max_late_s - min_late_s
         how = "together" if spread_s <= TOGETHER_SHARE * max_late_s else "one after another"
         is_same_time = spread_s < MIN_DELAY_S
         about = f"{max_late_s:.3f}" if is_same_time else f"{min_late_s:.3f} to {max_late_s:.3f}"
-        when = f"came late {how}, by about {about} s"
+        when = f"arrived {how}, about {about} s late"
     punctual = [rank for rank in members if rank not in all_late]
     cause = _slow_phases_text(members, ranks, punctual, max_late_s)
-    since = "" if cause is None else f", since {cause}"
+    since = "" if cause is None else f", because {cause}"
     return LateGroup(
         ranks=rank_ranges(ranks),
         unseen_ranks=rank_ranges(unseen),
         late_s=max_late_s,
-        text=f"{_ranks_text(members, ranks, unseen)} {when}{since}",
+        text=as_sentence(f"{_ranks_text(members, ranks, unseen)} {when}{since}"),
         cause=cause,
         evidence=group[0].text if len(group) == 1 else _group_evidence(durations, group),
     )
@@ -293,11 +296,11 @@ def _group_evidence(durations: Mapping[int, BootstrapTime], group: Iterable[Late
     times = [durations[late.rank].seconds for late in group if late.rank in durations]
     if not times:
         # No rank of the group is in the logs, so quote what others show about the first two.
-        return "; ".join(late.text for late in list(group)[:2])
+        return " ".join(late.text for late in list(group)[:2])
     low, high = f"{min(times):.3f}", f"{max(times):.3f}"
     return (
-        f"their bootstrap took {low if low == high else f'{low} to {high}'} s, that of rank "
-        f"{longest} {durations[longest].seconds:.3f} s"
+        f"The bootstrap took {low if low == high else f'{low} to {high}'} s on these ranks, but "
+        f"{durations[longest].seconds:.3f} s on rank {longest}."
     )
 
 
@@ -343,6 +346,7 @@ def _note_on_ring(communicator: Communicator) -> list[str]:
     if ring_s < max(MIN_DELAY_S, LONG_WAIT_SHARE * median(line.total or 0.0 for line in lines)):
         return []
     return [
-        f"the ranks that are seen waited {ring_s:.3f} s in ring, the first AllGather, and none of "
-        "them for its neighbour's check-in: a rank that these logs do not show may have come late"
+        f"The ranks in these logs waited {ring_s:.3f} s in ring, which is the first AllGather. "
+        "None of them waited for its neighbour to check in, so a rank that these logs do not show "
+        "may have arrived late."
     ]

@@ -41,16 +41,19 @@ def identify_client(magic: int) -> tuple[str, str]:
     text = first_bytes.decode("latin-1")
     shown = "".join(char if char.isascii() and char.isprintable() else "·" for char in text)
     if _HTTP_REQUEST.match(text):
-        sender = "a client that takes the port for a web server: a health check, or a scanner"
+        sender = "a health check or a scanner that expects a web server on this port"
         if text.startswith("GET /met"):
-            sender = "a scraper of metrics, such as Prometheus"
+            sender = "a metrics scraper such as Prometheus"
         return f'an HTTP request ("{shown}…")', sender
     for prefix, client in _PROTOCOL_PREFIXES.items():
         if first_bytes.startswith(prefix):
             return client
     if "·" not in shown:
-        return f'text ("{shown}…")', "a program that takes the port for another one's"
+        return f'text ("{shown}…")', "a program that expects a different service on this port"
     # NCCL uses a fixed magic number if NCCL_COMM_ID is set.
     if magic == DEFAULT_COMM_MAGIC:
-        return "a rank with NCCL_COMM_ID", "a job, or part of this one, that has it set"
-    return "a rank of another communicator", "an older or another job on the same port"
+        return (
+            "a rank with NCCL_COMM_ID",
+            "another job, or a part of this job, that has this variable set",
+        )
+    return "a rank of another communicator", "an earlier job or another job that uses the same port"

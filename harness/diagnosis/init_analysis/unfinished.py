@@ -13,10 +13,10 @@ from emucoll.harness.diagnosis.init_analysis.absent_ranks import AbsentProcesses
 from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, InitProgress
 
 STUCK_AT_TEXTS = {
-    InitProgress.BEGUN: "in the bootstrap",
-    InitProgress.BOOTSTRAPPED: "past the bootstrap, and stuck while exchanging the topology",
-    InitProgress.MAPPED: "past the bootstrap, and stuck while connecting",
-    InitProgress.CONNECTED: "connected, and stuck in the barrier at the end",
+    InitProgress.BEGUN: "stuck in the bootstrap",
+    InitProgress.BOOTSTRAPPED: "stuck in the topology exchange, after the bootstrap",
+    InitProgress.MAPPED: "stuck while connecting, after the bootstrap",
+    InitProgress.CONNECTED: "connected, but stuck in the final barrier",
 }
 """How a sentence describes where ranks are stuck."""
 

@@ -47,7 +47,9 @@ class Detection(NamedTuple):
 def check_detector(detector: str) -> None:
     """Raise UsageError for a detector that cannot be started."""
     if detector == TORCH and importlib.util.find_spec("torch") is None:
-        raise UsageError("--detector torch needs PyTorch here: pip install torch==2.13.0")
+        raise UsageError(
+            "--detector torch needs PyTorch. Install it with `pip install torch==2.13.0`."
+        )
     if detector in (EMUCOLL, TORCH):
         return
     with suppress(ValueError, IndexError):  # an open quote, or no word
@@ -126,13 +128,13 @@ def _run_command(command: str, folder: Path, timeout_s: float) -> Detection:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
     except subprocess.TimeoutExpired:
-        raise HarnessError(f"no answer within {timeout_s:g} s") from None
+        raise HarnessError(f"it gave no answer within {timeout_s:g} s") from None
     except OSError as error:
-        raise HarnessError(f"cannot be started: {error.strerror}") from None
+        raise HarnessError(f"it cannot be started: {error.strerror}") from None
     last_line = out.strip().rpartition("\n")[2]
     # A detector that has printed an answer may exit with any code.
     if process.returncode and not last_line:
-        raise HarnessError(f"exit code {process.returncode}: {err.strip()[-200:]}")
+        raise HarnessError(f"it exited with code {process.returncode}: {err.strip()[-200:]}")
     return _parse_ranks(last_line)
 
 
@@ -142,7 +144,9 @@ def _parse_ranks(line: str) -> Detection:
     certain: set[int] = set()
     for word in re.findall(r"[^\s,;\[\]]+", line):
         if (match := _RANKS.fullmatch(word)) is None:
-            raise HarnessError(f"printed {quoted(line)}: expected ranks, as in 3 8-15 20?")
+            raise HarnessError(
+                f"it printed {quoted(line)} instead of a list of ranks such as `3 8-15 20?`"
+            )
         ranks = range(int(match["first"]), int(match["last"] or match["first"]) + 1)
         named.update(ranks)
         certain.update(() if match["doubt"] else ranks)

@@ -1,50 +1,53 @@
-"""Formats the scores of `emucoll lab` as text."""
+"""Builds the report of `emucoll lab`: the detectors' scores, and their first mistakes."""
 
 from collections import Counter
+from collections.abc import Iterator
 
 from emucoll.harness.diagnosis.lab.schema import SCRIPTED_SETS, LabResult, Score, Trial
-from emucoll.harness.report.model import Row, Table
-from emucoll.harness.report.terminal import render_text
+from emucoll.harness.formatting import as_sentence, pluralize
+from emucoll.harness.report.model import Notes, Report, Row, Section, Statement, Table, labelled
 
-_LEGEND = (
-    "right: exactly the ranks, or no hang in a healthy job. wrong: another rank as certain, or a "
-    "hang in a healthy job. partly: some of the ranks. unsure: none as certain. includes: the "
-    "ranks were among those named."
+_COLUMNS = (
+    ("right", "The detector named exactly the faulty ranks, or found no hang in a healthy job."),
+    ("partly", "It was certain of some faulty ranks, but its list was not exactly right."),
+    ("unsure", "It was certain of no rank."),
+    ("wrong", "It was certain of an innocent rank, or reported a hang in a healthy job."),
+    ("failed", "The detector itself failed."),
+    ("includes", "All faulty ranks were among those that it named."),
 )
-_SCRIPTED_NOTE = "The jobs are scripted, and tidier than real ones."
-_MIXED_NOTE = "The jobs of the first table are scripted, and tidier than real ones."
-_REAL_NOTE = "In a real job that is healthy, to call a rank late is wrong too."
+_REAL_NOTE = "In a healthy real job, it also counts as wrong to call a rank late."
+_SCRIPTED_LIMITS = "The files of scripted jobs are tidier than those of real jobs."
 
 
-def render_lab(result: LabResult) -> str:
-    """Return the text for stdout, with a row of data for each detector and set of files. Scripted
-    and real jobs have tables of their own.
+def build_report(result: LabResult) -> Report:
+    """Return the report, with a row of data for each detector and set of files. Scripted and real
+    jobs have sections of their own.
     """
     scripted = [score for score in result.scores if score.kind == "simulated"]
     real = [score for score in result.scores if score.kind == "measured"]
-    notes = [_LEGEND]
+    sections = []
     if scripted:
-        notes.append(_MIXED_NOTE if real else _SCRIPTED_NOTE)
+        whole = [trial for trial in result.trials if trial.set == "whole"]
+        tables = [_scores_table(scripted, is_real=False), _kinds_table(whole)]
+        sections.append(Section("scripted", "Scripted jobs", tables))
     if real:
-        notes.append(_REAL_NOTE)
-    whole = [trial for trial in result.trials if trial.set == "whole"]
-    real_failures = (
-        [trial for trial in result.trials if trial.set == set_name and trial.expected]
-        for set_name in dict.fromkeys(score.set for score in real)
-    )
-    return render_text(
-        _scores_table(scripted, is_real=False),
-        _kinds_table(whole, "right, with all files"),
-        _scores_table(real, is_real=True),
-        *(_kinds_table(trials, f"right, {trials[0].set}") for trials in real_failures if trials),
-        _first_mistakes(result),
-        " ".join(notes),
+        failures = (
+            [trial for trial in result.trials if trial.set == set_name and trial.expected]
+            for set_name in dict.fromkeys(score.set for score in real)
+        )
+        tables = [_scores_table(real, is_real=True), *map(_kinds_table, failures)]
+        sections.append(Section("real", "Real jobs", tables))
+    legend = [Notes(_COLUMNS), _REAL_NOTE if real else None]
+    return Report(
+        result=result,
+        title="Scores of hang detectors",
+        verdict=[*labelled("score", _describe_totals(result.trials)), *_first_mistakes(result)],
+        sections=[*sections, Section("legend", "What the columns count", [legend])],
+        limits=_SCRIPTED_LIMITS if scripted else None,
     )
 
 
-def _scores_table(scores: list[Score], *, is_real: bool) -> Table | None:
-    if not scores:
-        return None
+def _scores_table(scores: list[Score], *, is_real: bool) -> Table:
     words = ("detector", "real set", "files") if is_real else ("detector", "set")
     rows: list[Row] = [
         (
@@ -57,8 +60,10 @@ def _scores_table(scores: list[Score], *, is_real: bool) -> Table | None:
     return Table(head, rows, text_columns=len(words), is_data=True)
 
 
-def _kinds_table(trials: list[Trial], title: str) -> Table | None:
+def _kinds_table(trials: list[Trial]) -> Table | None:
     """Return how often each detector was right, by kind of job and by the files that it got."""
+    if not trials:
+        return None
     has_views = len({trial.view for trial in trials}) > 1
     jobs: Counter[tuple[str, str]] = Counter()
     right: Counter[tuple[str, str]] = Counter()
@@ -71,26 +76,43 @@ def _kinds_table(trials: list[Trial], title: str) -> Table | None:
         [kind, *(f"{right[kind, column]}/{jobs[kind, column]}" for column in columns)]
         for kind in sorted({trial.kind for trial in trials})
     ]
-    return Table((title, *columns), rows).unless_empty()
+    caption = f"Right answers in the set `{trials[0].set}`, by kind of fault"
+    return Table(("fault", *columns), rows, caption=caption)
 
 
-def _first_mistakes(result: LabResult) -> list[str]:
-    """Return a sentence about each detector's first wrong answer, and its first failure."""
+def _describe_totals(trials: list[Trial]) -> Iterator[str]:
+    """Yield a sentence about each detector's outcomes over all sets."""
+    for detector in dict.fromkeys(trial.detector for trial in trials):
+        counts = Counter(trial.outcome for trial in trials if trial.detector == detector)
+        text = (
+            f"`{detector}` was right in {counts['right']:,} of "
+            f"{pluralize(counts.total(), 'trial')}, and wrong in {counts['wrong']:,}."
+        )
+        yield text + (f" It failed in {counts['failed']:,}." if counts["failed"] else "")
+
+
+def _first_mistakes(result: LabResult) -> Iterator[Statement]:
+    """Yield each detector's first wrong answer and its first failure, with how to get the job."""
     # In reverse order, the first trial with a key is the one that stays in the dict.
     first = {(trial.detector, trial.outcome): trial for trial in reversed(result.trials)}
-    return [
-        f"{trial.detector}, {trial.outcome}: {trial.named or 'a hang'}; it was {trial.kind} "
-        f"{trial.expected}. {_how_to_get(trial, result)}"
-        for trial in first.values()
-        if trial.outcome in ("wrong", "failed")
-    ]
+    for trial in first.values():
+        job = f"the job `{trial.kind}` (faulty ranks: {trial.expected or 'none'})"
+        if trial.outcome == "wrong":
+            answer = f"named the ranks {trial.named}" if trial.named else "reported a hang"
+            yield Statement("wrong", f"`{trial.detector}` {answer} in {job}.")
+        elif trial.outcome == "failed":
+            text = f"`{trial.detector}` failed on {job}. {as_sentence(trial.named)}"
+            yield Statement("failed", text)
+        else:
+            continue
+        yield Statement("", _how_to_get(trial, result), has_path=True)
 
 
 def _how_to_get(trial: Trial, result: LabResult) -> str:
     """Return where the job of a trial is, or the command that makes it again."""
     command = f"emucoll lab --sets {trial.set} --seed {trial.seed} --seeds 1"
     if trial.set in SCRIPTED_SETS:
-        return f"To keep that job: {command} -np {trial.nranks} --out DIR"
+        return f"To save that job, run `{command} -np {trial.nranks} --out DIR`."
     if result.spec is not None and (folder := result.spec.kept or result.spec.out):
-        return f"That job is in {folder}/{trial.set}-{trial.seed}"
-    return f"To run that job again and keep it: {command} --out DIR"
+        return f"That job is in {folder}/{trial.set}-{trial.seed}."
+    return f"To repeat and save that job, run `{command} --out DIR`."

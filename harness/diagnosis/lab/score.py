@@ -109,14 +109,14 @@ def _validate(spec: LabSpec) -> None:
         if name not in _SETS:
             raise unknown_name_error("set", name, _SETS)
     if len(set(spec.detectors)) < len(spec.detectors):
-        raise UsageError("--detector names one twice: expected each once")
+        raise UsageError("the same --detector is given twice")
     for detector in spec.detectors:
         check_detector(detector)
     only_scoring = LabSpec(kept=spec.kept, detectors=spec.detectors, timeout_s=spec.timeout_s)
     if spec.kept is not None and spec != only_scoring:
         raise UsageError(
-            "--kept scores every job in its folder and makes none: it goes only with --detector "
-            "and --timeout"
+            "--kept scores the saved jobs and creates no new ones, so it can be combined only "
+            "with --detector and --timeout"
         )
 
 

@@ -45,8 +45,8 @@ from torch._C._distributed_c10d import ProcessGroupGloo, _dump_fr_trace
 def _check_torch(_spec: LabSpec) -> None:
     if problem := _probe_torch():
         raise UsageError(
-            "the torchrun sets need PyTorch with gloo and its flight recorder, and this Python "
-            f"says {quoted(problem)}: pip install torch==2.13.0"
+            "the torchrun sets need PyTorch with gloo and its flight recorder, but importing it "
+            f"failed with {quoted(problem)}. Install it with `pip install torch==2.13.0`."
         )
 
 
@@ -95,16 +95,16 @@ def _attempt(plan: Plan, folder: Path, private: Path) -> str | None:
         with reserved_port() as port:
             exit_codes = _run_agents(plan, folder, private, port)
     except subprocess.TimeoutExpired:
-        return f"torchrun has not ended within {_JOB_TIMEOUT_S} s"
+        return f"torchrun did not exit within {_JOB_TIMEOUT_S} s"
     stderr = "".join(path.read_text(errors="replace") for path in folder.glob(_STDERR_FILES))
     first_error = re.search(r"\w+Error: .+", stderr)
     detail = f" The first error was {quoted(first_error[0])}" if first_error else ""
     if plan.fault is None:
-        return f"a healthy job has failed.{detail}" if any(exit_codes) else None
+        return f"it should have been healthy, but failed.{detail}" if any(exit_codes) else None
     if (private / "unplanned").exists() or not (private / "planted").exists():
-        return f"it ended before the fault was due.{detail}"
+        return f"it ended before the fault was injected.{detail}"
     if not any(exit_codes) or not re.search(FAULTS[plan.fault], stderr):
-        return f"the fault has not had its effect.{detail}"
+        return f"the injected fault did not have the expected effect.{detail}"
     return None
 
 

@@ -38,13 +38,15 @@ copied to a temporary file.
 """
 CHUNK_BYTES = 2**16
 """The number of bytes that are read at once. For more, malloc maps new pages at every read."""
-CUT, HIDDEN = "cut off, and read as far as it goes", "hidden"
+CUT, HIDDEN = "truncated, and read as far as it goes", "hidden"
 
 _BYTES_PER_LINE, _BYTES_PER_MEMBER = 32, 2048
 """What a line at least, and a member, count for `MAX_RATIO`: they take time even if empty."""
 _MAX_COMPRESSIONS = 3
 """How often one member may have been compressed. A gzip file can contain itself."""
-_UNPACK_ADVICE = "unpack it, and give the folder"
+DAMAGED = "truncated or corrupt"
+"""How the reason begins if the content of a file cannot be decoded."""
+_UNPACK_ADVICE = "unpack it yourself, and pass the directory"
 _TAR_MAGIC_OFFSET = 257
 _ZIP_MAGIC = b"PK\x03\x04"
 _TORCH_CHECKPOINT = re.compile(rb"PK\x03\x04.{26}[^/]+/data\.pklFB", re.DOTALL)
@@ -145,7 +147,7 @@ def describe_error(error: BaseException) -> str:
         return CUT
     if isinstance(error, OSError) and error.strerror:
         return f"cannot be read: {error.strerror}"
-    return f"packed, and broken: {str(error) or type(error).__name__}"
+    return f"broken archive or compressed file ({str(error) or type(error).__name__})"
 
 
 class _TarHeader(tarfile.TarInfo):
@@ -197,7 +199,7 @@ class _Unpacker:
             return
         for magic, command in _COMMANDS_FOR_UNSUPPORTED_FORMATS.items():
             if header.startswith(magic):
-                raise UsageError(f"packed in a way that needs another program: {command}")
+                raise UsageError(f"unpacking this file needs another program: {command}")
         for magic, decompressor in _DECOMPRESSORS.items():
             if header.startswith(magic):
                 if len(member.layers) > _MAX_COMPRESSIONS:
@@ -206,7 +208,7 @@ class _Unpacker:
                 yield from self.members(member.through(read), depth)
                 return
         if depth == MAX_DEPTH:
-            raise UsageError(f"an archive within {MAX_DEPTH} others: {_UNPACK_ADVICE}")
+            raise UsageError(f"this archive is nested in {MAX_DEPTH} others: {_UNPACK_ADVICE}")
         read_archive = self._zip_members if header.startswith(_ZIP_MAGIC) else self._tar_members
         yield from read_archive(member.name, stream, depth + 1)
         if member.problem:
@@ -298,7 +300,9 @@ class _Unpacker:
 
 
 def _limit_error(limit: str) -> UsageError:
-    return UsageError(f"the packed file holds more than {limit}: {_UNPACK_ADVICE}")
+    return UsageError(
+        f"the archive or compressed file contains more than {limit}: {_UNPACK_ADVICE}"
+    )
 
 
 def _next_entry(archive: Any) -> tarfile.TarInfo | None:
@@ -315,14 +319,14 @@ def _next_entry(archive: Any) -> tarfile.TarInfo | None:
 
 def _open_zip_entry(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> io.BufferedIOBase:
     if entry.flag_bits & 1:  # the zip format's flag for encryption
-        raise UsageError("encrypted: unzip it")
+        raise UsageError("encrypted: unzip it yourself")
     # The index has both sizes, so such a member need not use up the limit of the others.
     if entry.file_size > RATIO_FREE_BYTES + MAX_RATIO * entry.compress_size:
         raise _limit_error(f"{MAX_RATIO} times its size")
     try:
         return cast(io.BufferedIOBase, archive.open(entry))
     except NotImplementedError as error:
-        raise UsageError("packed in a way that needs another program: 7z x") from error
+        raise UsageError("unpacking this file needs another program: 7z x") from error
 
 
 def _hidden_part(name: str) -> str | None:

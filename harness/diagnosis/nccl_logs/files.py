@@ -100,9 +100,9 @@ class Content:
         for chunk in self._chunks():
             data += chunk
             if len(data) > limit:
-                raise UsageError(f"it has more than {limit >> 20} MiB")
+                raise UsageError(f"it is larger than {limit >> 20} MiB")
         if self.problem:
-            raise UsageError("cut off" if self.is_cut else self.problem)
+            raise UsageError("truncated" if self.is_cut else self.problem)
         return bytes(data)
 
     def lines(self) -> Iterator[str]:
@@ -213,19 +213,23 @@ def list_files(path: Path) -> Listing:
             elif entry.is_file():
                 listing.files[real_path] = name
             else:
-                listing.skipped[name] = "no regular file"
+                listing.skipped[name] = "not a regular file"
 
     def add_link(name: str, target: str) -> None:
         if os.path.isfile(target):
             listing.files.setdefault(target, name)
         elif not os.path.isdir(target):
-            listing.skipped[name] = "no regular file" if os.path.exists(name) else "a broken link"
+            listing.skipped[name] = (
+                "not a regular file" if os.path.exists(name) else "a broken link"
+            )
         elif not Path(target).is_relative_to(top):  # a folder below `top` is read anyway
-            listing.skipped[name] = "a link to a folder, which is read only if it is named"
+            listing.skipped[name] = (
+                "a link to a directory, which is read only if you pass it as an argument"
+            )
 
     add_folder("" if path == Path() else str(path), top)
     if not (listing.files or listing.skipped):
-        raise UsageError(f"the directory {str(path)!r} holds no file")
+        raise UsageError(f"the directory {str(path)!r} contains no files")
     return listing
 
 

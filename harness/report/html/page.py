@@ -1,4 +1,4 @@
-"""Fills the template of an HTML report. The templates hold all markup, style and script."""
+"""Writes a report as an HTML page. The templates hold all markup, style and script."""
 
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -7,30 +7,36 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable_lines
-from emucoll.harness.report.model import Chart, Page, Table
+from emucoll.harness.report.html.sections import page_blocks, to_page
+from emucoll.harness.report.model import Chart, Page, Report, Table
 
 if TYPE_CHECKING:
     from jinja2 import Template
 
 
-def render_html(page: Page) -> str:
-    """Return the page as HTML. Raises UsageError if plotly or jinja2 is not installed."""
+def render_html(report: Report | Page) -> str:
+    """Return the report as HTML. Raises UsageError if plotly or jinja2 is not installed."""
     try:
         from plotly.offline import get_plotlyjs
 
         template = _page_template()
     except ImportError as error:
         raise UsageError(
-            f"a page needs plotly and jinja2 ({error}); pip install plotly jinja2"
+            f"an HTML report needs plotly and jinja2 ({error}). Run `pip install plotly jinja2`"
         ) from None
+    page = report if isinstance(report, Page) else to_page(report)
     # A page with charts embeds all of plotly.js, nearly 5 MB, so that it needs no network.
-    blocks = (block for section in page.sections for block in section.blocks)
+    blocks = (block for section in page.sections for block in page_blocks(section.blocks))
     plotly = get_plotlyjs() if any(isinstance(block, Chart) for block in blocks) else None
     rows = [(note.what, note.why, note.next) for note in page.missing]
     missing = Table(("section", "why it is missing", "how to get it"), rows, text_columns=3)
     # The template chooses each block's markup by `type_name`.
     return template.render(
-        page=page, missing=missing, type_name=lambda block: type(block).__name__, plotly=plotly
+        page=page,
+        missing=missing,
+        page_blocks=page_blocks,
+        type_name=lambda block: type(block).__name__,
+        plotly=plotly,
     )
 
 

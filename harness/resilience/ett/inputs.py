@@ -12,7 +12,7 @@ from functools import partial
 from typing import TypeAlias
 
 from emucoll.errors import UsageError
-from emucoll.harness.formatting import pluralize
+from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.resilience.ett.job_profile import FOLDER
 from emucoll.harness.resilience.ett.recovery import MeasuredJob, read_recovery
 from emucoll.harness.resilience.ett.spec import MAX_RATE, MAX_TIME_S, EttSpec
@@ -82,6 +82,11 @@ class Inputs:
     recorded: list[Input] = field(default_factory=list)
     """The numbers that the report shows, with their origins."""
 
+    @property
+    def plans(self) -> tuple[str | None, ...]:
+        """The plans to calculate for. None stands for the job that initializes in `init_s`."""
+        return self.spec.plan or (None,)
+
     def replicas_at(self, n: int) -> int:
         """Return the number of replicas of a job of `n` GPUs."""
         return self.replicas if self.layout is None else count_replicas(self.layout, n)
@@ -128,7 +133,7 @@ class _InputSources:
             return self.record_measured(key, self.measured[key], unit)
         if key in self.profile_values:
             return self.from_profile(key, unit)
-        return self.record(key, default, unit, "default", "neither flag nor profile gives it")
+        return self.record(key, default, unit, "default", "no option or profile gives a value")
 
     def record_measured(self, key: str, value: float, unit: str | None) -> float:
         """Record for the report that a fault-tolerant job measured this value, and return it."""
@@ -183,7 +188,7 @@ def make_inputs(
     measured, measured_source = {}, ""
     if ft_job is not None:
         measured = _measured_inputs(ft_job, profile_values)
-        measured_source = f"mean of {pluralize(ft_job.failures, 'failure')} in {spec.recovery}"
+        measured_source = f"the mean of {pluralize(ft_job.failures, 'failure')} in {spec.recovery}"
     sources = _InputSources(profile_values, pick, measured, measured_source)
     # Both take a profile's key, an option's name and value, and a default. The report lists the
     # inputs in the order in which they are looked up.
@@ -253,7 +258,7 @@ def _choose_replicas(spec: EttSpec, sources: _InputSources, layout: Layout | Non
     if layout is None:
         return int(sources.value("replicas", "--isolation", spec.isolation, DEFAULT_REPLICAS, None))
     replicas = count_replicas(layout, n)
-    because = f"--groups: {n} GPUs hold so many copies of the model, of {n // replicas} GPUs each"
+    because = f"with these --groups, one copy of the model takes {n // replicas:,} of {n:,} GPUs"
     return int(sources.record("replicas", replicas, None, origin="calculated", because=because))
 
 
@@ -270,8 +275,8 @@ def _check_inputs(inputs: Inputs) -> None:
     for n in inputs.sizes:
         if inputs.isolation is not None and n < inputs.isolation:
             raise UsageError(
-                f"--isolation is {inputs.isolation}: {n} GPUs cannot be so many replicas, expected "
-                f"at most {n}"
+                f"--isolation is {inputs.isolation}: expected at most {n}, because each replica "
+                "needs at least one GPU"
             )
         if inputs.isolation is not None and layout is not None:
             copies = count_replicas(layout, n)
@@ -307,29 +312,30 @@ def _describe_replacements(inputs: Inputs) -> RunWarning:
     assumed, directory = inputs.profile_values, inputs.spec.recovery
     measured = {entry.name: entry.value for entry in inputs.recorded if entry.origin == "measured"}
     changes = [
-        f"{name} {assumed[name].value:.4g} -> {measured[name]:.4g}{unit}"
+        f"{name} is {measured[name]:.4g}{unit} instead of {assumed[name].value:.4g}{unit}"
         for name, unit in (("isolation.stall", " s"), ("replicas", ""))
         if name in measured and name in assumed
     ]
     # The restart time comes from the measured job only if no option and no profile gives one.
     if "recovery.restart" in measured:
-        text = (
-            f"the job in {directory} has measured isolation only. Neither --restart nor a profile "
-            "says how long the whole job takes to restart, so the figures without isolation assume "
-            f"the {inputs.restart_s:.4g} s that one replica took to return"
+        caveat = (
+            "Neither --restart nor a profile says how long the whole job takes to restart. The "
+            f"results without isolation therefore assume {inputs.restart_s:.4g} s, which is how "
+            f"long one replica took to return in {directory}."
         )
-        if changes:
-            text += f". It replaces the profile's {', '.join(changes)}"
-        return RunWarning(code="recovery-replaces", text=text)
-    # Without the measurement, a failed replica would be out for as long as a restart takes.
-    downtime_s = inputs.detection_s + inputs.restart_s + inputs.init_s
-    changes.append(f"the time that a replica is out {downtime_s:.4g} -> {inputs.out_s:.4g} s")
-    text = (
-        f"the job in {directory} replaces {', '.join(changes)}. Detection, restart and "
-        "initialization still hold for failures that stop the whole job, and without isolation. A "
-        "job of another size or step time than yours recovers in another time"
-    )
-    return RunWarning(code="recovery-replaces", text=text)
+    else:
+        # Without the measurement, a failed replica would be out for as long as a restart takes.
+        downtime_s = inputs.detection_s + inputs.restart_s + inputs.init_s
+        changes.append(
+            f"a failed replica is out for {inputs.out_s:.4g} s instead of {downtime_s:.4g} s"
+        )
+        caveat = (
+            "The times for detection, restart and initialization still apply to failures that stop "
+            "the whole job, and to the job without isolation. If your job has another size or step "
+            "time, its recovery time will differ."
+        )
+    replaced = f"According to the job in {directory}, {join_words(changes)}. " if changes else ""
+    return RunWarning(code="recovery-replaces", text=replaced + caveat)
 
 
 def _choose_rate(
@@ -357,7 +363,9 @@ def _choose_rate(
         rate = per_1000_node_days_of(sources.from_profile(mtbf_key), nodes)
         because = f"1 / (failures.mean_time_between x {nodes} nodes)"
     if rate > MAX_RATE:
-        raise UsageError(f"the profile's rate is {rate:g} {unit}: expected at most {MAX_RATE:g}")
+        raise UsageError(
+            f"the profile's failure rate is {rate:g} {unit}: expected at most {MAX_RATE:g}"
+        )
     return sources.record(key, rate, unit, origin="calculated", because=because), observed_failures
 
 
@@ -391,10 +399,10 @@ def _choose_write_time(spec: EttSpec, sources: _InputSources) -> tuple[float, fl
     write_time_s = write_s(size, sustained, peak, burst)
     formula = "checkpoint.size / storage.sustained"
     if burst:
-        formula = "storage.burst at storage.peak, the rest at storage.sustained"
+        formula = "the first storage.burst bytes go at storage.peak, the rest at storage.sustained"
     sources.record("checkpoint.write", write_time_s, unit="s", origin="calculated", because=formula)
     if peak > sustained:  # the report also shows the best case, which the model does not use
-        fastest = "all at storage.peak: no write of this size is faster"
+        fastest = "the best case, in which the whole checkpoint is written at storage.peak"
         sources.record("checkpoint.write at peak", size / peak, "s", "calculated", because=fastest)
     return write_time_s, shortest_period_s(size, sustained)
 
@@ -410,7 +418,7 @@ def _choose_interval(spec: EttSpec, sources: _InputSources, write_time_s: float)
     interval = sources.value(key, flag, spec.checkpoint_interval_s)
     if interval == 0 and write_time_s > 0:
         raise UsageError(
-            f"{flag} is 0 and a write takes {write_time_s:g} s: nothing but writing would be done; "
-            "expected more than 0, or auto"
+            f"{flag} is 0 and a write takes {write_time_s:g} s, so the job would only write "
+            "checkpoints. Give an interval above 0, or `auto`"
         )
     return interval

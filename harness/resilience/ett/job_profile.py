@@ -88,7 +88,7 @@ def _check_values(values: Mapping[str, Value], name: str) -> None:
     for key, needed_keys in _KEY_DEPENDENCIES.items():
         for needed in needed_keys:
             if key in values and needed not in values:
-                raise UsageError(f"{name}: {key}: expected {needed} beside it")
+                raise UsageError(f"{name}: {key} also needs {needed}")
     rate = values.get("failures.per_1000_node_days")
     if rate is not None and rate.high > MAX_RATE:
         raise UsageError(
@@ -96,11 +96,11 @@ def _check_values(values: Mapping[str, Value], name: str) -> None:
         )
     for key in _POSITIVE_KEYS:
         if key in values and values[key].low <= 0:
-            raise UsageError(f"{name}: {key} is 0: expected more")
+            raise UsageError(f"{name}: {key} is 0: expected more than 0")
     if "checkpoint.size" in values and "checkpoint.write" in values:
         raise UsageError(
-            f"{name}: checkpoint.write: it follows from checkpoint.size and storage.sustained; "
-            "expected one or the other"
+            f"{name}: checkpoint.write follows from checkpoint.size and storage.sustained. Give "
+            "either checkpoint.write or checkpoint.size"
         )
     if "storage.peak" in values:
         peak, sustained = values["storage.peak"].value, values["storage.sustained"].value

@@ -8,6 +8,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 import msgspec
 
 from emucoll.errors import UsageError
+from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.codec import read_schema_name
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.results.storage import RESULT_FILE
@@ -70,7 +71,7 @@ def read_recovery(directory: str) -> MeasuredJob:
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise UsageError(
-            f"--recovery {directory}: {reason}; emucoll ft run --out writes it"
+            f"--recovery {directory}: {reason}. Give a directory that `emucoll ft run --out` wrote"
         ) from None
     schema = read_schema_name(data)
     if schema != SCHEMA:
@@ -79,19 +80,19 @@ def read_recovery(directory: str) -> MeasuredJob:
         job = msgspec.json.decode(data, type=_Job)
     except msgspec.DecodeError as error:
         raise UsageError(
-            f"--recovery {directory}: that job has not begun, or its result is damaged ({error})"
+            f"--recovery {directory}: that job never started, or its result is damaged ({error})"
         ) from None
     # `out_s` is the time until a lost replica worked again, and None if it never did.
     if all(failure.out_s is None for failure in job.failures):
         if job.error is not None:
-            cause = "" if job.error.cause is None else f": {job.error.cause}"
+            cause = "" if job.error.cause is None else f" {as_sentence(job.error.cause)}"
             raise UsageError(
-                f"--recovery {directory}: that job failed before a lost replica worked again: "
-                f"{job.error.what}{cause}"
+                f"--recovery {directory}: that job failed before a lost replica was training "
+                f"again. {as_sentence(job.error.what)}{cause}"
             )
         raise UsageError(
-            f"--recovery {directory}: no replica was lost there and came back; expected a job with "
-            "--inject replica=1:kill@5s,back=3s or the like"
+            f"--recovery {directory}: no replica in that job failed and then returned. Run the "
+            "job with a fault such as --inject replica=1:kill@5s,back=3s"
         )
     # Degraded time is capacity that was missing while the others trained on. Results of emucoll
     # 0.2.0 have it for the whole job only, so each failure gets an equal share of it.
@@ -111,24 +112,23 @@ def read_recovery(directory: str) -> MeasuredJob:
 def _collect_warnings(job: _Job, directory: str) -> list[RunWarning]:
     """Return the reasons to doubt what the job in `directory` has measured."""
     texts = {
-        warning.code: warning.text
+        warning.code: f"has a warning. {as_sentence(warning.text)}"
         for warning in job.warnings
         if warning.code in _INHERITED_WARNING_CODES
     }
     if job.error is not None:
-        texts["job-failed"] = f"the job failed: {job.error.what}"
+        texts["job-failed"] = f"failed. {as_sentence(job.error.what)}"
     if job.restores:
         texts["whole-job-lost"] = (
-            "the job lost all replicas at once and went back to a checkpoint, which is counted "
-            "here as several cheap failures of one replica; measure isolation with single losses"
+            "lost all replicas at once and went back to a checkpoint. This is counted here as "
+            "several cheap failures of one replica. Use a job that loses one replica at a time."
         )
     # Only results of emucoll 0.2.0 lack `degraded_s`.
     if any(failure.degraded_s is None for failure in job.failures):
         texts["old-accounting"] = (
-            "emucoll 0.2.0 wrote this result, and counted some stalls as training; run the job "
-            "again"
+            "was saved by emucoll 0.2.0, which counted some stalls as training. Run the job again."
         )
     return [
-        RunWarning(code=code, text=f"--recovery {directory}: {text}")
+        RunWarning(code=code, text=f"The job in {directory} (--recovery) {text}")
         for code, text in texts.items()
     ]

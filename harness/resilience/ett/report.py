@@ -1,69 +1,94 @@
-"""Formats the result of `emucoll ett` as text. Each line without a leading `#` is one job size."""
+"""Builds the report of `emucoll ett`. Its data rows are the effective training times by size."""
 
 from collections.abc import Sequence
 
 from msgspec.structs import astuple
 
-from emucoll.harness.formatting import format_number, printable
-from emucoll.harness.report.common import saved_line, warning_notes
-from emucoll.harness.report.model import Notes, Part, Row, Table
-from emucoll.harness.report.terminal import render_text
+from emucoll.harness.formatting import as_sentence, format_number, pluralize
+from emucoll.harness.report.common import describe_saving
+from emucoll.harness.report.model import Block, Notes, Report, Row, Section, Table
 from emucoll.harness.resilience.ett.schema import EttParts, EttPoint, EttResult
+from emucoll.harness.resilience.ett.spec import EttSpec
+from emucoll.harness.resilience.ett.verdict import (
+    MAX_SIZES_SHOWN,
+    build_verdict,
+    describe_case,
+    describe_job,
+    main_point,
+)
 from emucoll.harness.results.storage import ETT_CHART_FILE
+from emucoll.harness.scaling.project.schema import FAILS_WARNING
 from emucoll.harness.spec.profiles.inputs import Input
 
-MAX_SIZES_SHOWN = 12
-"""The most sizes whose breakdown and possible gains are shown. The JSON has them for all sizes."""
-LIMITATIONS = (
-    "failures are taken to come at a constant rate per node, one by "
-    "one, and restarts to succeed; slow nodes, failures that come together, waits for spare "
-    "nodes and planned stops are not in it. Between low and high lie 90 % of jobs, by chance, "
-    "by the count behind the rate and by the ranges of the inputs, where they have any."
+_LIMITS = (
+    "The model assumes that each node fails at a constant rate, that failures come one at a time, "
+    "and that restarts succeed. It leaves out slow nodes, correlated failures, waiting for spare "
+    "nodes, and planned stops."
+)
+_ROUTINE_WARNINGS = (
+    "extrapolated",
+    "assumed",
+    "first-order",
+    "other-size",
+    "no-failures",
+    "group-of-one",
+    FAILS_WARNING,
+)
+_POINTS_LEGEND = (
+    "ett is the effective training time by the exact formula. The first-order approximation and a "
+    "Monte Carlo simulation are cross-checks. Of all such jobs, 90% end between low and high, "
+    "because failures are random and some inputs are uncertain. MTBF is the mean time between "
+    "failures, and interval is the training time between checkpoints."
 )
 
 
-def render_ett(result: EttResult) -> str:
-    """Return the whole result as text for stdout."""
-    header = ["effective training time: projected, nothing was run"]
-    if result.profile is not None and result.spec is not None:
-        header.append(f"profile {result.spec.profile}: {result.profile}")
-    shown, omitted = result.points[:MAX_SIZES_SHOWN], result.points[MAX_SIZES_SHOWN:]
-    return render_text(
-        header,
-        _inputs_table(result.inputs),
-        _points_table(result.points),
-        _breakdown_table(shown),
-        *map(_gains_table, shown),
-        # `parts` and `worth` are the JSON keys of the two kinds of tables above.
-        f"parts and worth of {len(omitted)} more sizes: see --json" if omitted else None,
-        warning_notes(result),
-        f"What this cannot tell: {LIMITATIONS}",
-        saved_line(
-            result, None if result.spec is None else result.spec.out, picture=ETT_CHART_FILE
-        ),
+def build_report(result: EttResult) -> Report:
+    """Return the report, without charts."""
+    spec = result.spec or EttSpec()
+    setup = ["All numbers are calculated. No job was run."]
+    if result.profile is not None:
+        setup.append(as_sentence(f"Profile {spec.profile}: {result.profile}"))
+    numbers = [_points_table(result.points), _breakdown_table(result), _inputs_table(result.inputs)]
+    return Report(
+        result=result,
+        title="Effective training time (projected)",
+        verdict=build_verdict(result, spec),
+        setup=setup,
+        sections=[_advice_section(result), Section("numbers", "Results and inputs", numbers)],
+        limits=_LIMITS,
+        saved=describe_saving(result, spec.out, ETT_CHART_FILE),
+        routine_warnings=_ROUTINE_WARNINGS,
     )
 
 
-def _inputs_table(inputs: Sequence[Input]) -> Part:
-    """Return the model's inputs, followed by the sources of those that have one."""
-    rows, sources = [], []
-    for entry in inputs:
-        numbers = map(format_number, (entry.value, entry.low, entry.high))
-        rows.append((entry.name, *numbers, entry.unit or "", entry.origin))
-        # The other origins, a flag and the default, need no explanation.
-        if entry.origin in ("profile", "calculated", "measured"):
-            sources.append((entry.name, entry.because))
-    head = ("input", "value", "low", "high", "unit", "from")
-    # `also_words` names the columns that are aligned as text rather than as numbers.
-    return [Table(head, rows, extra_text_columns=("unit", "from")), Notes(sources)]
+def _advice_section(result: EttResult) -> Section | None:
+    """Return what each change would gain, beginning with the job that the verdict is about."""
+    if not result.points or not (main := main_point(result)).worth:
+        return None
+    others = [point for point in result.points if point is not main]
+    shown = [main, *others][:MAX_SIZES_SHOWN]
+    tables = [_gains_table(point, is_folded=point is not main) for point in shown]
+    return Section("advice", "What to change", [*tables, _describe_omitted(result)])
 
 
-def _points_table(points: Sequence[EttPoint]) -> Table:
-    """Return the effective training time (ett) at each number of GPUs: by the exact formula, with
-    its quantiles; to first order; by Monte Carlo simulation (`played`); and without isolation.
-    """
-    head = ["n", "nodes", "plan", "replicas", "mtbf\n(h)", "interval\n(s)", "ett", "low\n(5 %)"]
-    head += ["high\n(95 %)", "first\norder", "played", "not\nisolated"]
+def _describe_omitted(result: EttResult) -> str | None:
+    omitted = len(result.points[MAX_SIZES_SHOWN:])
+    return f"--json has these numbers for {pluralize(omitted, 'more job')}." if omitted else None
+
+
+def _gains_table(point: EttPoint, is_folded: bool) -> Table:
+    caption = (
+        f"The effect of each change by itself at {describe_job(point)}, {describe_case(point)}. "
+        f"In {point.job_length_s / 86_400:.3g} days, the unchanged job has {point.failures:.4g} "
+        f"failures and an effective training time (ett) of {point.ett:.4f}."
+    )
+    rows = [(gain.text, f"{gain.ett:.4f}", f"{gain.gpu_hours_saved:,.0f}") for gain in point.worth]
+    return Table(("change", "ett", "GPU-hours saved"), rows, caption=caption, is_folded=is_folded)
+
+
+def _points_table(points: Sequence[EttPoint]) -> Block:
+    head = ["GPUs", "nodes", "plan", "replicas", "MTBF\n(h)", "interval\n(s)", "ett", "low\n(5%)"]
+    head += ["high\n(95%)", "first\norder", "Monte\nCarlo", "without\nisolation"]
     rows: list[Row] = []
     for point in points:
         job = point.n, point.nodes, point.plan, point.isolation  # the last is a count of replicas
@@ -74,33 +99,28 @@ def _points_table(points: Sequence[EttPoint]) -> Table:
         variants = point.monte_carlo, point.without_isolation
         variant_shares = [None if variant is None else f"{variant.ett:.4f}" for variant in variants]
         rows.append((*job, mtbf_hours, interval, *shares, *variant_shares))
-    # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
-    return Table(head, rows, text_columns=0, is_data=True)
+    return [Table(head, rows, text_columns=0, is_data=True), _POINTS_LEGEND]
 
 
-def _breakdown_table(points: Sequence[EttPoint]) -> Table:
-    """Return the shares of the job's time that go to training, checkpoints, restarts and so on."""
+def _breakdown_table(result: EttResult) -> Block:
     rows = [
-        (f"{point.n}{_describe_setup(point)}", *(f"{share:.2%}" for share in astuple(point.parts)))
-        for point in points
+        (describe_job(point), *(f"{share:.2%}" for share in astuple(point.parts)))
+        for point in result.points[:MAX_SIZES_SHOWN]
     ]
-    return Table(("where time goes", *EttParts.__struct_fields__), rows)
+    table = Table(("job", *EttParts.__struct_fields__), rows, caption="How the job spends its time")
+    return [table, _describe_omitted(result)]
 
 
-def _gains_table(point: EttPoint) -> Table | None:
-    """Return what each possible change would gain at one size."""
-    caption = (
-        f"what a change is worth at {point.n} GPUs{_describe_setup(point)}, in a job of "
-        f"{point.job_length_s / 86_400:.3g} days, which sees {point.failures:.4g} failures"
-    )
-    rows = [(gain.text, f"{gain.ett:.4f}", f"{gain.gpu_hours_saved:,.0f}") for gain in point.worth]
-    return Table(("change", "ett", "GPU-hours saved"), rows, caption=caption).unless_empty()
-
-
-def _describe_setup(point: EttPoint) -> str:
-    """Return the words that follow a number of GPUs, such as ` with ncclx-2025, 12 replicas`.
-    `point.isolation` is the number of replicas, or None without isolation of failures.
-    """
-    plan = "" if point.plan is None else f" with {printable(point.plan)}"
-    replicas = "" if point.isolation is None else f", {point.isolation} replicas"
-    return plan + replicas
+def _inputs_table(inputs: Sequence[Input]) -> Block:
+    """Return the model's inputs, followed by the sources of those that have one."""
+    rows, sources = [], []
+    for entry in inputs:
+        numbers = map(format_number, (entry.value, entry.low, entry.high))
+        # The job that --recovery names may have been simulated, so it is not called measured.
+        origin = "ft run" if entry.origin == "measured" else entry.origin
+        rows.append((entry.name, *numbers, entry.unit or "", origin))
+        if entry.origin not in ("flag", "default"):
+            sources.append((entry.name, entry.because))
+    head = ("input", "value", "low", "high", "unit", "from")
+    caption = "The inputs of the calculation, and their sources"
+    return [Table(head, rows, caption=caption, extra_text_columns=("unit", "from")), Notes(sources)]

@@ -165,6 +165,8 @@ class EttResult(Document, kw_only=True, tag="emucoll.ett/1"):
     """The description of the training profile, if one was used."""
     inputs: list[Input] = msgspec.field(default_factory=list)
     """The values that went into the calculation."""
+    assumed: list[str] = msgspec.field(default_factory=list)
+    """The keys of the training profile whose values are assumptions rather than published."""
     causes: dict[str, int] = msgspec.field(default_factory=dict)
     """The number of failures for each cause, as the training profile states them."""
     points: list[EttPoint] = msgspec.field(default_factory=list)

@@ -150,11 +150,8 @@ def _check_effort(spec: EttSpec) -> None:
     if points * spec.monte_carlo > MAX_FAILURES_IN_ALL:
         raise UsageError(
             f"{points} sizes and plans with --monte-carlo {spec.monte_carlo} each are too many: "
-            f"expected at most {MAX_FAILURES_IN_ALL:,} failures in all"
+            f"expected at most {MAX_FAILURES_IN_ALL:,} failures in total"
         )
-    # A plan's initialization time comes from simulating its ranks, whose number is limited.
-    if spec.plan and spec.n:
-        check_simulated_ranks(max(spec.n))
 
 
 def _check_combinations(spec: EttSpec) -> None:
@@ -162,34 +159,46 @@ def _check_combinations(spec: EttSpec) -> None:
     by_size = spec.checkpoint_size_bytes is not None or spec.storage_bandwidth is not None
     if by_size and spec.checkpoint_write_s is not None:
         raise UsageError(
-            "--checkpoint-write and --checkpoint-size or --storage-bandwidth: the write time "
-            "follows from those two; leave one of them out"
+            "--checkpoint-size and --storage-bandwidth determine the write time, so they cannot be "
+            "combined with --checkpoint-write"
         )
     if spec.groups and spec.cluster is None:
         raise UsageError("--groups needs a cluster to project onto, as in --cluster h100-roce-16k")
     if spec.groups and spec.init_s is not None:
-        raise UsageError("--init and --groups: the start-up is projected; leave one of them out")
-    for name in PROJECTION_FIELDS:
-        if not spec.plan and getattr(spec, name) != getattr(EttSpec(), name):
-            flag = "--" + name.replace("_", "-")
-            raise UsageError(f"{flag} applies only to plans; give --plan and --cluster too")
-    if bool(spec.plan) != (spec.cluster is not None):
-        raise UsageError("--plan and --cluster belong together: give both, or leave both out")
-    if spec.validation and not spec.plan:
-        raise UsageError("--validation applies only to plans; give --plan and --cluster too")
-    if spec.plan and spec.init_s is not None:
         raise UsageError(
-            "--init and --plan: a plan says how long init takes; leave one of them out"
+            "--init and --groups cannot be combined, because --groups projects the initialization "
+            "time"
         )
+    if spec.plan:
+        _check_projection(spec)
+    else:
+        _refuse_projection_options(spec)
     # A measured job (--recovery) implies isolation, and a profile or a layout may give the replicas
     # for which the gain of isolation is reported.
     has_replicas = spec.isolation is not None or spec.profile is not None or bool(spec.groups)
     if not has_replicas and spec.recovery is None:
         for flag, value in (("--stall", spec.stall_s), ("--confined-share", spec.confined_share)):
             if value is not None:
-                raise UsageError(
-                    f"{flag} applies only with isolation; give --isolation REPLICAS too"
-                )
+                raise UsageError(f"{flag} applies only with isolation. Add --isolation REPLICAS")
+
+
+def _check_projection(spec: EttSpec) -> None:
+    if spec.cluster is None:
+        raise UsageError("--plan needs a cluster to project onto, as in --cluster h100-roce-16k")
+    if spec.init_s is not None:
+        raise UsageError(
+            "--init and --plan cannot be combined, because --plan projects the initialization time"
+        )
+    # A plan's initialization time comes from simulating its ranks, whose number is limited.
+    if spec.n:
+        check_simulated_ranks(max(spec.n))
+
+
+def _refuse_projection_options(spec: EttSpec) -> None:
+    for name in (*PROJECTION_FIELDS, "cluster", "validation"):
+        if getattr(spec, name) != getattr(EttSpec(), name):
+            flag = "--" + name.replace("_", "-")
+            raise UsageError(f"{flag} applies only to plans. Give both --plan and --cluster")
 
 
 def _check_bounds(name: str, value: float | None, low: float, high: float) -> None:

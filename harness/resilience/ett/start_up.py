@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
+from emucoll.harness.formatting import as_sentence
 from emucoll.harness.resilience.ett.spec import PROJECTION_FIELDS, EttSpec
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.scaling.project.schema import FAILS_WARNING
@@ -87,8 +88,8 @@ def failure_warnings(spec: ProjectSpec) -> list[RunWarning]:
     return [
         RunWarning(
             code=FAILS_WARNING,
-            text=f"{failure.plan} does not start with {spec.n[0]:,} ranks: {failure.what}; raise "
-            f"{failure.setting}. The figures are those without this limit",
+            text=f"The plan {failure.plan} does not start with {spec.n[0]:,} ranks. "
+            f"{as_sentence(failure.what)} Raise {failure.setting}. The results ignore this limit.",
         )
         for failure in start_up_failures(spec, _cached_projection(msgspec.json.encode(spec)))
     ]

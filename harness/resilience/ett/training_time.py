@@ -11,6 +11,7 @@ from functools import partial
 
 import numpy as np
 
+from emucoll.harness.formatting import join_words
 from emucoll.harness.resilience.ett.inputs import Inputs, make_inputs
 from emucoll.harness.resilience.ett.job_profile import load_profile
 from emucoll.harness.resilience.ett.schema import (
@@ -45,7 +46,7 @@ from emucoll.training.isolation import (
     isolated_parts,
     isolated_young_interval_s,
 )
-from emucoll.training.montecarlo import jobs_effective, play, play_isolated
+from emucoll.training.montecarlo import jobs_effective, simulate, simulate_isolated
 from emucoll.training.rates import mtbf_s, nodes_of
 
 SIMULATED_JOBS = 1_000
@@ -73,10 +74,10 @@ _NEGLIGIBLE_ETT = 1e-3
 the time were at least this, since they would be infinite otherwise.
 """
 _REDUCIBLE_TIMES = {
-    "init_s": "initialization",
-    "write_s": "checkpoint write",
-    "detection_s": "detection",
-    "restart_s": "restart",
+    "init_s": "the initialization time",
+    "write_s": "the checkpoint write time",
+    "detection_s": "the detection time",
+    "restart_s": "the restart time",
 }
 """The fields of a job for which the gain of a shorter time is reported, with their labels."""
 _TIME_REDUCTIONS = (("half", 0.5), ("none", 0.0))
@@ -152,7 +153,7 @@ def calculate_ett(spec: EttSpec) -> EttResult:
     points = [
         _calculate_point(inputs, profile, build_case(inputs, n, plan, replicas=inputs.isolation))
         for n in inputs.sizes
-        for plan in spec.plan or (None,)  # without plans, one point for each size
+        for plan in inputs.plans
     ]
     # The initialization times that were projected from plans are reported as inputs, too.
     init_times = [
@@ -175,6 +176,7 @@ def calculate_ett(spec: EttSpec) -> EttResult:
         warnings=_collect_warnings(inputs, points),
         profile=None if profile is None else profile.text,
         inputs=[*inputs.recorded, *init_times],
+        assumed=[key for key, value in inputs.profile_values.items() if value.source is None],
         causes=_failures_by_cause(inputs),
         points=points,
     )
@@ -196,7 +198,7 @@ def calculate_curves(spec: EttSpec) -> list[Curve]:
     # A layout has more replicas at a larger size.
     isolated_name = "isolation" if inputs.layout else f"isolation, {inputs.replicas} replicas"
     curves = []
-    for plan in spec.plan or (None,):
+    for plan in inputs.plans:
         prefix = "" if plan is None else f"{plan}, "
         possible = [n for n in sizes if inputs.can_isolate(n)]
         etts = [build_case(inputs, n, plan, inputs.replicas_at(n)).ett() for n in possible]
@@ -247,8 +249,7 @@ def _calculate_point(inputs: Inputs, profile: Profile | None, case: Case) -> Ett
     spec, job, ett = inputs.spec, case.job, case.ett()
     # Each size has a random generator of its own, so that its results do not depend on which
     # other sizes are calculated.
-    plan_index = 0 if case.plan is None else spec.plan.index(case.plan)
-    rng = np.random.default_rng([spec.seed, case.n, plan_index])
+    rng = np.random.default_rng([spec.seed, case.n, inputs.plans.index(case.plan)])
     low, high = _ett_quantiles(inputs, profile, case, rng)
     without_isolation = None
     if case.isolation is not None:
@@ -338,9 +339,11 @@ def _run_monte_carlo(
     if not failures or math.isinf(case.job.mtbf_s):
         return None
     if case.isolation is None:
-        simulated = play(case.job, case.chosen_interval_s(), failures, rng)
+        simulated = simulate(case.job, case.chosen_interval_s(), failures, rng)
     else:
-        simulated = play_isolated(case.job, case.isolation, case.chosen_interval_s(), failures, rng)
+        simulated = simulate_isolated(
+            case.job, case.isolation, case.chosen_interval_s(), failures, rng
+        )
     # The simulation knows no causes. Share its failures among them in the profile's proportions.
     if causes := _failures_by_cause(inputs):
         weights = np.array(list(causes.values()), dtype=float)
@@ -393,32 +396,37 @@ def _possible_changes(inputs: Inputs, case: Case) -> Iterator[tuple[str, str, Ca
             if field == "init_s" and isolation is not None and isolation.init_s:
                 faster_replica = replace(isolation, init_s=isolation.init_s * factor)
                 changed = replace(changed, isolation=faster_replica)
-            text = f"{label} {seconds:.3g} s -> {seconds * factor:.3g} s"
+            text = _describe_reduction(label, seconds, factor)
             yield f"{field.removesuffix('_s')}-{suffix}", text, changed
     # Replace a fixed checkpoint interval by the best one, for which None stands.
     if case.interval_s is not None:
         best = replace(case, interval_s=None)
         best_s = best.chosen_interval_s()
-        best_text = "none" if math.isinf(best_s) else f"{best_s:.4g} s"
-        text = f"checkpoint interval {case.interval_s:.4g} s -> {best_text}, the best"
+        text = f"Checkpoint every {best_s:.4g} s instead of every {case.interval_s:.4g} s."
+        if math.isinf(best_s):
+            text = "Write no checkpoints."
         yield "interval-best", text, best
     # Halve or remove the time for which all replicas wait after one has failed.
     if isolation is not None and isolation.stall_s:
         for suffix, factor in _TIME_REDUCTIONS:
             shorter = replace(isolation, stall_s=isolation.stall_s * factor)
-            text = f"stall {isolation.stall_s:.3g} s -> {shorter.stall_s:.3g} s"
+            text = _describe_reduction("the other replicas' stall", isolation.stall_s, factor)
             yield f"stall-{suffix}", text, replace(case, isolation=shorter)
     # Turn isolation off, or turn it on if the job can fail and has a GPU for each replica.
     if isolation is not None:
-        text = f"no isolation: a failure stops all {isolation.replicas} replicas"
+        text = f"Drop isolation, so that a failure stops all {isolation.replicas} replicas."
         yield "no-isolation", text, replace(case, isolation=None)
     elif inputs.can_isolate(case.n) and math.isfinite(job.mtbf_s):
         replicas = inputs.replicas_at(case.n)
         text = (
-            f"isolation to one replica of {replicas} (stall {inputs.stall_s:.3g} s, "
-            f"{inputs.confined_share:.3g} of failures confined)"
+            f"Use isolation with {replicas} replicas ({inputs.stall_s:.3g} s stall, "
+            f"{100 * inputs.confined_share:.3g}% of failures confined)."
         )
         yield "isolation", text, build_case(inputs, case.n, case.plan, replicas)
+
+
+def _describe_reduction(label: str, seconds: float, factor: float) -> str:
+    return f"Cut {label} from {seconds:.3g} s to {seconds * factor:.3g} s."
 
 
 def _collect_warnings(inputs: Inputs, points: list[EttPoint]) -> list[RunWarning]:
@@ -429,32 +437,35 @@ def _collect_warnings(inputs: Inputs, points: list[EttPoint]) -> list[RunWarning
         warnings.append(_no_stall_warning(inputs, example=points[0]))
     if inputs.per_1000_node_days == 0:
         text = (
-            "no failures: neither --failures-per-1000-node-days nor a profile gives a rate, so "
-            "that nothing is lost but writes"
+            "Neither --failures-per-1000-node-days nor a profile gives a failure rate. The job "
+            "therefore never fails, and only checkpoint writes cost time."
         )
         warnings.append(RunWarning(code="no-failures", text=text))
     if sizes := [point.n for point in points if _is_first_order_off(point, inputs)]:
         text = (
-            f"at {_format_sizes(sizes)} GPUs a failure costs more than {MAX_FIRST_ORDER_LOSS:.0%} "
-            "of the time to the next one: first_order is off by more than 5 % there, ett is exact"
+            f"At {_format_sizes(sizes)} GPUs, a failure costs more than {MAX_FIRST_ORDER_LOSS:.0%} "
+            "of the time between failures. The first-order approximation is then off by more than "
+            "5%, but the effective training time (ett) is still exact."
         )
         warnings.append(RunWarning(code="first-order", text=text))
     profile_size = inputs.profile_values.get("n")
     if profile_size and (sizes := [point.n for point in points if point.n != profile_size.value]):
         text = (
-            f"at {_format_sizes(sizes)} GPUs: the profile is for {profile_size.value:.0f}; the "
-            "same failures per node and the same times are assumed"
+            f"The profile describes a job of {profile_size.value:,.0f} GPUs. At "
+            f"{_format_sizes(sizes)} GPUs, emucoll assumes the same failure rate per node and the "
+            "same times."
         )
         # Without --plan or --init, the initialization time is the profile's as well.
         if not spec.plan and spec.init_s is None:
-            text += ", initialization too"
+            text += " This includes the initialization time."
         warnings.append(RunWarning(code="other-size", text=text))
     if spec.plan:
         warnings += _projection_warnings(spec, [point.n for point in points])
     if sizes := [point.n for point in points if _is_monte_carlo_off(point)]:
         text = (
-            f"at {_format_sizes(sizes)} GPUs the Monte Carlo run is more than 1 % off the closed "
-            "form; simulate more failures (--monte-carlo), and report it if that does not help"
+            f"At {_format_sizes(sizes)} GPUs, the Monte Carlo simulation differs from the exact "
+            "formula by more than 1%. Simulate more failures with --monte-carlo, and report a bug "
+            "if that does not help."
         )
         warnings.append(RunWarning(code="monte-carlo", text=text))
     return warnings
@@ -465,16 +476,16 @@ def _no_stall_warning(inputs: Inputs, example: EttPoint) -> RunWarning:
     a detection time is known, it shows for `example` what a stall of that length would cost.
     """
     text = (
-        "neither --stall nor a profile says how long the other replicas wait after a failure, so a "
-        "stall of zero is assumed"
+        "Neither --stall nor a profile says how long the other replicas wait after a failure, so "
+        "emucoll assumes that they do not wait."
     )
     if inputs.detection_s:
         with_stall = replace(inputs, stall_s=inputs.detection_s)
         ett = build_case(with_stall, example.n, example.plan, replicas=inputs.isolation).ett()
         text += (
-            f". They usually wait at least until the failure is detected: with --stall "
-            f"{inputs.detection_s:g}s, ett at {example.n} GPUs is {ett:.4f} and not "
-            f"{example.ett:.4f}"
+            " They usually wait at least until the failure is detected. With --stall "
+            f"{inputs.detection_s:g}s, effective training time at {example.n:,} GPUs is {ett:.4f} "
+            f"instead of {example.ett:.4f}."
         )
     return RunWarning(code="no-stall", text=text)
 
@@ -515,10 +526,11 @@ def _is_monte_carlo_off(point: EttPoint) -> bool:
 
 
 def _format_sizes(sizes: list[int]) -> str:
-    """Return the first few sizes as text, and the number of further ones."""
-    named = ", ".join(map(str, sizes[:_MAX_SIZES_NAMED]))
-    remaining = len(sizes) - _MAX_SIZES_NAMED
-    return f"{named} and {remaining} more" if remaining > 0 else named
+    """Return the first few sizes and the number of further ones, to be followed by `GPUs`."""
+    named = [f"{size:,}" for size in sizes[:_MAX_SIZES_NAMED]]
+    if omitted := len(sizes[_MAX_SIZES_NAMED:]):
+        named.append(f"{omitted:,} other numbers of")
+    return join_words(named)
 
 
 def _finite_or_none(value: float) -> float | None:

@@ -11,8 +11,10 @@ from dataclasses import dataclass
 from msgspec.structs import asdict, replace
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.formatting import as_sentence
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ett.spec import MAX_RATE
+from emucoll.harness.resilience.ft.errors import describe_unrecovered
 from emucoll.harness.resilience.ft.evictions import count_evictions
 from emucoll.harness.resilience.ft.result import build_result
 from emucoll.harness.resilience.ft.run import reserve_folder, save_result, with_init_time
@@ -90,22 +92,11 @@ def _simulate_choices(
         bounds.add_job(spec, history)
         row = _build_row(spec, result, costs, thrown_out=count_evictions(history))
         rows.append(row)
-        for warning in result.warnings:
-            # The row shows its own error, and `not-recovered` is reworded below.
-            if warning.text != row.error and warning.code != "not-recovered":
-                text = f"row {index + 1}: {warning.text}"
-                warnings.append(RunWarning(code=warning.code, text=text))
+        warnings += _row_warnings(index + 1, row, result)
         if row.gpu_hours is not None and not row.error:
             # The cost of a job that keeps dropping replicas is underestimated, so it comes last.
             drops_replicas = any(warning.code == "replicas-dropped" for warning in result.warnings)
             ranking[index] = drops_replicas, row.gpu_hours
-        has_unrecovered_loss = any(loss.out_s is None for loss in result.failures)
-        if row.ett is not None and has_unrecovered_loss:
-            text = (
-                f"row {index + 1}: the simulated job ended before a lost replica worked again, so "
-                "only a part of the cost is counted; use back= in --inject, and enough --steps"
-            )
-            warnings.append(RunWarning(code="not-recovered", text=text))
     return GridResult(
         kind="simulated",
         spec=specs[0],
@@ -114,7 +105,7 @@ def _simulate_choices(
         ok=bool(ranking),
         error=None
         if ranking
-        else RunError(code=ErrorCode.UNDECIDED, what="no choice can be recommended"),
+        else RunError(code=ErrorCode.UNDECIDED, what="none of these choices can be recommended"),
         warnings=warnings,
         failures_per_1000_node_days=costs.failures_per_1000_node_days,
         gpus_per_node=costs.gpus_per_node,
@@ -123,6 +114,17 @@ def _simulate_choices(
         best=min(ranking, key=ranking.__getitem__, default=None),
         musts=bounds.lower_bounds(),
     )
+
+
+def _row_warnings(number: int, row: GridRow, result: FtResult) -> list[RunWarning]:
+    """Return the warnings about the job of one choice, except one that is the row's error."""
+    texts = {warning.code: warning.text for warning in result.warnings if warning.text != row.error}
+    # A job warns only of replicas that were meant to return. A row's cost is also too low if a
+    # replica was never meant to.
+    texts.pop("not-recovered", None)
+    if row.ett is not None and (unrecovered := describe_unrecovered(result.failures)):
+        texts["not-recovered"] = unrecovered
+    return [RunWarning(code=code, text=f"Row {number}: {text}") for code, text in texts.items()]
 
 
 def _build_row(spec: FtSpec, result: FtResult, costs: CostAssumptions, thrown_out: int) -> GridRow:
@@ -143,7 +145,8 @@ def _build_row(spec: FtSpec, result: FtResult, costs: CostAssumptions, thrown_ou
     )
     # A cost needs failures in a job that did all its steps. An unfinished one has its own error.
     if not result.failures or result.steps != spec.steps:
-        return replace(row, error=row.error or "nothing failed")
+        error = row.error or "No replica was lost, so the cost of a failure is unknown."
+        return replace(row, error=error)
     failures = [
         FailureCost(failure.stall_s, failure.degraded_s or 0.0, failure.out_s)
         for failure in result.failures
@@ -171,8 +174,7 @@ def _build_row(spec: FtSpec, result: FtResult, costs: CostAssumptions, thrown_ou
 def _disqualifying_error(result: FtResult) -> str | None:
     """Return why a choice cannot be recommended, or None."""
     if result.error is not None:
-        error = result.error
-        return error.what if error.cause is None else f"{error.what}: {error.cause}"
+        return " ".join(map(as_sentence, filter(None, (result.error.what, result.error.cause))))
     # A replica that ends at its quorum timeout counts as a failure, too. Such losses would lower
     # the mean cost of a failure, and make the choice look better than it is.
     timeouts = (warning.text for warning in result.warnings if warning.code == "quorum-timeout")
@@ -222,26 +224,27 @@ class _TimeoutBounds:
             TimeoutBound(
                 timeout="--join-timeout",
                 exceed_s=self._longest_join_s,
-                because="a step, and how far apart healthy replicas asked for a view: who is left "
-                "out trains on by itself",
+                because="A healthy replica can be this late. With a shorter timeout, it is left "
+                "out and continues to train by itself.",
             ),
             TimeoutBound(
                 timeout="--heartbeat-timeout",
                 exceed_s=self._longest_silence_s,
-                because="the longest silence of a living replica: else it counts as dead",
+                because="A live replica can be silent for this long. With a shorter timeout, it "
+                "counts as dead.",
             ),
             TimeoutBound(
                 timeout="--collective-timeout",
                 exceed_s=self._longest_collective_s,
-                because="the longest healthy collective, healing included: else healthy "
-                "replicas give it up. It must also exceed --heartbeat-timeout",
+                because="A healthy collective can take this long, including healing. This timeout "
+                "must also exceed --heartbeat-timeout.",
             ),
             TimeoutBound(
                 timeout="--quorum-timeout",
                 # Without a healthy job, all that is known is a timeout that was too short.
                 exceed_s=self._longest_view_wait_s or self._expired_quorum_timeout_s,
-                because="the longest wait for a view: else the replica that waits ends"
+                because="A replica can wait this long for a view. With a shorter timeout, it exits."
                 if self._longest_view_wait_s
-                else "and by an unknown amount: no job came through with such a timeout",
+                else "No job finished with that value, so a safe one is not known.",
             ),
         ]

@@ -16,6 +16,7 @@ import zmq.asyncio
 
 from emucoll.errors import HarnessError
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.resilience.ft.errors import describe_deadline
 from emucoll.harness.resilience.ft.spec import (
     FtSpec,
     all_replicas,
@@ -235,7 +236,7 @@ class JobController(Supervisor):
         # If the fork server has died, this exit is only a consequence of that.
         if isinstance(fork_server_loss := self._site.common_loss(self._pids), ProcessLoss):
             reason = fork_server_loss.last_output or describe_exit(fork_server_loss.exit_code)
-            self._fail(f"the process from which all others are forked was lost: {reason}")
+            self._fail(f"emucoll's fork server was lost: {reason}")
         elif process.name == COORDINATOR:
             self._fail(f"the coordinator was lost: {process.output_tail() or describe_exit(code)}")
         else:
@@ -278,7 +279,7 @@ class JobController(Supervisor):
             case messages.StateIsLost():  # no living replica has the model's state
                 self._tracker.record_state_loss(message.why)
             case messages.Broken():
-                self._fail(f"the coordinator could not go on: {message.what}")
+                self._fail(f"the coordinator failed: {message.what}")
 
     def _on_replica_message(
         self, replica: int, incarnation: int, message: messages.AnyMessage
@@ -331,7 +332,7 @@ class JobController(Supervisor):
 
     def _on_deadline(self) -> None:
         """Fail the job because it has reached its deadline."""
-        self._fail(f"the job was not through after {self.spec.deadline_s:g} s (--deadline)")
+        self._fail(describe_deadline(self.spec))
 
     def _fail(self, reason: str) -> None:
         """End the job, and record `reason` unless it has failed or ended already."""

@@ -4,7 +4,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.resilience.ft.invariants import format_groups
+from emucoll.harness.formatting import join_words
+from emucoll.harness.resilience.ft.invariants import describe_divergence
 from emucoll.harness.resilience.ft.schema import Divergence, Evictions, ReplicaFailure
 from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas, heal_s, quorum_timeout_s
 from emucoll.harness.resilience.ft.tracker import History
@@ -12,12 +13,17 @@ from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.spec.units import format_time
 
 _MAX_REPLICAS_NAMED = 8
-_SLOW_HEALING_REMEDY = "a longer --collective-timeout, or more --heal-bandwidth"
+_SLOW_HEALING_REMEDY = "Raise --collective-timeout or --heal-bandwidth."
 _QUORUM_REMEDY = (
-    "a --quorum-timeout above the longest wait for a view: for a step of the others, for a dead "
-    "replica's --heartbeat-timeout, for a late one's --join-timeout, or for --min-replicas to be "
-    "there"
+    "Raise --quorum-timeout above the longest wait for a view. A replica may have to wait for the "
+    "others to finish a step, for a dead replica's --heartbeat-timeout, for a late replica's "
+    "--join-timeout, or until --min-replicas replicas are present."
 )
+
+
+def describe_deadline(spec: FtSpec) -> str:
+    """Return why a job that has reached its deadline fails."""
+    return f"the job did not finish within {spec.deadline_s:g} s (--deadline)"
 
 
 def explain_failure(spec: FtSpec, history: History, failure: str) -> RunError:
@@ -41,28 +47,25 @@ def explain_failure(spec: FtSpec, history: History, failure: str) -> RunError:
 
 def explain_divergence(divergence: Divergence) -> RunError:
     """Explain how replicas came to train together from different states, and how to prevent it."""
-    groups = format_groups(divergence.replicas)  # grouped by equal state
-    summary = (
-        f"replicas {groups} trained together from different states: view {divergence.epoch}, after "
-        f"{divergence.step} steps, and nobody was told"
-    )
+    summary = f"{describe_divergence(divergence)}. A real job would report no error"
     # `disjoint_epoch` is a view that shares no member with the one before it. With such a view the
     # job has split in two; without, one replica has committed a step on its own.
     if divergence.disjoint_epoch is None:
         return RunError(
             code=ErrorCode.STATES_DIVERGED,
             what=summary,
-            cause="a replica committed a step that the others had to repeat without it. After that "
-            "all had committed equally many, and so no replica took the state of another",
-            next="use --policy strict: replicas that were not in the last view then take its state",
+            cause="A replica committed a step that the others had to repeat without it. All "
+            "replicas then had the same step count, so none of them copied another one's state.",
+            next="Use --policy strict, with which a replica that missed the last view has to copy "
+            "the state from a member of that view.",
         )
     return RunError(
         code=ErrorCode.STATES_DIVERGED,
         what=summary,
-        evidence=f"view {divergence.disjoint_epoch} shares no member with the one before",
-        cause="replicas that were only late were left out, and trained on by themselves",
-        next="a --join-timeout longer than a step, more --min-replicas than half of them, or "
-        "--policy strict",
+        evidence=f"View {divergence.disjoint_epoch} shares no member with the previous view.",
+        cause="Replicas that were merely late were left out, and continued to train by themselves.",
+        next="Make --join-timeout longer than a step, set --min-replicas to more than half of the "
+        "replicas, or use --policy strict.",
     )
 
 
@@ -72,7 +75,7 @@ def warning_before_start(spec: FtSpec) -> str | None:
     """
     has_returns = any(fault.back_s is not None for fault in spec.inject)
     if has_returns and heal_s(spec) > spec.collective_timeout_s:
-        return f"{_describe_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
+        return f"{_describe_slow_healing(spec)} {_SLOW_HEALING_REMEDY}"
     return None
 
 
@@ -86,11 +89,14 @@ def collect_warnings(
     if evictions is not None and evictions.lasting_from_step is not None:
         texts["replicas-dropped"] = _describe_lasting_evictions(spec, evictions)
     if is_complete:
-        texts["not-recovered"] = _describe_unfinished_recoveries(spec, failures)
+        returning = {fault.replica for fault in spec.inject if fault.back_s is not None}
+        texts["not-recovered"] = describe_unrecovered(
+            [failure for failure in failures if failure.replica in returning]
+        )
         if history.quorum_timeouts:
-            texts["quorum-timeout"] = f"{_describe_no_view(spec, history)}; use {_QUORUM_REMEDY}"
+            texts["quorum-timeout"] = f"{_describe_no_view(spec, history)} {_QUORUM_REMEDY}"
         if _healing_failed(spec, history):
-            texts["slow-healing"] = f"{_describe_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
+            texts["slow-healing"] = f"{_describe_slow_healing(spec)} {_SLOW_HEALING_REMEDY}"
     # An empty text means that there is nothing to warn of.
     return [RunWarning(code=code, text=text) for code, text in texts.items() if text]
 
@@ -117,22 +123,22 @@ def _describe_slow_healing(spec: FtSpec) -> str:
     """Explain why healing, the transfer of the state to a returning replica, made steps time out:
     it exceeds the collective timeout alone, or together with the replica's step.
     """
-    takes = f"healing takes {heal_s(spec):g} s (--state-size / --heal-bandwidth)"
+    takes = f"Healing takes {heal_s(spec):g} s (--state-size divided by --heal-bandwidth)"
     timeout = f"--collective-timeout ({spec.collective_timeout_s:g} s)"
     if heal_s(spec) > spec.collective_timeout_s:
         return (
-            f"{takes}, longer than {timeout}, so the other replicas give up every step in which "
-            "one heals"
+            f"{takes}, which is longer than {timeout}. The other replicas therefore abandon every "
+            "step in which a replica heals."
         )
-    return f"{takes}, and with the step before it longer than {timeout}, so steps were given up"
+    return f"{takes}. With the preceding step, that exceeds {timeout}, so steps were abandoned."
 
 
 def _describe_no_view(spec: FtSpec, history: History) -> str:
     """Name the replicas that ended because they had waited too long for a view."""
     replicas = _format_replicas([loss.replica for loss in history.quorum_timeouts])
     return (
-        f"{replicas} got no view within --quorum-timeout ({quorum_timeout_s(spec):g} s) and ended, "
-        "as torchft's manager raises then"
+        f"No view reached {replicas} within --quorum-timeout ({quorum_timeout_s(spec):g} s). Such "
+        "a replica exits, because torchft's manager raises an exception."
     )
 
 
@@ -141,12 +147,12 @@ def _describe_missed_faults(spec: FtSpec, history: History) -> str:
     # Each fault that takes effect is recorded as one loss of its replica.
     lost = Counter(event.replica for event in history.disturbances if event.is_loss)
     injected = Counter(fault.replica for fault in spec.inject)
-    missed = [str(replica) for replica, count in sorted(injected.items()) if lost[replica] < count]
+    missed = [replica for replica, count in injected.items() if lost[replica] < count]
     if not missed:
         return ""
     return (
-        "not all faults of --inject have happened, because the job was over or the replica was "
-        f"down: replica {', '.join(missed)}; use more --steps, or other times"
+        f"Not all faults that --inject gives for {_format_replicas(missed)} happened, because the "
+        "job had ended or the replica was already down. Use more --steps, or other times."
     )
 
 
@@ -155,42 +161,36 @@ def _describe_lasting_evictions(spec: FtSpec, evictions: Evictions) -> str:
     usual cause if it applies: a join timeout no longer than a step.
     """
     text = (
-        f"the job drops {evictions.lasting_replicas} of {len(all_replicas(spec))} replicas in "
-        f"every step from step {evictions.lasting_from_step} on, though they are healthy, and does "
-        "not recover. A longer job would train less than any figure here says"
+        f"The job drops {evictions.lasting_replicas} of {len(all_replicas(spec))} replicas in "
+        f"every step from step {evictions.lasting_from_step} on, although they are healthy, and it "
+        "does not recover. A longer job would lose more time than these results show."
     )
     if spec.join_timeout_s <= spec.step_time_s:
         text += (
-            f". Replicas wait for each other for --join-timeout "
-            f"({format_time(spec.join_timeout_s)}), which should exceed a step "
-            f"({format_time(spec.step_time_s)})"
+            f" Make --join-timeout ({format_time(spec.join_timeout_s)}) longer than a step "
+            f"({format_time(spec.step_time_s)}), so that the replicas wait for each other."
         )
     return text
 
 
-def _describe_unfinished_recoveries(spec: FtSpec, failures: Sequence[ReplicaFailure]) -> str:
-    """Return the warning about replicas that were to return, and had not contributed again when the
+def describe_unrecovered(failures: Sequence[ReplicaFailure]) -> str:
+    """Return the warning about those of these lost replicas that had not contributed again when the
     job ended; empty if there are none.
     """
-    returning = {fault.replica for fault in spec.inject if fault.back_s is not None}
     # `out_s` is the time until the replica's gradients counted again, and None if they never did.
-    unrecovered = [
-        failure.replica
-        for failure in failures
-        if failure.out_s is None and failure.replica in returning
-    ]
+    unrecovered = [failure.replica for failure in failures if failure.out_s is None]
     if not unrecovered:
         return ""
     return (
-        f"the job ended before {_format_replicas(unrecovered)} worked again, so only a part of the "
-        "failure's cost is counted; use more --steps"
+        f"The job ended before {_format_replicas(unrecovered)} resumed training, so only part of "
+        "the failure's cost is counted. Give --inject a back= time, and use enough --steps."
     )
 
 
 def _format_replicas(replicas: Sequence[int]) -> str:
-    """Return `replica 1` or `replicas 1, 2`, with a count in place of very many numbers."""
+    """Return `replica 1` or `replicas 1 and 2`, with a count in place of very many numbers."""
     numbers = sorted(set(replicas))
-    named = ", ".join(map(str, numbers[:_MAX_REPLICAS_NAMED]))
-    if len(numbers) > _MAX_REPLICAS_NAMED:
-        named += f" and {len(numbers) - _MAX_REPLICAS_NAMED} more"
-    return f"replicas {named}" if len(numbers) > 1 else f"replica {named}"
+    named = list(map(str, numbers[:_MAX_REPLICAS_NAMED]))
+    if omitted := len(numbers[_MAX_REPLICAS_NAMED:]):
+        named.append(f"{omitted} more")
+    return f"{'replicas' if len(numbers) > 1 else 'replica'} {join_words(named)}"

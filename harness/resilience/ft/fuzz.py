@@ -2,17 +2,17 @@
 invariants.
 """
 
-import re
 import time
-from collections import Counter
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ft.fuzz_case import (
     Finding,
+    fails_alike,
     first_finding,
     first_violation,
     shrink_faults,
@@ -28,8 +28,6 @@ MAX_SCHEDULES = 10**7
 """The largest number of jobs in one run."""
 SEEDS_PER_BATCH = 25
 """The number of seeds that a process of the pool simulates at a time."""
-_NUMBER = re.compile(r"\d+")
-"""The numbers in the description of a violation."""
 
 
 class _StopFuzzing(Exception):
@@ -87,7 +85,7 @@ def fuzz(job: FtSpec, schedules: int, first_seed: int, progress: Progress) -> Fu
         nonlocal jobs
         jobs += result.jobs
         findings.extend(result.findings)
-        detail = f"{jobs} schedules, {len(findings)} broken"
+        detail = f"{pluralize(jobs, 'job')} simulated, {len(findings):,} failed a check"
         progress.step("fuzzing", batches_done / len(batches), detail, time_left_s=None)
         # A user's policy that hangs would cost each further job seconds of real time.
         if any(finding.policy_hung for _, finding in result.findings):
@@ -99,9 +97,8 @@ def fuzz(job: FtSpec, schedules: int, first_seed: int, progress: Progress) -> Fu
         else:
             pool.map(_simulate_batch, batches, add_result)
     violations = _minimal_examples(job, sorted(findings))
-    error = RunError(
-        code=ErrorCode.INVARIANT_VIOLATED, what=f"{len(findings)} of {jobs} jobs broke an invariant"
-    )
+    what = f"a check failed in {len(findings):,} of {pluralize(jobs, 'job')} with random faults"
+    error = RunError(code=ErrorCode.INVARIANT_VIOLATED, what=what)
     return FuzzResult(
         kind="simulated",
         spec=job,
@@ -117,31 +114,19 @@ def fuzz(job: FtSpec, schedules: int, first_seed: int, progress: Progress) -> Fu
 
 
 def _minimal_examples(job: FtSpec, findings: list[tuple[int, Finding]]) -> list[Violation]:
-    """Return one example of each kind of violation, reduced to the fewest faults. Violations whose
-    descriptions differ only in their numbers are of the same kind. `findings` are sorted by seed.
+    """Return one example of each kind of violation, reduced to the fewest faults. The most frequent
+    kind comes first. `findings` are sorted by seed.
     """
-    count_by_kind = Counter(_violation_kind(finding.what) for _, finding in findings)
-    first_by_kind: dict[str, tuple[int, Finding]] = {}
+    by_kind: dict[object, list[tuple[int, Finding]]] = {}
     for seed, finding in findings:
-        first_by_kind.setdefault(_violation_kind(finding.what), (seed, finding))
+        by_kind.setdefault(finding.broken.kind, []).append((seed, finding))
     violations = []
-    for kind, _ in count_by_kind.most_common():
-        seed, finding = first_by_kind[kind]
-        smallest, what = with_random_faults(job, seed), finding.what
+    for alike in sorted(by_kind.values(), key=len, reverse=True):
+        seed, finding = alike[0]
+        smallest, broken = with_random_faults(job, seed), finding.broken
         if not finding.policy_hung:  # shrinking reruns the job, and each hang takes seconds
-            smallest = shrink_faults(smallest, partial(_has_violation, kind=kind))
-            what = first_violation(smallest) or what  # its numbers may have changed
+            smallest = shrink_faults(smallest, partial(fails_alike, like=broken))
+            broken = first_violation(smallest) or broken  # its numbers may have changed
         faults, command = len(smallest.inject), format_command_line(smallest)
-        violations.append(Violation(what=what, seed=seed, faults=faults, command=command))
+        violations.append(Violation(what=broken.what, seed=seed, faults=faults, command=command))
     return violations
-
-
-def _violation_kind(description: str) -> str:
-    """Return the description of a violation with its numbers replaced by N."""
-    return _NUMBER.sub("N", description)
-
-
-def _has_violation(spec: FtSpec, kind: str) -> bool:
-    """Return whether the job violates an invariant of this kind."""
-    description = first_violation(spec)
-    return description is not None and _violation_kind(description) == kind

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from emucoll.harness.resilience.ft.invariants import BrokenRule
 from emucoll.harness.resilience.ft.result import all_violations, job_intervals
 from emucoll.harness.resilience.ft.simulator import simulate_to_end
 from emucoll.harness.resilience.ft.spec import FaultKind, FtSpec, ReplicaFault
@@ -72,7 +73,7 @@ def make_fuzz_job(options: dict[str, Any]) -> FtSpec:
 class Finding(NamedTuple):
     """The first invariant that a job violates."""
 
-    what: str
+    broken: BrokenRule
     policy_hung: bool
     """True if the user's policy did not return. Each further job would wait for it as long."""
 
@@ -85,10 +86,16 @@ def first_finding(spec: FtSpec) -> Finding | None:
     return Finding(violations[0], history.policy_hung) if violations else None
 
 
-def first_violation(spec: FtSpec) -> str | None:
-    """Simulate the job and return the first violated invariant in words, or None."""
+def first_violation(spec: FtSpec) -> BrokenRule | None:
+    """Simulate the job and return the first violated invariant, or None."""
     finding = first_finding(spec)
-    return None if finding is None else finding.what
+    return None if finding is None else finding.broken
+
+
+def fails_alike(spec: FtSpec, like: BrokenRule) -> bool:
+    """Simulate the job and return whether its first violation is of the same kind as `like`."""
+    broken = first_violation(spec)
+    return broken is not None and broken.kind == like.kind
 
 
 def shrink_faults(spec: FtSpec, fails: Callable[[FtSpec], bool]) -> FtSpec:

@@ -2,11 +2,14 @@
 history. Pure.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
 from emucoll.faulttolerance.attempt import Attempt
+from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.resilience.ft.exchanges import Process, StepAttempt
 from emucoll.harness.resilience.ft.schema import Divergence
 from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas
@@ -23,54 +26,75 @@ _ELEMENT_BYTES = 8
 """The size of one gradient element."""
 
 
-def find_violations(history: History, required: int, has_checkpoints: bool = False) -> list[str]:
-    """Return the violated invariants, in words, the most fundamental first.
+class BrokenRule(NamedTuple):
+    """A violation of an invariant."""
+
+    code: str
+    what: str
+    variant: tuple[int, ...] | str = ()
+    """What distinguishes ways to break the rule that probably have different causes."""
+
+    @property
+    def kind(self) -> tuple[str, tuple[int, ...] | str]:
+        """Equal for violations that differ only in their steps, views and replica numbers."""
+        return self.code, self.variant
+
+
+def find_violations(
+    history: History, required: int, has_checkpoints: bool = False
+) -> list[BrokenRule]:
+    """Return the violated invariants, the most fundamental first.
 
     `required` is the fewest members that a view may have. With checkpoints a job may continue after
     every replica that had its state is gone.
     """
     violations = list(_check_views(history.views, required, has_checkpoints))
     for wrong in history.wrong_sums:
-        violations.append(f"a sum of step {wrong.step} was wrong at replica {wrong.replica}")
+        what = f"replica {wrong.replica} computed a wrong sum of gradients in step {wrong.step}"
+        violations.append(BrokenRule("wrong-sum", what))
     violations += _check_steps(history.attempts)
     violations += _check_healers(history.attempts)
     if divergence := find_divergence(history):
-        violations.append(
-            f"in view {divergence.epoch} replicas {format_groups(divergence.replicas)} had "
-            f"different states after {divergence.step} steps"
-        )
+        group_sizes = tuple(map(len, divergence.replicas))
+        violations.append(BrokenRule("diverged", describe_divergence(divergence), group_sizes))
     # A job that has lost too many replicas to its faults is right to fail.
     if history.failure is not None and not history.has_lost_too_many:
-        violations.append(f"the job did not come to its end: {history.failure}")
+        # The reason can be any exception, also from the user's policy, so there is no code for it.
+        # Reasons count as the same if only their numbers differ.
+        fingerprint = re.sub(r"\d+", "N", history.failure)
+        violations.append(BrokenRule("unfinished", history.failure, fingerprint))
     return violations
 
 
 def _check_views(
     views: Sequence[IssuedView], required: int, has_checkpoints: bool
-) -> Iterator[str]:
-    """Yield a message for each violation of these rules: a view has at least `required` members;
+) -> Iterator[BrokenRule]:
+    """Yield each violation of these rules: a view has at least `required` members;
     epochs are unique and ascend; each view has a member of the one before, which carries on the
     state, unless the job goes back to a checkpoint.
     """
     members_by_epoch: dict[int, tuple[Process, ...]] = {}
     for view in views:
         if len(view.members) < max(1, required):
-            yield f"view {view.epoch} has {len(view.members)} members, and {required} are required"
+            members = pluralize(len(view.members), "member")
+            what = f"view {view.epoch} has only {members}, but --min-replicas is {required}"
+            yield BrokenRule("view-too-small", what)
         # A view may be issued again, but only with the same members.
         if members_by_epoch.setdefault(view.epoch, view.members) != view.members:
-            yield f"epoch {view.epoch} was given to two views"
+            yield BrokenRule("epoch-reused", f"two different views have the epoch {view.epoch}")
     for before, view in pairwise(views):
         if view.epoch < before.epoch:
-            yield f"epoch {view.epoch} came after {before.epoch}"
+            yield BrokenRule("epoch-order", f"epoch {view.epoch} came after epoch {before.epoch}")
         if view.shares_member(before):
             continue
         # Going back to a checkpoint is allowed only if none of the former members ever shows up.
         later_views = (later for later in views if later.epoch > before.epoch)
         if not has_checkpoints or any(later.shares_member(before) for later in later_views):
-            yield f"view {view.epoch} shares no member with the one before"
+            what = f"view {view.epoch} shares no member with the previous view"
+            yield BrokenRule("disjoint-views", what)
 
 
-def _check_steps(reports: Sequence[StepAttempt]) -> Iterator[str]:
+def _check_steps(reports: Sequence[StepAttempt]) -> Iterator[BrokenRule]:
     """Check that each replica continues after the last step that it committed: it repeats none, and
     leaves none out.
     """
@@ -81,14 +105,16 @@ def _check_steps(reports: Sequence[StepAttempt]) -> Iterator[str]:
             # `from_step` is the number of steps that the replica had committed before an attempt.
             steps_done = previous.step + 1 if previous.committed else previous.from_step
             if attempt.from_step < steps_done:
-                yield f"replica {report.replica} did step {attempt.from_step} twice"
+                what = f"replica {report.replica} did step {attempt.from_step} twice"
+                yield BrokenRule("step-repeated", what)
             elif attempt.from_step > steps_done and previous.committed:
-                yield f"replica {report.replica} left out step {steps_done}"
+                what = f"replica {report.replica} skipped step {steps_done}"
+                yield BrokenRule("step-skipped", what)
         last_attempts[process] = attempt
 
 
-def _check_healers(reports: Sequence[StepAttempt]) -> Iterator[str]:
-    """Yield a message for each step to which a replica contributed gradients while it healed, that
+def _check_healers(reports: Sequence[StepAttempt]) -> Iterator[BrokenRule]:
+    """Yield each step to which a replica contributed gradients while it healed, that
     is, received the state from another. Reports have only the number of contributors, so the check
     is that this number leaves room for the healing replicas.
     """
@@ -101,7 +127,8 @@ def _check_healers(reports: Sequence[StepAttempt]) -> Iterator[str]:
         view_size = len(commits[0].attempt.replicas)  # all commits are of the same view
         max_contributors = view_size - len(healing)
         if any(commit.attempt.contributors > max_contributors for commit in commits):
-            yield f"in step {step} replicas {sorted(healing)} contributed while they healed"
+            what = f"in step {step}, replicas {sorted(healing)} contributed gradients while healing"
+            yield BrokenRule("healer-contributed", what, (len(healing),))
 
 
 def find_divergence(history: History) -> Divergence | None:
@@ -141,9 +168,13 @@ def disjoint_views(history: History) -> list[tuple[IssuedView, IssuedView]]:
     return [(before, view) for before, view in pairs if not view.shares_member(before)]
 
 
-def format_groups(groups: Sequence[Sequence[int]]) -> str:
-    """Format groups of replica numbers, as in `0, 1 and 4`."""
-    return " and ".join(", ".join(map(str, group)) for group in groups)
+def describe_divergence(divergence: Divergence) -> str:
+    """Say which replicas trained together from different states. Brackets group equal states."""
+    groups = join_words(list(map(str, divergence.replicas)))
+    return (
+        f"replicas {groups} trained together from different states in view {divergence.epoch}, "
+        f"after {pluralize(divergence.step, 'step')}"
+    )
 
 
 def communication_limit_s(spec: FtSpec, costs: Costs, mean_jitter_s: float) -> float:
@@ -176,10 +207,10 @@ def communication_limit_s(spec: FtSpec, costs: Costs, mean_jitter_s: float) -> f
 
 def check_work_time(
     intervals: Sequence[Interval], step_time_s: float, communication_s: float
-) -> list[str]:
+) -> list[BrokenRule]:
     """Check the accounting of a job's time: what counts as work, rather than as stall, must be the
     committed steps' `step_time_s` each, plus at most `communication_s` each for their messages.
-    Return the violation in words, if there is one.
+    Return the violation, if there is one.
     """
     # All intervals end with a commit, except the last one of a failed job.
     steps = sum(interval.step is not None for interval in intervals)
@@ -188,7 +219,8 @@ def check_work_time(
     rounding_s = 1e-9 * max((interval.end_s for interval in intervals), default=0.0)
     if abs(work_s - steps * step_time_s) <= steps * communication_s + rounding_s:
         return []
-    return [
-        f"the time does not add up: {work_s:.3f} s count as work, but {steps} steps take "
+    what = (
+        f"the reported times do not add up: {work_s:.3f} s count as work, but {steps} steps take "
         f"{steps * step_time_s:.3f} s, and their messages at most {steps * communication_s:.3f} s"
-    ]
+    )
+    return [BrokenRule("time-accounting", what)]

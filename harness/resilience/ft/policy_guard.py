@@ -47,12 +47,12 @@ class _GuardedPolicy:
                     self._running_call = None
         except Stuck as error:  # raised inside the policy by the watchdog's signal
             raise PolicyHung(
-                f"policy {self._name} did not return within {DECISION_LIMIT_S:g} s: it was"
+                f"policy {self._name} did not return within {DECISION_LIMIT_S:g} s. It was stuck"
                 f"{self._error_location(error)}"
             ) from None
         except (Exception, SystemExit) as error:
             raise PolicyError(
-                f"policy {self._name} raised{self._error_location(error)}: {error!r}"
+                f"policy {self._name} raised {error!r}{self._error_location(error)}"
             ) from error
         if mistake := _describe_invalid_decision(decision):
             raise PolicyError(
@@ -97,11 +97,11 @@ def _describe_invalid_decision(decision: object) -> str:
         return ""
     if inspect.iscoroutine(decision):
         decision.close()  # or Python warns that it was never awaited
-        return "a coroutine: write `def`, not `async def`"
+        return "a coroutine. Define it with `def`, not `async def`"
     if not isinstance(decision, View):
-        return f"{decision!r:.80}: expected a View, or a text that says why there is none yet"
+        return f"{decision!r:.80}: expected a View, or a string that says why there is none yet"
     if not isinstance(decision.epoch, int) or decision.epoch < 0:
-        return f"a view with the epoch {decision.epoch!r:.80}: expected a whole number from 0 on"
+        return f"a view with the epoch {decision.epoch!r:.80}: expected an integer of at least 0"
     members = decision.members
     is_sequence = isinstance(members, tuple | list)
     if not is_sequence or not all(isinstance(member, Member) for member in members):

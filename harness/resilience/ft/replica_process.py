@@ -138,9 +138,7 @@ async def _train(
         rpc.send(messages.QuorumTimedOut())
     except Exception as error:  # bugs included: the job must not wait for this replica
         reason = str(error) if isinstance(error, EmucollError) else repr(error)
-        rpc.send(
-            messages.Broken(kind="harness", what=f"{rpc.process_name} could not go on: {reason}")
-        )
+        rpc.send(messages.Broken(kind="harness", what=f"{rpc.process_name} failed: {reason}"))
     finally:
         for task in tasks:
             task.cancel()

@@ -1,19 +1,20 @@
-"""Formats the results of `emucoll ft run` and `ft fuzz` as text. Each line without a leading `#` is
-one row of data, such as a failure.
+"""Builds the reports of `emucoll ft run` and `ft fuzz`. Their data rows are a job's failures, the
+choices of a comparison, and the commands that reproduce what the fuzzer found.
 """
 
-from msgspec.structs import astuple
+from collections.abc import Sequence
+
+from msgspec.structs import asdict, astuple
 
 from emucoll.harness.formatting import (
+    as_sentence,
+    format_duration,
     format_number,
     format_or_dash,
     pluralize,
-    printable,
 )
-from emucoll.harness.report.common import saved_line, warning_notes
-from emucoll.harness.report.failure import failure_lines
-from emucoll.harness.report.model import Line, Part, Row, Table
-from emucoll.harness.report.terminal import render_text
+from emucoll.harness.report.common import describe_saving, work_table
+from emucoll.harness.report.model import Block, Line, Missing, Notes, Report, Row, Section, Table
 from emucoll.harness.resilience.ft.schema import (
     FtResult,
     FuzzResult,
@@ -23,107 +24,133 @@ from emucoll.harness.resilience.ft.schema import (
     StallParts,
     ViewMembers,
 )
-from emucoll.harness.resilience.ft.spec import FtSpec, format_fault
+from emucoll.harness.resilience.ft.spec import FtSpec, describe_size, format_fault
+from emucoll.harness.resilience.ft.verdict import (
+    STALL_CAUSES,
+    fuzz_verdict,
+    grid_verdict,
+    job_verdict,
+)
+from emucoll.harness.results.saving import is_saved
 from emucoll.harness.spec.units import format_time
 
-_MAX_VIEWS_SHOWN = 12
-"""The number of views that are listed. The JSON has all of them."""
-LIMITATIONS = {
-    "loopback": "replicas here share a few cores, and steps of many ranks take longer than a "
-    "cluster's. Timeouts, views and who heals whom carry over, seconds of work do not.",
-    "virtual": "time is simulated: what a message costs is as the cluster's model has it, and a "
-    "step computes for as long as --step-time says.",
+TIME_LABELS = {
+    "productive": "training in committed steps",
+    "degraded": "capacity lost while a replica was out",
+    "stall": "stalled without progress",
 }
-"""The limits of each world's results, as printed at the end."""
-INCARNATION_LEGEND = "R.N is replica R after its Nth restart; a view may still name a dead process"
+"""The label of each of the `JobParts`."""
+_MAX_ROWS = 100
+"""The most views or violated invariants that a table lists. The JSON has all of them."""
+_MAX_UNFOLDED_ROWS = 24
+_LIMITS = {
+    "loopback": "The replicas share this machine's few cores, so a step of many ranks takes longer "
+    "than on a cluster. The timeouts, the views and the healing would be the same on a cluster, "
+    "but the times would not.",
+    "virtual": "Time is simulated. The cost of each message comes from the model of the cluster, "
+    "and each step computes for exactly --step-time.",
+}
+_INCARNATION_NOTE = (
+    "A name such as 4.1 means replica 4 after its first restart. A view can still list a process "
+    "that has died."
+)
 
 
-def render_ft(result: FtResult) -> str:
-    """Return a fault-tolerant job's result as text for stdout."""
-    spec = result.spec
-    if spec is None:
-        return ""
-    problems = warning_notes(result), failure_lines(result)
-    if result.wall_s is None:  # no step was committed
-        return render_text("no step was kept", *problems, saved_line(result, spec.out))
-    restores = [
-        f"at {restore.at_s:.3f} s nobody had the job's state any more: it went back to the "
-        f"checkpoint after {restore.to_step} steps, and did {restore.lost_steps} again"
-        for restore in result.restores
+def build_report(result: FtResult, command: str = "emucoll ft run …") -> Report:
+    """Return the report of one job, without charts. `command` is how to run the job again."""
+    optional_sections = (
+        ("time", _time_section(result), "The job ended before it committed a step."),
+        ("views", _views_section(result.views), "The coordinator issued no view."),
+        ("counts", _counts_section(result), "The job ended before its work was counted."),
+    )
+    sections = [
+        section or Missing.after_failure(name, why_missing, command)
+        for name, section, why_missing in optional_sections
     ]
-    return render_text(
-        _header(result, spec),
-        _failures_table(result.failures) if result.failures else "no replica was lost",
-        restores,
-        _breakdown_table(result),
-        _views_table(result.views),
-        *problems,
-        f"What this cannot tell: {LIMITATIONS[spec.world]}",
-        saved_line(result, spec.out),
+    if (spec := result.spec) is None:  # the command line was not understood
+        return Report(result=result, title="Fault-tolerant job", verdict=(), sections=sections)
+    return Report(
+        result=result,
+        title=f"Fault-tolerant job: {describe_size(spec.replicas, spec.ranks_per_replica)}",
+        verdict=job_verdict(result, spec),
+        setup=_describe_steps(spec),
+        sections=sections,
+        limits=_LIMITS[spec.world],
+        saved=describe_saving(result, spec.out),
     )
 
 
-def describe_size(spec: FtSpec) -> str:
-    """Return the size of a job, such as `3 replicas of 2 ranks`."""
-    return f"{pluralize(spec.replicas, 'replica')} of {pluralize(spec.ranks_per_replica, 'rank')}"
+def _describe_steps(spec: FtSpec) -> str:
+    steps = f"{pluralize(spec.steps, 'step')} of {format_time(spec.step_time_s)}"
+    if not spec.inject:
+        return f"The job has {steps}."
+    return (
+        f"The job has {steps}, with --inject {' --inject '.join(map(format_fault, spec.inject))}."
+    )
 
 
-def _header(result: FtResult, spec: FtSpec) -> list[str]:
-    """Return two sentences: which job ran, and how well it trained."""
-    states = "equal" if result.states_equal else "DIFFERENT"
-    until = "" if result.steps == spec.steps else " until the job ended"
-    return [
-        f"fault-tolerant job: {describe_size(spec)}, {result.steps} of {spec.steps} steps of "
-        f"{format_time(spec.step_time_s)}, policy {printable(spec.policy)}",
-        f"{result.wall_s:.3f} s{until}, of which {result.ett or 0:.1%} trained; "
-        f"{pluralize(result.epochs or 0, 'epoch')}, states {states}, {result.wrong} wrong sums",
+def _time_section(result: FtResult) -> Section | None:
+    if not result.wall_s:
+        return None
+    assert result.parts is not None
+    rows = [
+        (TIME_LABELS[part], f"{seconds:.3f}", f"{seconds / result.wall_s:.1%}")
+        for part, seconds in asdict(result.parts).items()
     ]
+    restores = [
+        f"At {restore.at_s:.3f} s, no replica had the job's state any more. The job went back to "
+        f"the checkpoint after step {restore.to_step}, and repeated "
+        f"{pluralize(restore.lost_steps, 'step')}."
+        for restore in result.restores
+    ]
+    blocks = [
+        Table(("part", "time (s)", "share"), rows),
+        _failures_table(result.failures),
+        restores,
+    ]
+    return Section("time", "Where the time went", blocks)
 
 
-def _failures_table(failures: list[ReplicaFailure]) -> Table:
-    """Return a row for each lost replica, with the job's stall broken down by cause."""
-    titles = ("lost", "back", "stall", *StallParts.__struct_fields__)
+def _failures_table(failures: Sequence[ReplicaFailure]) -> Block:
+    if not failures:
+        return "No replica was lost."
+    titles = ("lost at", "back at", "stall", *StallParts.__struct_fields__)
     rows: list[Row] = []
     for failure in failures:
         times = (failure.at_s, failure.back_s, failure.stall_s, *astuple(failure.parts))
         rows.append((failure.replica, *(format_or_dash(time, ".3f") for time in times)))
-    # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
-    return Table(
-        ("replica", *(f"{title}\n(s)" for title in titles)), rows, text_columns=0, is_data=True
+    table = Table(
+        ("replica", *(f"{title}\n(s)" for title in titles)),
+        rows,
+        text_columns=0,
+        caption="Each failure, with the job's stall broken down by cause",
+        is_data=True,
+        is_folded=len(rows) > _MAX_UNFOLDED_ROWS,
     )
+    return [table, Notes(list(STALL_CAUSES.items()))]
 
 
-def _breakdown_table(result: FtResult) -> Table:
-    """Return the table of productive, degraded and stalled time."""
-    assert result.parts is not None and result.wall_s is not None
-    seconds_by_label = {
-        "steps that were kept": result.parts.productive,
-        "capacity that was lost meanwhile": result.parts.degraded,
-        "no progress": result.parts.stall,
-    }
-    rows = [
-        (label, f"{seconds:.3f}", f"{100 * seconds / result.wall_s:.1f}%")
-        for label, seconds in seconds_by_label.items()
-    ]
-    return Table(("where the time went", "(s)", ""), rows)
-
-
-def _views_table(views: list[ViewMembers]) -> Part:
-    """Return a table of the first membership views, and count the rest."""
-    shown, omitted = views[:_MAX_VIEWS_SHOWN], views[_MAX_VIEWS_SHOWN:]
-    rows = [
-        (view.epoch, format_number(round(view.at_s, 3)), " ".join(member_names(view)))
-        for view in shown
-    ]
-    return [
-        # Only the members are aligned as text; the other columns are numbers.
-        Table(
-            ("epoch", "from (s)", "members"), rows, text_columns=0, extra_text_columns=("members",)
-        ),
-        f"and {len(omitted)} more" if omitted else None,
-        # Explain names such as `2.1` if a restarted replica appears: its incarnation is above 0.
-        INCARNATION_LEGEND if any(any(view.incarnations) for view in shown) else None,
-    ]
+def _views_section(views: Sequence[ViewMembers]) -> Section | None:
+    if not views:
+        return None
+    shown, rows = views[:_MAX_ROWS], []
+    previous = member_names(views[0])
+    for view in shown:
+        members = member_names(view)
+        joined = [name for name in members if name not in previous]
+        left = [name for name in previous if name not in members]
+        cells = (" ".join(names) or None for names in (members, joined, left))
+        rows.append((view.epoch, format_number(round(view.at_s, 3)), *cells))
+        previous = members
+    is_folded = len(views) > _MAX_UNFOLDED_ROWS
+    caption = f"There were {len(views):,} views." if is_folded else ""
+    if len(shown) < len(views):
+        caption += f" The first {len(shown)} are listed here, and the JSON has all of them."
+    lists = ("members", "joined", "left")
+    table = Table(("epoch", "from (s)", *lists), rows, 0, caption, lists, is_folded=is_folded)
+    has_restarts = any(any(view.incarnations) for view in shown)
+    title = "Views: which replicas trained together"
+    return Section("views", title, [[table, _INCARNATION_NOTE if has_restarts else None]])
 
 
 def member_names(view: ViewMembers) -> list[str]:
@@ -136,65 +163,98 @@ def member_names(view: ViewMembers) -> list[str]:
     ]
 
 
-def render_fuzz(result: FuzzResult) -> str:
-    """Return a fuzzing result as text, with the command that reproduces each violation."""
+def _counts_section(result: FtResult) -> Section | None:
+    work = work_table(asdict(result.work))
+    if not work.rows:
+        return None
+    counts = {
+        "committed steps": result.steps,
+        "epochs": result.epochs,
+        "replicas lost": len(result.failures),
+        "wrong sums": result.wrong,
+    }
+    blocks = [Table(("event", "count"), list(counts.items())), work]
+    if len(result.broken) > 1:  # a single one is in the verdict
+        rows = [(as_sentence(text),) for text in result.broken[:_MAX_ROWS]]
+        blocks.append(Table(("failed checks",), rows))
+    return Section("counts", "Counts", blocks)
+
+
+def build_grid_report(result: GridResult) -> Report:
+    """Return the report of a comparison of replica counts, spares and timeouts."""
     spec = result.spec
-    assert spec is not None and result.seconds is not None
-    header = (
-        f"{pluralize(result.schedules or 0, 'job')} of {spec.replicas} replicas × "
-        f"{spec.ranks_per_replica} ranks, {spec.steps} steps, with random faults, policy "
-        f"{printable(spec.policy)}: simulated in {result.seconds:.0f} s",
-        "nothing was broken" if result.ok else f"BROKEN in {result.violated}; one of each kind:",
+    assert spec is not None
+    table = _choices_table(result.rows)
+    legend = (
+        "The stall is the mean for one failure. The column `left out` counts how often a view left "
+        "out a healthy replica."
     )
-    # The command gets no leading `#`, so that it can be copied into a shell.
-    violations = [
-        (
-            f"seed {violation.seed}: {violation.what}",
-            Line("", prefix=" ", command=violation.command),
-        )
-        for violation in result.violations
-    ]
-    return render_text(header, violations)
-
-
-def render_grid(result: GridResult) -> str:
-    """Return a comparison of replica counts, spares and timeouts as text, a row for each choice."""
-    spec = result.spec
-    assert spec is not None and result.job_length_s is not None
-    faults = " ".join(f"--inject {format_fault(fault)}" for fault in spec.inject)
-    header = (
-        f"{len(result.rows)} choices for a job of {pluralize(spec.ranks_per_replica, 'rank')} per "
-        f"replica, policy {printable(spec.policy)}, simulated on {printable(spec.cluster)}: "
-        f"{faults}",
-        f"ett and GPU-hours: {result.failures_per_1000_node_days:g} failures per 1,000 node-days, "
-        f"{result.job_length_s / 86_400:g} days of work; calculated from the simulated failures",
+    ranks = pluralize(spec.ranks_per_replica, "rank")
+    is_on_disk = spec.out is not None and is_saved(result)
+    return Report(
+        result=result,
+        title=f"Fault-tolerant job: {len(result.rows):,} choices",
+        verdict=grid_verdict(result, spec, _numbered_choices(table)),
+        setup=f"{_describe_steps(spec)} It has {ranks} per replica and the policy {spec.policy}.",
+        sections=[Section("choices", "Replicas, timeouts and their cost", [[table, legend]])],
+        # `emucoll report` has no page for a comparison.
+        saved=f"The result is saved in {spec.out}." if is_on_disk else None,
+        explains_error=True,
     )
-    numbered_rows = enumerate(result.rows, 1)
-    errors = [f"row {number}: {row.error}" for number, row in numbered_rows if row.error]
-    advice = ["no choice can be recommended"]
-    if result.best is not None:
-        advice = [f"best: row {result.best + 1}, the fewest GPU-hours"]
-    for bound in result.musts:  # the lower bounds of the timeouts
-        advice.append(f"{bound.timeout} must exceed {format_time(bound.exceed_s)}: {bound.because}")
-    saved = None if spec.out is None else saved_line(result, spec.out)
-    table = choices_table(result.rows)
-    return render_text(header, table, errors, warning_notes(result), advice, saved)
 
 
-def choices_table(choices: list[GridRow]) -> Table:
+def _choices_table(choices: Sequence[GridRow]) -> Table:
     """Return a row for each choice. The quorum timeout has a column only if it varies."""
     timeouts = ["join", "heartbeat", "collective"]
     if len({choice.quorum_timeout_s for choice in choices}) > 1:
         timeouts.append("quorum")
     head = ["replicas", "spares", *(f"{timeout}\n(s)" for timeout in timeouts), "stall\n(s)"]
-    head += ["largest part", "thrown out", "states", "ett", "GPU-hours"]
+    head += ["main\ncause", "left\nout", "states", "ett", "GPU-hours"]
     rows = []
     for choice in choices:
         seconds = (format_number(getattr(choice, f"{timeout}_timeout_s")) for timeout in timeouts)
-        # The mean stall, its largest cause, and how often healthy replicas were left out of a view.
         stall = format_or_dash(choice.stall_s, ".3f"), choice.largest, choice.thrown_out
         states = {True: "equal", False: "DIFFERENT", None: None}[choice.states_equal]
         cost = format_or_dash(choice.ett, ".4f"), format_or_dash(choice.gpu_hours, ",.0f")
         rows.append((choice.replicas, choice.spares, *seconds, *stall, states, *cost))
-    # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
     return Table(head, rows, text_columns=0, is_data=True)
+
+
+def _numbered_choices(table: Table) -> Table:
+    """Shorten the table of choices for a terminal: number its rows, and drop the options that all
+    of them share.
+    """
+    first_result = table.head.index("stall\n(s)")
+    shown = [
+        column
+        for column in range(len(table.head))
+        if column >= first_result or len({row[column] for row in table.rows}) > 1
+    ]
+    rows = [
+        (number, *(row[column] for column in shown)) for number, row in enumerate(table.rows, 1)
+    ]
+    return Table(("row", *(table.head[column] for column in shown)), rows, text_columns=0)
+
+
+def build_fuzz_report(result: FuzzResult) -> Report:
+    """Return the report of jobs with random faults."""
+    spec = result.spec
+    assert spec is not None and result.seconds is not None
+    examples: list[Block] = [
+        [
+            f"Seed {violation.seed}: {as_sentence(violation.what)}",
+            # The command gets no leading `#`, so that it can be copied into a shell.
+            Line("", prefix=" ", command=violation.command),
+        ]
+        for violation in result.violations
+    ]
+    size = describe_size(spec.replicas, spec.ranks_per_replica)
+    return Report(
+        result=result,
+        title=f"Fault-tolerant jobs with random faults: {size}",
+        verdict=[fuzz_verdict(result)],
+        setup=f"Each job has {pluralize(spec.steps, 'step')} and the policy {spec.policy}. "
+        f"Simulating them took {format_duration(result.seconds)}.",
+        sections=[Section("violations", "One example of each kind of failure", examples)],
+        explains_error=True,
+    )

@@ -13,6 +13,7 @@ from emucoll.harness.resilience.ft.errors import (
 from emucoll.harness.resilience.ft.evictions import summarize_evictions
 from emucoll.harness.resilience.ft.exchanges import Disturbance, StepAttempt
 from emucoll.harness.resilience.ft.invariants import (
+    BrokenRule,
     check_work_time,
     disjoint_views,
     find_divergence,
@@ -57,8 +58,10 @@ def job_intervals(spec: FtSpec, history: History) -> list[Interval]:
     )
 
 
-def all_violations(spec: FtSpec, history: History, intervals: Sequence[Interval]) -> list[str]:
-    """Return all invariants that a job violates, in words, the most fundamental first."""
+def all_violations(
+    spec: FtSpec, history: History, intervals: Sequence[Interval]
+) -> list[BrokenRule]:
+    """Return all invariants that a job violates, the most fundamental first."""
     has_checkpoints = spec.checkpoint_every > 0
     violations = find_violations(history, min_view_size(spec), has_checkpoints)
     # Only a simulated cluster gives a bound for the time that a step's messages take.
@@ -74,7 +77,7 @@ def build_result(spec: FtSpec, history: History, environment: Environment) -> tu
     began_s = job_begin_s(history) or 0.0  # the result's times count from here
     parts = _time_breakdown(intervals, spec.replicas)
     divergence = find_divergence(history)
-    violations = all_violations(spec, history, intervals)
+    violations = [broken.what for broken in all_violations(spec, history, intervals)]
     failures = _replica_failures(intervals, history, began_s, spec.replicas)
     evictions = summarize_evictions(intervals, history)
     wall_s = intervals[-1].end_s - began_s if intervals else None
@@ -121,8 +124,8 @@ def _error_and_exit_code(
     if history.wrong_sums:
         wrong = history.wrong_sums[0]
         message = (
-            f"a sum was wrong: rank {wrong.position} of replica {wrong.replica} got another one in "
-            f"step {wrong.step} than that of the gradients"
+            f"rank {wrong.position} of replica {wrong.replica} computed a wrong sum of gradients "
+            f"in step {wrong.step}"
         )
         return RunError(code=ErrorCode.WRONG_DATA, what=message), WRONG
     if history.failure is not None:

@@ -33,7 +33,7 @@ def run_job(spec: FtSpec, progress: Progress) -> tuple[FtResult, int]:
         spec = with_init_time(spec)
         # Warn ahead of a job in real time that would repeat one step until its deadline.
         if spec.world == "loopback" and (warning := warning_before_start(spec)):
-            progress.note(f"warning: {warning}")
+            progress.note(f"Warning: {warning}")
         result, exit_code = build_result(spec, _train(spec, progress), environment)
         if not save_result(result, spec.out) and exit_code == OK:
             exit_code = USAGE  # the job went well, but its --out could not be written
@@ -90,6 +90,6 @@ def _train(spec: FtSpec, progress: Progress) -> History:
     if path is not None:  # torchft's real lighthouse replaces emucoll's coordinator
         settings = Lighthouse(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
         with run_torchft_server(path, settings) as lighthouse:
-            progress.note(f"the coordinator is the lighthouse of {lighthouse.release.name}")
+            progress.note(f"The coordinator is the lighthouse of {lighthouse.release.name}.")
             return asyncio.run(JobController(spec, progress, lighthouse).run())
     return asyncio.run(JobController(spec, progress).run())

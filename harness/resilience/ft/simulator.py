@@ -26,6 +26,7 @@ from emucoll.faulttolerance.replica import Replica
 from emucoll.faulttolerance.rounds import QuorumState
 from emucoll.faulttolerance.trainer import Trainer, Training
 from emucoll.faulttolerance.views import BEGINNING, Limits, Policy
+from emucoll.harness.resilience.ft.errors import describe_deadline
 from emucoll.harness.resilience.ft.invariants import communication_limit_s
 from emucoll.harness.resilience.ft.policy_guard import PolicyHung, guarded_policy
 from emucoll.harness.resilience.ft.spec import (
@@ -230,7 +231,7 @@ class VirtualJob:
     def _on_deadline(self) -> None:
         """Fail the job because it has reached its deadline."""
         history = self._tracker.history
-        history.failure = f"the job was not through after {self.spec.deadline_s:g} s (--deadline)"
+        history.failure = describe_deadline(self.spec)
         self._end_simulation()
 
     def _end_simulation(self) -> None:
@@ -395,7 +396,7 @@ class VirtualJob:
             history.policy_hung |= isinstance(error, PolicyHung)
             reason = str(error) if isinstance(error, EmucollError) else repr(error)
             # Only the first failure is kept.
-            history.failure = history.failure or f"{process_name} could not go on: {reason}"
+            history.failure = history.failure or f"{process_name} failed: {reason}"
             self._end_simulation()
 
     def _record_wrong_sum(self, replica: int, position: int, step: int) -> None:

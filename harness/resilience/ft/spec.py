@@ -13,6 +13,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.faulttolerance.views import POLICIES
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.spec.skew import LateRanks, StartSkew, format_skew
 from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.harness.spec.units import format_time, parse_time
@@ -68,8 +69,8 @@ _FAULT = re.compile(
 _STEP = re.compile(r"step(?P<step>\d{1,9})", re.ASCII)
 """The format of a fault's time that is given in steps."""
 _EXAMPLES = (
-    "expected one as in replica=1:kill@5s,back=3s, replica=1:kill@step20 or replica=1:pause@5s "
-    "(in virtual time deaf and mute, too)"
+    "expected a fault such as replica=1:kill@5s,back=3s, replica=1:kill@step20 or "
+    "replica=1:pause@5s. In virtual time, `deaf` and `mute` are also possible"
 )
 """The end of the message about a fault that cannot be parsed."""
 
@@ -82,7 +83,7 @@ def parse_fault(text: str) -> ReplicaFault:
     kind = cast(FaultKind, match["kind"])
     step = _STEP.fullmatch(match["at"])
     if step is not None and kind != "kill":  # only a kill can be given in steps, as `kill@step20`
-        raise UsageError(f"--inject {text!r}: {kind} begins at a time, as in {kind}@5s")
+        raise UsageError(f"--inject {text!r}: {kind} needs a time, not a step, as in {kind}@5s")
     return ReplicaFault(
         replica=int(match["replica"]),
         what=kind,
@@ -160,6 +161,11 @@ class FtSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The time after which the job is ended, whatever it waits for."""
     out: str | None = None
     """The folder in which the result is saved. None: it is not saved."""
+
+
+def describe_size(replicas: int, ranks: int) -> str:
+    """Return a size in words, such as `12 replicas of 256 ranks`."""
+    return f"{pluralize(replicas, 'replica')} of {pluralize(ranks, 'rank')}"
 
 
 def all_replicas(spec: FtSpec) -> range:
@@ -279,24 +285,26 @@ def _check_combinations(spec: FtSpec) -> None:
     over real sockets on this machine, and no cluster is modelled.
     """
     if spec.cluster != DEFAULT_CLUSTER and spec.world == "loopback":
-        raise UsageError(f"--cluster {spec.cluster} is modelled: it needs --world virtual")
+        raise UsageError(f"--cluster {spec.cluster} is simulated, so it needs --world virtual")
     if spec.plan is not None and spec.world == "loopback":
         raise UsageError(
-            f"--plan {spec.plan}: what it takes on a cluster is simulated, and here the clock is "
-            "real: use --world virtual, or --init with a time"
+            f"--plan {spec.plan} is simulated, so it needs --world virtual. Over real sockets, "
+            "give the initialization time with --init"
         )
     if spec.plan is not None and spec.init_s:
-        raise UsageError(f"--plan {spec.plan} or --init {format_time(spec.init_s)}: not both")
+        raise UsageError(
+            f"give --plan {spec.plan} or --init {format_time(spec.init_s)}, but not both"
+        )
     if min_view_size(spec) > spec.replicas:
         raise UsageError(
-            f"--min-replicas is {spec.min_replicas}, and there are {spec.replicas} replicas "
-            "(--replicas): no view could ever have so many members"
+            f"--min-replicas is {spec.min_replicas}, but --replicas is only {spec.replicas}, so no "
+            "view could ever have enough members"
         )
     if spec.heartbeat_timeout_s >= spec.collective_timeout_s:
         raise UsageError(
-            f"--heartbeat-timeout is {format_time(spec.heartbeat_timeout_s)} and "
-            f"--collective-timeout {format_time(spec.collective_timeout_s)}: the first must be "
-            "shorter, or replicas that gave up a collective try again with the dead replica"
+            f"--heartbeat-timeout ({format_time(spec.heartbeat_timeout_s)}) must be shorter than "
+            f"--collective-timeout ({format_time(spec.collective_timeout_s)}). Otherwise, replicas "
+            "whose collective timed out would retry it with the dead replica"
         )
 
 
@@ -312,14 +320,14 @@ def _check_faults(spec: FtSpec) -> None:
             )
         if spec.world == "loopback" and fault.what in ("deaf", "mute"):
             raise UsageError(
-                f"--inject {format_fault(fault)}: real sockets lose nothing here: use --world "
-                "virtual, or pause, which does both"
+                f"--inject {format_fault(fault)}: emucoll cannot drop packets on real sockets. Use "
+                "--world virtual, or use `pause`, which stops a replica from sending and receiving"
             )
     # `late_s` maps each late replica to its delay, so its maximum is the highest such replica.
     if isinstance(spec.start_skew, LateRanks) and max(spec.start_skew.late_s) >= spec.replicas:
         raise UsageError(
-            f"--start-skew names replica {max(spec.start_skew.late_s)}: there are only 0 to "
-            f"{spec.replicas - 1}"
+            f"--start-skew names replica {max(spec.start_skew.late_s)}, but there are only "
+            f"replicas 0 to {spec.replicas - 1}"
         )
 
 
@@ -327,7 +335,8 @@ def _check_policy(name: str) -> None:
     """Raise UsageError unless `name` is a built-in policy, or the `module:name` of a user's."""
     if not is_path(name) and name not in POLICIES:
         error = unknown_name_error("policy", name, POLICIES)
-        raise UsageError(f"{error}; module:name is your own", error_code=error.error_code)
+        message = f"{error} (give a policy of your own as module:name)"
+        raise UsageError(message, error_code=error.error_code)
     find_policy(name)  # load it now, so that a mistake shows before the job starts
 
 
@@ -341,11 +350,11 @@ def _check_coordinator(spec: FtSpec) -> None:
         raise UsageError(f"--coordinator {spec.coordinator}: expected builtin or torchft:PATH")
     if spec.world == "virtual":
         raise UsageError(
-            f"--coordinator {spec.coordinator} is a real process: leave it out, or --world "
-            "virtual; --policy torchft has its rules"
+            f"--coordinator {spec.coordinator} is a real process, so it cannot run with --world "
+            "virtual. To simulate its rules, use --policy torchft instead"
         )
     if spec.policy != "torchft":
-        raise UsageError(f"--policy {spec.policy}: torchft's own coordinator has its own rules")
+        raise UsageError(f"--policy {spec.policy} cannot be used with torchft's real coordinator")
 
 
 LISTABLE_OPTIONS = (
@@ -372,15 +381,15 @@ def expand_choices(options: dict[str, Any]) -> list[FtSpec]:
     choices = [value if isinstance(value, tuple) else (value,) for value in values]
     count = prod(map(len, choices))
     if count > MAX_CHOICES:
-        raise UsageError(f"these lists are {count} jobs: expected at most {MAX_CHOICES}")
+        raise UsageError(f"these lists make {count} jobs: expected at most {MAX_CHOICES}")
     specs = [
         FtSpec(**{**options, **dict(zip(LISTABLE_OPTIONS, chosen, strict=True))})
         for chosen in product(*choices)
     ]
     if count > 1 and specs[0].world != "virtual":
         raise UsageError(
-            f"these lists are {count} jobs: --world virtual simulates them one after another, "
-            "but over real sockets one command runs only one job"
+            f"these lists make {count} jobs, but a command can run only one job over real sockets. "
+            "Add --world virtual to simulate all of them"
         )
     for spec in specs:
         check(spec)

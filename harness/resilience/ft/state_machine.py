@@ -223,10 +223,12 @@ class JobStateMachine:
         if not self.living and not self.has_checkpoints:
             return self._end_job("all replicas are lost, and there is no checkpoint to go back to")
         if not self.living and not self.awaiting_restart:
-            return self._end_job("all replicas are lost, and none comes back")
+            return self._end_job("all replicas are lost, and none will return")
         if len(self.living | self.awaiting_restart) < self.required:
-            left = f"{len(self.living)} of {self.required}"
-            return self._end_job(f"{left} required replicas are left, and none comes back")
+            return self._end_job(
+                f"the job needs {self.required} replicas (--min-replicas), but it has only "
+                f"{len(self.living)} left, and too few will return"
+            )
         return [*restart, *self._end_job_if_done()]
 
     def _schedule_restart(self, kill: ReplicaFault) -> list[Instruction]:

@@ -44,10 +44,10 @@ def make_empty_folder(folder: str, flag: str) -> None:
         Path(folder).mkdir(parents=True, exist_ok=True)
         if not folder or any(Path(folder).iterdir()):
             raise UsageError(
-                f"{flag} {folder!r} is not empty, and jobs would mix: name a new folder"
+                f"{flag} {folder!r} is not empty. Name a new folder, so that jobs are not mixed."
             )
     except (OSError, ValueError) as error:
-        raise UsageError(f"{flag} {folder!r}: cannot make the folder: {error}") from None
+        raise UsageError(f"{flag} {folder!r}: cannot create the folder: {error}") from None
 
 
 def write_files(folder: Path, files: Iterable[tuple[str, bytes]]) -> None:

@@ -46,7 +46,7 @@ def check_servers_listen(spec: Spec) -> None:
     """
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if is_endpoint(server) and not _is_listening(_resolve_address(flag, server)):
-            raise UsageError(f"{flag} {server}: nobody listens there: start it first")
+            raise UsageError(f"{flag} {server}: nothing listens there. Start the server first.")
 
 
 def _is_listening(address: Address) -> bool:
@@ -99,8 +99,8 @@ def _read_unique_id(path: str) -> UniqueId:
             data = bytes.fromhex(data.decode())
     if len(data) != UNIQUE_ID_BYTES:
         raise UsageError(
-            f"--unique-id {path}: {len(data)} bytes, and a unique id has {UNIQUE_ID_BYTES}: as "
-            "they are, or in hexadecimal"
+            f"--unique-id {path} has {len(data)} bytes, but a unique id has {UNIQUE_ID_BYTES}. "
+            "The file must hold those bytes, either raw or in hexadecimal."
         )
     return UniqueId.unpack(data)
 
@@ -121,7 +121,7 @@ def _resolve_address(flag: str, text: str) -> Address:
     ip = ipaddress.ip_address(sockaddr[0])
     if not ip.is_loopback:
         raise UsageError(
-            f"{flag} {text}: ranks have loopback addresses and reach no other: give one of this "
-            "machine's, such as 127.0.0.1"
+            f"{flag} {text}: ranks have loopback addresses, and cannot reach any other. Give a "
+            "loopback address, such as 127.0.0.1."
         )
     return Address(str(ip), number)

@@ -47,16 +47,15 @@ def find_library(path: str | None = None) -> Path:
             raise UsageError(
                 f"there is no libnccl at {path}: "
                 f"{'it is a folder' if is_folder(path) else 'no such file'}. "
-                "`pip install nvidia-nccl-cu12` gets one, "
-                "which --root libnccl then finds"
+                "Run `pip install nvidia-nccl-cu12`, and then use --root libnccl without a path."
             )
         return Path(path)
     library = _find_in_wheels() or _find_in_library_path() or ctypes.util.find_library("nccl")
     if library is not None:
         return Path(library)
     raise UsageError(
-        f"a real root needs {_SONAME}, and this machine has none. "
-        "Get it with `pip install nvidia-nccl-cu12`, or give the path of one"
+        f"a real root needs {_SONAME}, but this machine has none. "
+        "Get it with `pip install nvidia-nccl-cu12`, or give the path of one."
     )
 
 
@@ -138,8 +137,8 @@ class LibncclRoot:
         # random one, so the variable is checked too.
         if unique_id.magic == DEFAULT_COMM_MAGIC or os.environ.get("NCCL_COMM_ID"):
             raise UsageError(
-                "NCCL_COMM_ID is set, in the environment or in an nccl.conf: libnccl then starts "
-                f"no root, but expects one at {unique_id.root}. Unset it"
+                "NCCL_COMM_ID is set, in the environment or in an nccl.conf. libnccl then starts "
+                f"no root, but expects one at {unique_id.root}. Unset the variable."
             )
         return unique_id
 
@@ -167,7 +166,8 @@ class LibncclRoot:
             family = os.environ.get("NCCL_SOCKET_FAMILY")
             suffix = f" of family {family} (NCCL_SOCKET_FAMILY)" if family else ""
             raise UsageError(
-                f"{message}. Has interface {self._interface} an address{suffix} other than ::1?"
+                f"{message}. Does interface {self._interface} have an address{suffix} other than "
+                "::1?"
             )
         raise HarnessError(message)
 

@@ -23,7 +23,7 @@ def require_torch() -> None:
     """Raise UsageError if PyTorch is not installed."""
     if importlib.util.find_spec("torch") is None:
         raise UsageError(
-            "--store torch needs PyTorch, and this environment has none. Get the CPU build with "
+            "--store torch needs PyTorch, which is not installed. Get the CPU build with "
             "`pip install torch --index-url https://download.pytorch.org/whl/cpu`"
         )
 
@@ -67,7 +67,7 @@ class TorchStore:
             )
         except (OSError, RuntimeError) as error:
             listening.close()
-            raise HarnessError(f"PyTorch's TCPStore does not start: {error}") from error
+            raise HarnessError(f"PyTorch's TCPStore did not start: {error}") from error
         listening.detach()  # it is the server's now
 
     def close(self) -> None:

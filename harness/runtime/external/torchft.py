@@ -30,7 +30,7 @@ HOST = "127.0.0.1"
 
 _MODULE_NAME = "_torchft"
 _EXTENSION_GLOB = f"{_MODULE_NAME}*.so"
-_REMEDY = "`pip install --no-deps --target DIR torchft==0.2.0` gets one, and DIR is then its path"
+_REMEDY = "Run `pip install --no-deps --target DIR torchft==0.2.0`, and give DIR as the path."
 _FIELDS_BY_MESSAGE = {
     "QuorumMember": "replica_id address store_address step world_size shrink_only data",
     "QuorumResult": "quorum_id replica_rank replica_world_size recover_src_manager_address "
@@ -118,7 +118,7 @@ class Torchft:
                 return RunningServer(self._start_lighthouse(server))
             return RunningServer(self._start_manager(server))
         except (RuntimeError, OverflowError, TimeoutError) as error:
-            raise HarnessError(f"torchft's {type(server).__name__} fails: {error}") from None
+            raise HarnessError(f"torchft's {type(server).__name__} failed: {error}") from None
 
     def _start_lighthouse(self, settings: Lighthouse) -> Any:
         return self._module.LighthouseServer(
@@ -158,15 +158,15 @@ def _find_extension(path: str, scratch: Path) -> Path:
         raise UsageError(f"there is no torchft at {path}: no such file or folder. {_REMEDY}")
     if not candidates:
         raise UsageError(
-            f"{path} has no {_EXTENSION_GLOB}, where torchft's lighthouse is. {_REMEDY}"
+            f"{path} has no {_EXTENSION_GLOB}, which contains torchft's lighthouse. {_REMEDY}"
         )
     for extension in candidates:
         # The suffix names the Python that it was built for: .cpython-311-x86_64-linux-gnu.so.
         if extension.name.removeprefix(_MODULE_NAME) in EXTENSION_SUFFIXES:
             return extension
     raise UsageError(
-        f"{path}: {candidates[0].name} is for another Python; this one loads "
-        f"{_MODULE_NAME}{EXTENSION_SUFFIXES[0]}. {_REMEDY}, with the pip of this Python"
+        f"{path}: {candidates[0].name} is for another Python. This one loads "
+        f"{_MODULE_NAME}{EXTENSION_SUFFIXES[0]}. {_REMEDY} Use the pip of this Python."
     )
 
 
@@ -215,8 +215,9 @@ def _detect_release(path: str, module: Any, installed: Path) -> Release:
         fields = {name for name in dir(getattr(module, message, None)) if not name.startswith("_")}
         if changed := sorted(fields ^ set(names.split())):  # missing or unknown ones
             raise UsageError(
-                f"{path} is a torchft that emucoll can't speak with: {message} differs in "
-                f"{', '.join(changed)} from those of 0.2.0 and the nightly of 2026.10.26. {_REMEDY}"
+                f"{path} is a release of torchft that emucoll does not support. Its {message} "
+                f"differs in {', '.join(changed)} from that of 0.2.0 and of the nightly of "
+                f"2026.10.26. {_REMEDY}"
             )
     releases = [
         _DIST_INFO_PATTERN.fullmatch(folder.name) for folder in installed.glob("torchft*.dist-info")

@@ -29,8 +29,8 @@ def add_full_queues(result: RunResult, queues: list[FullQueue]) -> None:
     result.full_queues = queues = fullest_queues([*result.full_queues, *queues])
     if queues:
         cause, remedy = _explain_queue(queues[0], result)
-        others = f"; {len(queues) - 1} other queues were full, too" if len(queues) > 1 else ""
-        warning = RunWarning(code=QUEUE_WARNING, text=f"{cause}{others}; {remedy}")
+        others = f" In all, {len(queues)} queues were full." if len(queues) > 1 else ""
+        warning = RunWarning(code=QUEUE_WARNING, text=f"{cause}{others} {remedy}")
         result.warnings = [*result.warnings, warning]
 
 
@@ -55,22 +55,23 @@ def _explain_queue(queue: FullQueue, result: RunResult) -> tuple[str, str]:
     nranks = result.nranks or 0
     owner = queue.who if queue.who[-1].isdigit() else f"the {queue.who}"  # "root 0", "the store"
     if result.spec is not None and result.spec.program and queue.who != "store":
-        limited_by = "its `backlog`, which is 100 by default, or net.core.somaxconn"
-        remedy = "raise `backlog` of start_server, and net.core.somaxconn on its host with it"
+        limited_by = "the server's `backlog`, which is 100 by default, or by net.core.somaxconn"
+        remedy = "Raise the `backlog` of start_server, and net.core.somaxconn on the server's host."
     elif queue.backlog < LISTEN_BACKLOG:  # the kernel granted less than listen() asked for
         limited_by = "net.core.somaxconn"
         # Advise room for all ranks, but no more than listen() asks for, and more than there is now.
         enough = max(queue.backlog + 1, min(nranks, LISTEN_BACKLOG))
-        remedy = f"on its host: sysctl -w net.core.somaxconn={enough}"
+        remedy = f"On the server's host, run `sysctl -w net.core.somaxconn={enough}`."
     else:
-        limited_by = "as many as NCCL and PyTorch ask for"
+        limited_by = "the backlog that NCCL and PyTorch ask for"
         remedy = (
-            "a larger net.core.somaxconn does not help: let fewer ranks start at once, or use "
-            "several roots"
+            "A larger net.core.somaxconn does not help, so let fewer ranks start at once, or use "
+            "several roots."
         )
     cause = (
-        f"the accept queue of {owner} is {queue.backlog:,} long ({limited_by}) and was "
-        f"full: {queue.dropped_syns:,} SYNs were dropped, and sent again a second or more later"
+        f"The accept queue of {owner} was full, so {queue.dropped_syns:,} SYNs were dropped and "
+        f"sent again a second or more later. Its length is limited to {queue.backlog:,} by "
+        f"{limited_by}."
     )
     return cause, remedy
 

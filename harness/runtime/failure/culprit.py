@@ -17,9 +17,9 @@ from emucoll.spans import NO_PEER, PEER_ALL, PEER_ROOT
 UNKNOWN = "unknown"
 """The phase of a rank whose worker does not answer."""
 NOT_STARTED = {
-    NEVER_STARTED: "the rank never started",
-    EXTERNAL: "the rank is external, and its program has not connected, or is stopped",
-    START_SKEW: "the rank had not started yet: --start-skew makes it late",
+    NEVER_STARTED: "The rank never started.",
+    EXTERNAL: "The rank is external, and its program has not connected or is stopped.",
+    START_SKEW: "The rank had not started yet, because --start-skew delays it.",
 }
 """The phases of ranks that have not started, each with the cause in words."""
 _FORMED_PHASE = "bootstrap.barrier"
@@ -110,7 +110,7 @@ def find_culprit(waits: list[Wait]) -> Wait | None:
     """Return the rank at the end of the chains of ranks that wait for ranks.
 
     The best answer is a rank that others wait for and that itself waits for no rank. If all wait in
-    a circle, it is the rank of the circle that most others wait for. If no rank waits for another
+    a cycle, it is the rank of the cycle that most others wait for. If no rank waits for another
     rank, it is one that has not started or, if ranks wait for all others, the last of those that
     wait for nobody. Return None if there is no such rank either.
     """
@@ -134,7 +134,7 @@ def find_culprit(waits: list[Wait]) -> Wait | None:
         candidates = [end.rank for end in not_started or working or ends]
     else:
         chain = follow_waits(by_rank, next(iter(waiter_counts)))
-        candidates = chain[chain.index(peers[chain[-1]]) :]  # the circle in which the chain ends
+        candidates = chain[chain.index(peers[chain[-1]]) :]  # the cycle in which the chain ends
     # The candidate with the most waiters wins; in a tie, the lowest rank.
     return by_rank[max(candidates, key=lambda rank: (waiter_counts[rank], -rank))]
 

@@ -7,13 +7,14 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
+from emucoll.harness.formatting import as_sentence, join_words
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.report.stacks import describe_cycle
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.results.stacks import Place, Stacks
 from emucoll.harness.runtime.failure.culprit import NOT_STARTED
 from emucoll.harness.runtime.failure.error_context import worker_index
-from emucoll.harness.runtime.failure.hang_analysis import Hang, explain_by_waits
+from emucoll.harness.runtime.failure.hang_analysis import Hang, evidence_lines, explain_by_waits
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.rpc.messages import RankStacks
 from emucoll.harness.spec.run import Spec
@@ -144,35 +145,38 @@ def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
     places, evidence = [place for place in stacks.places if place.is_users], []
     if places[0].blocks_worker:
         places, ranks = places[:1], places[0].ranks
-        finding = "a worker is blocked by"
-        call = "that blocks in C" if hang.spec.program else "such as time.sleep"
-        cause = f"a long loop, or a call {call}: a worker's ranks share one thread"
+        finding = "{} blocked a worker"
+        cause = (
+            "The code is in a long loop or a blocking call. All ranks of a worker share one "
+            "thread, so none of them can continue."
+        )
     elif stacks.cycle:
         ranks, in_cycle = stacks.cycle, set(stacks.cycle)
         # Keep only the ranks of the cycle, and the places at which they wait.
         places = [replace(place, ranks=sorted(in_cycle & set(place.ranks))) for place in places]
         places = [place for place in places if place.ranks]
-        finding = "a deadlock of"
-        cause = "each waits for something that the next would do only afterwards"
-        evidence.append(describe_cycle(stacks))
+        finding = "{} deadlocked"
+        cause = "Each of these ranks waits for the next one, so none can continue."
+        evidence.append(as_sentence(describe_cycle(stacks.cycle, stacks.cycle_is_guessed)))
     else:
         ranks = places[0].ranks
-        finding = "your code has not returned in"
-        cause = "nobody sends, sets or dials what they wait for; or they need more time"
+        finding = "your code did not return in {}"
+        cause = (
+            "These ranks wait for a message, a key or a connection that no other rank has provided."
+        )
     source_lines = []
     for place in places[:MAX_PLACES_NAMED]:
         source_lines.append(f"{place.file}:{place.line}")
-        evidence.append(f"{name_numbers('rank', place.ranks)} at {source_lines[-1]}: {place.code}")
-    # This text is written to continue a sentence; here it gets a line of its own.
-    evidence.append(hang.stuck_keys_text().removeprefix("; "))
+        subject = f"{name_numbers('Rank', place.ranks)} {'is' if len(place.ranks) == 1 else 'are'}"
+        evidence.append(f"{subject} at {source_lines[-1]}: {place.code}")
     listed_ranks = name_numbers("rank", (rank for place in places for rank in place.ranks))
     hint = "" if stacks.cycle else hang.deadline_hint  # more time does not end a deadlock
     return RunError(
         code=ErrorCode.WORKER_BLOCKED if places[0].blocks_worker else ErrorCode.HANG,
-        what=f"{hang.headline}: {finding} {listed_ranks}",
-        evidence="\n".join(evidence).strip(),
+        what=f"{hang.headline}, because {finding.format(listed_ranks)}",
+        evidence=evidence_lines(*evidence, hang.describe_stuck_keys()),
         cause=cause,
-        next=f"look at {' and '.join(dict.fromkeys(source_lines))}{hint}",
+        next=f"Look at {join_words(list(dict.fromkeys(source_lines)))}.{hint}",
         rank=ranks[0],
         phase=next(place.phase for place in places if ranks[0] in place.ranks),
         # The next rank of the cycle; in a cycle of one that is the rank itself.

@@ -30,18 +30,20 @@ def describe_activity(outcome: Outcome) -> str:
         Stage.LAUNCHING: "the processes were starting",
         Stage.PREPARING: "the processes were preparing",
         Stage.FORMING: "the ring was forming",
-        Stage.RECORDS: "the records were handed out",
+        Stage.RECORDS: "the workers were receiving the expected records",
         Stage.GATHERING: "the AllGather was running",
-        Stage.CLOSING: "the run was closing",
+        Stage.CLOSING: "the run was shutting down",
     }.get(outcome.stage, outcome.stage.value)
 
 
 def describe_progress(spec: Spec, outcome: Outcome) -> str:
-    """Return how many ranks had formed and how many had finished, as text."""
+    """Return how many ranks had formed and how many had finished, as a sentence."""
     formed = sum(progress.formed for progress in outcome.progress.values())
     if outcome.stage in _STAGES_AFTER_FORMATION:  # the workers' last reports may be older
         formed = spec.nranks
     gathered = sum(progress.gathered for progress in outcome.progress.values())
     if outcome.runs_program:
-        return f"{gathered} of {spec.nranks} ranks had returned"
-    return f"{formed} of {spec.nranks} ranks had formed, {gathered} were done"
+        return f"{gathered:,} of {spec.nranks:,} ranks had finished the program."
+    return (
+        f"{formed:,} of {spec.nranks:,} ranks had joined the ring, and {gathered:,} had finished."
+    )

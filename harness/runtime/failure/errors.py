@@ -5,10 +5,12 @@ This module works on what processes reported, and is pure.
 """
 
 import signal
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import HARNESS, INTERRUPTED, USAGE, WRONG
+from emucoll.harness.formatting import as_sentence, pluralize
+from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.runtime.failure.deadlock import explain_hang
 from emucoll.harness.runtime.failure.error_context import (
@@ -44,44 +46,53 @@ from emucoll.harness.runtime.state_machine import (
 from emucoll.harness.spec.faults import Fault, RankRaise, ServerKill, WorkerKill
 from emucoll.harness.spec.run import Spec
 
-_CAUSE_AND_REMEDY_BY_KIND = {
-    "silent": (
-        "the peer that it asked did not answer in time",
-        "look at its peer; if it only needs more time, give it with --deadline",
+
+class _FailureKind(NamedTuple):
+    """What an error says about one way in which a rank can fail."""
+
+    code: ErrorCode
+    cause: str
+    remedy: str
+
+
+_FAILURE_KINDS = {
+    "silent": _FailureKind(
+        ErrorCode.TIMEOUT,
+        "The rank's peer did not answer in time.",
+        "Look at the peer. If the run is only slow, raise --deadline.",
     ),
-    "closed": (
-        "its peer went away, without a worker or server having been lost",
-        "run it again with --workers 1 to see whether it stays with the same rank",
+    "closed": _FailureKind(
+        ErrorCode.CONNECTION_CLOSED,
+        "The rank's peer closed the connection, although no worker or server was lost.",
+        "Run it again with --workers 1 to see whether the same rank fails.",
     ),
-    "network": (
-        "the machine refused a connection or a listener",
-        "`emucoll doctor` with the same flags shows which limit is near",
+    "network": _FailureKind(
+        ErrorCode.NETWORK_ERROR,
+        "The operating system refused to open a connection or a listener.",
+        "Run `emucoll doctor` with the same options to see which limit is too low.",
     ),
-    "protocol": (
-        "its peer sent something that the protocol does not allow: it is another program, or it "
-        "holds what another run has left",
-        "look at the peer; a store or root that serves others too may be the wrong one",
+    "protocol": _FailureKind(
+        ErrorCode.PROTOCOL_VIOLATION,
+        "The rank's peer sent something that the protocol does not allow. The peer may be another "
+        "program, or may still hold data from another run.",
+        "Look at the peer. If other jobs use the same store or root, it may be the wrong one.",
     ),
-    "raised": (
-        "the algorithm that the rank runs is wrong: it raised an exception, or did not do what "
-        "every algorithm of its kind must do",
-        "correct the algorithm; the evidence says what is wrong with it",
+    "raised": _FailureKind(
+        ErrorCode.RANK_RAISED,
+        "The algorithm has a bug. It raised an exception, or broke a rule that every algorithm of "
+        "its kind must follow.",
+        "Fix the problem that the evidence describes.",
     ),
-    "blocked": (
-        "a loop that never waits, or a call that blocks in C: a worker's ranks share one thread, "
-        "and take turns only when one waits for the store, a lock, a stream or a sleep",
-        "look at that line; if it only needs more time, the limit is a tenth of --deadline",
+    "blocked": _FailureKind(
+        ErrorCode.WORKER_BLOCKED,
+        "The rank is in a loop that never waits, or in a call that blocks in C code. All ranks of "
+        "a worker share one thread, and take turns only when a rank waits for the store, a lock, a "
+        "stream or a sleep.",
+        "Look at that line. If it is only slow, raise --deadline, since a rank may compute without "
+        "waiting for a tenth of the deadline.",
     ),
 }
-"""The likely cause and the remedy, by `RankFailed.kind`."""
-_CODE_BY_KIND = {
-    "silent": ErrorCode.TIMEOUT,
-    "closed": ErrorCode.CONNECTION_CLOSED,
-    "network": ErrorCode.NETWORK_ERROR,
-    "protocol": ErrorCode.PROTOCOL_VIOLATION,
-    "raised": ErrorCode.RANK_RAISED,
-    "blocked": ErrorCode.WORKER_BLOCKED,
-}
+"""By `RankFailed.kind`."""
 
 
 def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
@@ -90,10 +101,9 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
     match outcome.trouble:
         case Interruption():
             what = f"interrupted while {describe_activity(outcome)}"
-            evidence = describe_progress(spec, outcome)
-            return RunError(
-                code=ErrorCode.INTERRUPTED, what=what, evidence=evidence, next="run it again"
-            ), INTERRUPTED
+            evidence, remedy = describe_progress(spec, outcome), "Run the command again."
+            error = RunError(code=ErrorCode.INTERRUPTED, what=what, evidence=evidence, next=remedy)
+            return error, INTERRUPTED
         case DeadlineMissed() | Standstill():
             return explain_hang(spec, outcome), HARNESS
         case LimitReached(error):
@@ -103,7 +113,7 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
         case HostLoss() as loss:
             return _explain_lost_host(outcome, loss), HARNESS
         case RankFailure() as failure:
-            # A refused connection or a hang is no wrong result; other failures are.
+            # A refused connection or a hang is not a wrong result; other failures are.
             is_hang = failure.report.kind in ("network", "silent", "blocked")
             exit_code = HARNESS if is_hang else WRONG
             error = _explain_failed_rank(spec, failure)
@@ -112,7 +122,7 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
                 error = explain_program_error(spec, outcome, failure.report, error)
             return error, exit_code
         case UsageMistake(what):
-            code, remedy = ErrorCode.INVALID_INPUT, "correct the command"
+            code, remedy = ErrorCode.INVALID_INPUT, "Correct the command."
             return _explain_reported_problem(outcome, code, what, cause=None, remedy=remedy), USAGE
         case HarnessFailure(what):
             cause, remedy = _harness_cause_and_remedy(spec)
@@ -126,7 +136,7 @@ def _explain_reported_problem(
     outcome: Outcome, code: ErrorCode, what: str, cause: str | None, remedy: str
 ) -> RunError:
     """Return the error for a problem that a worker or server has reported as the message `what`."""
-    evidence = f"reported while {describe_activity(outcome)}"
+    evidence = f"This happened while {describe_activity(outcome)}."
     return RunError(code=code, what=what, evidence=evidence, cause=cause, next=remedy)
 
 
@@ -137,33 +147,34 @@ def _harness_cause_and_remedy(spec: Spec) -> tuple[str | None, str]:
     if injected := cluster_faults_cause(spec):
         return injected, REMOVE_FAULTS
     if spec.external_ranks:
-        ranks = ", ".join(map(str, spec.external_ranks[:8]))
         return (
-            f"a program that is no rank of this run, or not the one it says: external are {ranks}",
-            "give each external program a rank of its own, as rendezvous.json has them",
+            "A program joined that is not a rank of this run, or that claims the wrong rank. This "
+            f"run expects {name_numbers('external rank', spec.external_ranks)}.",
+            "Give each external program a rank of its own, as listed in rendezvous.json.",
         )
-    return None, "see what happened; `emucoll doctor` shows this machine's limits"
+    return None, "Run `emucoll doctor` to check this machine's limits."
 
 
 def explain_wrong_data(run: RunResult, placement: Placement) -> RunError:
     """Return the error of a run that was completed but delivered wrong blocks."""
     first = run.wrong_blocks[0]
-    blocks = "1 block" if run.wrong == 1 else f"{run.wrong} blocks"
     [worker] = [index for index, share in enumerate(placement.shares) if first.rank in share]
-    cause = f"rank {first.peer} sent it wrong, or it changed on its way from there"
-    remedy = f"look at rank {first.peer}"
+    cause = f"Rank {first.peer} sent wrong bytes, or they were corrupted on their way from it."
+    remedy = f"Look at rank {first.peer}."
     bring_ups = max(1, len(run.restarts))  # `run.wrong` counts the blocks of all bring-ups
     transfers = sum(gather.transfers or 0 for gather in run.allgathers) * bring_ups
     if (run.wrong or 0) > transfers / 2:
         cause = (
-            f"most of all {transfers} blocks are wrong: the formation has connected ranks to "
-            "others than rank - 1 and rank + 1 (mod n), or has swapped these two"
+            f"Most of the {transfers:,} blocks are wrong. The formation has probably not connected "
+            "each rank to rank - 1 and rank + 1 (mod n), or has swapped these two neighbours."
         )
-        remedy = "look at the Ring that the formation returns"
+        remedy = "Look at the Ring that the formation returns."
+    blocks = pluralize(run.wrong or 0, "block")
     return RunError(
         code=ErrorCode.WRONG_DATA,
-        what=f"{blocks} arrived wrong, first block {first.block} at rank {first.rank}",
-        evidence=f"rank {first.rank}, block {first.block}: {first.what}",
+        what=f"{blocks} arrived with wrong data, starting with block {first.block} at rank "
+        f"{first.rank}",
+        evidence=as_sentence(f"block {first.block} at rank {first.rank}: {first.what}"),
         cause=cause,
         next=remedy,
         rank=first.rank,
@@ -179,9 +190,9 @@ def _explain_lost_host(outcome: Outcome, loss: HostLoss) -> RunError:
         code=ErrorCode.HOST_LOST,
         what=f"host {loss.host} was lost while {describe_activity(outcome)}",
         evidence=loss.why,
-        cause="it is down or cut off, or the scheduler or somebody else has ended its job",
-        next=f"look at {loss.host}, or run without it; what it still runs ends by itself "
-        f"within {LEASE_S:g} s",
+        cause="The host is down or unreachable, or the scheduler or a user has ended its job.",
+        next=f"Look at {loss.host}, or run without it. Any processes that are left on it will end "
+        f"by themselves within {LEASE_S:g} s.",
         phase=outcome.stage.value,
         host=loss.host,
     )
@@ -189,18 +200,21 @@ def _explain_lost_host(outcome: Outcome, loss: HostLoss) -> RunError:
 
 def _explain_lost_process(spec: Spec, outcome: Outcome, lost: ProcessLoss) -> RunError:
     """Return the error for a worker, server or forking process that ended too early."""
-    details = f"; its last words: {lost.last_output}" if lost.last_output else ""
-    if lost.process == FORK_SERVER_NAME:
-        details += "; the run's other processes are forked from it, and end with it"
     kind, _, index = lost.process.partition(" ")  # such as "worker 3", "root" or "store"
+    name = "the fork server" if kind == FORK_SERVER_NAME else lost.process
+    evidence = (
+        f"Its process {outcome.pids.get(lost.process)} {describe_exit(lost.exit_code)} "
+        f"while {describe_activity(outcome)}."
+    )
+    if kind == FORK_SERVER_NAME:
+        evidence += " The run's other processes are forked from it, and end with it."
+    if lost.last_output:
+        evidence += f" Its last output was: {lost.last_output}"
     cause, remedy = _cause_and_remedy_of_loss(spec, lost)
     return RunError(
         code=ErrorCode.PROCESS_LOST,
-        what=f"{'the forking process' if kind == FORK_SERVER_NAME else lost.process} was lost",
-        evidence=(
-            f"its process {outcome.pids.get(lost.process)} {describe_exit(lost.exit_code)} "
-            f"while {describe_activity(outcome)}{details}"
-        ),
+        what=f"the {name} was lost" if name in ("root", "store") else f"{name} was lost",
+        evidence=evidence,
         cause=cause,
         next=remedy,
         phase=outcome.stage.value,
@@ -209,18 +223,18 @@ def _explain_lost_process(spec: Spec, outcome: Outcome, lost: ProcessLoss) -> Ru
     )
 
 
-def _cause_and_remedy_of_loss(spec: Spec, lost: ProcessLoss) -> tuple[str, str]:
+def _cause_and_remedy_of_loss(spec: Spec, lost: ProcessLoss) -> tuple[str | None, str]:
     """Return the likely cause of a process's end, and what to do next."""
     injected_kills: dict[str, Fault] = {kill.server: kill for kill in spec.faults(ServerKill)}
     injected_kills |= {f"worker {kill.worker}": kill for kill in spec.faults(WorkerKill)}
     if lost.process in injected_kills:
-        return f"injected: --inject {injected_kills[lost.process]}", REMOVE_FAULTS
+        return injected_cause([injected_kills[lost.process]]), REMOVE_FAULTS
     if lost.exit_code == -signal.SIGKILL:
-        cause = "it was killed by somebody, or by the kernel because memory ran out"
-        return cause, "look for `Killed process` in the kernel log; run it again"
+        cause = "Somebody killed the process, or the kernel did because memory ran out."
+        return cause, "Search the kernel log for `Killed process`, and run the command again."
     if lost.exit_code == EXIT_CONTROLLER_LOST:
-        return "it could not reach the controller", "look at --bind and at firewalls"
-    return "it crashed", "report it with its last words"
+        return "The process could not reach the controller.", "Check --bind and your firewalls."
+    return "The process crashed.", "Report this as a bug in emucoll, with the evidence above."
 
 
 def _explain_failed_rank(spec: Spec, failure: RankFailure) -> RunError:
@@ -233,20 +247,20 @@ def _explain_failed_rank(spec: Spec, failure: RankFailure) -> RunError:
         if faults := find_blamed_faults(spec, [wait], failure.at_s, include_slowdowns=timed_out):
             return _explain_injected_fault(spec, failure, faults)
     peer = PEER_NAMES.get(failed.peer, failed.peer)  # a name such as "root", or a rank
-    cause, remedy = _CAUSE_AND_REMEDY_BY_KIND[failed.kind]
+    code, cause, remedy = _FAILURE_KINDS[failed.kind]
     if failed.kind == "closed":  # the peer has closed the connection
         neighbours = {(failed.rank + 1) % spec.nranks, (failed.rank - 1) % spec.nranks}
         if external := neighbours.intersection(spec.external_ranks):
             peer = min(external)
-            cause = f"rank {peer} beside it is external: the program that is it has gone"
-            remedy = f"look at what the program of rank {peer} said last"
+            cause = f"The neighbouring rank {peer} is external, and its program has disconnected."
+            remedy = f"Look at the last output of the program that runs rank {peer}."
         elif spec.world == "virtual":  # the usual remedy needs --workers, which it lacks
-            remedy = "look at its peer"
+            remedy = "Look at the peer."
     injected_raise = injected_cause(
         fault for fault in spec.faults(RankRaise) if fault.rank == failed.rank
     )
     return RunError(
-        code=_CODE_BY_KIND[failed.kind],
+        code=code,
         what=f"rank {failed.rank} failed in phase {failed.phase}",
         evidence=failed.what,
         cause=injected_raise or cluster_faults_cause(spec) or cause,
@@ -266,10 +280,10 @@ def _explain_injected_fault(spec: Spec, failure: RankFailure, faults: list[Fault
     failed, faulty_ranks = failure.report, affected_ranks(spec, faults)
     is_bystander = bool(faulty_ranks) and failed.rank not in faulty_ranks
     blamed = faulty_ranks[0] if is_bystander else failed.rank
-    # "rank 3 crashed, and failed in …", or "host 1 is dead: rank 3 failed in …"
-    subject = ", and" if faulty_ranks == [failed.rank] else f": rank {failed.rank}"
+    # "rank 3 crashed, and failed in …", or "host 1 is dead, so rank 3 failed in …"
+    subject = ", and" if faulty_ranks == [failed.rank] else f", so rank {failed.rank}"
     return RunError(
-        code=_CODE_BY_KIND[failed.kind],
+        code=_FAILURE_KINDS[failed.kind].code,
         what=f"{describe_faults(faults)}{subject} failed in phase {failed.phase}",
         evidence=failed.what,
         cause=injected_cause(faults),

@@ -6,10 +6,12 @@ they blame is chosen in `emucoll.harness.runtime.failure.culprit`. This module i
 """
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Container
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.report.rank_ranges import name_ranks
+from emucoll.harness.formatting import as_sentence, join_words, pluralize
+from emucoll.harness.report.rank_ranges import name_numbers, name_ranks
+from emucoll.harness.report.stacks import describe_cycle
 from emucoll.harness.results.schema import RunError, Waiting
 from emucoll.harness.runtime.failure.culprit import (
     NOT_STARTED,
@@ -32,6 +34,7 @@ from emucoll.harness.runtime.failure.injected_faults import (
     cluster_faults_cause,
     describe_faults,
     find_blamed_faults,
+    injected_cause,
 )
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.ranks.state import DONE, EXTERNAL, NEVER_STARTED, START_SKEW
@@ -42,13 +45,12 @@ from emucoll.spans import NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE
 
 _MAX_WAITING_LISTED = 1000
 """The largest number of waiting ranks that a result lists; the error's text counts them all."""
-_MAX_NAMED, _MAX_CIRCLE_SHOWN = 8, 16
-"""How many ranks or workers a sentence names, and how many ranks of a circle."""
+_MAX_PHASES_NAMED, _MAX_KEYS_NAMED = 5, 4
 _MIN_SILENCE_S = 0.5
 """The seconds after which a peer of the root counts as silent: a rank sends its check-in at once,
 however busy the machine is.
 """
-_ABSENCE_TEXTS = {NEVER_STARTED: "never came", START_SKEW: "had not started yet"}
+_ABSENCE_TEXTS = {NEVER_STARTED: "never started", START_SKEW: "had not started yet"}
 """The phases of ranks that are certainly absent, each in words. An external rank may be present:
 its phase does not show that.
 """
@@ -64,12 +66,12 @@ class Hang:
         self.spec, self.outcome = spec, outcome
         if isinstance(outcome.trouble, Standstill):  # in virtual time: more time would not help
             self.is_standstill, self.ended_s = True, outcome.trouble.at_s
-            reason = f"nothing is under way at {self.ended_s:g} s of virtual time"
+            reason = f"the run got stuck at {self.ended_s:g} s of virtual time"
             self.deadline_hint = ""
         else:
             self.is_standstill, self.ended_s = False, spec.deadline_s
             reason = f"the deadline of {spec.deadline_s:g} s passed"
-            self.deadline_hint = "; if it only needs more time, give it with --deadline"
+            self.deadline_hint = " If the run is only slow, raise --deadline."
         self.headline = f"{reason} while {describe_activity(outcome)}"
 
         all_ranks = sorted(
@@ -129,39 +131,49 @@ class Hang:
             for wait in stuck[:_MAX_WAITING_LISTED]
         ]
 
-    def phases_text(self, prioritized_peers: Collection[int] = ()) -> str:
-        """Return how many stuck ranks are in the five most common phases. In a tie, phases of ranks
-        that wait for one of `prioritized_peers` come first.
+    def describe_phases(self, prioritized_peers: Collection[int] = ()) -> str | None:
+        """Say how many stuck ranks are in the most common phases. In a tie, phases of ranks that
+        wait for one of `prioritized_peers` come first.
         """
         stuck = sorted(self.stuck, key=lambda wait: wait.peer not in prioritized_peers)
-        counts = Counter(wait.phase for wait in stuck).most_common(5)
-        return "ranks that wait: " + ", ".join(f"{count} in {phase}" for phase, count in counts)
+        counts = Counter(wait.phase for wait in stuck).most_common(_MAX_PHASES_NAMED)
+        phases = [f"{phase} ({pluralize(count, 'rank')})" for phase, count in counts]
+        return f"The waiting ranks are in {join_words(phases)}." if phases else None
 
-    def waiters_text(self, peers: Collection[int]) -> str:
-        """Return which ranks wait for `peers`. The text calls these "it" or "them"."""
+    def describe_waiters(self, peers: Collection[int]) -> str:
+        """Say which ranks wait for `peers`, which the sentence calls "it" or "them"."""
         pronoun = "it" if len(peers) == 1 else "them"
-        waiters = [wait.rank for wait in self.stuck if wait.peer in peers]
-        named = ", ".join(map(str, waiters[:_MAX_NAMED]))
-        if len(waiters) == 1:
-            return f"rank {named} waits for {pronoun}"
-        if waiters:
-            more = f" and {len(waiters) - _MAX_NAMED} more" if len(waiters) > _MAX_NAMED else ""
-            return f"ranks {named}{more} wait for {pronoun}"
+        if waiters := [wait.rank for wait in self.stuck if wait.peer in peers]:
+            verb = "is" if len(waiters) == 1 else "are"
+            return f"{name_numbers('Rank', waiters)} {verb} waiting for {pronoun}."
         # No rank waits for these peers by name, but ranks may wait for everybody.
         if for_all := sum(wait.peer == PEER_ALL for wait in self.stuck):
-            included = "this one" if len(peers) == 1 else "them"
-            return f"{for_all} ranks wait for all ranks, {included} among them"
-        return f"no rank waits for {pronoun}"
+            verb = "is" if for_all == 1 else "are"
+            return f"{pluralize(for_all, 'rank')} {verb} waiting for all ranks to arrive."
+        return f"No rank is waiting for {pronoun}."
 
-    def stuck_keys_text(self) -> str:
-        """Return `; ` and the store's unset keys with their numbers of waiting clients, if any."""
-        keys = ", ".join(f"{key[:80]!r} ({count})" for key, count in self.outcome.stuck_keys[:4])
-        return f"; keys that clients of the store wait for: {keys}" if keys else ""
+    def describe_stuck_keys(self) -> str | None:
+        """Name the store's unset keys, with the number of clients that wait for each."""
+        keys = [
+            f"{key[:80].decode(errors='backslashreplace')!r} ({pluralize(count, 'client')})"
+            for key, count in self.outcome.stuck_keys[:_MAX_KEYS_NAMED]
+        ]
+        noun = "key" if len(keys) == 1 else "keys"
+        return f"Clients are waiting for the store {noun} {join_words(keys)}." if keys else None
 
-    def silent_workers_text(self) -> str:
-        """Return `; ` and the workers that did not answer, if any."""
-        names = ", ".join(self.silent_workers[:_MAX_NAMED])
-        return f"; no answer from {names}" if names else ""
+    def name_silent_workers(self) -> str:
+        """Return the workers that did not answer, such as `workers 1 and 2`."""
+        return name_numbers("worker", map(worker_index, self.silent_workers))
+
+    def describe_silent_workers(self) -> str | None:
+        """Say which workers did not answer, if there are any."""
+        names = self.name_silent_workers()
+        return as_sentence(f"{names} did not answer") if self.silent_workers else None
+
+
+def evidence_lines(*observations: str | None) -> str:
+    """Return an error's evidence, with each observation on a line of its own."""
+    return "\n".join(filter(None, observations))
 
 
 def several_ranks_are_missing(hang: Hang) -> RunError | None:
@@ -181,19 +193,21 @@ def several_ranks_are_missing(hang: Hang) -> RunError | None:
     ]
     if faults := hang.blamed_faults(include_slowdowns=False):
         findings.append(describe_faults(faults))
-    causes = _injected_rank_causes(hang.spec, ranks)
-    if len(causes) > 1:
-        causes = [f"{causes[0]} and {len(causes) - 1} more"]
-    if START_SKEW in ranks_by_phase:
-        causes.append("--start-skew makes ranks late")
     awaited = set(ranks)
+    causes = [_injected_rank_cause(hang.spec, awaited)]
+    if START_SKEW in ranks_by_phase:
+        causes.append("--start-skew delays the start of some ranks.")
     return RunError(
         code=ErrorCode.HANG,
-        what=f"{hang.headline}: {', and '.join(findings)}",
-        evidence=f"{len(ranks)} of {hang.spec.nranks} ranks are not there; "
-        f"{hang.waiters_text(awaited)}; {hang.phases_text(awaited)}{hang.stuck_keys_text()}",
-        cause="; ".join(causes),
-        next=f"look at {hang.name_ranks(ranks)}{hang.deadline_hint}",
+        what=f"{hang.headline}, because {', and '.join(findings)}",
+        evidence=evidence_lines(
+            f"{len(ranks):,} of {hang.spec.nranks:,} ranks are missing.",
+            hang.describe_waiters(awaited),
+            hang.describe_phases(awaited),
+            hang.describe_stuck_keys(),
+        ),
+        cause=" ".join(filter(None, causes)),
+        next=f"Look at {hang.name_ranks(ranks)}.{hang.deadline_hint}",
         rank=first.rank,
         phase=first.phase,
         worker=first.worker,
@@ -210,30 +224,33 @@ def root_is_blocked(hang: Hang) -> RunError | None:
     # A rank that has not started is the better explanation, and is left to other rules.
     if stall is None or hang.absent or not hang.is_root_blocked():
         return None
-    evidence = ["the root reads one peer at a time"]
+    evidence = ["The root reads from one client at a time."]
     if stall.silent_s >= _MIN_SILENCE_S:
-        peer = stall.peer or "one that has gone"
-        behind = "1 connection waits" if stall.waiting == 1 else f"{stall.waiting} connections wait"
-        evidence.append(f"{peer} has said nothing for {stall.silent_s:.1f} s; {behind} behind it")
+        client = f"The client {stall.peer}" if stall.peer else "A client that has now left"
+        evidence.append(
+            f"{client} has sent nothing for {stall.silent_s:.1f} s, with "
+            f"{pluralize(stall.waiting, 'connection')} queued behind it."
+        )
     if stall.wasted_s >= _MIN_SILENCE_S:
-        evidence.append(f"{stall.wasted_s:.1f} s went to peers that it has turned away")
-    evidence.append(f"it has read {stall.checked_in} check-ins of {spec.nranks} ranks")
+        evidence.append(f"The root lost {stall.wasted_s:.1f} s to clients that it then rejected.")
+    evidence.append(f"The root has read {stall.checked_in:,} check-ins from {spec.nranks:,} ranks.")
     # The peer's address is preceded by a worker's name if the connection is one of this run's.
     if stall.peer is not None and stall.peer.startswith("worker"):
-        cause = "that worker is stopped, or gets no CPU"
+        cause = "That worker is stopped, or gets no CPU time."
     else:
-        external = "the program of an external rank, or " if spec.external_ranks else ""
+        external = "the program of an external rank, " if spec.external_ranks else ""
         cause = (
-            f"something connects to the root's port and sends nothing: {external}a port scanner, a "
-            "health check or a rank of another job. NCCL's own root waits for such a peer for ever"
+            f"Something connects to the root's port and sends nothing. It may be {external}a port "
+            "scanner, a health check or a rank of another job. NCCL's own root would wait for such "
+            "a client forever."
         )
     return RunError(
         code=ErrorCode.HANG,
-        what=f"{hang.headline}: the root is held up by a peer that says nothing",
-        evidence="; ".join([*evidence, hang.phases_text()]),
+        what=f"{hang.headline}, because a silent client blocked the root",
+        evidence=evidence_lines(*evidence, hang.describe_phases()),
         cause=cause,
-        next="find out who connects there (`ss -tnp`); the root goes on sooner with a shorter "
-        f"--handshake-timeout than {spec.handshake_s:g} s",
+        next="Use `ss -tnp` to find out what connects to the root. To make the root drop silent "
+        f"clients sooner, lower --handshake-timeout, which is {spec.handshake_s:g} s.",
         phase=hang.outcome.stage.value,
         peer="root",
         waiting=hang.list_waiting(),
@@ -259,18 +276,22 @@ def server_does_not_answer(hang: Hang) -> RunError | None:
     place = f"at {address}" if pid is None else f"process {pid}"
     waiters = [wait for wait in hang.stuck if wait.peer == server]
     first = waiters[0]
-    cause = f"the {name} is stopped, overloaded, or lost what it was sent"
+    cause = f"The {name} is stopped or overloaded, or it has lost a request."
     if server == PEER_ROOT:
-        cause += _external_root_text(spec)
+        cause += _explain_external_root(spec)
     injected = cluster_faults_cause(spec)
+    finding = describe_faults(hang.faults) or f"the {name} did not answer"
     return RunError(
         code=ErrorCode.HANG,
-        what=f"{hang.headline}: {describe_faults(hang.faults) or f'the {name} does not answer'}",
-        evidence=f"{len(waiters)} of {spec.nranks} ranks wait for the {name} ({place}), the first "
-        f"of them rank {first.rank} in phase {first.phase}; "
-        f"{hang.phases_text([server])}{hang.stuck_keys_text()}",
+        what=f"{hang.headline}, because {finding}",
+        evidence=evidence_lines(
+            f"{len(waiters):,} of {spec.nranks:,} ranks are waiting for the {name} ({place}).",
+            f"The first of them is rank {first.rank}, in phase {first.phase}.",
+            hang.describe_phases([server]),
+            hang.describe_stuck_keys(),
+        ),
         cause=injected or cause,
-        next=REMOVE_FAULTS if injected else f"look at the {name}{hang.deadline_hint}",
+        next=REMOVE_FAULTS if injected else f"Look at the {name}.{hang.deadline_hint}",
         rank=first.rank,
         phase=first.phase,
         peer=name,
@@ -290,14 +311,15 @@ def workers_do_not_answer(hang: Hang) -> RunError | None:
     if not silent or not has_any_worker_answered or is_culprit_reported:
         return None
     ranks = sorted(set(range(spec.nranks)) - hang.done - hang.waits.keys())  # the unreported ones
-    verb = "does" if len(silent) == 1 else "do"
+    workers = hang.name_silent_workers()
+    verb = "runs" if len(silent) == 1 else "run"
     return RunError(
         code=ErrorCode.HANG,
-        what=f"{hang.headline}: {', '.join(silent[:_MAX_NAMED])} {verb} not answer: "
-        f"{hang.name_ranks(ranks)}",
-        evidence=f"{describe_progress(spec, hang.outcome)}; {hang.phases_text()}",
-        cause="it is stopped, or gets no CPU",
-        next=f"look at its process (`ps -o pid,stat,comm`){hang.deadline_hint}",
+        what=f"{hang.headline}, because {workers}, which {verb} {hang.name_ranks(ranks)}, did not "
+        "answer",
+        evidence=evidence_lines(describe_progress(spec, hang.outcome), hang.describe_phases()),
+        cause="A worker that does not answer is stopped, or gets no CPU time.",
+        next=f"Check the state of {workers} with `ps -o pid,stat,comm`.{hang.deadline_hint}",
         rank=ranks[0] if ranks else None,
         phase=UNKNOWN,
         worker=worker_index(silent[0]),
@@ -319,13 +341,12 @@ def allgather_needs_more_time(hang: Hang) -> RunError | None:
     is_something_amiss = hang.is_standstill or hang.absent or hang.silent_workers
     if is_something_amiss or spec.inject or spec.external_ranks:
         return None
-    delay = f"; every message is {spec.hop_delay_s:g} s late" if spec.hop_delay_s else ""
     return RunError(
         code=ErrorCode.DEADLINE,
-        what=f"{hang.headline}: {sum(shares) / len(shares):.0%} was done",
-        evidence=f"{describe_progress(spec, outcome)}; {hang.phases_text()}",
-        cause=f"too little time{delay}",
-        next="give more time with --deadline, or run fewer ranks or --steps",
+        what=f"{hang.headline}, with {sum(shares) / len(shares):.0%} of it done",
+        evidence=evidence_lines(describe_progress(spec, outcome), hang.describe_phases()),
+        cause=f"The run needs more time.{_explain_hop_delay(spec)}",
+        next="Raise --deadline, or shorten the run with fewer ranks or with --steps.",
         phase=outcome.stage.value,
         waiting=hang.list_waiting(),
     )
@@ -342,23 +363,22 @@ def one_rank_holds_it_up(hang: Hang) -> RunError | None:
     if culprit.rank not in faulty:
         culprit = next((hang.waits[rank] for rank in faulty if rank in hang.waits), culprit)
     rank = culprit.rank
-    peer = PEER_NAMES.get(culprit.peer, f"rank {culprit.peer}") or "nobody"
-    if culprit.peer in hang.done:
-        peer = f"{peer}, which is done: what it sent has not come"
-    remedy = f"look at rank {rank}{hang.deadline_hint}"
-    if rank_causes := _injected_rank_causes(spec, [rank]):
-        [cause] = rank_causes  # one rank has at most one
-    elif cluster_cause := cluster_faults_cause(spec):
-        cause, remedy = cluster_cause, REMOVE_FAULTS
-    else:
-        cause = _likely_cause(hang, culprit)
+    cause, remedy = _injected_rank_cause(spec, [rank]), f"Look at rank {rank}.{hang.deadline_hint}"
+    if cause is None and (cause := cluster_faults_cause(spec)):
+        remedy = REMOVE_FAULTS
+    finding = f"rank {rank} {_ABSENCE_TEXTS.get(culprit.phase, 'held up the other ranks')}"
     return RunError(
         code=ErrorCode.HANG,
-        what=f"{hang.headline}: {describe_faults(hang.faults) or f'rank {rank} holds it up'}",
-        evidence=f"rank {rank} is in phase {culprit.phase} and waits for {peer}; "
-        f"{hang.waiters_text([rank])}; {hang.phases_text()}{_cycle_text(hang, rank)}"
-        f"{hang.stuck_keys_text()}{hang.silent_workers_text()}",
-        cause=cause,
+        what=f"{hang.headline}, because {describe_faults(hang.faults) or finding}",
+        evidence=evidence_lines(
+            _describe_culprit(hang, culprit),
+            hang.describe_waiters([rank]),
+            hang.describe_phases(),
+            _describe_cycle_of(hang, rank),
+            hang.describe_stuck_keys(),
+            hang.describe_silent_workers(),
+        ),
+        cause=cause or _likely_cause(hang, culprit),
         next=remedy,
         rank=rank,
         phase=culprit.phase,
@@ -368,58 +388,67 @@ def one_rank_holds_it_up(hang: Hang) -> RunError | None:
     )
 
 
-def _injected_rank_causes(spec: Spec, ranks: Sequence[int]) -> list[str]:
-    """Return, as the cause of an error, the first injected fault of each of `ranks` that has one. A
-    flipped byte holds nobody up, and is left out.
+def _describe_culprit(hang: Hang, culprit: Wait) -> str:
+    """Say what the rank that holds up the others is doing."""
+    if culprit.phase in _ABSENCE_TEXTS:
+        return f"Rank {culprit.rank} {_ABSENCE_TEXTS[culprit.phase]}."
+    text = f"Rank {culprit.rank} is in phase {culprit.phase}"
+    if culprit.peer == NO_PEER:
+        return f"{text}, and is not waiting for any peer."
+    article = "the " if culprit.peer in (PEER_ROOT, PEER_STORE) else ""
+    peer = PEER_NAMES.get(culprit.peer, f"rank {culprit.peer}")
+    text += f", waiting for {article}{peer}."
+    if culprit.peer in hang.done:
+        text += f" Rank {culprit.peer} has finished, but its data has not arrived."
+    return text
+
+
+def _injected_rank_cause(spec: Spec, ranks: Container[int]) -> str | None:
+    """Return the injected faults of `ranks` as the cause of an error. A flipped byte holds nobody
+    up, and is left out.
     """
-    first_faults: dict[int, Fault] = {}
-    for fault in spec.faults(RankFault):
-        if not isinstance(fault, RankCorrupt):
-            first_faults.setdefault(fault.rank, fault)
-    return [f"injected: --inject {first_faults[rank]}" for rank in ranks if rank in first_faults]
+    faults = (fault for fault in spec.faults(RankFault) if not isinstance(fault, RankCorrupt))
+    return injected_cause(fault for fault in faults if fault.rank in ranks)
 
 
 def _likely_cause(hang: Hang, culprit: Wait) -> str:
     """Return why the culprit may be stuck, if no injected fault explains it."""
     spec, servers = hang.spec, hang.outcome.servers.values()
-    # NOT_STARTED has a cause for each phase of a rank that has not started.
-    cause = NOT_STARTED.get(
-        culprit.phase, "the rank, or the peer that it waits for, is stuck or slow"
-    )
+    cause = NOT_STARTED.get(culprit.phase, "This rank or its peer is stuck or slow.")
     # The rank waits for the answer of a root that was given by address, and not started here.
     if culprit.phase == "bootstrap.recv" and is_endpoint(spec.root):
-        return cause + _external_root_text(spec)
-    # The rank is another program, and a server has turned a client away.
+        return cause + _explain_external_root(spec)
     if culprit.phase == EXTERNAL and any(server.dropped_count for server in servers):
-        return f"{cause}; or it came and was turned away (warning strangers-dropped): see its magic"
-    if spec.hop_delay_s:
-        return f"{cause}; every message is {spec.hop_delay_s:g} s late (--hop-delay)"
-    return cause
+        return (
+            f"{cause} It may also have been rejected (see the warning strangers-dropped), so check "
+            "the magic number that it sends."
+        )
+    return cause + _explain_hop_delay(spec)
 
 
-def _external_root_text(spec: Spec) -> str:
-    """Return `; ` and what may be wrong with a root that someone else has started: it drops
-    mismatched ranks without an answer. The text is empty if the run has started the root.
-    """
+def _explain_hop_delay(spec: Spec) -> str:
+    """Return a sentence to append to a cause, if messages are delayed."""
+    delay_s = spec.hop_delay_s
+    return f" --hop-delay delays every message by {delay_s:g} s." if delay_s else ""
+
+
+def _explain_external_root(spec: Spec) -> str:
+    """Return sentences to append to a cause, if somebody else has started the root."""
     if not is_endpoint(spec.root):
         return ""
-    magic = "" if spec.unique_id is not None else " without --unique-id the magic may be another;"
+    magic = "" if spec.unique_id is not None else " Pass the root's magic number with --unique-id."
     return (
-        f"; the root at {spec.root} drops whoever has another magic, and a check-in of another "
-        f"size:{magic} the plan or formation has to be of its release"
+        f" The root at {spec.root} silently drops a rank that sends the wrong magic number, or a "
+        f"check-in of the wrong size.{magic} The plan or formation must match the root's NCCL "
+        "release."
     )
 
 
-def _cycle_text(hang: Hang, rank: int) -> str:
-    """Return `; ` and the ranks that wait for each other in a circle, if `rank` is in one."""
+def _describe_cycle_of(hang: Hang, rank: int) -> str | None:
+    """Name the ranks that wait for each other in a cycle, if `rank` is in one."""
     chain = follow_waits(hang.waits, rank)
     is_cycle = len(chain) >= 2 and hang.waits[chain[-1]].peer == rank
-    if not is_cycle:
-        return ""
-    shown = list(map(str, chain))
-    if len(shown) > _MAX_CIRCLE_SHOWN:
-        shown[_MAX_CIRCLE_SHOWN - 1 :] = ["…"]
-    return f"; {len(chain)} ranks wait in a circle: {' → '.join(shown)} → {rank}"
+    return as_sentence(describe_cycle(chain)) if is_cycle else None
 
 
 RULES = (
@@ -441,8 +470,10 @@ def explain_by_waits(hang: Hang) -> RunError:
     return RunError(
         code=ErrorCode.HANG if hang.is_standstill else ErrorCode.DEADLINE,
         what=hang.headline,
-        evidence=describe_progress(hang.spec, hang.outcome) + hang.silent_workers_text(),
-        cause="too little time, or processes that do not answer",
-        next="give more time with --deadline, or start fewer ranks",
+        evidence=evidence_lines(
+            describe_progress(hang.spec, hang.outcome), hang.describe_silent_workers()
+        ),
+        cause="The run needs more time, or some of its processes do not answer.",
+        next="Raise --deadline, or start fewer ranks.",
         phase=hang.outcome.stage.value,
     )

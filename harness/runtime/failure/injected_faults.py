@@ -4,12 +4,14 @@ names the dead host and not the rank that noticed it first. This module is pure.
 
 from collections.abc import Iterable, Sequence
 
+from emucoll.harness.formatting import join_words
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.spec.faults import Fault, HostDead
 from emucoll.harness.spec.run import Spec
 
-REMOVE_FAULTS = "leave --inject out"
+REMOVE_FAULTS = "Run the command again without --inject."
 """The remedy for a failure that was injected."""
+_MAX_FAULTS_NAMED = 3
 
 
 def find_blamed_faults(
@@ -49,9 +51,12 @@ def describe_faults(faults: Sequence[Fault]) -> str:
 
 
 def injected_cause(faults: Iterable[Fault]) -> str | None:
-    """Return the faults as the cause of an error, `injected: --inject …`; None without faults."""
-    options = " ".join(f"--inject {fault}" for fault in faults)
-    return f"injected: {options}" if options else None
+    """Return the faults as the cause of an error; None without faults."""
+    options = [f"--inject {fault}" for fault in faults]
+    if len(options) > _MAX_FAULTS_NAMED:
+        options[_MAX_FAULTS_NAMED:] = [f"{len(options) - _MAX_FAULTS_NAMED} more"]
+    subject = "The fault was" if len(options) == 1 else "The faults were"
+    return f"{subject} injected with {join_words(options)}." if options else None
 
 
 def cluster_faults_cause(spec: Spec) -> str | None:

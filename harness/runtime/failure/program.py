@@ -32,14 +32,13 @@ def explain_program_error(
     the error then says where the other ranks were.
     """
     if failed.what.startswith("NotEmulated: "):
-        cause = "ranks share a process, in which this call cannot work"
-        return replace(
-            error, code=ErrorCode.NOT_EMULATED, cause=cause, next="do as the evidence says"
-        )
+        cause = "This call cannot work in emucoll, where many ranks share one process."
+        remedy = "Replace the call, as the evidence describes."
+        return replace(error, code=ErrorCode.NOT_EMULATED, cause=cause, next=remedy)
     if is_timeout(failed):
         error = replace(error, code=ErrorCode.TIMEOUT)
     if not is_timeout(failed) or not outcome.stacks:
-        return replace(error, cause="the program has raised an exception", next="see its traceback")
+        return replace(error, cause="The program raised an exception.", next="See its traceback.")
     stacks = join_stacks(outcome.stacks, outcome.pids)
     unfinished = {rank for place in stacks.places for rank in place.ranks}
     returned = [rank for rank in range(spec.nranks) if rank not in unfinished]
@@ -47,12 +46,12 @@ def explain_program_error(
     stacks = replace(
         stacks, places=[place for place in stacks.places if place.file or place.phase != PROGRAM]
     )
-    cause = "no rank has done in time what it waited for"
+    cause = "The rank timed out while it waited for other ranks."
     if returned and not stacks.silent:
-        cause += f"; {name_numbers('rank', returned)} had returned already"
+        cause += f" {name_numbers('Rank', returned)} had already returned."
     return replace(
         error,
         cause=cause,
-        next="look at the ranks that should have done it",
+        next="Look at the ranks that it was waiting for.",
         stacks=stacks if stacks.places or stacks.silent else None,
     )

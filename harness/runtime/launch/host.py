@@ -68,10 +68,10 @@ class Host:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:  # under nohup it stays ignored
-                loop.add_signal_handler(number, self._end, f"it was told to end by {number.name}")
+                loop.add_signal_handler(number, self._end, f"it received {number.name}")
         if self._token.ends_with_stdin:
             # Nothing more is written to stdin, so it becomes readable only when it is closed.
-            loop.add_reader(0, self._end, "what had started it has ended")
+            loop.add_reader(0, self._end, "its launcher has exited")
         self._start_task(self._serve_controller())
         reason = await self._end_reason  # None if the controller has ended the run normally
 
@@ -120,7 +120,7 @@ class Host:
         while time.monotonic() - self._rpc.last_received_at < LEASE_S:
             self._rpc.send(host_messages.Heartbeat())
             await asyncio.sleep(HEARTBEAT_S)
-        self._end(f"the controller has not been heard for {LEASE_S:g} s")
+        self._end(f"it has had no message from the controller for {LEASE_S:g} s")
 
     def _handle(self, message: messages.AnyMessage) -> None:
         """Act on one message of the controller. What takes time is done in a task of its own."""
@@ -233,7 +233,7 @@ class Host:
         """Wait until a worker or server has ended, and report that to the controller."""
         code = await process.wait()
         if self._launcher.lost is not None:
-            raise HarnessError("the process that forks its workers was ended")
+            raise HarnessError("the process that forks its workers has exited")
         # The controller asks after the run whether any accept queue has overflowed until now.
         self._listen_overflows = listen_overflows()
         self._rpc.send(
@@ -265,9 +265,11 @@ def _read_join_token() -> JoinToken:
     try:
         return msgspec.json.decode(line, type=JoinToken)
     except msgspec.ValidationError:  # it is JSON, but has other fields
-        sys.stderr.write("the controller is another version of emucoll\n")
+        sys.stderr.write("The controller runs another version of emucoll.\n")
     except msgspec.DecodeError:  # it is no JSON at all, as an empty line
-        sys.stderr.write("the launcher must pass stdin on: kubectl exec needs -i, ssh no -n\n")
+        sys.stderr.write(
+            "The launcher must forward stdin. Give kubectl exec -i, and do not give ssh -n.\n"
+        )
     raise SystemExit(USAGE)
 
 

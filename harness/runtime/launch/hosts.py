@@ -128,7 +128,7 @@ class RemoteSite:
             if host.protocol != messages.PROTOCOL:
                 raise UsageError(
                     f"host {name} has another version of emucoll, with protocol {host.protocol} "
-                    f"instead of {messages.PROTOCOL}: install the same on all hosts"
+                    f"instead of {messages.PROTOCOL}. Install the same version on all hosts."
                 )
         # Hosts that attach have no given order. Sorting by length first puts node2 before node10.
         return launcher.names or sorted(self._hosts, key=lambda name: (len(name), name))
@@ -149,12 +149,13 @@ class RemoteSite:
             expected = self._launcher.count or "the"
             problem = f"only {len(self._hosts)} of {expected} hosts{registered} registered"
         needs = {
-            "attach": f"has the same {SECRET_VARIABLE} and a name of its own",
+            "attach": f"has the same {SECRET_VARIABLE} and a unique name",
             "ray": "has a free CPU in the cluster (RAY_ADDRESS, RAY_AUTH_TOKEN)",
         }.get(self._launch.kind, "is up")
         return (
-            f"{problem} within {self._launch.timeout_s:g} s: see that each {needs}, and reaches "
-            f"{self.rpc.endpoint} (--bind, --control-port); --launch-timeout gives more time"
+            f"{problem} within {self._launch.timeout_s:g} s. Check that each host {needs}, and can "
+            f"reach {self.rpc.endpoint} (--bind, --control-port). To wait longer, raise "
+            "--launch-timeout."
         )
 
     async def ask(self, name: str, request: messages.AnyMessage, kind: type[_Answer]) -> _Answer:
@@ -167,7 +168,7 @@ class RemoteSite:
             async with asyncio.timeout(max(self._launch.timeout_s, 2 * HEARTBEAT_TIMEOUT_S)):
                 answer = await self._hosts[name].answers.get()
         except TimeoutError:
-            self._mark_lost(name, "it sends heartbeats, and does not answer")
+            self._mark_lost(name, "it sends heartbeats, but does not answer requests")
         self._raise_if_lost()  # also after the timeout, which has marked the host as lost
         assert isinstance(answer, kind), "a host is asked one thing at a time"
         return answer
@@ -310,16 +311,15 @@ class RemoteSite:
             for name, host in self._hosts.items():
                 host.missed_heartbeats += 1  # each message from the host resets it
                 if host.missed_heartbeats > MAX_MISSED_HEARTBEATS:
-                    self._mark_lost(
-                        name, f"no heartbeat came from it for {HEARTBEAT_TIMEOUT_S:g} s"
-                    )
+                    self._mark_lost(name, f"it has sent no heartbeat for {HEARTBEAT_TIMEOUT_S:g} s")
                 elif not host.is_lost:
                     self.rpc.send(HOST_PREFIX + name, host_messages.Heartbeat())
             slept_at = time.monotonic()
             await asyncio.sleep(HEARTBEAT_S)
             if (slept_s := time.monotonic() - slept_at) > LEASE_S:
                 reason = (
-                    f"the controller was held up for {slept_s:.0f} s, so all hosts' leases ran out"
+                    f"the controller stalled for {slept_s:.0f} s, so all hosts stopped waiting "
+                    "for it"
                 )
                 for name in self._hosts:
                     self._mark_lost(name, reason)
@@ -344,19 +344,19 @@ class RemoteSite:
 
 def _explain_failed_start(host: str, output: str) -> str:
     """Return why a host's command has ended before it registered, from what it has printed."""
-    or_other_python = "or name an interpreter that has it with --remote-python"
+    or_other_python = "or choose another Python with --remote-python."
     # The first pattern that matches counts. If only a submodule is missing, emucoll is there.
     causes = {
-        r"No module named '?emucoll\.": f"has another version of emucoll: install this one "
+        r"No module named '?emucoll\.": "has another version of emucoll. Install this version "
         f"there, {or_other_python}",
-        r"No module named": f"has no emucoll, or not all that it needs: install it "
+        r"No module named": "has no emucoll, or lacks one of its dependencies. Install emucoll "
         f"there, {or_other_python}",
-        r"Unknown option: -P": "has a Python before 3.11: name another with --remote-python",
-        r"python.*(No such file|not found)|No such file.*python": "has no Python at this path: "
-        "name one with --remote-python",
-        r"the controller at": "cannot reach the controller: choose its address with --bind, "
-        "and open a --control-port in the firewall",
+        r"Unknown option: -P": "has a Python older than 3.11. Choose another with --remote-python.",
+        r"python.*(No such file|not found)|No such file.*python": "has no Python at this path. "
+        "Give the right path with --remote-python.",
+        r"the controller at": "cannot reach the controller. Choose the controller's address with "
+        "--bind, and open its --control-port in the firewall.",
     }
-    default = "cannot be reached, or the command failed there: try the launcher by hand"
+    default = "cannot be reached, or the command failed there. Try the launcher by hand."
     cause = next((text for pattern, text in causes.items() if re.search(pattern, output)), default)
     return f"host {host} {cause}\n{output}"

@@ -133,7 +133,7 @@ class TemplateLauncher(HostLauncher):
     def failures(self) -> dict[str, str]:
         """Return the last output of each host whose command has ended."""
         return {
-            name: log_tail(child.log) or f"it ended with exit code {child.process.returncode}"
+            name: log_tail(child.log) or f"the launcher exited with code {child.process.returncode}"
             for name, child in zip(self.names, self._children, strict=False)
             if child.process.poll() is not None
         }
@@ -148,7 +148,7 @@ class RayLauncher(HostLauncher):
         """Raises UsageError if Ray is not installed."""
         super().__init__()
         if importlib.util.find_spec("ray") is None:
-            raise UsageError("--launcher ray needs Ray: pip install 'ray>=2.52'")
+            raise UsageError("--launcher ray needs Ray. Run `pip install 'ray>=2.52'`.")
         self._request = {"hosts": launch.hosts, "command": command}
         self._partial_line = b""
         self._failures: dict[str, str] = {}
@@ -180,7 +180,7 @@ class RayLauncher(HostLauncher):
             else:
                 self._failures[event["host"]] = event["failure"]
         if has_ended:
-            raise UsageError(f"--launcher ray: Ray's driver has ended\n{log_tail(driver.log)}")
+            raise UsageError(f"--launcher ray: Ray's driver has exited\n{log_tail(driver.log)}")
         return self._failures
 
 

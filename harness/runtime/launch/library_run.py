@@ -9,13 +9,18 @@ import asyncio
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.formatting import pluralize, printable
+from emucoll.harness.formatting import printable
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import Host, RunResult
 from emucoll.harness.results.storage import prepare_directory
 from emucoll.harness.runtime.launch.hosts import RemoteSite
-from emucoll.harness.runtime.launch.run import find_unreachable_host, probe_hosts, with_hosts
+from emucoll.harness.runtime.launch.run import (
+    choose_servers_host,
+    probe_hosts,
+    require_reachable,
+    with_hosts,
+)
 from emucoll.harness.runtime.library import events
 from emucoll.harness.runtime.library.build import file_digest
 from emucoll.harness.runtime.library.controller import LibraryController
@@ -56,7 +61,7 @@ class _SpreadRun:
         assert spec.library is not None and spec.launch is not None
         self._spec, self._launch, self._progress = spec, spec.launch, progress
         self._path = spec.library
-        is_archive(self._path)  # rejects what is no library before any host is started
+        is_archive(self._path)  # rejects other files before any host is started
         self.digest, self.topology = file_digest(self._path), host_topology(spec.host_map.most)
         self.places: dict[str, str] = {}
         """The host of each process."""
@@ -67,8 +72,7 @@ class _SpreadRun:
         names = await site.start_hosts()
         facts = await probe_hosts(site, names, self._spec, self._launch.network)
         await self._place_ranks(site, facts)
-        if (unreachable := await find_unreachable_host(site, facts)) is not None:
-            raise UsageError(f"{unreachable.what}: {unreachable.next}\n{unreachable.evidence}")
+        await require_reachable(site, facts)
         await asyncio.gather(*(self._prepare(site, host) for host in self.hosts))
         if self._spec.out is not None:
             prepare_directory(self._spec.out)
@@ -93,9 +97,7 @@ class _SpreadRun:
     ) -> None:
         """Give each host an equal share of the emulated hosts. Raises UsageError."""
         names, emulated = list(facts), self._spec.host_map
-        servers_on = self.places[events.ROOT] = self._launch.servers_on or names[0]
-        if servers_on not in names:
-            raise UsageError(f"--servers-on {servers_on}: expected one of {', '.join(names[:16])}")
+        servers_on = self.places[events.ROOT] = choose_servers_host(self._launch, names)
         counts = dict.fromkeys(names, 0)
         for rank in range(self._spec.nranks):
             name = names[emulated.host_of(rank) * len(names) // emulated.count]
@@ -116,8 +118,8 @@ class _SpreadRun:
                 clock_uncertainty_s=(await site.measure_clock(name)).uncertainty_s,
             )
             self.hosts.append(host)
-        shares = ", ".join(f"{host.name} {host.ranks}" for host in self.hosts)
-        self._progress.note(f"real ranks on {pluralize(len(names), 'host')}: {shares}")
+        shares = ", ".join(f"{host.ranks} on {host.name}" for host in self.hosts)
+        self._progress.note(f"placing the real ranks: {shares}")
 
     async def _prepare(self, site: RemoteSite, host: Host) -> None:
         """Have a host link the library. Raises UsageError."""
@@ -132,8 +134,8 @@ class _SpreadRun:
             raise UsageError(f"on host {host.name}, {answer.error}")
         if answer.digest != self.digest:
             raise UsageError(
-                f"host {host.name} has another file at {printable(self._path)} than this machine: "
-                "copy it there, or put it on a shared file system"
+                f"the file {printable(self._path)} on host {host.name} differs from the one on "
+                "this machine. Copy it there, or put it on a shared file system."
             )
 
     async def _watch(self, site: RemoteSite, controller: LibraryController) -> None:

@@ -11,9 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from emucoll.errors import PreflightRefused, UsageError
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.runtime.outcome import Placement
 from emucoll.harness.runtime.preflight.choose_layout import Layout, choose_layout
-from emucoll.harness.runtime.preflight.limits import Limit, check_limits
+from emucoll.harness.runtime.preflight.limits import WIDEN_PORT_RANGE, Limit, check_limits
 from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand, ResourceUsage, ceil_div
 from emucoll.harness.runtime.rpc.host_messages import HostFacts
@@ -149,7 +150,7 @@ def distribute(demand: Demand, hosts: Mapping[str, HostFacts], servers_on: str) 
 
     limits = _all_limits(shares, whole_run, servers_on)
     refusals = [
-        f"\nhost {name}, {limit.name}: {limit.because}; remedy: {limit.remedy}"
+        f"\nhost {name}, {limit.name}: {limit.explanation}"
         for name, limit in limits
         if limit.blocks_run
     ]
@@ -217,13 +218,13 @@ def _host_capacity(host_demand: Demand, facts: HostFacts, machine: Machine, root
         max_ranks = layout.largest_that_fits
         one_too_many = choose_layout(replace(host_demand, nranks=max_ranks + 1), machine)
         limit = one_too_many.blocking_limits[0]
-        advice = f"{limit.because}; remedy: {limit.remedy}"
+        advice = f"One more rank would exceed that limit. {limit.explanation}"
         return Capacity(max_ranks, limit.name, advice, ranks_per_address)
     advice = (
-        f"{len(facts.addresses)} × ({listener_ports:,} ports of an address for listeners - "
-        f"{taken:,} in use, in TIME_WAIT or spare) ÷ {listeners} for each rank; remedy: sysctl -w "
-        "net.ipv4.ip_local_port_range='1024 65535', or more addresses within --network; "
-        "TIME_WAIT ends a minute after the last run"
+        f"It has {pluralize(len(facts.addresses), 'address')}, with {listener_ports:,} ports per "
+        f"address for listeners. Of these, {taken:,} are in use, in TIME_WAIT or kept spare, and "
+        f"each rank needs {listeners}. Run {WIDEN_PORT_RANGE}, or add addresses within --network. "
+        "Ports leave TIME_WAIT a minute after the last run."
     )
     return Capacity(ranks_by_ports, "ports", advice, ranks_per_address)
 
@@ -232,11 +233,12 @@ def _validate_capacity(nranks: int, capacities: Mapping[str, Capacity]) -> None:
     """Raise PreflightRefused if the hosts together cannot hold the ranks."""
     if (total := sum(capacity.ranks for capacity in capacities.values())) < nranks:
         lines = [
-            f"\nhost {name} holds {capacity.ranks:,}, by its {capacity.limit}: {capacity.advice}"
+            f"\nHost {name} has room for {capacity.ranks:,}, limited by {capacity.limit}. "
+            f"{capacity.advice}"
             for name, capacity in list(capacities.items())[:MAX_HOSTS_NAMED]
         ]
         raise PreflightRefused(
-            f"{nranks:,} ranks don't fit these hosts, which hold {total:,}: take more "
+            f"{nranks:,} ranks don't fit these hosts, which have room for {total:,}. Use more "
             f"hosts.{''.join(lines)}"
         )
 

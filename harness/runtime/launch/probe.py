@@ -176,24 +176,22 @@ def _module_digest(name: str) -> str | None:
 
 def validate_software(host: str, theirs: Software, ours: Software) -> None:
     """Raise UsageError if a host would run other code than the controller."""
-    remedy = (
-        "install the same on all hosts, or name an interpreter that has it with --remote-python"
-    )
+    remedy = "Install the same version on all hosts, or choose another Python with --remote-python."
     if theirs.python != ours.python:
         raise UsageError(
-            f"host {host} has {theirs.python}, and the controller {ours.python}: {remedy}"
+            f"host {host} has {theirs.python}, but the controller has {ours.python}. {remedy}"
         )
     if theirs.source != ours.source:
         raise UsageError(
-            f"host {host} has emucoll {theirs.version} (source {theirs.source}), and the "
-            f"controller {ours.version} ({ours.source}): {remedy}"
+            f"host {host} has emucoll {theirs.version} (source {theirs.source}), but the "
+            f"controller has {ours.version} (source {ours.source}). {remedy}"
         )
     for name, digest in ours.modules.items():
         if theirs.modules.get(name) != digest:
             how = "does not find" if theirs.modules.get(name) is None else "has another version of"
             raise UsageError(
-                f"host {host} {how} your module {name}: work in a folder that all hosts share (for "
-                "check --base, TMPDIR must be one, too), or install it on each"
+                f"host {host} {how} your module {name}. Install it on each host, or work in a "
+                "folder that all hosts share. For check --base, they must also share TMPDIR."
             )
 
 
@@ -206,12 +204,12 @@ def validate_addresses(hosts: Mapping[str, HostFacts], network: str | None) -> N
             subject = f"host {host} has no" if others_have_one else "no host has an"
             wanted = f"in --network {network}" if network else "of this --ip version"
             raise UsageError(
-                f"{subject} address {wanted}: choose a --network that all are in; {host} has "
-                f"{', '.join(facts.all_addresses[:8]) or 'none'}"
+                f"{subject} address {wanted}. Choose a --network that contains all hosts. The "
+                f"addresses of {host} are: {', '.join(facts.all_addresses[:8]) or 'none'}"
             )
         for address in facts.addresses:
             if (first_owner := owners.setdefault(address, host)) != host:
                 raise UsageError(
-                    f"hosts {first_owner} and {host} both have the address {address}: "
-                    "name each machine once, or choose with --network one in which they differ"
+                    f"hosts {first_owner} and {host} both have the address {address}. List each "
+                    "machine only once, or choose a --network in which their addresses differ."
                 )

@@ -50,13 +50,13 @@ def _choose_nodes(nodes: list[dict[str, Any]], chosen: list[str]) -> dict[str, s
     by_name = dict(pairs) if has_unique_names else by_address
     if len(by_name) < 2:
         raise LookupError(
-            f"the cluster has only one machine with CPUs, or none ({', '.join(by_name)}): "
-            "add nodes, or run there without --launcher"
+            f"the cluster has fewer than two nodes with CPUs ({', '.join(by_name) or 'none'}). "
+            "Add nodes, or run without --launcher."
         )
     known = by_name | by_address  # the user may choose a node by either
     for name in chosen:
         if name not in known:
-            raise LookupError(f"{name} is no node with CPUs: choose among {', '.join(by_name)}")
+            raise LookupError(f"{name} is not a node with CPUs. Choose among {', '.join(by_name)}")
     return {name: known[name] for name in chosen} or by_name
 
 
@@ -117,8 +117,8 @@ def main() -> None:
         emit(error=str(error))
     except (OSError, ValueError, RuntimeError, ray.exceptions.RayError) as error:
         emit(
-            error="cannot join a Ray cluster: run this on one of its nodes, with "
-            f"RAY_ADDRESS and, if it asks for a token, RAY_AUTH_TOKEN\n{error}"
+            error="cannot join a Ray cluster. Run this command on one of its nodes, and set "
+            f"RAY_ADDRESS. If the cluster needs a token, also set RAY_AUTH_TOKEN.\n{error}"
         )
     else:
         emit(hosts=list(nodes))

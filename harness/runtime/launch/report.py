@@ -1,13 +1,12 @@
 """Formats how the ranks of a run are distributed over hosts."""
 
 from emucoll.harness.formatting import format_bytes
-from emucoll.harness.report.model import Reworded, Table
+from emucoll.harness.report.model import Table
 from emucoll.harness.runtime.launch.placement import Distribution
 
 
-def distribution_table(distribution: Distribution) -> Reworded:
+def distribution_table(distribution: Distribution) -> Table:
     """Return a table with a line for each host: its hardware, its capacity and its ranks."""
-    head = ("host", "address", "cores", "memory", "holds", "by its", "ranks", "workers", "window")
     rows = []
     for host in distribution.hosts:
         machine = host.facts.machine
@@ -19,8 +18,5 @@ def distribution_table(distribution: Distribution) -> Reworded:
         assigned = host.ranks, host.workers, host.window or None
         servers = "servers" if host is distribution.servers_on else ""
         rows.append((host.name, address, *hardware, *capacity, *assigned, servers))
-    # The last column has no heading. The first two hold words, and are flush left.
-    in_pipe = Table((*head, ""), rows, text_columns=2)
-    # A narrow terminal would move that column into a table of its own, so the mark joins the name.
-    marked = [(f"{name} ({mark})" if mark else name, *cells) for name, *cells, mark in rows]
-    return Reworded(in_pipe, Table(head, marked, text_columns=2))
+    head = ("host", "address", "cores", "memory", "capacity", "limited by", "ranks", "workers")
+    return Table((*head, "window", "role"), rows, text_columns=2)

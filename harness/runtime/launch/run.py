@@ -33,6 +33,7 @@ from emucoll.harness.runtime.state_machine import DeadlineMissed, Interruption, 
 from emucoll.harness.runtime.tcp.layout import resource_demand
 from emucoll.harness.runtime.tcp.run import TcpRun
 from emucoll.harness.runtime.validation import check_killed_workers, validate_run
+from emucoll.harness.spec.launch import Launch
 from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.options.remarks import has_remark, remark
 from emucoll.harness.spec.resolved import Resolved, resolve
@@ -103,9 +104,7 @@ async def _probe_and_distribute(
     spec, launch = resolved.spec, resolved.spec.launch
     assert launch is not None
     names = await site.start_hosts()
-    servers_on = launch.servers_on or names[0]
-    if servers_on not in names:
-        raise UsageError(f"--servers-on {servers_on}: expected one of {', '.join(names[:16])}")
+    servers_on = choose_servers_host(launch, names)
 
     async def distribute_over(hosts: Mapping[str, host_messages.HostFacts]) -> Distribution:
         demand = resource_demand(resolved, hosts[servers_on].machine)
@@ -129,9 +128,16 @@ async def _probe_and_distribute(
             await asyncio.sleep(PROBE_PAUSE_S)
     # Only now is the number of workers known. --inject may name one that does not exist.
     check_killed_workers(spec, len(distribution.placement.shares))
-    if (unreachable := await find_unreachable_host(site, distribution.facts)) is not None:
-        raise UsageError(f"{unreachable.what}: {unreachable.next}\n{unreachable.evidence}")
+    await require_reachable(site, distribution.facts)
     return distribution
+
+
+def choose_servers_host(launch: Launch, names: list[str]) -> str:
+    """Return which of the hosts runs the root and the store. Raises UsageError."""
+    servers_on = launch.servers_on or names[0]
+    if servers_on not in names:
+        raise UsageError(f"--servers-on {servers_on}: expected one of {', '.join(names[:16])}")
+    return servers_on
 
 
 async def probe_hosts(
@@ -156,12 +162,18 @@ async def probe_hosts(
         probe.validate_software(name, facts.software, our_software)
         # Warn, for the first host only, of cached machine code that it does not trust.
         if facts.ignored_code is not None and not has_remark(WARNING_CODE):
-            remark(f"on host {name}, {facts.ignored_code}", WARNING_CODE)
+            remark(f"Host {name}: {facts.ignored_code}", WARNING_CODE)
     probe.validate_addresses(hosts, network)
     return hosts
 
 
-async def find_unreachable_host(
+async def require_reachable(site: RemoteSite, hosts: Mapping[str, host_messages.HostFacts]) -> None:
+    """Raise UsageError unless every host can connect to every other."""
+    if (unreachable := await _find_unreachable_host(site, hosts)) is not None:
+        raise UsageError(f"{unreachable.what}. {unreachable.next}\n{unreachable.evidence}")
+
+
+async def _find_unreachable_host(
     site: RemoteSite, hosts: Mapping[str, host_messages.HostFacts]
 ) -> RunError | None:
     """Have every host connect to every other, as ranks would. Return an error that describes the
@@ -194,8 +206,8 @@ async def find_unreachable_host(
             f"{source} → {owners[target]} at {target}: {reason}"
             for source, target, reason in failed[:8]
         ),
-        next=f"open TCP ports {machine.port_low}-{machine.port_high} between all hosts in the "
-        "firewall, or choose another --network",
+        next=f"Open TCP ports {machine.port_low}-{machine.port_high} between all hosts in the "
+        "firewall, or choose another --network.",
         host=name,
     )
 
@@ -207,7 +219,7 @@ def limit_warnings(distribution: Distribution) -> list[RunWarning]:
     warnings: dict[str, RunWarning] = {}
     for host, limit in distribution.limits:
         if not limit.ok and limit.severity == "warn":
-            text = f"host {host}: {limit.because}; {limit.remedy}"
+            text = f"Host {host}: {limit.as_warning().text}"
             warnings.setdefault(limit.name, RunWarning(code=limit.name, text=text))
     return list(warnings.values())
 
@@ -261,7 +273,7 @@ class _MultiHostRun:
             )
             # A hang or a failed rank may be due to a network that has broken during the run.
             if isinstance(outcome.trouble, DeadlineMissed | RankFailure):
-                self._unreachable = await find_unreachable_host(site, distribution.facts)
+                self._unreachable = await _find_unreachable_host(site, distribution.facts)
         # Ranks often fail on a lost host before its heartbeats are missed. The host is the cause.
         if site.loss is not None:
             outcome.trouble, self._unreachable = site.loss, None
@@ -294,7 +306,9 @@ class _MultiHostRun:
                 host_name, _address = places[process]
                 result.error = replace(error, host=host_name)
             if (unreachable := self._unreachable) is not None:
-                cause = f"{unreachable.what}, as it could before the run ({unreachable.evidence})"
+                cause = (
+                    f"{unreachable.what}, although it could before the run ({unreachable.evidence})"
+                )
                 result.error = replace(
                     error, cause=cause, next=unreachable.next, host=unreachable.host
                 )

@@ -45,18 +45,18 @@ def step_templates(chosen: Sequence[str]) -> dict[str, str]:
             templates.setdefault(node, f"{SRUN}{group} {{command}}")
     if len(templates) == 1:
         raise UsageError(
-            f"--launcher slurm: the allocation has one node, {next(iter(templates))}: ask for more "
-            "with -N, or run there without --launcher"
+            f"--launcher slurm: the allocation has one node, {next(iter(templates))}. Ask for more "
+            "with -N, or run there without --launcher."
         )
     for name in chosen:
         if name not in templates:
             raise UsageError(
-                f"--hosts: {name} is not in the allocation: choose among {','.join(lists.values())}"
+                f"--hosts: {name} is not in the allocation. Choose among {','.join(lists.values())}"
             )
     if not chosen and len(templates) > MAX_HOSTS:
         raise UsageError(
-            f"--launcher slurm: the allocation has {len(templates)} nodes, and a run cannot have "
-            f"more than {MAX_HOSTS} hosts: name fewer with --hosts"
+            f"--launcher slurm: the allocation has {len(templates)} nodes, but a run cannot have "
+            f"more than {MAX_HOSTS} hosts. Select fewer with --hosts."
         )
     return {node: templates[node] for node in chosen or templates}
 
@@ -89,6 +89,6 @@ def _node_lists() -> dict[str, str]:
     if node_list := os.environ.get("SLURM_JOB_NODELIST"):
         return {"SLURM_JOB_NODELIST": node_list}
     raise UsageError(
-        "--launcher slurm: this is no Slurm allocation: start the command with "
-        "`salloc -N 4 --exclusive`, or in a script of `sbatch --no-requeue`"
+        "--launcher slurm needs a Slurm allocation. Run the command under "
+        "`salloc -N 4 --exclusive`, or in a script for `sbatch --no-requeue`."
     )

@@ -142,8 +142,8 @@ def _cache_folder(name: str) -> Path:
         return code_cache.trusted_user_folder(name)
     except OSError as error:
         raise UsageError(
-            f"--library needs a cache for compiled code, and cannot use yours: {error}. Set "
-            "XDG_CACHE_HOME to a folder that only you can write"
+            f"--library needs a cache for compiled code, but cannot use yours: {error}. Set "
+            "XDG_CACHE_HOME to a folder that only you can write."
         ) from None
 
 
@@ -156,8 +156,8 @@ def _find_compiler() -> list[str]:
                 return command
     problem = f"CC is {named!r}, which is not found" if named else "there is no cc, gcc or clang"
     raise UsageError(
-        f"--library needs a C compiler, and {problem}. Install one (Debian and Ubuntu: "
-        "`apt install gcc libc6-dev`), or name it in CC"
+        f"--library needs a C compiler, but {problem}. Install one (Debian and Ubuntu: "
+        "`apt install gcc libc6-dev`), or set CC."
     )
 
 
@@ -171,7 +171,7 @@ def _new_file(path: Path) -> Iterator[Path]:
             output.replace(path)
     except OSError as error:
         raise UsageError(
-            f"cannot write {path}: {error.strerror}. XDG_CACHE_HOME names another cache"
+            f"cannot write {path}: {error.strerror}. Set XDG_CACHE_HOME to another folder."
         ) from None
 
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.runtime.library import events
 from emucoll.harness.runtime.library.events import ROOT, Call, rank_name
 from emucoll.harness.runtime.library.layout import lay_out
@@ -50,7 +51,7 @@ class LibraryController:
         """`request` passes a request to the process of that name."""
         self._spec, self._request, self.layout = spec, request, lay_out(spec)
         self._ranks = [rank_name(rank) for rank in self.layout.started]
-        self._processes = self._ranks if spec.real == "one" else [ROOT, *self._ranks]
+        self._processes = self.layout.processes
         self._seen = Observation()
         self._troubles: list[Trouble] = []
         self._has_news = asyncio.Event()
@@ -69,7 +70,7 @@ class LibraryController:
             # How much the one real rank has left to do is not known.
             return self._seen.doing, 0.0, f"{'after ' if is_between else ''}AllGather {begun}"
         done = len(self._answers) / max(1, len(self._answers) + len(self._awaited))
-        return self._seen.doing, done, f"waiting for {len(self._awaited)}"
+        return self._seen.doing, done, f"waiting for {pluralize(len(self._awaited), 'process')}"
 
     def on_event(self, name: str, event: events.Event) -> None:
         """Take note of what a process reports."""
@@ -85,7 +86,10 @@ class LibraryController:
             case events.Exited():
                 self.on_trouble(Trouble(kind="exit", process=name, code=event.code))
             case events.DialedImpersonated():
-                detail = "it connects to ranks on other hosts, which are only there in the ring"
+                detail = (
+                    "the library connects to ranks on other hosts, but emucoll impersonates those "
+                    "only in the ring"
+                )
                 self.on_trouble(Trouble(kind="not-impersonated", process=name, detail=detail))
             case _ if name in self._awaited and isinstance(event, self._awaited_type):
                 self._awaited.remove(name)
@@ -191,7 +195,7 @@ class LibraryController:
         while not (self._troubles or self.impersonator.is_verified.is_set()):
             if time.monotonic() > give_up_at:
                 name = rank_name(self.layout.measured[0])
-                detail = "it returned without passing on all records of its last AllGather"
+                detail = "it returned without forwarding all records of its last AllGather"
                 self.on_trouble(Trouble(kind="wrong-data", process=name, detail=detail))
             await asyncio.sleep(0.01)
 

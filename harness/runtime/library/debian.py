@@ -39,8 +39,8 @@ def fetch(suite: str = DEFAULT_SUITE) -> Path:
         return archive
     if not (shutil.which("apt-get") and shutil.which("dpkg-deb") and KEYRING.is_file()):
         raise UsageError(
-            "this needs apt and Debian's keys (the package debian-archive-keyring). Without them, "
-            f"pass the {ARCHIVE} of your own NCCL build to --library"
+            "The download needs apt and Debian's keys (the package debian-archive-keyring). "
+            f"Without them, pass the {ARCHIVE} of your own NCCL build to --library."
         )
     failures = []
     for mirror in _mirrors():
@@ -53,7 +53,7 @@ def fetch(suite: str = DEFAULT_SUITE) -> Path:
             failures.append(error.stderr.strip())
         except OSError as error:
             raise UsageError(f"cannot write to {archive.parent}: {error.strerror}") from None
-    what = f"{PACKAGE} of Debian {suite} cannot be fetched; DEBIAN_MIRROR names another mirror"
+    what = f"{PACKAGE} of Debian {suite} cannot be fetched. Try another DEBIAN_MIRROR."
     raise UsageError("\n".join([what, *failures]))
 
 
@@ -75,7 +75,7 @@ def _mirrors() -> list[str]:
     if not mirrors:
         raise UsageError(
             "apt has no mirror of Debian on this machine. Name one, as in "
-            "`make nccl DEBIAN_MIRROR=https://HOST/debian`; Debian's web site lists them"
+            "`make nccl DEBIAN_MIRROR=https://HOST/debian`. Debian's web site lists the mirrors."
         )
     return list(dict.fromkeys(mirrors))
 

@@ -16,8 +16,8 @@ _DEFAULT_SUBSYSTEMS = "INIT,BOOTSTRAP,ENV"
 _REPLACED = {
     "NCCL_COMM_BLOCKING": "ranks wait until each of their calls has finished",
     "NCCL_COMM_ID": "emucoll starts the root",
-    "NCCL_DEBUG_FILE": "emucoll collects the logs, and --out keeps them",
-    "NCCL_HOSTID": "each emulated host has its own",
+    "NCCL_DEBUG_FILE": "emucoll collects the logs, and --out saves them",
+    "NCCL_HOSTID": "each emulated host has its own id",
     "NCCL_SOCKET_FAMILY": "emucoll chooses the network",
     "NCCL_SOCKET_IFNAME": "emucoll chooses the network",
 }
@@ -83,14 +83,15 @@ def _logging_variables(users: dict[str, str]) -> dict[str, str]:
 def environment_warnings(topology: Topology) -> list[RunWarning]:
     """Return warnings about settings of the user's that were replaced or completed."""
     warnings = [
-        RunWarning(code="variable-ignored", text=f"{name} is ignored: {reason}")
+        RunWarning(code="variable-ignored", text=f"{name} is ignored, because {reason}.")
         for name, reason in _REPLACED.items()
         if name in os.environ
     ]
     if topology.assumed:
         text = (
             f"{VARIABLE} lists devices without describing them, so emucoll assumes that "
-            f"{' and '.join(topology.assumed)}. A file from NCCL_TOPO_DUMP_FILE has it all"
+            f"{' and '.join(topology.assumed)}. To avoid that, use a file that a real job has "
+            "written to NCCL_TOPO_DUMP_FILE."
         )
         warnings.append(RunWarning(code="topology-completed", text=text))
     return warnings

@@ -14,7 +14,6 @@ from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.library.events import rank_name, rank_of
 from emucoll.harness.runtime.library.layout import lay_out
 from emucoll.harness.runtime.library.observation import Observation, Trouble
-from emucoll.harness.runtime.library.report import describe_variables
 from emucoll.harness.spec.faults import RankNeverStart
 from emucoll.harness.spec.run import Spec
 
@@ -24,18 +23,19 @@ _RESULTS = (
 )
 """The values of ncclResult_t."""
 _SENT_FROM_OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
-_READ_LOGS = "--out DIR keeps every rank's log, and NCCL_DEBUG_SUBSYS=ALL makes them say more"
-_COMPARE_WITH_REAL = (
-    "try --real all with -np 32. If that works, the library fails only at scale, or it rejects "
-    "the impersonated records, as a checksum in them would"
-)
+_ADVICE = {
+    "all": "Add --out DIR to save every rank's log, and set NCCL_DEBUG_SUBSYS=ALL for more detail.",
+    "one": "Try --real all with -np 32. If that works, the library either fails only at scale, or "
+    "rejects the impersonated records, for example because they contain a checksum.",
+}
+"""How to find the cause of a failure, by the value of `--real`."""
 
 
 def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, int]:
     """Return the error of a run and its exit code."""
     name = trouble.process
     cause: str | None = trouble.detail
-    advice = _COMPARE_WITH_REAL if spec.real == "one" else _READ_LOGS
+    advice = _ADVICE[spec.real or "all"]
     match trouble.kind:
         case "impersonator":
             what = "the impersonator has failed"
@@ -48,20 +48,21 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
             return lost, HARNESS
         case "not-loaded":
             code, exit_code = ErrorCode.LIBRARY_NOT_LOADED, USAGE
-            what = f"--library {printable(spec.library or '')}: it cannot be loaded"
-            advice = "LD_LIBRARY_PATH names the folders of other libraries that it needs"
+            what = f"--library {printable(spec.label)} cannot be loaded"
+            advice = "If it needs other libraries, add their folders to LD_LIBRARY_PATH."
         case "not-impersonated":
             code, exit_code = ErrorCode.CANNOT_IMPERSONATE, USAGE
             what = "the other ranks cannot be impersonated for this library"
             advice = (
-                "use --real all. --real one needs NCCL's ring AllGathers, records whose fields "
-                "are constant or grow evenly from host to host, and no connections between hosts "
-                "during initialization, which NCCL_RUNTIME_CONNECT=0 and NCCL_CUMEM_ENABLE=0 cause"
+                "Use --real all. --real one needs NCCL's ring AllGathers, and records whose fields "
+                "are constant or grow linearly from host to host. It also needs an initialization "
+                "without connections between hosts, so do not set NCCL_RUNTIME_CONNECT=0 or "
+                "NCCL_CUMEM_ENABLE=0."
             )
         case "wrong-data":
             code, exit_code = ErrorCode.WRONG_DATA, WRONG
-            what = f"{name} passed on other data than it had received, in {seen.doing}"
-            advice = "if its AllGather is no ring on purpose, use --real all"
+            what = f"{name} forwarded data that differs from what it had received, in {seen.doing}"
+            advice = "If the library's AllGather is not meant to be a ring, use --real all."
         case "error":
             code, exit_code = ErrorCode.LIBRARY_ERROR, WRONG
             is_known = 0 <= trouble.code < len(_RESULTS)
@@ -70,19 +71,20 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
             what = f"{seen.doing} returned {result} on {name}"
             cause = warnings[0] if warnings else None
             if variables := users_variables():
-                advice = f"try it without {describe_variables(variables)}. Else {advice}"
+                settings = " ".join(f"{key}={value}" for key, value in variables.items())
+                advice = f"First try it without {settings}. {advice}"
         case "exit" if -trouble.code in _SENT_FROM_OUTSIDE:
             code, exit_code = ErrorCode.PROCESS_LOST, HARNESS
             what = f"{name} was killed by {signal.Signals(-trouble.code).name} in {seen.doing}"
-            cause = "somebody has ended it, or the kernel has because memory ran out"
-            advice = "see `dmesg`, and run it again"
+            cause = "someone killed it, or the kernel did because memory ran out"
+            advice = "Check `dmesg`, and run it again."
         case "exit":
             code, exit_code = ErrorCode.LIBRARY_CRASHED, WRONG
             ending = f"exited with code {trouble.code}"
             if trouble.code < 0:
                 ending = f"crashed ({signal.strsignal(-trouble.code)})"
             what = f"{name} {ending} in {seen.doing}"
-            cause = "a fault in the library, or in an answer of the stand-in that it relies on"
+            cause = "a bug in the library, or in emucoll's stand-in for CUDA"
     return _error(code, seen, name, what, cause, advice), exit_code
 
 
@@ -90,24 +92,24 @@ def _explain_deadline(spec: Spec, seen: Observation) -> RunError:
     """Blame the ranks that do not wait for a peer, since all others wait for them."""
     unfinished = pluralize(len(seen.unfinished), "process")
     what = f"{unfinished} had not finished {seen.doing} at the deadline of {spec.deadline_s:g} s"
-    more_time = "if the library is only slow, give a longer --deadline"
+    more_time = "If the library is only slow, give a longer --deadline."
     any_process = next(iter(seen.unfinished), None)
     if absent := [fault.rank for fault in spec.faults(RankNeverStart)]:
         cause = f"--inject has kept {name_numbers('rank', absent)} from starting"
-        witness = _error(ErrorCode.HANG, seen, any_process, what, cause, "start every rank")
+        witness = _error(ErrorCode.HANG, seen, any_process, what, cause, "Start every rank.")
         return replace(witness, rank=absent[0])
     silent = [name for name in seen.unfinished if name not in seen.states]
     busy = [name for name, state in seen.states.items() if not state.waits_for_socket]
     if suspects := silent or [name for name in seen.unfinished if name in busy]:
         state = "does not answer, as if it were stopped" if silent else "is not waiting for a peer"
-        others = f", like {len(suspects) - 1} more" if len(suspects) > 1 else ""
-        cause = f"{suspects[0]} {state}{others}"
-        advice = "see in `ps` whether it is" if silent else "look at its stack"
-        return _error(ErrorCode.HANG, seen, suspects[0], what, cause, f"{advice}; {more_time}")
-    cause = "all of them wait for a peer"
+        others = f" (and {len(suspects) - 1} more)" if len(suspects) > 1 else ""
+        cause = f"{suspects[0]}{others} {state}"
+        advice = "Check its state with `ps`." if silent else "Look at its stack."
+        return _error(ErrorCode.HANG, seen, suspects[0], what, cause, f"{advice} {more_time}")
+    cause = "all of them are waiting for a peer"
     if spec.real == "one":
         measured = rank_name(lay_out(spec).measured[0])
-        advice = f"{more_time}. Else {_COMPARE_WITH_REAL}"
+        advice = f"{more_time} {_ADVICE[spec.real]}"
         return _error(ErrorCode.DEADLINE, seen, measured, what, cause, advice)
     return _error(ErrorCode.DEADLINE, seen, any_process, what, cause, more_time)
 

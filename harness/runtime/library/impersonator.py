@@ -110,7 +110,7 @@ class Impersonator:
         rank = int.from_bytes(check_in[:4], "little")
         if len(addresses) != 2 or rank >= self._sample_ranks:
             raise NotExtrapolable(
-                f"its check-in at the root, of {len(check_in)} bytes, does not have a rank and "
+                f"the library's {len(check_in)}-byte check-in at the root does not hold a rank and "
                 "two addresses"
             )
         reply, ring = addresses
@@ -181,8 +181,8 @@ class Impersonator:
         except threading.BrokenBarrierError:
             if is_measured:
                 raise NotExtrapolable(
-                    f"AllGather {len(self.allgathers) + 1} of the real rank is one that ranks in a "
-                    f"job of {self._sample_ranks} do not take part in"
+                    f"the real rank runs AllGather {len(self.allgathers) + 1}, but the ranks of a "
+                    f"job of size {self._sample_ranks} do not"
                 ) from None
             raise
 
@@ -224,8 +224,8 @@ class _Stream:
                 where = "its length" if offset < LENGTH_BYTES else f"byte {offset - LENGTH_BYTES}"
                 raise _WrongData(
                     rank,
-                    f"the record of rank {self._ranks[message]}, of "
-                    f"{self._message_bytes - LENGTH_BYTES} bytes, differs in {where}",
+                    f"the {self._message_bytes - LENGTH_BYTES}-byte record of rank "
+                    f"{self._ranks[message]} differs in {where}",
                 )
             position += len(piece)
 
@@ -269,5 +269,5 @@ def _wait_for_data(*peers: socket.socket) -> list[int]:
 def _receive_length(peer: socket.socket) -> int:
     length = int.from_bytes(_receive(peer, LENGTH_BYTES), "little")
     if length > _MAX_MESSAGE_BYTES:
-        raise NotExtrapolable(f"a message begins with the length {length}, which is no record's")
+        raise NotExtrapolable(f"a message claims to have {length} bytes, too many for a record")
     return length

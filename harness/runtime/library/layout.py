@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from emucoll.harness.runtime.library.events import ROOT, rank_name
 from emucoll.harness.spec.faults import RankNeverStart
 from emucoll.harness.spec.run import Spec
 
@@ -25,6 +26,18 @@ class Layout(NamedTuple):
     """Those that initialize with the job's size, and that the result describes."""
     sample_ranks: int
     """The job size with which all other processes initialize."""
+    servers: tuple[str, ...]
+    """The processes that are not ranks. There are none if the impersonator acts as the root."""
+
+    @property
+    def processes(self) -> list[str]:
+        """The names of all processes."""
+        return [*self.servers, *map(rank_name, self.started)]
+
+    @property
+    def helpers(self) -> set[str]:
+        """The names of the ranks that only supply records for the impersonation."""
+        return set(map(rank_name, set(self.started) - set(self.measured)))
 
 
 def lay_out(spec: Spec) -> Layout:
@@ -32,8 +45,8 @@ def lay_out(spec: Spec) -> Layout:
     if spec.real == "all":
         absent = {fault.rank for fault in spec.faults(RankNeverStart)}
         started = [rank for rank in range(spec.nranks) if rank not in absent]
-        return Layout(started, started, spec.nranks)
+        return Layout(started, started, spec.nranks, servers=(ROOT,))
     gpus = spec.host_map.most
     sample_ranks = min(spec.nranks, SAMPLE_HOSTS * gpus)
     # Rank 0 does extra work, such as logging the rings, so its neighbour is more typical.
-    return Layout(list(range(sample_ranks)), [min(1, gpus - 1)], sample_ranks)
+    return Layout(list(range(sample_ranks)), [min(1, gpus - 1)], sample_ranks, servers=())

@@ -94,13 +94,13 @@ def require_room(spec: Spec, machine: Machine, ranks_here: int, where: str) -> N
     fitting = gpus * bisect_right(sizes, False, key=lambda ranks: bool(exceeded(ranks)))
     assert isinstance(limit.have, int)
     have = format_size(limit.have) if limit.name == "memory" else f"{limit.have:,}"
-    shortage = f"{limit.because}, and {where} has {have}"
+    shortage = f"{limit.because}, but {where} has {have}"
     if spec.real == "one":
         raise PreflightRefused(
-            f"one real rank among {spec.nranks:,} needs {shortage}: at most -np {fitting} fits"
+            f"one real rank among {spec.nranks:,} needs {shortage}. At most -np {fitting} fits."
         )
     raise PreflightRefused(
-        f"{ranks_here:,} real ranks need {shortage}: {fitting:,} fit. Use --real one, in which one "
-        "rank is real and the others are impersonated, or spread them over more hosts with "
-        "--launcher"
+        f"{ranks_here:,} real ranks need {shortage}. At most {fitting:,} fit. Use --real one, "
+        "which runs one real rank and impersonates the others. Or spread the ranks over more hosts "
+        "with --launcher."
     )

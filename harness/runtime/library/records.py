@@ -40,8 +40,8 @@ class Records:
         self.record_bytes, self._gpus = len(sample[measured]), gpus
         if other_sizes := {len(record) for record in sample} - {self.record_bytes}:
             raise NotExtrapolable(
-                f"the real rank's record has {self.record_bytes} bytes, and that of a rank in a "
-                f"job of {len(sample)} has {min(other_sizes)}"
+                f"the real rank's record has {self.record_bytes} bytes, but in a job of "
+                f"{len(sample)} ranks the record has {min(other_sizes)}"
             )
         padding = bytes(-self.record_bytes % _WORD_BYTES)
         joined = np.frombuffer(b"".join(record + padding for record in sample), np.uint32)
@@ -70,9 +70,9 @@ class Records:
         for gpu, word in np.argwhere(is_small & ~is_linear)[:1]:
             first, second, third = values[:, gpu, word]
             raise NotExtrapolable(
-                f"the field at byte {word * _WORD_BYTES} of its {self.record_bytes} is {first}, "
-                f"{second} and {third} for GPU {gpu} of the first three hosts, which is no "
-                "fixed step"
+                f"the field at byte {word * _WORD_BYTES} of the {self.record_bytes}-byte record "
+                f"does not grow linearly. It is {first}, {second} and {third} for GPU {gpu} of the "
+                "first three hosts"
             )
 
     def for_measured(self, ranks: Ranks) -> bytes:

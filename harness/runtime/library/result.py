@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.harness.exit_codes import OK, USAGE
-from emucoll.harness.formatting import pluralize, printable
+from emucoll.harness.formatting import join_words, pluralize, printable
 from emucoll.harness.results import schema
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.saving import try_save
@@ -62,10 +62,10 @@ def build_result(
 def save_result(result: RunResult, times: RankTimes, seen: Observation, folder: str) -> None:
     """Save the result and the logs. If that fails, the result says so."""
     kept = seen.logs
-    if result.ok and result.spec is not None and result.spec.real == "one":
-        # The other processes take part in a job of three hosts, and their logs would mislead.
-        measured = rank_name(lay_out(result.spec).measured[0])
-        kept = {name: log for name, log in kept.items() if name == measured}
+    if result.ok and result.spec is not None:
+        # The helpers take part in a job of three hosts, and their logs would mislead.
+        helpers = lay_out(result.spec).helpers
+        kept = {name: log for name, log in kept.items() if name not in helpers}
 
     def write() -> None:
         save_logs(kept, folder)
@@ -80,7 +80,7 @@ def _check_host_count(spec: Spec, seen: Observation, measured: list[int]) -> Tro
     name = rank_name(measured[0])
     found = logs.read_host_count(seen.logs.get(name, ""))
     if spec.real == "one" and found not in (None, spec.host_map.count):
-        detail = f"NCCL finds {found} hosts in their records, and not {spec.host_map.count}"
+        detail = f"NCCL finds {found} hosts in the ranks' records instead of {spec.host_map.count}"
         return Trouble(kind="not-impersonated", process=name, detail=detail)
     return None
 
@@ -125,12 +125,14 @@ def _describe_library(
         largest_direct_bytes=usage[first].largest_direct_bytes,
         gpu_calls=dict(calls.most_common()),
         variables=users_variables(),
-        left_out=["network", "root", "GPU"] if spec.real == "one" else _left_out_by_all(spec),
+        left_out=_left_out(spec, seen),
     )
 
 
-def _left_out_by_all(spec: Spec) -> list[str]:
-    return ["GPU"] if spec.launch is not None else ["network", "GPU"]
+def _left_out(spec: Spec, seen: Observation) -> list[str]:
+    """Return the parts of a real job that this run did not have."""
+    was_real = {"network": spec.launch is not None, "root": ROOT in seen.pids, "GPU": False}
+    return [part for part in was_real if not was_real[part]]
 
 
 def ring_allgathers(usage: Usage, nranks: int) -> list[LibraryAllGather]:
@@ -180,7 +182,7 @@ def _add_counts(
         rss_bytes_per_rank=ranks.peak_rss_bytes / len(names), peak_rss_bytes=ranks.peak_rss_bytes
     )
     # Only the impersonator knows what each record should be.
-    result.wrong = 0 if spec.real == "one" else None
+    result.wrong = 0 if seen.streamed else None
     for allgather in library.allgathers:
         steps = spec.nranks // 2 if allgather.two_way else spec.nranks - 1
         described = schema.AllGather(
@@ -224,8 +226,8 @@ def _isolation_warnings(seen: Observation) -> list[RunWarning]:
     if seen.isolation_failure is None:
         return []
     text = (
-        f"the ranks share this machine's loopback interface and /dev/shm, because this user cannot "
-        f"make namespaces ({seen.isolation_failure}). Their files there are removed afterwards"
+        "The ranks share this machine's loopback interface and /dev/shm, because this user cannot "
+        f"create namespaces ({seen.isolation_failure}). emucoll removes their files afterwards."
     )
     return [RunWarning(code="not-isolated", text=text)]
 
@@ -239,29 +241,31 @@ def _library_warnings(library: schema.Library, seen: Observation, spec: Spec) ->
     warnings = []
     for text, names in list(senders.items())[:_MAX_WARNINGS]:
         who = names[0] if len(names) == 1 else pluralize(len(names), "process")
-        warnings.append(RunWarning(code="nccl-warning", text=f"{who}: {printable(text)}"))
+        warnings.append(
+            RunWarning(code="nccl-warning", text=f"NCCL warned on {who}: {printable(text)}")
+        )
     networks = {logs.read_network(log) for log in seen.logs.values()} - {None, NET_PLUGIN}
     for network in networks:
         text = (
-            f"NCCL has used the network {printable(str(network))}, and not the stand-in's NICs, so "
-            "its channels and the work that grows with them are not those of your cluster. Unset "
-            "NCCL_NET and NCCL_NET_PLUGIN"
+            f"NCCL used the network {printable(str(network))} instead of emucoll's stand-in NICs. "
+            "Its channels, and the work that grows with them, therefore differ from your "
+            "cluster's. Unset NCCL_NET and NCCL_NET_PLUGIN."
         )
         warnings.append(RunWarning(code="other-network", text=text))
     if not library.timers:
-        text = "the library logs no `Init timings`, which NCCL has since 2.22"
+        text = "The library does not log `Init timings`. NCCL has logged them since release 2.22."
         warnings.append(RunWarning(code="no-timers", text=text))
     made = {kind.name for kind in kinds_to_make(spec)}
     unmade = [kind for kind in spec.groups if kind.name not in made]
     for backend, reason in (
         ("nccl", ONLY_WITHIN_HOSTS),
-        ("gloo", "they are gloo's, and --library runs only NCCL"),
-        ("fake", "they have PyTorch's fake back end, and no communicator"),
+        ("gloo", "They use gloo, and --library runs only NCCL."),
+        ("fake", "They use PyTorch's fake backend, which has no communicator."),
     ):
         if left_out := [kind.name for kind in unmade if kind.backend == backend]:
-            text = f"the groups {', '.join(left_out)} were not made: {reason}"
+            text = f"The groups {join_words(left_out)} were not created. {reason}"
             warnings.append(RunWarning(code="groups-left-out", text=text))
     if not library.allgathers and spec.nranks > 1:
-        text = "the messages on the ring are no whole ring AllGathers, so none are listed"
+        text = "No AllGathers are listed, because the messages do not add up to ring AllGathers."
         warnings.append(RunWarning(code="other-allgathers", text=text))
     return warnings

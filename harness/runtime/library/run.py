@@ -65,7 +65,7 @@ def _supervise(job: supervisor.Job, progress: Progress, watch: Watch) -> Observa
                 with suppress(EmucollError):
                     helper.send("stop")
                     seen = _follow(helper, job.spec, progress, nullcontext)
-                    progress.note(f"NCCL's logs: {save_logs(seen.logs, job.spec.out)}")
+                    progress.note(f"NCCL's logs are in {save_logs(seen.logs, job.spec.out)}")
             raise
 
 

@@ -187,7 +187,9 @@ class _Job:
             if (name, events.LoadFailed) in self._latest:
                 raise HarnessError(self._event(name, events.LoadFailed).reason)
             if (name, events.Exited) in self._latest:
-                raise HarnessError(f"{name} ended with {self._event(name, events.Exited).code}")
+                raise HarnessError(
+                    f"{name} exited with code {self._event(name, events.Exited).code}"
+                )
 
     def _send(self, name: str, request: events.Request, answer_type: type) -> None:
         self._latest.pop((name, answer_type), None)

@@ -10,7 +10,7 @@ from emucoll.harness.spec.text_files import is_file, is_folder
 
 USE_INSTEAD = (
     "Use build/lib/libnccl_static.a of a NCCL build, or that of the package libnccl-dev, which "
-    "`make nccl` fetches"
+    "`make nccl` fetches."
 )
 _ARCHIVE_MAGIC, _THIN_ARCHIVE_MAGIC, _ELF_MAGIC = b"!<arch>\n", b"!<thin>\n", b"\x7fELF"
 _GPU_FUNCTION = re.compile(r"__cuda\w+|cuda[A-Z]\w+|cu[A-Z]\w+|nvml[A-Z]\w+")
@@ -30,11 +30,15 @@ def is_archive(path: str) -> bool:
     except OSError as error:
         raise rejection(path, f"it cannot be read: {error.strerror}") from None
     if start[8:].startswith(b"debian-binary"):
-        raise rejection(path, "it is a Debian package: unpack it with `dpkg -x`, and name its .a")
+        raise rejection(
+            path,
+            "it is a Debian package. Unpack it with `dpkg -x`, and give the path of its .a file.",
+        )
     if start.startswith(_THIN_ARCHIVE_MAGIC):
         # Its digest may stay the same when its members are rebuilt, and a stale library would run.
         raise rejection(
-            path, "it is a thin archive, which only names its members: use `ar` without T"
+            path,
+            "it is a thin archive, which only names its members. Build it with `ar` without T.",
         )
     if not start.startswith((_ARCHIVE_MAGIC, _ELF_MAGIC)):
         raise rejection(path, f"it is neither a static archive nor a shared library. {USE_INSTEAD}")
@@ -54,7 +58,7 @@ def read_symbols(file: Path | str, *, dynamic: bool) -> tuple[set[str], set[str]
     try:
         listing = subprocess.run(command, capture_output=True, errors="replace", check=False)
     except OSError:
-        raise UsageError("--library needs `nm`: install the package binutils") from None
+        raise UsageError("--library needs `nm`. Install the package binutils.") from None
     if listing.returncode:
         reason = printable(listing.stderr.strip().rpartition(": ")[2]) or "it ends too early"
         raise rejection(str(file), f"its symbols cannot be read ({reason}). Is the file complete?")
@@ -72,9 +76,9 @@ def read_symbols(file: Path | str, *, dynamic: bool) -> tuple[set[str], set[str]
 def check_is_nccl(path: str, defined: set[str], needed: set[str]) -> None:
     """Raise UsageError unless these are the symbols of a NCCL that imports the CUDA runtime."""
     if any(name.startswith("hip") for name in needed):
-        raise rejection(path, "it is RCCL, and the stand-in answers CUDA's calls, not HIP's")
+        raise rejection(path, "it is RCCL, but emucoll has a stand-in only for CUDA, not for HIP")
     if "ncclCommInitRank" not in defined:
-        raise rejection(path, f"it is no NCCL: it has no ncclCommInitRank. {USE_INSTEAD}")
+        raise rejection(path, f"it is not NCCL, because it has no ncclCommInitRank. {USE_INSTEAD}")
     # A library that only wraps ncclCommInitRank imports no CUDA; the NCCL that it loads does.
     is_whole_nccl = "ncclGetUniqueId" in defined
     if is_whole_nccl and "cudaGetDevice" not in needed:
@@ -82,7 +86,8 @@ def check_is_nccl(path: str, defined: set[str], needed: set[str]) -> None:
             path,
             "NVIDIA's closed CUDA runtime is linked into it, as in the builds on PyPI and "
             "conda-forge, and that needs a real GPU driver. The stand-in can only replace a "
-            f"runtime that is imported. {USE_INSTEAD}. (--root libnccl still takes this file.)",
+            f"runtime that is imported. {USE_INSTEAD} You can still use this file with --root "
+            "libnccl.",
         )
 
 
@@ -94,9 +99,9 @@ def check_imports(path: str, needed: set[str], standin: set[str]) -> None:
         names = ", ".join(missing[:_MAX_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
         raise rejection(
             path,
-            f"it imports what the stand-in for CUDA lacks: {names}. Add each to the C files in "
-            "harness/runtime/library/standin; for a call that has nothing to do without a GPU, "
-            "one line such as SUCCEEDS(name) is enough",
+            f"it imports functions that the stand-in for CUDA lacks: {names}. Add them to the C "
+            "files in harness/runtime/library/standin. For a call that does nothing without a GPU, "
+            "one line such as SUCCEEDS(name) is enough.",
         )
 
 

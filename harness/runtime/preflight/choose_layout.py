@@ -132,16 +132,25 @@ def explain_blocking_limits(layout: Layout) -> str:
     """Return the error message of a run that does not fit: the limits in the way, their arithmetic
     and remedies, and the most ranks that would fit.
     """
-    lines = [f"{layout.nranks:,} ranks don't fit this machine."]
-    for limit in layout.blocking_limits:
-        lines += [f"  {limit.name}: {limit.because}", f"    remedy: {limit.remedy}"]
+    limits = (f"{limit.name}: {limit.explanation}" for limit in layout.blocking_limits)
+    return "\n".join([describe_fit(layout), *limits, describe_largest_fit(layout)])
+
+
+def describe_fit(layout: Layout) -> str:
+    """Say whether the run fits this machine."""
+    if layout.fits:
+        return "The run fits this machine."
+    return f"{layout.nranks:,} ranks don't fit this machine."
+
+
+def describe_largest_fit(layout: Layout) -> str:
+    """Say how many ranks would fit. This is empty for a run with process groups that fits."""
     if layout.base.demand.has_groups:  # groups fix the number of ranks, so no other is proposed
-        lines.append("Take fewer ranks or groups; emucoll project takes --groups at any size.")
-    elif largest := layout.largest_that_fits:
-        lines.append(f"With the same flags -np {largest} is the most that fits.")
-    else:
-        lines.append("With these flags not even one rank fits.")
-    return "\n".join(lines)
+        advice = "Use fewer ranks or groups. `emucoll project` accepts --groups at any size."
+        return "" if layout.fits else advice
+    if largest := layout.largest_that_fits:
+        return f"With the same options, -np {largest} is the most that fits."
+    return "With these options, not even one rank fits."
 
 
 # --- Workers and window --------------------------------------------------------------------------

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from emucoll.harness.formatting import format_size, pluralize
+from emucoll.harness.formatting import as_sentence, format_size, pluralize
+from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.preflight.resource_usage import ResourceUsage, ceil_div
 from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
 
@@ -25,11 +26,11 @@ Unit = Literal["", "bytes", "pages"]
 MAX_PORT_RANGE = 65535 - 1024 + 1
 """The number of ports that a user may bind without privileges."""
 
-_WHY_NO_WINDOW = "this formation answers nobody before everybody has come"
-"""Why ranks can't be admitted one window at a time."""
-
-_WIDEN_PORT_RANGE = "sysctl -w net.ipv4.ip_local_port_range='1024 65535'"
-_LISTENER_HALF = "the half of the ports that the kernel gives to listeners first"
+_WHY_NO_WINDOW = (
+    "This formation answers no rank until all have checked in, so all ranks must fit at once."
+)
+WIDEN_PORT_RANGE = "`sysctl -w net.ipv4.ip_local_port_range='1024 65535'`"
+_LISTENER_HALF = "the half of the port range that the kernel prefers for listeners has {}"
 
 LOOPBACK_ADDRESSES = 2**24 - 2
 """The number of addresses from 127.0.0.1 to 127.255.255.254."""
@@ -44,7 +45,10 @@ class Limit:
     name: str
     have: float | None
     need: float
-    because: str
+    summary: str
+    """Sentences that compare `need` with `have`, and say what follows if it is more."""
+    details: str
+    """Sentences that a short warning leaves out, such as how `need` was calculated."""
     remedy: str | None
     ok: bool
     severity: Severity
@@ -57,6 +61,20 @@ class Limit:
     def blocks_run(self) -> bool:
         """True if the run must not be started."""
         return not self.ok and self.severity == "refuse"
+
+    @property
+    def because(self) -> str:
+        """The summary with its details."""
+        return f"{self.summary} {self.details}".rstrip()
+
+    @property
+    def explanation(self) -> str:
+        """All that there is to say about an exceeded limit."""
+        return f"{self.because} {self.remedy}"
+
+    def as_warning(self) -> RunWarning:
+        """Return the warning of a run that exceeds this limit."""
+        return RunWarning(code=self.name, text=f"{self.summary} {self.remedy}")
 
 
 def check_limits(usage: ResourceUsage) -> tuple[Limit, ...]:
@@ -73,35 +91,43 @@ def _format_amount(number: float, unit: Unit) -> str:
 
 def _make_limit(
     name: str,
-    maximum: float | None,
-    need: float,
-    calculation: str,
-    remedy: str,
     *,
-    source: str,
+    need: float,
+    maximum: float | None,
+    needs: str,
+    allows: str,
+    remedy: str,
     used: int | None = None,
     severity: Severity = "refuse",
     unit: Unit = "",
-    note: str = "",
+    calculation: str = "",
+    consequence: str = "",
+    background: str = "",
 ) -> Limit:
     """Compare `need` with what is left of a limit: `maximum` (None if unknown) less `used`.
 
-    `calculation` shows how `need` was calculated, `source` names the limit, and `note` describes
-    what happens when it is exceeded.
+    `needs` and `allows` are the two halves of a sentence, each with `{}` for its amount.
+    `calculation` is the arithmetic that gives `need`. `consequence` and `background` are sentences
+    that are only shown if the limit is exceeded, and only the first is part of a warning.
     """
     have = None if maximum is None else maximum - (used or 0)
-    ok = have is None or need <= have
+    ok, needed = have is None or need <= have, _format_amount(need, unit)
     if have is None:
-        available = f"{source}: none known here, so not checked"
+        summary = [f"{needs.format(needed)}.", "The limit is unknown, so it was not checked."]
     else:
-        in_use = "" if used is None else f", {_format_amount(used, unit)} of it in use"
-        available = f"have {_format_amount(have, unit)} ({source}{in_use})"
-    because = f"{calculation} = {_format_amount(need, unit)}; {available}"
+        allowed = allows.format(_format_amount(have, unit))
+        in_use = f" ({_format_amount(used, unit)} already in use)" if used else ""
+        summary = [f"{needs.format(needed)}, {'and' if ok else 'but'} {allowed}{in_use}."]
+    details = [f"The calculation is {calculation} = {needed}."] if calculation else []
+    if not ok:
+        summary.append(consequence)
+        details.append(background)
     return Limit(
         name=name,
         have=have,
         need=need,
-        because=f"{because}; {note}" if note and not ok else because,
+        summary=" ".join(filter(None, summary)),
+        details=" ".join(filter(None, details)),
         remedy=None if ok else remedy,
         ok=ok,
         severity=severity,
@@ -114,9 +140,14 @@ def _make_limit(
 
 def _check_ranks(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the number of ranks against the largest that a message can hold."""
-    source = "a rank travels as an i32"
-    need, remedy = usage.nranks, f"-np {INT_MAX}"
-    yield _make_limit("ranks", INT_MAX, need, calculation="ranks", remedy=remedy, source=source)
+    yield _make_limit(
+        "ranks",
+        need=usage.nranks,
+        maximum=INT_MAX,
+        needs="The number of ranks is {}",
+        allows="the 32-bit field for a rank in a message allows {}",
+        remedy=f"Use at most -np {INT_MAX}.",
+    )
 
 
 def _check_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
@@ -127,45 +158,42 @@ def _check_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     need = held + usage.max_forming_per_worker * extra + reserve
     calculation = f"{pluralize(usage.max_ranks_per_worker, 'rank')} × {demand.formed_descriptors}"
     if extra:
-        calculation += f" + {usage.max_forming_per_worker:,} in formation × {extra} more"
-    calculation += f" + {reserve} of the worker's own"
+        calculation += f" + {usage.max_forming_per_worker:,} joining the ring × {extra} more"
+    calculation += f" + {reserve} for the worker itself"
     # If the user has chosen too few workers, advise the fewest that could do, with the user's start
     # window or else the smallest one.
     smallest_window = MIN_START_WINDOW if demand.windowable else None
     fewest_workers = usage.min_workers_for_fds(demand.window or smallest_window)
-    remedy = _nofile_advice(need)
-    if demand.workers is not None and usage.workers < fewest_workers:
-        remedy = f"--workers {fewest_workers}, or {remedy}"
+    has_too_few_workers = demand.workers is not None and usage.workers < fewest_workers
+    needs = "A worker needs {} open files"
     yield _make_limit(
         "descriptors",
-        maximum=machine.nofile_hard,
         need=need,
+        maximum=machine.nofile_hard,
+        needs=needs,
+        allows="its hard limit is {}",
+        remedy=_nofile_advice(need, f"--workers {fewest_workers}" if has_too_few_workers else ""),
         calculation=calculation,
-        remedy=remedy,
-        source="hard limit of open files of a worker",
-        note=_explain_no_window(usage),
+        consequence="" if demand.windowable else _WHY_NO_WINDOW,
     )
     yield _make_limit(
         "descriptors_soft",
-        maximum=machine.nofile_soft,
         need=need,
-        calculation=calculation,
-        remedy="none needed",
+        maximum=machine.nofile_soft,
+        needs=needs,
+        allows="its soft limit is {}",
+        remedy="No action is needed, because each process raises its soft limit to the hard one.",
         severity="info",
-        source="soft limit of open files of a worker",
-        note="every process raises its own to the hard limit",
+        calculation=calculation,
     )
 
 
-def _explain_no_window(usage: ResourceUsage) -> str:
-    """Return why no start window can spread the ranks' bootstrap over time; empty if one can."""
-    return "" if usage.demand.windowable else f"{_WHY_NO_WINDOW}, so all ranks must fit at once"
-
-
-def _nofile_advice(need: int) -> str:
-    """Return how to raise the limit of open files to `need`."""
+def _nofile_advice(need: int, alternative: str = "") -> str:
+    """Return how to raise the limit of open files to `need`, or what to use instead."""
+    start = f"Use {alternative}, or run" if alternative else "Run"
     return (
-        f"ulimit -Hn {need} as root (systemd: LimitNOFILE={need}, docker: --ulimit nofile={need})"
+        f"{start} `ulimit -Hn {need}` as root (systemd: LimitNOFILE={need}, Docker: --ulimit "
+        f"nofile={need})."
     )
 
 
@@ -178,27 +206,27 @@ def _check_store_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     if demand.uses_store == "none" or per_rank < 1:
         return
     need = usage.max_forming_ranks * per_rank + reserve
-    clients = f"{pluralize(usage.max_forming_ranks, 'rank')} in formation"
+    clients = f"{pluralize(usage.max_forming_ranks, 'rank')} joining the ring"
     if usage.window is not None:
         clients += f" (at most {usage.window:,} in each of {pluralize(usage.workers, 'worker')})"
     remedy = _nofile_advice(need)
     is_layout_users_choice = demand.window is not None or demand.workers is not None
     if demand.windowable and is_layout_users_choice:
-        remedy = f"fewer --workers or a smaller --start-window, or {remedy}"
+        remedy = _nofile_advice(need, "fewer --workers or a smaller --start-window")
     # Process groups connect all ranks to the store later. The larger of the two peaks counts.
     if (with_groups := usage.nranks * demand.store_descriptors_per_rank + reserve) >= need:
         need, per_rank = with_groups, demand.store_descriptors_per_rank
         purpose = "for new_group" if demand.has_groups else "to look up their peers"
         clients = f"{pluralize(usage.nranks, 'rank')} that stay connected {purpose}"
         remedy = _nofile_advice(need)
-    external = demand.uses_store == "external"
     yield _make_limit(
         "store_descriptors",
-        maximum=None if external else usage.machine.nofile_hard,
         need=need,
-        calculation=f"{clients} × {per_rank} + {reserve} of the store's own",
+        maximum=None if demand.uses_store == "external" else usage.machine.nofile_hard,
+        needs="The store needs {} open files",
+        allows="its limit is {}",
         remedy=remedy,
-        source="limit of open files of the store" + (", wherever it runs" if external else ""),
+        calculation=f"{clients} × {per_rank} + {reserve} for the store itself",
     )
 
 
@@ -208,26 +236,26 @@ def _check_roots(usage: ResourceUsage) -> Iterator[Limit]:
     if roots < 2:
         return
     need = usage.root_descriptors + reserve
-    fewer_roots = (
-        "fewer groups, as each has a root" if usage.demand.group_roots else "fewer --roots"
-    )
+    fewer_roots = "fewer groups (each has a root)" if usage.demand.group_roots else "fewer --roots"
     yield _make_limit(
         "root_descriptors",
-        maximum=usage.machine.nofile_hard,
         need=need,
-        calculation=f"{roots:,} roots × (a listener + a connection) + {reserve} of their "
-        "process's own",
-        remedy=f"{fewer_roots}, or {_nofile_advice(need)}",
-        source="hard limit of open files of the roots' process",
+        maximum=usage.machine.nofile_hard,
+        needs="The process of the roots needs {} open files",
+        allows="its hard limit is {}",
+        remedy=_nofile_advice(need, fewer_roots),
+        calculation=f"{roots:,} roots × (1 listener + 1 connection) + {reserve} for the process "
+        "itself",
     )
-    would_widening_do = roots <= MAX_PORT_RANGE // 2  # listeners get half of the widest port range
+    # Listeners get half of the widest port range.
+    or_widen = f", or run {WIDEN_PORT_RANGE}" if roots <= MAX_PORT_RANGE // 2 else ""
     yield _make_limit(
         "root_ports",
-        maximum=usage.half_port_range,
         need=roots,
-        calculation=f"{roots:,} roots × a listener, all on one address",
-        remedy=f"{fewer_roots}, or {_WIDEN_PORT_RANGE}" if would_widening_do else fewer_roots,
-        source=_LISTENER_HALF,
+        maximum=usage.half_port_range,
+        needs="The roots need {} listening ports on one address",
+        allows=_LISTENER_HALF,
+        remedy=f"Use {fewer_roots}{or_widen}.",
     )
 
 
@@ -238,25 +266,20 @@ def _check_start_window(usage: ResourceUsage) -> Iterator[Limit]:
     if usage.demand.window is None:
         return
     if usage.demand.windowable:
-        yield _make_limit(
-            "start_window",
-            maximum=usage.demand.window,
-            need=MIN_START_WINDOW,
-            calculation="ranks in formation at once in a worker, at least",
-            remedy=f"--start-window {MIN_START_WINDOW}, or none: it is then chosen",
-            source="--start-window",
-            note="rank r waits for rank r + 1 while it forms, so with 1 or 2 they wait forever",
-        )
-    else:  # no rank is answered before all have come, so a window must hold all ranks
-        yield _make_limit(
-            "start_window",
-            maximum=usage.demand.window,
-            need=usage.nranks,
-            calculation="all ranks in formation at once",
-            remedy="no --start-window",
-            source="--start-window",
-            note=_WHY_NO_WINDOW,
-        )
+        need = MIN_START_WINDOW
+        reason = "Rank r waits for rank r + 1 to join the ring, so a window of 1 or 2 deadlocks."
+        remedy = f"Use --start-window {MIN_START_WINDOW}, or leave it out to let emucoll choose."
+    else:
+        need, reason, remedy = usage.nranks, _WHY_NO_WINDOW, "Leave out --start-window."
+    yield _make_limit(
+        "start_window",
+        need=need,
+        maximum=usage.demand.window,
+        needs="The start window must hold at least {} ranks",
+        allows="--start-window is {}",
+        remedy=remedy,
+        consequence=reason,
+    )
 
 
 def _check_open_files(usage: ResourceUsage) -> Iterator[Limit]:
@@ -265,12 +288,13 @@ def _check_open_files(usage: ResourceUsage) -> Iterator[Limit]:
     need, sockets = usage.sockets + usage.processes * reserve, pluralize(usage.sockets, "socket")
     yield _make_limit(
         "open_files",
-        maximum=machine.files_max,
         need=need,
-        calculation=f"{sockets} + {usage.processes:,} processes × {reserve}",
-        remedy=f"sysctl -w fs.file-max={need + (machine.files_open or 0)}",
-        source="fs.file-max",
+        maximum=machine.files_max,
         used=machine.files_open,
+        needs="All processes together need {} open files",
+        allows="fs.file-max leaves room for {}",
+        remedy=f"Run `sysctl -w fs.file-max={need + (machine.files_open or 0)}`.",
+        calculation=f"{sockets} + {usage.processes:,} processes × {reserve}",
     )
 
 
@@ -282,31 +306,32 @@ def _check_addresses(usage: ResourceUsage) -> Iterator[Limit]:
     if usage.machine.loopback_is_up is False:  # None means unknown
         yield _make_limit(
             "loopback",
-            maximum=0,
             need=1,
-            calculation="the interface lo, over which all ranks connect",
-            remedy="ip link set lo up",
-            source="loopback interfaces that are up",
+            maximum=0,
+            needs="The ranks need {} loopback interface to connect over",
+            allows="{} are up",
+            remedy="Run `ip link set lo up`.",
         )
     if usage.demand.ipv6:
         has_ipv6 = usage.machine.ipv6_loopback
         yield _make_limit(
             "ipv6_loopback",
-            maximum=None if has_ipv6 is None else int(has_ipv6),
             need=1,
-            calculation="the address ::1",
-            remedy="sysctl -w net.ipv6.conf.lo.disable_ipv6=0, or IPv4",
-            source="IPv6 on the loopback interface",
+            maximum=None if has_ipv6 is None else int(has_ipv6),
+            needs="The ranks need {} IPv6 loopback address (::1)",
+            allows="this machine has {}",
+            remedy="Run `sysctl -w net.ipv6.conf.lo.disable_ipv6=0`, or use IPv4.",
         )
         return
     # With IPv4 every process has a source address of its own.
     yield _make_limit(
         "source_addresses",
-        maximum=LOOPBACK_ADDRESSES,
         need=usage.workers + usage.servers,
+        maximum=LOOPBACK_ADDRESSES,
+        needs="The processes need {} loopback addresses",
+        allows="127.0.0.0/8 has {}",
+        remedy=f"Use at most --workers {LOOPBACK_ADDRESSES - usage.servers}.",
         calculation=f"{pluralize(usage.workers, 'worker')} + {pluralize(usage.servers, 'server')}",
-        remedy=f"--workers {LOOPBACK_ADDRESSES - usage.servers}",
-        source="addresses in 127.0.0.0/8",
     )
 
 
@@ -317,38 +342,39 @@ def _check_ports(usage: ResourceUsage) -> Iterator[Limit]:
     machine, connections = usage.machine, usage.server_connections
     per_rank = usage.demand.listeners_per_rank
     listeners = f"{pluralize(usage.ranks_per_address, 'rank')} × {pluralize(per_rank, 'listener')}"
-    port_range = f"ports of one address, ip_local_port_range {machine.port_low}-{machine.port_high}"
+    port_range = f"ip_local_port_range ({machine.port_low}-{machine.port_high})"
     if machine.ports_reserved:
-        port_range += f" less {machine.ports_reserved:,} in ip_local_reserved_ports"
-    to_server = f"{pluralize(connections, 'connection')} to one server at once"
+        port_range += f" without the {machine.ports_reserved:,} in ip_local_reserved_ports"
     yield _make_limit(
         "ports",
-        maximum=usage.ports,
         need=usage.listeners + connections,
-        calculation=f"{listeners} + {to_server}",
+        maximum=usage.ports,
+        needs="The ranks on one address need {} ports",
+        allows=port_range + " has {}",
         remedy=_ports_advice(usage, usage.listeners + connections, max_possible=MAX_PORT_RANGE),
-        source=port_range,
-        note=_explain_no_window(usage),
+        calculation=f"{listeners} + {pluralize(connections, 'connection')} to one server at once",
+        consequence="" if usage.demand.windowable else _WHY_NO_WINDOW,
     )
     yield _make_limit(
         "listener_ports",
-        maximum=usage.half_port_range,
         need=usage.listeners,
-        calculation=listeners,
+        maximum=usage.half_port_range,
+        needs="The ranks on one address need {} listening ports",
+        allows=_LISTENER_HALF,
         remedy=_ports_advice(usage, usage.listeners, max_possible=MAX_PORT_RANGE // 2),
         severity="warn",
-        source=_LISTENER_HALF,
-        note="the others take ports that connections from any address then lack",
+        calculation=listeners,
+        consequence="The other listeners take ports away from the connections of all addresses.",
     )
     yield _make_limit(
         "connection_ports",
-        maximum=_ports_for_connections(usage),
         need=connections,
-        calculation=f"{to_server}, from one address",
+        maximum=_ports_for_connections(usage),
+        needs="Up to {} connections go from one address to one server at once",
+        allows="the listeners leave {} ports for them",
         remedy=_ports_advice(
             usage, max(usage.listeners, connections), max_possible=MAX_PORT_RANGE // 2
         ),
-        source="ports that no listener on any address holds",
     )
 
 
@@ -356,12 +382,12 @@ def _ports_advice(usage: ResourceUsage, need: int, max_possible: int) -> str:
     """Return how to get `need` ports. A wider port range is proposed only if the widest one, which
     gives `max_possible` ports, is enough.
     """
-    remedies = [_WIDEN_PORT_RANGE] if need <= max_possible else []
+    remedies = [f"run {WIDEN_PORT_RANGE}"] if need <= max_possible else []
     if usage.demand.ipv6:
-        remedies.append("IPv4, where every worker has an address of its own")
+        remedies.append("use IPv4, where each worker has its own address")
     elif usage.demand.workers is not None:  # the user has fixed the number of workers
-        remedies.append("more --workers: every one has an address of its own")
-    return ", or ".join(remedies) or "fewer ranks"
+        remedies.append("use more --workers, because each worker has its own address")
+    return as_sentence(", or ".join(remedies) or "use fewer ranks")
 
 
 def _ports_for_connections(usage: ResourceUsage) -> int | None:
@@ -383,17 +409,17 @@ def _ports_for_connections(usage: ResourceUsage) -> int | None:
 def _check_backlogs(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the accept queues of the root and the store."""
     machine = usage.machine
-    overflow_note = (
-        "the others send their SYN again after 1, 2, 3, 4, 5, 7, 11 s (before kernel 6.5: 1, "
-        "3, 7 s), as they would in a cluster, and times to connect show it"
+    background = (
+        "As on a cluster, they resend their SYN after 1, 2, 3, 4, 5, 7, 11 s (before Linux 6.5, "
+        "after 1, 3, 7 s), which shows in the times to connect."
     )
     if machine.tcp_abort_on_overflow:
-        overflow_note += (
-            "; as tcp_abort_on_overflow is on, connections whose handshake was under way when the "
-            "queue filled up are reset"
+        background += (
+            " Because tcp_abort_on_overflow is on, connections whose handshake was under way when "
+            "the queue filled up are reset."
         )
     if machine.tcp_max_syn_backlog is not None:
-        overflow_note += f"; tcp_max_syn_backlog is {machine.tcp_max_syn_backlog:,}"
+        background += f" tcp_max_syn_backlog is {machine.tcp_max_syn_backlog:,}."
     for name, placement in (("root", usage.demand.uses_root), ("store", usage.demand.uses_store)):
         if placement == "none":
             continue
@@ -405,13 +431,15 @@ def _check_backlogs(usage: ResourceUsage) -> Iterator[Limit]:
                 server = f"one of {usage.roots:,} roots"
         yield _make_limit(
             f"backlog_{name}",
-            maximum=None if external else machine.somaxconn,
             need=need,
-            calculation=f"ranks that may connect to {server} at once",
-            remedy=f"sysctl -w net.core.somaxconn={need} net.ipv4.tcp_max_syn_backlog={need}",
+            maximum=None if external else machine.somaxconn,
+            needs=f"Up to {{}} ranks can connect to {server} at once",
+            allows="its accept queue holds {}",
+            remedy=f"Run `sysctl -w net.core.somaxconn={need} net.ipv4.tcp_max_syn_backlog={need}` "
+            "to make room.",
             severity="warn",
-            source=f"net.core.somaxconn of the {name}" + (", wherever it runs" if external else ""),
-            note=overflow_note,
+            consequence="The others may have to retry.",
+            background=background,
         )
 
 
@@ -421,31 +449,33 @@ def _check_connection_tables(usage: ResourceUsage) -> Iterator[Limit]:
     tracked_now, need = machine.conntrack_count, usage.connections
     closed = usage.connections - usage.nranks  # only each rank's ring connection stays open
     ranks = pluralize(usage.nranks, "rank")
-    second_check_ins = f" + {usage.roots:,} ranks' second check-in" if usage.roots > 1 else ""
-    if_full = "a full table drops packets"
+    second_check_ins = f" + {usage.roots:,} second check-ins" if usage.roots > 1 else ""
+    if_full = "A full table drops packets."
     if not tracked_now:
-        if_full += ", if loopback is tracked: nothing is now"
+        if_full += " The table is empty now, so loopback connections may not be tracked at all."
     yield _make_limit(
         "conntrack",
-        maximum=machine.conntrack_max,
         need=need,
-        calculation=f"{ranks} × {pluralize(per_rank, 'connection')}{second_check_ins}",
-        remedy=f"sysctl -w net.netfilter.nf_conntrack_max={need + (tracked_now or 0)}",
-        # An empty table suggests that loopback connections are not tracked at all.
-        severity="refuse" if tracked_now else "warn",
-        source="nf_conntrack_max",
+        maximum=machine.conntrack_max,
         used=tracked_now,
-        note=if_full,
+        needs="The run opens {} connections",
+        allows="the kernel's connection tracking table has room for {}",
+        remedy=f"Run `sysctl -w net.netfilter.nf_conntrack_max={need + (tracked_now or 0)}`.",
+        severity="refuse" if tracked_now else "warn",
+        calculation=f"{ranks} × {pluralize(per_rank, 'connection')}{second_check_ins}",
+        consequence=if_full,
     )
     yield _make_limit(
         "time_wait",
-        maximum=machine.tcp_max_tw_buckets,
         need=closed,
-        calculation=f"{ranks} × {per_rank - 1} closed while forming{second_check_ins}",
-        remedy=f"sysctl -w net.ipv4.tcp_max_tw_buckets={closed}",
+        maximum=machine.tcp_max_tw_buckets,
+        needs="The ranks close {} connections while the ring forms",
+        allows="the kernel keeps at most {} in TIME_WAIT",
+        remedy=f"Run `sysctl -w net.ipv4.tcp_max_tw_buckets={closed}`.",
         severity="warn",
-        source="net.ipv4.tcp_max_tw_buckets",
-        note="the others skip TIME_WAIT and the kernel logs it; on loopback that does no harm",
+        calculation=f"{ranks} × {per_rank - 1}{second_check_ins}",
+        consequence="The others skip TIME_WAIT, which the kernel logs. That is harmless on "
+        "loopback.",
     )
 
 
@@ -456,28 +486,29 @@ def _check_memory(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the memory of the machine and of the cgroup."""
     machine, need = usage.machine, usage.memory_bytes
     calculation, used = _describe_memory_need(usage), machine.cgroup_memory_used_bytes
-    note = "swapping would spoil every time measured" if machine.swap_bytes else ""
+    needs = "The run needs {} of memory"
     yield _make_limit(
         "memory",
-        maximum=machine.memory_available_bytes,
         need=need,
-        calculation=calculation,
-        remedy="fewer ranks or smaller records, or more memory",
-        source="MemAvailable",
+        maximum=machine.memory_available_bytes,
+        needs=needs,
+        allows="{} is available (MemAvailable)",
+        remedy="Use fewer ranks, smaller records, or a machine with more memory.",
         unit="bytes",
-        note=note,
+        calculation=calculation,
+        consequence="Swapping would distort all measured times." if machine.swap_bytes else "",
     )
-    advised_limit = need + (used or 0)
     yield _make_limit(
         "cgroup_memory",
-        maximum=machine.cgroup_memory_limit_bytes,
         need=need,
-        calculation=calculation,
-        remedy=f"the cgroup's memory.max at {advised_limit} (docker: --memory, systemd: "
-        "MemoryMax), or fewer ranks",
-        source="memory limit of the cgroup",
+        maximum=machine.cgroup_memory_limit_bytes,
         used=used,
+        needs=needs,
+        allows="the cgroup's limit leaves room for {}",
+        remedy=f"Raise the cgroup's memory.max to {need + (used or 0)} (Docker: --memory, systemd: "
+        "MemoryMax), or use fewer ranks.",
         unit="bytes",
+        calculation=calculation,
     )
 
 
@@ -486,11 +517,11 @@ def _describe_memory_need(usage: ResourceUsage) -> str:
     costs = usage.costs
     return (
         f"{pluralize(usage.workers, 'worker')} × ({format_size(costs.worker_base_bytes)} + "
-        f"table of {format_size(usage.table_bytes)}) + {pluralize(usage.nranks, 'rank')} × "
+        f"{format_size(usage.table_bytes)} of records) + {pluralize(usage.nranks, 'rank')} × "
         f"{format_size(usage.bytes_per_rank)} + "
-        f"{format_size(usage.server_memory_bytes)} of servers and controller + kernel: "
-        f"{pluralize(usage.sockets, 'socket')} × {format_size(costs.kernel_bytes_per_socket)} and "
-        f"{pluralize(usage.ring_pages, 'page')} of buffers × {format_size(usage.page_bytes)}"
+        f"{format_size(usage.server_memory_bytes)} for the servers and the controller + "
+        f"{pluralize(usage.sockets, 'socket')} × {format_size(costs.kernel_bytes_per_socket)} + "
+        f"{pluralize(usage.ring_pages, 'page')} of TCP buffers × {format_size(usage.page_bytes)}"
     )
 
 
@@ -501,30 +532,32 @@ def _check_tcp_memory(usage: ResourceUsage) -> Iterator[Limit]:
     ring, expected = pluralize(usage.nranks, "ring connection"), usage.ring_pages
     low = (used or 0) + expected
     # The three thresholds of tcp_mem (low, pressure, high) in the kernel's default ratio, 3:4:6.
-    remedy = f"sysctl -w net.ipv4.tcp_mem='{low} {ceil_div(low * 4, 3)} {2 * low}'"
+    remedy = f"Run `sysctl -w net.ipv4.tcp_mem='{low} {ceil_div(low * 4, 3)} {2 * low}'`."
     yield _make_limit(
         "tcp_mem",
-        maximum=hard_limit,
         need=2 * usage.nranks,
-        calculation=f"{ring} × 2 ends × 1 page, the least that holds data",
-        remedy=remedy,
-        source="hard limit of tcp_mem",
+        maximum=hard_limit,
         used=used,
+        needs="The TCP buffers need at least {}",
+        allows="the hard limit of tcp_mem leaves room for {}",
+        remedy=remedy,
         unit="pages",
-        note="tcp_mem is too small: above it the kernel drops what is sent",
+        calculation=f"{ring} × 2 ends × 1 page",
+        consequence="Above that limit, the kernel drops the data that is sent.",
     )
     yield _make_limit(
         "tcp_mem_pressure",
-        maximum=pressure,
         need=expected,
-        calculation=f"{ring} × {pluralize(expected // usage.nranks, 'page')} for a record "
-        "under way",
+        maximum=pressure,
+        used=used,
+        needs="The records in flight need {} of TCP buffers",
+        allows="the pressure threshold of tcp_mem leaves room for {}",
         remedy=remedy,
         severity="warn",
-        source="pressure threshold of tcp_mem",
-        used=used,
         unit="pages",
-        note="above it windows shrink, and an AllGather takes several times as long",
+        calculation=f"{ring} × {pluralize(expected // usage.nranks, 'page')}",
+        consequence="Above that threshold, TCP windows shrink, and an AllGather takes several "
+        "times as long.",
     )
 
 
@@ -538,24 +571,26 @@ def _check_cpu(usage: ResourceUsage) -> Iterator[Limit]:
     if online is not None:
         yield _make_limit(
             "cpu_affinity",
-            maximum=machine.cores_allowed,
             need=online,
-            calculation="cores online",
-            remedy=f"taskset -c 0-{online - 1}, or a wider cpuset",
+            maximum=machine.cores_allowed,
+            needs="The number of cores is {}",
+            allows="this process may run on {} of them",
+            remedy=f"Start emucoll with `taskset -c 0-{online - 1}`, or in a wider cpuset.",
             severity="warn",
-            source="cores that this process may run on",
-            note="expect the speed of these",
+            consequence="The run will be slower.",
         )
     if allowed is not None:
         yield _make_limit(
             "cpu_quota",
-            maximum=machine.cgroup_cores,
             need=allowed,
-            calculation="cores to run on",
-            remedy="no quota in the cgroup's cpu.max (docker: --cpus, systemd: CPUQuota)",
+            maximum=machine.cgroup_cores,
+            needs="This process may run on {} of the cores",
+            allows="the cgroup's CPU quota equals {} of them",
+            remedy="Remove the quota from the cgroup's cpu.max (Docker: --cpus, systemd: "
+            "CPUQuota).",
             severity="warn",
-            source="CPU quota of the cgroup, in cores",
-            note="a process above it stands still until its period ends, and times show it",
+            consequence="The kernel pauses processes that exceed the quota, which distorts the "
+            "times.",
         )
 
 
@@ -566,7 +601,7 @@ def _check_threads(usage: ResourceUsage) -> Iterator[Limit]:
     need = usage.processes * per_process + root_threads
     calculation = f"{usage.processes:,} processes × {pluralize(per_process, 'thread')}"
     if root_threads:
-        calculation += f" + {root_threads:,} of roots"
+        calculation += f" + {root_threads:,} for the roots"
     # Every thread takes a process id, so both limits apply to threads.
     ceilings = [
         ceiling for ceiling in (machine.pid_max, machine.threads_max) if ceiling is not None
@@ -574,32 +609,37 @@ def _check_threads(usage: ResourceUsage) -> Iterator[Limit]:
     # The advised limits leave room for the threads that exist already.
     pids_max = need + (machine.cgroup_pids_used or 0)
     advised = need + (machine.threads_used or 0)
+    needs = "The run needs {} threads"
     yield _make_limit(
         "cgroup_pids",
-        maximum=machine.cgroup_pids_limit,
         need=need,
-        calculation=calculation,
-        remedy=f"the cgroup's pids.max at {pids_max} (docker: --pids-limit, systemd: TasksMax)",
-        source="pids.max of the cgroup",
+        maximum=machine.cgroup_pids_limit,
         used=machine.cgroup_pids_used,
+        needs=needs,
+        allows="the cgroup's pids.max leaves room for {}",
+        remedy=f"Raise the cgroup's pids.max to {pids_max} (Docker: --pids-limit, systemd: "
+        "TasksMax).",
+        calculation=calculation,
     )
     yield _make_limit(
         "threads",
-        maximum=min(ceilings, default=None),
         need=need,
-        calculation=calculation,
-        remedy=f"sysctl -w kernel.pid_max={advised} kernel.threads-max={advised}",
-        source="the smaller of kernel.pid_max and kernel.threads-max",
+        maximum=min(ceilings, default=None),
         used=machine.threads_used,
+        needs=needs,
+        allows="kernel.pid_max and kernel.threads-max leave room for {}",
+        remedy=f"Run `sysctl -w kernel.pid_max={advised} kernel.threads-max={advised}`.",
+        calculation=calculation,
     )
     yield _make_limit(
         "user_threads",
-        maximum=machine.nproc_soft,
         need=need,
-        calculation=calculation,
-        remedy=f"ulimit -u {advised}",
+        maximum=machine.nproc_soft,
+        needs=needs,
+        allows="`ulimit -u` allows {} in total for a user other than root",
+        remedy=f"Run `ulimit -u {advised}`.",
         severity="warn",
-        source="ulimit -u, for all threads of a user other than root",
+        calculation=calculation,
     )
 
 

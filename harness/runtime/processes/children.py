@@ -213,7 +213,7 @@ class Launcher:
     def _describe_fork_server_exit(self) -> str:
         """Return why the fork server has ended: its last output, or else how it exited."""
         assert self.lost is not None
-        ended = f"the process that forks it {describe_exit(self.lost.exit_code)}"
+        ended = f"the fork server {describe_exit(self.lost.exit_code)}"
         return self.lost.last_output or ended
 
     @property

@@ -34,12 +34,12 @@ def load_engine(role: str) -> LoadedEngine:
     it. The first call after an installation compiles it into a cache on disk.
     """
     if platform.machine() != "x86_64":
-        obstacle = f"the compiled engine is for x86-64, and this is {platform.machine()}"
+        obstacle = f"The compiled engine needs x86-64, but this machine is {platform.machine()}."
         return LoadedEngine(None, obstacle)
     try:
         from emucoll import machine_code
     except (ImportError, OSError) as error:
-        return LoadedEngine(None, f"llvmlite cannot be loaded ({error}): install it")
+        return LoadedEngine(None, f"llvmlite cannot be loaded ({error}), so install it.")
     serve, allocate = LOOPS[role]
     memory = allocate(0)  # compiling needs only the types of the arrays
     if not machine_code.is_kept(serve, memory):  # it is not in the cache yet
@@ -47,16 +47,16 @@ def load_engine(role: str) -> LoadedEngine:
         if not machine_code.can_keep(serve):
             return LoadedEngine(
                 None,
-                "no folder can keep the compiled engine: name one that only you can write with "
-                "XDG_CACHE_HOME",
+                "There is no safe folder in which to cache the compiled engine. Set XDG_CACHE_HOME "
+                "to a folder that only you can write to.",
             )
         with suppress(OSError):  # any failure shows in the check below
             _compile_in_child(serve, memory)
         if not machine_code.is_kept(serve, memory):
             return LoadedEngine(
                 None,
-                "the engine could not be compiled and kept: see that numba can be imported, and "
-                "that the disk has room",
+                "The engine could not be compiled and cached. Check that numba can be imported, "
+                "and that the disk is not full.",
             )
     return LoadedEngine(machine_code.compile_once(serve, memory))  # this only loads it now
 

@@ -147,7 +147,7 @@ class Helper:
         deadline = time.monotonic() + timeout_s
         while b"\n" not in self._buffer:
             if not self.has_output_within(max(0.0, deadline - time.monotonic())):
-                raise HarnessError(f"{self._module} said nothing for {timeout_s:g} s")
+                raise HarnessError(f"{self._module} did not answer within {timeout_s:g} s")
             chunk = os.read(self._stdout.fileno(), 1 << 20)
             if not chunk:
                 raise self._exit_error()
@@ -165,10 +165,10 @@ class Helper:
         with contextlib.suppress(subprocess.TimeoutExpired):
             code = self._process.wait(EXIT_TIMEOUT_S)
             if code == -signal.SIGKILL:
-                return "killed by SIGKILL, as the kernel does when memory runs out"
+                return "killed by SIGKILL, perhaps because memory ran out"
             if code < 0:
                 return f"killed by {signal.Signals(-code).name}"
-        return "no word why"
+        return "it printed no error"
 
 
 def log_tail(log: IO[bytes], lines: int = 3) -> str:

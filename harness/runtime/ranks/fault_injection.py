@@ -15,6 +15,7 @@ from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import NEXT, Part, Schedule
 from emucoll.collectives.script import unpack_operations
 from emucoll.errors import UsageError
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.spec.faults import RankCorrupt, RankNeverStart, RankRaise, RankSlow, WorkerKill
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Buffer, Channel
@@ -91,11 +92,11 @@ def flip_position(spec: Spec, gather: Gather, where: str) -> int:
     schedule = gather.formulas
     rounds = gather.rounds(spec.nranks, spec.steps)
     if rounds == 0:
-        raise UsageError(f"--inject corrupt={where}: {spec.nranks} rank sends no block")
+        raise UsageError(f"--inject corrupt={where}: a single rank sends no block")
     if where == "header":
         if schedule.frames != "sized":
             raise UsageError(
-                f"--inject corrupt=header: {schedule.name} sends its blocks bare, without a header"
+                f"--inject corrupt=header: {schedule.name} sends its blocks without a header"
             )
         return 0
     if gather.record_bytes == 0:
@@ -106,7 +107,8 @@ def flip_position(spec: Spec, gather: Gather, where: str) -> int:
     else:
         ends = [end for _, end in blocks]
     if not ends:
-        raise UsageError(f"--inject corrupt={where}: no block is forwarded in {rounds} step(s)")
+        steps = pluralize(rounds, "step")
+        raise UsageError(f"--inject corrupt={where}: no block is forwarded in {steps}")
     block_end = ends[-1] if where == "last" else ends[0]
     return block_end - 1
 
@@ -119,7 +121,7 @@ def _flip_in_script(
     """
     option, rank = f"--inject corrupt={fault.where}", fault.rank
     if fault.where == "header":
-        raise UsageError(f"{option}: {allgather.name} sends its blocks bare, without a header")
+        raise UsageError(f"{option}: {allgather.name} sends its blocks without a header")
     if record_bytes == 0:
         raise UsageError(f"{option}: records of 0 bytes have no byte to flip")
     [packed] = allgather.script(spec.nranks).pack(range(rank, rank + 1))
@@ -175,7 +177,10 @@ def _check_kill_can_happen(kill: WorkerKill, spec: Spec, plan: Plan) -> None:
     ):
         return
     name = plan.name or f"{spec.allgather} with records of {spec.record_bytes} bytes"
-    raise UsageError(f"--inject {kill}: no block arrives in {name} of {spec.nranks} ranks")
+    raise UsageError(
+        f"--inject {kill} kills the worker when its first block arrives, but no block arrives in "
+        f"{name} with {pluralize(spec.nranks, 'rank')}"
+    )
 
 
 class _ForwardingChannel:

@@ -241,7 +241,10 @@ class Initialization:
         """Return a description of the first wrong block, or None if there was none."""
         for call in self._gather_calls.values():
             for wrong in call.wrong.named:
-                return f"rank {wrong.rank} got block {wrong.block} from {wrong.peer}: {wrong.what}"
+                return (
+                    f"rank {wrong.rank} received a wrong block {wrong.block} from rank "
+                    f"{wrong.peer}: {wrong.what}"
+                )
         return None
 
     def group_results(self) -> list[GroupResults]:
@@ -260,7 +263,7 @@ class Initialization:
             await self._start_framework(rank)
         with rank.span(BOOTSTRAP):
             if self._faults.raises(rank.rank):
-                raise InjectedFault(f"injected: rank {rank.rank} raises")
+                raise InjectedFault(f"--inject made rank {rank.rank} raise this exception")
             ring = await self.plan.formation.form(rank, self.job)
             await self._finish_formation(rank, ring)
             # This loop is repeated below: a shared coroutine would cost every rank another frame.

@@ -54,7 +54,7 @@ class ProgramRanks(ProgramRun):
     def start(self, rank: Rank) -> Awaitable[None]:
         """Return what runs the program on one rank."""
         if self._faults.raises(rank.rank):
-            raise InjectedFault(f"injected: rank {rank.rank} raises")
+            raise InjectedFault(f"--inject made rank {rank.rank} raise this exception")
         return self.run(rank)
 
     def report(self) -> ProgramReport:

@@ -124,14 +124,14 @@ def request_stacks(pid: int) -> Stacks:
         except OSError:
             is_that_process = False
         if not is_that_process:
-            raise UsageError(f"process {pid} is no emucoll run, sweep or profile of yours")
+            raise UsageError(f"process {pid} is not one of your emucoll runs, sweeps or profiles")
         try:
             os.kill(pid, signal.SIGURG)  # makes it accept: a simulation watches no socket
             with connection.makefile("rb") as answer:
                 return msgspec.json.decode(answer.read(), type=Stacks)
         except TimeoutError:
             raise HarnessError(
-                f"process {pid} did not answer within {ANSWER_TIMEOUT_S:g} s: is it stopped?"
+                f"process {pid} did not answer within {ANSWER_TIMEOUT_S:g} s. It may be stopped."
             ) from None
         except (OSError, msgspec.DecodeError):
             raise HarnessError(f"process {pid} ended before it had answered") from None

@@ -36,7 +36,7 @@ def report_missing_awaits(report: Callable[[UsageError], None]) -> Iterator[None
         if issubclass(category, RuntimeWarning) and _WARNING_TEXT in str(message):
             first_line = str(message).partition("\n")[0]
             error = UsageError(
-                f"{first_line}: put await in front of it, at {filename}:{lineno} or before"
+                f"{first_line}. Add `await` to the call, which is at or before {filename}:{lineno}"
             )
             if (process := CURRENT.get()) is None:
                 report(error)

@@ -32,7 +32,7 @@ from emucoll.harness.runtime.external.endpoints import external_servers
 from emucoll.harness.runtime.outcome import BringUp, Outcome, Placement
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP
-from emucoll.harness.runtime.result.warnings import regime_warnings
+from emucoll.harness.runtime.result.warnings import MERGED_BLOCKS_NOTE, regime_warnings
 from emucoll.harness.runtime.rpc.messages import (
     AllGatherResults,
     Finished,
@@ -236,7 +236,7 @@ def _contradictory_records(plan: Plan, finished: list[Finished]) -> list[WrongBl
             # first copy that arrived. A block has the number of its rank.
             for block, data in worker.gathers[index].learned.items():
                 if first_seen.setdefault(block, data) != data:
-                    what = f"external rank {block}'s record is not the same everywhere"
+                    what = f"the record of external rank {block} differs between workers"
                     contradictory.append(
                         WrongBlock(rank=block, block=block, what=what, phase=gather.phase)
                     )
@@ -336,9 +336,6 @@ def _summarize_allgather(resolved: Resolved, index: int, finished: list[Finished
     is_only_step = len(resolved.plan.steps) == 1 and not spec.groups
     reads = sum(worker.reads for worker in finished) if is_only_step else None
     algbw, busbw = bandwidth(spec.ranks_here, gather.record_bytes, transfers, seconds)
-    cut_through_note = (
-        "cut-through: it coalesces blocks and does not exercise a cost per step; not what NCCL does"
-    )
     compiled = sum(report.compiled_ranks for report in reports)  # ranks that never needed Python
     # If neither none nor all of the ranks ran in compiled code, both drivers were used.
     driver_by_compiled_ranks: dict[int, Literal["compiled", "python", "both"]] = {
@@ -365,7 +362,7 @@ def _summarize_allgather(resolved: Resolved, index: int, finished: list[Finished
         reads=reads,
         writes=sum(worker.writes for worker in finished) if is_only_step else None,
         blocks_per_read=transfers / reads if reads else None,
-        note=cut_through_note if schedule.flow == "cut-through" else None,
+        note=MERGED_BLOCKS_NOTE if schedule.flow == "cut-through" else None,
     )
 
 

@@ -102,35 +102,31 @@ def _timing_warnings(
     spec: Spec, result: RunResult, program: ProgramResult
 ) -> Iterator[tuple[str, str]]:
     """Yield the code and text of a warning where the world's timing may have changed the counts."""
-    most_retried = max(program.calls, key=lambda call: call.retries, default=None)
-    retried = None
-    if most_retried is not None and most_retried.retries:
-        retried = (
-            f"{most_retried.retries:,} of {most_retried.calls:,} calls of {most_retried.operation} "
-            f"at {most_retried.location} came too early or lost a race"
-        )
+    call = max(program.calls, key=lambda call: call.retries, default=None)
     if spec.world != "virtual":
-        if retried is not None:
+        if call is not None and call.retries:
             text = (
-                f"{retried}. All ranks share this machine's cores, so each is slower than on a "
-                "cluster, and that can make a storm of retries which a cluster would not have. "
-                "--world virtual --charge-cpu gives each rank a core"
+                f"Of the {call.calls:,} calls of {call.operation} at {call.location}, "
+                f"{call.retries:,} were too early or lost a race. A cluster may need far fewer "
+                "retries, because its ranks do not share CPUs. To simulate that, use --world "
+                "virtual --charge-cpu."
             )
             yield "shared-cores", text
     elif spec.charge_cpu:
         text = (
-            "the ranks' own CPU time was measured on this machine and has passed as virtual time, "
-            "so this run does not replay exactly"
+            "With --charge-cpu, the simulation includes CPU time that was measured on this "
+            "machine, so its result varies from run to run."
         )
         yield "not-replayable", text
     else:
         cpu_s = program.cpu_s / spec.nranks
         has_races = any(call.operation == "compare_set" for call in program.calls)
         if has_races or cpu_s > max(MIN_NOTABLE_CPU_S, NOTABLE_CPU_SHARE * (result.total_s or 0)):
-            races = ", so races between reading a key and writing it are rarer than on a cluster"
+            races = ", and could lose more races for a key" if has_races else ""
             text = (
-                f"a rank's own code took {short_seconds(cpu_s)} of CPU, but no virtual time"
-                f"{races if has_races else ''}; --charge-cpu lets it pass as time"
+                f"The program's own code used {short_seconds(cpu_s)} of CPU time per rank, which "
+                f"took no time in the simulation. On a cluster the ranks would be slower{races}. "
+                "Add --charge-cpu to include that time."
             )
             yield "cpu-not-charged", text
 
@@ -142,23 +138,22 @@ def _code_warnings(
     if sockets := [call for call in program.calls if call.operation == "socket"]:
         places = ", ".join(dict.fromkeys(call.location for call in sockets[:3]))
         text = (
-            f"the program uses real sockets at {places}: their connections and bytes are not "
-            "counted, and while one blocks, all ranks of its worker stand still"
+            f"The program uses real sockets at {places}. Their connections and bytes are not "
+            "counted. While such a socket blocks, all ranks of its worker are blocked."
         )
         yield "uncounted-sockets", text
     if names := dict.fromkeys(name for report in reports for name in report.assigned_globals):
         text = (
-            f"ranks have changed the module's globals ({', '.join(list(names)[:5])}). All "
-            "ranks of a worker share these, unlike real processes; keep a rank's state in its "
-            "function"
+            f"Ranks have changed the module's globals ({', '.join(list(names)[:5])}). Unlike real "
+            "processes, all ranks of a worker share these. Keep a rank's state in local variables."
         )
         yield "shared-globals", text
     if exits := sum((Counter(report.exits) for report in reports), Counter[str]()):
         [(place, _)] = exits.most_common(1)
         text = (
-            f"{pluralize(exits.total(), 'rank')} exited with status 0 at {place}, which counts as "
-            "having returned"
+            f"{pluralize(exits.total(), 'rank')} exited with status 0 at {place}. emucoll treats "
+            "that as a normal return."
         )
         yield "program-exited", text
     if hidden := sum(report.hidden_lines for report in reports):
-        yield "output-cut", f"{pluralize(hidden, 'further line')} that ranks printed went unshown"
+        yield "output-cut", f"The ranks printed {pluralize(hidden, 'more line')} than are shown."

@@ -199,7 +199,7 @@ def ground_truth(spec: Spec, outcome: Outcome, result: RunResult) -> Answer:
     n, error = spec.nranks, result.error
     if outcome.trouble is None or error is None:
         late = [rank for rank in range(n) if start_delay_s(spec.start_skew, rank, spec.seed)]
-        text = "these ranks started late" if late else "all ranks came up"
+        text = "these ranks started late" if late else "all ranks initialized"
         return Answer(verdict="late" if late else "healthy", what=text, ranks=late, nranks=n)
     if spec.inject:
         faults = ", ".join(map(str, spec.inject))

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from emucoll.formation import FORMATIONS
-from emucoll.harness.formatting import printable
+from emucoll.harness.formatting import as_sentence, join_words, pluralize, printable
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.rpc.messages import Finished, ServerReport
@@ -13,12 +13,16 @@ from emucoll.harness.spec.groups import PYTORCH_INITS, Mesh
 from emucoll.harness.spec.library_plan import MAX_REACH, LibraryPlan
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.releases import substitution_text
 from emucoll.plans.revisions import CORRECTIONS, FIRST_REVISION
 from emucoll.wire.nccl import layout_of_size
 
 MAX_BUSY_SHARE = 0.5
 """The share of the cores' time above which the hop delay no longer decides how long a run takes."""
+MERGED_BLOCKS_NOTE = (
+    "The AllGather merged many blocks into each message, so it avoided NCCL's cost per step."
+)
 _Warnings = Iterator[tuple[str, str]]
 """The code and the text of each warning."""
 
@@ -31,9 +35,8 @@ def regime_warnings(resolved: Resolved, saturated: bool, busy: float) -> list[Ru
     spec = resolved.spec
     if spec.hop_delay_s and busy > MAX_BUSY_SHARE:
         text = (
-            f"the cores were busy for {busy:.0%} of the time: above "
-            f"{MAX_BUSY_SHARE:.0%} the hop delay no longer decides how long it takes; take fewer "
-            "ranks or a longer delay"
+            f"The cores were busy for {busy:.0%} of the time. Above {MAX_BUSY_SHARE:.0%}, the hop "
+            "delay no longer decides how long the run takes. Use fewer ranks or a longer delay."
         )
         return [RunWarning(code="not-latency-bound", text=text)]
     # `knows` counts the records that a rank gets from the ranks below it and from those above. If
@@ -44,8 +47,9 @@ def regime_warnings(resolved: Resolved, saturated: bool, busy: float) -> list[Ru
     both_ways = sorted({gather.schedule.name for gather in gathers})
     if both_ways and saturated and not spec.hop_delay_s:
         text = (
-            f"{' and '.join(both_ways)} goes both ways, in half the steps, with the same work: on "
-            "saturated cores that shows no gain; --hop-delay with few ranks does"
+            f"With {join_words(both_ways)}, the ranks send in both directions around the ring, "
+            "which halves the steps but not the work. That saves no time when the CPUs are the "
+            "limit, so use few ranks and --hop-delay to see the gain."
         )
         return [RunWarning(code="saturated-both-ways", text=text)]
     return []
@@ -78,68 +82,65 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
     # An obstacle is the reason why a worker could not use the compiled engine.
     obstacles = (report.engine_obstacle for report in outcome.finished.values())
     if gathers and (obstacle := next(filter(None, obstacles), None)):
-        yield "python-driver", f"the AllGathers ran in the slower Python driver, as {obstacle}"
+        yield "python-driver", f"The AllGathers ran in the slower Python driver. {obstacle}"
     if spec.plan_revision == FIRST_REVISION:
-        yield "corrected-plan", f"the plan ran as it was before a correction: {CORRECTIONS}"
+        text = f"The plan ran as it was before a correction. {as_sentence(CORRECTIONS)}"
+        yield "corrected-plan", text
     if gathers and spec.serve == "in-ring-order":
         text = (
-            "ranks were served in ring order and ran ahead, so the kernel merged their messages "
-            "into fewer segments: counts hold, but CPU seconds do not carry over to a cluster"
+            "The ranks were served in ring order, which lets the kernel merge their messages. The "
+            "counts are valid for a cluster, but the CPU times are not."
         )
         yield "in-ring-order", text
-    if not gathers and outcome.trouble is None and spec.program is None:
-        text = "no AllGather ran, so nothing has checked that each rank has the right neighbours"
+    if not gathers and outcome.trouble is None and workload_of(spec).has_metric("wrong"):
+        text = "No AllGather ran, so nothing has checked that each rank has the right neighbours."
         yield "not-verified", text
     if placement.window is not None:
         text = (
-            f"{placement.window} ranks per worker were in formation at once; the connect storm of "
-            f"{spec.nranks} ranks starting together was not emulated"
+            f"Only {pluralize(placement.window, 'rank')} per worker joined the ring at any one "
+            f"time, so the run does not show what happens when all {spec.nranks:,} ranks connect "
+            "at once."
         )
         yield "start-window", text
 
 
 def _unexpected_client_warnings(outcome: Outcome) -> _Warnings:
-    """Yield the code and text of a warning for clients that are no part of the run ("strangers")
-    and have connected to a rank, a server or the controller.
-    """
+    """Warn of unexpected clients that have connected to a rank, a server or the controller."""
     reports: list[Finished | ServerReport] = [*outcome.finished.values(), *outcome.servers.values()]
     if count := sum(report.dropped_count for report in reports):
         first = next(reason for report in reports for reason in report.dropped)
-        subject = "1 stranger was" if count == 1 else f"{count} strangers were"
-        yield "strangers-dropped", f"{subject} turned away by ranks or servers: {first}"
+        text = f"The ranks and servers rejected {pluralize(count, 'unexpected client')}."
+        yield "strangers-dropped", f"{text} The first reason was: {first}."
     store = outcome.servers.get("store")
     if store is not None and (count := store.unexpected_client_count):
-        clients = "1 client that is no rank" if count == 1 else f"{count} clients that are no ranks"
-        requests = (
-            "1 request"
-            if store.unexpected_client_requests == 1
-            else f"{store.unexpected_client_requests} requests"
-        )
         text = (
-            f"the store has served {clients} of this run, the first at "
-            f"{store.unexpected_clients[0]}: "
-            f"{requests}, which its work and times include; ranks may have read what was written so"
+            f"The store served {pluralize(count, 'unexpected client')}, the first from "
+            f"{store.unexpected_clients[0]}. The store's counts and times include "
+            f"{pluralize(store.unexpected_client_requests, 'request')} from such clients, and the "
+            "ranks may have read what they wrote."
         )
         yield "strangers-served", text
-    if outcome.strangers:
-        text = f"{outcome.strangers} messages from strangers came to the controller: ignored"
+    if outcome.ignored_messages:
+        messages = pluralize(outcome.ignored_messages, "message")
+        yield "controller-strangers", f"The controller ignored {messages} from unexpected clients."
+    if outcome.rejected_connections:
+        connections = pluralize(outcome.rejected_connections, "connection")
+        text = f"The controller rejected {connections} that did not have the run's keys."
         yield "controller-strangers", text
-    if outcome.turned_away:
-        text = "connections without the run's keys that the controller has turned away"
-        yield "controller-strangers", f"{text}: {outcome.turned_away}"
 
 
 def _process_warnings(resolved: Resolved, outcome: Outcome) -> _Warnings:
     """Warn of processes that had to be killed, and of real servers that do not fit the spec."""
-    if killed := ", ".join(outcome.killed):
-        yield "killed", f"{killed} did not stop when told to, and had to be killed"
+    if killed := join_words(outcome.killed):
+        yield "killed", f"emucoll had to kill {killed}, which did not stop when asked to."
     if mismatch := _root_mismatch_text(resolved, outcome):
         yield "root-version", mismatch
     # Only real servers, unlike emucoll's own, report a version.
     programs = ", ".join(outcome.server_versions.values())
     if resolved.spec.hop_delay_s and programs:
         text = (
-            f"what {programs} receives is not late: --hop-delay holds for emucoll's own processes"
+            f"Messages to {programs} were not delayed, because --hop-delay applies only to "
+            "emucoll's own processes."
         )
         yield "hop-delay-real-server", text
 
@@ -149,20 +150,27 @@ def _step_warnings(resolved: Resolved) -> _Warnings:
     the hosts' barrier was left out because too few steps were run.
     """
     spec, plan, steps = resolved.spec, resolved.plan, resolved.spec.steps
-    limited = (gather for gather in plan.gathers if gather.limited)  # --steps applies to these
+    limited = [gather for gather in plan.gathers if gather.limited]  # --steps applies to these
     rounds = max((gather.schedule.rounds(spec.nranks) for gather in limited), default=0)
     if steps is not None and steps < rounds:
-        scope = " of each AllGather" if len(plan.gathers) > 1 and spec.plan else ""
-        yield "steps", f"{steps} of {rounds} steps{scope} were run; nothing is extrapolated"
+        scope = " in each AllGather" if len(limited) > 1 else ""
+        text = (
+            f"Only {steps:,} of {rounds:,} steps ran{scope}. Nothing is extrapolated, so a whole "
+            "initialization would take longer."
+        )
+        yield "steps", text
     elif steps is not None and steps > rounds > 0:
-        text = f"--steps is {steps}, and the longest AllGather has {rounds}: all were run"
+        text = f"--steps is {steps}, but the longest AllGather has only {rounds}, so all steps ran."
         yield "steps-above", text
     whole = [gather.schedule.name for gather in plan.gathers if gather.is_coroutine]
     if steps is not None and whole:
-        yield "steps-unused", f"--steps does not apply to a coroutine: {whole[0]} was run whole"
+        yield "steps-unused", f"--steps does not apply to a coroutine, so all of {whole[0]} ran."
     if resolved.has_host_barrier and not plan.has_addresses(resolved.extent, steps):
-        text = f"in {steps} steps the addresses of a host's ranks do not come round"
-        yield "no-barrier", f"the barrier was left out: {text}"
+        text = (
+            "The barrier among the ranks of each host was skipped, because their addresses had "
+            f"not arrived after {pluralize(steps or 0, 'step')}."
+        )
+        yield "no-barrier", text
 
 
 def plan_warnings(plan: str | None, content: LibraryPlan | None, nranks: int) -> list[RunWarning]:
@@ -171,17 +179,18 @@ def plan_warnings(plan: str | None, content: LibraryPlan | None, nranks: int) ->
     """
     if content is not None:
         measured = (
-            f"{plan} (content {content.fingerprint}) has the CPU times of NCCL {content.version} "
-            f"on {content.cpu_model}, fitted to {min(content.sizes):,} to {max(content.sizes):,} "
-            f"ranks with {content.ranks_per_host} on a host and {content.channels} channels; its "
-            f"ring is assumed to form as in {content.based_on}"
+            f"The plan {plan} (content {content.fingerprint}) has the CPU times of NCCL "
+            f"{content.version} on {content.cpu_model}. They were fitted to runs of "
+            f"{min(content.sizes):,} to {max(content.sizes):,} ranks, with "
+            f"{content.ranks_per_host} ranks per host and {content.channels} channels. The ring is "
+            f"assumed to form as in {content.based_on}."
         )
         warnings = [RunWarning(code="plan-file", text=printable(measured))]
         if nranks > MAX_REACH * (largest := max(content.sizes)):
             too_far = (
-                f"{nranks:,} ranks are {nranks / largest:,.0f} times the most that {plan} was "
-                "measured with. A loop that dominates there may be missing from it: profile larger "
-                "sizes"
+                f"{nranks:,} ranks are {nranks / largest:,.0f} times the largest size at which "
+                f"{plan} was measured. The plan may lack a loop that dominates at this size, so "
+                "profile the library at larger sizes."
             )
             warnings.append(RunWarning(code="far-target", text=printable(too_far)))
         return warnings
@@ -201,13 +210,13 @@ def group_warnings(spec: Spec) -> list[RunWarning]:
     names = {kind.name for kind in spec.groups}
     framework = "Megatron" if "embedding" in names else "torchtitan"
     advice = (
-        f"{framework} makes them all the same, so their calls count"
+        f"{framework} creates them anyway, so their calls are counted."
         if isinstance(kinds[0], Mesh)
-        else "leave them out, unless your job makes them too"
+        else "Leave them out, unless your job creates them too."
     )
     text = (
-        f"{', '.join(kind.name for kind in kinds)}: groups of one rank have nobody to reach, and "
-        f"here they {consequence}; {advice}"
+        f"There are groups of a single rank in {join_words([kind.name for kind in kinds])}. Such "
+        f"groups have no peers, so they {consequence}. {advice}"
     )
     return [RunWarning(code="group-of-one", text=text)]
 
@@ -224,8 +233,8 @@ def _root_mismatch_text(resolved: Resolved, outcome: Outcome) -> str | None:
     plan_release = re.fullmatch(r"nccl-(.*?)(?:\+multiroot)?", plan_name or "")
     if root_version and plan_release is not None and plan_release[1] != root_version:
         return (
-            f"the root is NCCL {root_version}, and the plan NCCL {plan_release[1]}'s: the "
-            "check-in and its answer are those of the root, all else is the plan's"
+            f"The root is NCCL {root_version}, but the plan is for NCCL {plan_release[1]}. The "
+            "check-in and its answer follow the root's release, and all else follows the plan."
         )
     # The size of the check-in reveals how the root behaves: whether it collects all check-ins
     # before it answers. The ranks' formation should be made for the same behaviour.
@@ -234,7 +243,7 @@ def _root_mismatch_text(resolved: Resolved, outcome: Outcome) -> str | None:
     if root_layout.collects == plan_layout.collects:
         return None
     behaviour = (
-        "answers nobody before everybody has come" if root_layout.collects else "answers eagerly"
+        "only after all ranks have checked in" if root_layout.collects else "as soon as it can"
     )
     fitting = next(
         formation.name
@@ -242,7 +251,7 @@ def _root_mismatch_text(resolved: Resolved, outcome: Outcome) -> str | None:
         if formation.server == "root" and formation.check_in.collects == root_layout.collects
     )
     return (
-        f"the root is {outcome.server_versions['root']}, which {behaviour}, while the ranks "
-        f"stagger and retry as formation {resolved.formation_name} does, like those of other "
-        f"releases: formation {fitting} goes with this root"
+        f"The root is {outcome.server_versions['root']}, which answers {behaviour}. The formation "
+        f"{resolved.formation_name} staggers and retries as other releases do. The formation that "
+        f"matches this root is {fitting}."
     )

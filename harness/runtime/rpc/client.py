@@ -141,7 +141,7 @@ class RpcClient:
         # Between hosts, where connections are encrypted, a `Stop` may have come just before the
         # disconnection. If it is read in this time, `close` cancels this task.
         await asyncio.sleep(READ_STOP_GRACE_S if self._is_encrypted else 0)
-        reason = "has gone" if self._registered else "is not there, or has other keys"
+        reason = "has disconnected" if self._registered else "is unreachable, or has other keys"
         with suppress(OSError):
             os.write(2, f"the controller at {self._endpoint} {reason}\n".encode())
         os._exit(EXIT_CONTROLLER_LOST)

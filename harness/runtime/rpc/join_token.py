@@ -40,6 +40,6 @@ def keys_from_environment() -> Keys:
     if len(secret) < MIN_SECRET_CHARACTERS:
         raise UsageError(
             f"{SECRET_VARIABLE} must hold the same {MIN_SECRET_CHARACTERS} or more random "
-            "characters for the controller and all hosts: `openssl rand -hex 32` makes some"
+            "characters on the controller and all hosts. Generate them with `openssl rand -hex 32`."
         )
     return Keys.make(os.fsencode(secret))

@@ -44,10 +44,11 @@ class LimitWatch:
             RunError(
                 code=ErrorCode.LIMIT_REACHED,
                 what=f"{who} ran out of descriptors (Too many open files)",
-                evidence=f"it held {network.held_descriptors - 1:,} connections and listeners at "
-                f"{cluster.loop.time():.4g} s, and needed another",
-                cause=f"its soft RLIMIT_NOFILE is {self._limits.nofile:,} (limits.nofile)",
-                next="raise `ulimit -n` before torchrun starts, and limits.nofile of the cluster",
+                evidence=f"At {cluster.loop.time():.4g} s it had {network.held_descriptors - 1:,} "
+                "connections and listeners open, and needed one more.",
+                cause=f"Its soft RLIMIT_NOFILE is {self._limits.nofile:,} (limits.nofile).",
+                next="Raise `ulimit -n` before torchrun starts, and set limits.nofile in the "
+                "cluster file to match.",
                 rank=network.number if is_rank else None,
                 peer=None if is_rank else name.rstrip("0123456789 "),
             )
@@ -75,10 +76,11 @@ class LimitWatch:
             RunError(
                 code=ErrorCode.LIMIT_REACHED,
                 what=f"rank {slot} timed out at the store in phase {phase}",
-                evidence=f"it had waited since {since:.4g} s; {len(calls):,} of "
-                f"{cluster.spec.nranks:,} ranks were in a call of the store at {now:.4g} s",
-                cause=f"the store's timeout is {timeout_s:g} s (limits.store_timeout)",
-                next="raise init_process_group(timeout=…), and limits.store_timeout of the cluster",
+                evidence=f"It had been waiting since {since:.4g} s. At {now:.4g} s, {len(calls):,} "
+                f"of {cluster.spec.nranks:,} ranks were waiting for the store.",
+                cause=f"The store's timeout is {timeout_s:g} s (limits.store_timeout).",
+                next="Raise the timeout of init_process_group, and set limits.store_timeout in the "
+                "cluster file to match.",
                 rank=slot,
                 phase=phase,
                 peer="store",
@@ -100,6 +102,6 @@ def name_retry_settings(result: RunResult, cluster: SimulatedCluster) -> None:
     result.error = msgspec.structs.replace(
         error,
         code=ErrorCode.LIMIT_REACHED,
-        evidence=f"{error.evidence}; it had used up its connect retries",
-        next=f"{error.next}; or raise {settings}",
+        evidence=f"{error.evidence}. The rank had used up its connect retries.",
+        next=f"{error.next} You can also raise {settings}.",
     )

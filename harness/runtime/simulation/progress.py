@@ -18,6 +18,7 @@ from emucoll.harness.runtime.ranks.state import count_checked_in, count_phases, 
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.simulation.strategy import is_vectorized
 from emucoll.harness.runtime.state_machine import Stage
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.programs.program import PROGRAM
 
 UPDATE_INTERVAL_S = 1.0
@@ -91,29 +92,31 @@ class SimulatedProgress:
         """Show the share of the current stage that is done, and its time left."""
         run, n = self._run, self._run.spec.nranks
         phases: Counter[str] = count_phases(run.ranks, run.totals, run.trace.names)
-        stage = run.outcome.stage
-        if run.spec.program is not None:  # how far a rank has come in its program is not known
-            share = run.done / n
-        elif stage is Stage.FORMING:
-            checked_in = count_checked_in(phases, run.plan.front)
-            # In a simulation all ranks start together: there is no start window.
-            share = formed_share(n, phases, checked_in, run.formed, together=True)
+        if run.outcome.runs_program:  # how far a rank has come in its program is not known
+            self._progress.update(phases, n, PROGRAM, run.done / n, None)
         else:
-            gathered = self._gathered_share()
-            share = share_with_groups(gathered, run.done, n, has_groups=bool(run.spec.groups))
-        left_s = None if run.spec.program else self._time_left.left_s(stage, share, now)
-        self._progress.update(
-            phases, n, PROGRAM if run.spec.program else stage.value, share, left_s
-        )
+            stage, share = run.outcome.stage, self._stage_share(phases)
+            left_s = self._time_left.left_s(stage, share, now)
+            self._progress.update(phases, n, stage.value, share, left_s)
         if self._live_page is not None:
             self._post_vitals(self._live_page)
+
+    def _stage_share(self, phases: Counter[str]) -> float:
+        """Return which share of the formation is done, or else of what follows it."""
+        run, n = self._run, self._run.spec.nranks
+        if run.outcome.stage is Stage.FORMING:
+            checked_in = count_checked_in(phases, run.plan.front)
+            # In a simulation all ranks start together: there is no start window.
+            return formed_share(n, phases, checked_in, run.formed, together=True)
+        gathered = self._gathered_share()
+        return share_with_groups(gathered, run.done, n, has_groups=bool(run.spec.groups))
 
     def _post_vitals(self, board: Board) -> None:
         """Send the counters of ranks and servers to the live page, with the virtual time."""
         run, now_s = self._run, self._run.loop.time()
         messages = sum(network.counters.messages for network in run.networks)
         totals: dict[str, float] = {"ranks formed": run.formed, "messages": messages}
-        if run.spec.program is not None:
+        if not workload_of(run.spec).has_metric("formation_s"):
             del totals["ranks formed"]
         slowest = slowest_ranks(run.ranks, first=0, trace=run.trace, elapsed_s=now_s)
         board.post_vitals("workers", Vitals(at_s=now_s, totals=totals, slowest=slowest))

@@ -43,7 +43,8 @@ def check_virtual_options(spec: Spec) -> None:
     """Raise UsageError if the spec has options that are impossible in virtual time."""
     if spec.cluster is None:
         raise UsageError(
-            f"--world virtual: --cluster is missing: {', '.join(bundled_names('clusters'))}"
+            "--world virtual needs --cluster. Give a cluster file, or one of "
+            f"{', '.join(bundled_names('clusters'))}."
         )
     # Imported here, since it needs click, which the workers of a projection do without.
     from emucoll.harness.spec.options.run import flags_needing_world
@@ -55,7 +56,8 @@ def check_virtual_options(spec: Spec) -> None:
             flags.append(f"--inject {fault}")
     if flags:
         raise UsageError(
-            f"{flags[0]} needs real processes and sockets: leave out either it or --world virtual"
+            f"{flags[0]} needs real processes and sockets, so it cannot be used with "
+            "--world virtual."
         )
 
 
@@ -92,9 +94,9 @@ def _check_memory(nranks: int, record_bytes: int = 0) -> None:
     needed_bytes = nranks * (MIN_BYTES_PER_RANK + record_bytes)
     if memory_bytes is not None and needed_bytes > memory_bytes:
         raise UsageError(
-            f"-np {nranks}: this run in virtual time needs more than {needed_bytes / 2**30:.1f} "
-            f"GiB of memory, and this machine has {memory_bytes / 2**30:.1f} GiB\nuse fewer ranks "
-            "or smaller records, or emucoll project, which needs less"
+            f"simulating {nranks:,} ranks needs more than {needed_bytes / 2**30:.1f} GiB of "
+            f"memory, but this machine has {memory_bytes / 2**30:.1f} GiB\nUse fewer ranks or "
+            "smaller records, or use `emucoll project`, which needs less memory."
         )
 
 
@@ -190,8 +192,7 @@ def _warn_of_late_faults(spec: Spec, total_s: float | None) -> list[RunWarning]:
         # Not every fault has a time at which it strikes.
         at_s = fault.cut_from_s if isinstance(fault, LinkFault) else getattr(fault, "at_s", None)
         if at_s is not None and at_s >= total_s:
-            injected = f"--inject {fault}"
-            text = f"{injected}: the run had ended by then, after {total_s:g} s"
+            text = f"--inject {fault} had no effect, because the run ended after {total_s:g} s."
             warnings.append(RunWarning(code="fault-too-late", text=text))
     return warnings
 
@@ -202,10 +203,13 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     """
     spec = simulator.spec
     result.simulation = simulation
-    in_rounds = "played in rounds, all ranks at once: no block was sent, and so none verified"
+    in_rounds = (
+        "The steps were computed for all ranks at once (vectorized), so no block was sent or "
+        "verified."
+    )
     as_ranges = (
-        "messages carried ranges of blocks, not bytes: every rank sent only what it had, and ended "
-        "with all blocks"
+        "The messages carried ranges of blocks instead of bytes. emucoll checked that each rank "
+        "sent only blocks that it had, and ended with all blocks."
     )
     notes = {
         gather.phase: as_ranges if gather.is_coroutine else in_rounds

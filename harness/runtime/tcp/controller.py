@@ -209,8 +209,8 @@ class Controller(Supervisor):
         killed = await self._wait_for_exits(timeout_s)
         if not self._is_interrupted_or_host_lost():  # otherwise it is not the processes' fault
             self.outcome.killed += killed
-        self.outcome.strangers = self._site.rpc.ignored_messages
-        self.outcome.turned_away = self._site.rpc.rejected_connections
+        self.outcome.ignored_messages = self._site.rpc.ignored_messages
+        self.outcome.rejected_connections = self._site.rpc.rejected_connections
 
     def _is_interrupted_or_host_lost(self) -> bool:
         return isinstance(self.state.trouble, Interruption | HostLoss)
@@ -262,7 +262,7 @@ class Controller(Supervisor):
             case messages.Hello():
                 reason = (
                     f"{name} on {message.host} speaks protocol {message.protocol}, "
-                    f"not {messages.PROTOCOL}: install the same emucoll everywhere"
+                    f"not {messages.PROTOCOL}. Install the same version of emucoll on all hosts."
                 )
                 self._handle_event(HarnessFailure(reason))
             case messages.Prepared():

@@ -231,16 +231,16 @@ def deadline_warning(spec: Spec, layout: Layout) -> RunWarning | None:
     """Return a warning if the run is expected to take longer than its deadline. The run is not
     rejected, because the estimate can be wrong.
     """
-    estimates, deadline_clause = layout.estimates, f"and --deadline is {spec.deadline_s:g} s"
+    estimates = layout.estimates
     if estimates.low_s > spec.deadline_s:
-        text = f"this takes {estimates.low_s:.0f} s or more, {deadline_clause}"
+        time = f"at least {estimates.low_s:.0f} s"
     elif estimates.seconds > spec.deadline_s:
-        text = (
-            f"this takes about {estimates.seconds:.0f} s ({estimates.low_s:.0f} to "
-            f"{estimates.high_s:.0f} s), {deadline_clause}"
+        time = (
+            f"about {estimates.seconds:.0f} s ({estimates.low_s:.0f} to {estimates.high_s:.0f} s)"
         )
     else:
         return None
+    text = f"The run is expected to take {time}, but --deadline is {spec.deadline_s:g} s."
     return RunWarning(code="deadline", text=text)
 
 

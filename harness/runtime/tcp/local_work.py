@@ -77,6 +77,6 @@ def time_one_rank(spec: Spec) -> dict[str, float]:
         ) from None
     if process.returncode:
         error_lines = process.stderr.decode(errors="replace").strip().splitlines()
-        reason = error_lines[-1] if error_lines else "no word why"
+        reason = error_lines[-1] if error_lines else "the process printed no error"
         raise UsageError(f"local work cannot be timed: {reason}")
     return msgspec.json.decode(process.stdout, type=dict[str, float])

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.saving import lock_directory
-from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.failure.accept_queues import add_full_queues, find_full_queue
 from emucoll.harness.runtime.preflight.machine import listen_overflows, read_machine
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate, place_ranks
@@ -29,10 +29,7 @@ def run(
     layout = lay_out_and_validate(resolved, machine)
     with lock_directory(spec.out):
         tcp_run = TcpRun(resolved, progress, on_pids)
-        tcp_run.warnings += [
-            RunWarning(code=limit.name, text=f"{limit.because}; {limit.remedy}")
-            for limit in layout.warnings
-        ]
+        tcp_run.warnings += [limit.as_warning() for limit in layout.warnings]
         tcp_run.warn_of_deadline(layout)
         tcp_run.time_local_work_if_costly()
         # If the kernel's count of overflows rises during the run, an accept queue was full.

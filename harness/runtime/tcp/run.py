@@ -11,9 +11,11 @@ from collections.abc import Callable
 
 import msgspec
 
+from emucoll.harness.formatting import format_count, join_words
 from emucoll.harness.report.live.board import current_board
 from emucoll.harness.report.model import Line
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.report.terminal import render_note
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunResult, RunWarning
@@ -94,7 +96,7 @@ class TcpRun:
         sleep for that time instead (they are charged it).
         """
         if is_charged(self._resolved):
-            self._progress.note("timing one rank's local work, which all ranks are charged")
+            self._progress.note("Timing one rank's local work. All ranks will wait that long.")
         self._charges = measure_charges(self._resolved)
 
     async def run_ranks(
@@ -110,11 +112,15 @@ class TcpRun:
         keep_store = can_keep_store_open(resolved, machine)
         has_framework_start_up = resolved.plan.front is not None
         if (has_framework_start_up or resolved.plan.has_lookup) and not keep_store:
-            purpose = "which PyTorch keeps" if has_framework_start_up else "and open a second one"
+            consequence = (
+                "PyTorch would keep them open."
+                if has_framework_start_up
+                else "Each rank had to connect again later."
+            )
             text = (
-                f"ranks close their connection to the store once formed, {purpose}: the "
-                f"store cannot hold {self._spec.nranks} of them with {machine.nofile_hard} "
-                "descriptors"
+                "The ranks closed their connections to the store early, because the store may "
+                f"have only {format_count(machine.nofile_hard)} open files on this machine, which "
+                f"is too few for {self._spec.nranks:,} ranks. {consequence}"
             )
             self.warnings.append(RunWarning(code="store-not-kept", text=text))
         if (board := current_board()) is not None:  # the user watches a live page
@@ -186,12 +192,12 @@ class TcpRun:
 
     def _report_rendezvous(self, rendezvous: Rendezvous) -> None:
         """Report on stderr and in the output folder how external ranks can join."""
-        servers = [f"store {rendezvous.store}"] if rendezvous.store else []
-        servers += [f"root {root}" for root in rendezvous.roots]
-        ranks = ", ".join(map(str, rendezvous.external_ranks[:MAX_EXTERNAL_SHOWN]))
+        servers = [f"the store at {rendezvous.store}"] if rendezvous.store else []
+        servers += [f"the root at {root}" for root in rendezvous.roots]
         self._progress.note(
-            f"external ranks {ranks} of {rendezvous.nranks} may come: {', '.join(servers[:4])}, "
-            f"magic {rendezvous.magic}, communicator {rendezvous.comm}"
+            f"Waiting for {name_numbers('external rank', rendezvous.external_ranks)} of "
+            f"{rendezvous.nranks} to connect to {join_words(servers[:4])}, with magic "
+            f"{rendezvous.magic} and communicator {rendezvous.comm}."
         )
         for unique_id in rendezvous.unique_ids[:1]:  # if any; the saved file has all of them
             self._progress.note(f"unique id {unique_id}")
@@ -224,7 +230,7 @@ class TcpRun:
         for report in reports:
             ranks_by_phase.update(report.phases)
         nranks = self._spec.nranks
-        if self._spec.program is not None:  # how far a rank has come in its program is not known
+        if controller.outcome.runs_program:  # how far a rank has come in its program is not known
             returned = sum(report.gathered for report in reports)
             self._progress.update(ranks_by_phase, nranks, PROGRAM, returned / nranks, None)
             return

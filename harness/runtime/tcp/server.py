@@ -220,14 +220,13 @@ class Server:
         supports_several_roots, waits_for_all_ranks = layout.has_roots, layout.collects
         if setup.several_roots and not supports_several_roots:
             raise UsageError(
-                f"NCCL {version} knows one root alone, and formation {setup.formation} asks for "
-                "several: use NCCL 2.23 or later, or a formation or plan of one root"
+                f"NCCL {version} supports only one root, but the formation {setup.formation} needs "
+                "several. Use NCCL 2.23 or later, or a formation or plan with one root."
             )
         if waits_for_all_ranks and setup.windowed:
             raise UsageError(
-                f"the root of NCCL {version} answers nobody before all {setup.nranks} ranks have "
-                "come, and with a start window they don't come all at once. Leave "
-                "--start-window out"
+                f"the root of NCCL {version} answers only after all {setup.nranks} ranks have "
+                "checked in, which a start window prevents. Remove --start-window."
             )
 
     async def _serve_or_report(self, serving: Coroutine[Any, Any, None]) -> None:

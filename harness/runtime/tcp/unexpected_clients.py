@@ -57,7 +57,7 @@ class ServerClients:
         if channel not in self._unexpected_channels:
             return False
         del self._unexpected_channels[channel]
-        self.unexpected_addresses.append(self.describe(channel) or "an address that it has left")
+        self.unexpected_addresses.append(self.describe(channel) or "an unknown address")
         return True
 
     def describe(self, channel: Channel) -> str | None:

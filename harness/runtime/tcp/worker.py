@@ -492,7 +492,7 @@ class Worker:
         self._is_ending = True
         failed = rank_failure_report(rank, error)
         if wrong := self._initialization.first_wrong():
-            failed = msgspec.structs.replace(failed, what=f"{failed.what}; before that: {wrong}")
+            failed = msgspec.structs.replace(failed, what=f"{failed.what}. Earlier, {wrong}")
         self._rpc.send(failed)
 
     def _finish(self) -> None:

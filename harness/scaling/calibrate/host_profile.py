@@ -48,85 +48,87 @@ class Cost(NamedTuple):
     """A full description of how the cost is calculated."""
 
 
-_LOOP_SOURCE = "the least of five ranks' CPU / iterations, compiled"
+_LOOP_SOURCE = "CPU time per iteration of the compiled loop, in the fastest of five ranks"
 COSTS: dict[str, Cost] = {
     "cpu.connect": Cost(
         "s/connection",
         "the side that connects",
-        "CPU of a process that connects / connections, TCP over loopback, closing left out",
+        "CPU time of the connecting process per TCP connection over loopback, without closing it",
     ),
     "cpu.accept": Cost(
         "s/connection",
         "the side that accepts",
-        "CPU of a process that accepts / connections, a listener for each, closing left out",
+        "CPU time of the accepting process per connection, each on its own listener, without "
+        "closing it",
     ),
     "cpu.message": Cost(
         "s/message",
         "lockstep ring: write and read",
-        "CPU of bootstrap.ring / messages, a write and a read each",
+        "CPU time of bootstrap.ring per message, which is one write and one read",
     ),
     "cpu.contention": Cost(
         "s/message",
         "more on a socket used both ways",
-        "CPU of bootstrap.ring / messages of a ring both ways, less cpu.message",
+        "CPU time of bootstrap.ring per message in a bidirectional ring, minus cpu.message",
     ),
     "cpu.byte": Cost(
         "s/byte",
         "lockstep ring, large records",
-        "CPU of bootstrap.ring less messages x cpu.message / bytes",
+        "CPU time of bootstrap.ring per byte, after subtracting cpu.message for each message",
     ),
     "cpu.cut_through": Cost(
         "s/rank",
         "ring-pipelined, few steps",
-        "CPU of bootstrap.ring with few steps, less blocks that enter a worker x "
-        "cpu.cut_through_block, less bytes x cpu.cut_through_byte / ranks",
+        "CPU time of bootstrap.ring per rank with few steps, after subtracting "
+        "cpu.cut_through_block for each block that enters a worker and cpu.cut_through_byte for "
+        "each byte",
     ),
     "cpu.cut_through_block": Cost(
         "s/block",
         "ring-pipelined, entering a worker",
-        "CPU of bootstrap.ring with many steps less that with few, less bytes x "
-        "cpu.cut_through_byte / (workers x steps more)",
+        "CPU time that bootstrap.ring needs per worker for each additional step, after subtracting "
+        "cpu.cut_through_byte for each byte",
     ),
     "cpu.cut_through_byte": Cost(
         "s/byte",
         "ring-pipelined",
-        "CPU of bootstrap.ring with the larger records less that with the smaller / bytes more",
+        "CPU time that bootstrap.ring needs for each additional byte when the records are larger",
     ),
     "cpu.peer": Cost(
         "s/message",
         "to a peer, its connection included",
-        "CPU of bootstrap.allgather / messages, each on a connection of its own",
+        "CPU time of bootstrap.allgather per message, each on its own connection",
     ),
     "cpu.rank": Cost(
         "s/rank",
         "forming, less all of the above",
-        "CPU of bootstrap and loop without bootstrap.barrier and bootstrap.ring, less connections "
-        "x cpu.connect, accepts x cpu.accept, messages that ranks sent x cpu.message / ranks",
+        "CPU time of bootstrap and loop per rank, without bootstrap.barrier and bootstrap.ring, "
+        "after subtracting cpu.connect, cpu.accept and cpu.message for each such operation",
     ),
     "store.request": Cost(
         "s/request",
         "built-in, connections included",
-        "CPU of the store's process / requests",
+        "CPU time of the store's process per request",
     ),
     "root.check_in": Cost(
         "s/check-in",
         "built-in, connections included",
-        "CPU of the root's process / check-ins",
+        "CPU time of the root's process per check-in",
     ),
     "root.check_in_libnccl": Cost(
         "s/check-in",
         "a real libnccl's root",
-        "CPU of the process of a real root / check-ins",
+        "CPU time of a real root's process per check-in",
     ),
     "cores.used_forming": Cost(
         "share",
         "while the ring formed",
-        "CPU of ranks and store while the ring formed / its seconds x cores",
+        "share of the cores' time that the ranks and the store used while the ring formed",
     ),
     "cores.used_gathering": Cost(
         "share",
         "while a lockstep ring ran",
-        "CPU of bootstrap.ring / the AllGather's seconds x cores",
+        "share of the cores' time that bootstrap.ring used during the AllGather",
     ),
     "loop.ring_check": Cost("s/iteration", "nested loops, to 2.28.6", _LOOP_SOURCE),
     "loop.ring_check_bitmap": Cost("s/iteration", "a bitmap, 2.28.7 on", _LOOP_SOURCE),
@@ -197,9 +199,8 @@ class Host:
             return self.profile.values[key]
         except KeyError:
             raise UsageError(
-                f"{self.profile.name}: {key} was not measured; "
-                f"{_calibrate_command(self.profile.name)} "
-                "says what it lacked"
+                f"{self.profile.name}: {key} was not measured. Run "
+                f"{_calibrate_command(self.profile.name)} to see why."
             ) from None
 
     def seconds(self, key: str) -> float:
@@ -209,15 +210,15 @@ class Host:
         return self.value(key).value
 
     def describe_difference(self, environment: Environment) -> str | None:
-        """Return a sentence on how the calibrated machine differs from the one of `environment`, or
-        None if they are the same.
+        """Say how the calibrated machine differs from the one of `environment`. Return None if
+        they are the same.
         """
         calibrated_machine, current_machine = self.machine, to_host_machine(environment)
         differences = [
-            f"{label} {calibrated or 'unknown'} there, {current or 'unknown'} here"
+            f"The {label} was {calibrated or 'unknown'}, and is now {current or 'unknown'}."
             for label, calibrated, current in (
                 ("CPU", calibrated_machine.cpu_model, current_machine.cpu_model),
-                ("cores", calibrated_machine.cores, current_machine.cores),
+                ("number of cores", calibrated_machine.cores, current_machine.cores),
                 ("kernel", calibrated_machine.kernel, current_machine.kernel),
                 ("event loop", calibrated_machine.loop, current_machine.loop),
             )
@@ -225,7 +226,8 @@ class Host:
         ]
         if not differences:
             return None
-        return f"{self.profile.name} was calibrated on another machine: {'; '.join(differences)}"
+        name = self.profile.name
+        return f"The calibration {name} is from another machine. {' '.join(differences)}"
 
 
 def to_host_machine(environment: Environment) -> HostMachine:
@@ -269,19 +271,18 @@ def _is_path(name: str) -> bool:
 
 def _unknown_host_error(name: str | None) -> UsageError:
     """Return the error for a missing host profile, with the command that would create it."""
+    advice = f"Run {_calibrate_command(DEFAULT_HOST if name is None else name)} to create it."
     if name is None:
         return UsageError(
             f"this machine is not calibrated: there is no {OUTPUT_FOLDER / DEFAULT_HOST}.toml "
-            f"under the current folder; {_calibrate_command(DEFAULT_HOST)} measures it and makes "
-            "one"
+            f"under the current folder. {advice}"
         )
     if _is_path(name):
-        return UsageError(f"there is no host {name!r}: {_calibrate_command(name)} makes one")
+        return UsageError(f"there is no calibration {name!r}. {advice}")
     known = {*list_profile_names(OUTPUT_FOLDER), *bundled_names(FOLDER)}
     return UsageError(
-        f"there is no host {name!r}, neither {OUTPUT_FOLDER / name}.toml under the current folder "
-        f"nor one that emucoll brings along {suggest_name(name, known)}; "
-        f"{_calibrate_command(name)} makes one"
+        f"there is no calibration {name!r}: {suggest_name(name, known)}. It is not built in, and "
+        f"there is no {OUTPUT_FOLDER / name}.toml under the current folder. {advice}"
     )
 
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from emucoll.errors import PreflightRefused, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
+from emucoll.harness.formatting import as_sentence, join_words
 from emucoll.harness.report.progress import Progress, Silent
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunFailed, RunWarning
@@ -137,7 +138,7 @@ def _describe_host(machine: HostMachine, repeat: int, busy: RunWarning | None) -
         f"{model}{machine.cores} cores, {machine.kernel}: measured by emucoll calibrate, "
         f"--repeat {repeat}"
     )
-    return text if busy is None else f"{text}, on a busy machine: {busy.text}"
+    return text if busy is None else f"{text}. The machine was busy. {busy.text}"
 
 
 def _busy_warning(background_share: float, ranges: Mapping[str, Range]) -> RunWarning | None:
@@ -146,14 +147,12 @@ def _busy_warning(background_share: float, ranges: Mapping[str, Range]) -> RunWa
     """
     reasons = []
     if background_share > MAX_SHARE_OF_OTHERS:
-        reasons.append(
-            f"other processes took {background_share:.0%} of the cores' time while it was measured"
-        )
+        reasons.append(f"Other processes used {background_share:.0%} of the cores' time.")
     if noisy := noisy_costs(ranges):
-        reasons.append(f"repeats lie more than {MAX_SPREAD:.0%} apart: {', '.join(noisy)}")
+        reasons.append(f"The repeats differ by more than {MAX_SPREAD:.0%} for {join_words(noisy)}.")
     if not reasons:
         return None
-    text = f"{'; '.join(reasons)}; calibrate again when nothing else runs, or with more --repeat"
+    text = f"{' '.join(reasons)} Calibrate again when nothing else is running, or raise --repeat."
     return RunWarning(code="busy", text=text)
 
 
@@ -165,11 +164,11 @@ PROGRESS_LABELS = {
     "both-ways": "messages around a ring both ways",
     "peers": "messages to many peers",
     "bytes": "large messages",
-    "cut-through-few": "blocks that are passed on, in few steps",
-    "cut-through": "blocks that are passed on, in many steps",
-    "cut-through-bytes": "large blocks that are passed on",
-    "formation": "ranks that start, and a store",
-    "root": "a root",
+    "cut-through-few": "a pipelined ring with few steps",
+    "cut-through": "a pipelined ring with many steps",
+    "cut-through-bytes": "a pipelined ring with large blocks",
+    "formation": "forming a ring through a store",
+    "root": "forming a ring through a root",
     "libnccl": "the root of a real libnccl",
 }
 """The text that progress shows for each run, by the run's purpose."""
@@ -269,7 +268,7 @@ class Calibrator:
     def _skip_libnccl(self, reason: str) -> None:
         """Drop the run with a real libnccl's root, and set a warning with the reason."""
         del self._specs["libnccl"]
-        text = f"root.check_in_libnccl is left out: {reason}"
+        text = f"The cost root.check_in_libnccl was not measured. {as_sentence(reason)}"
         self.no_libnccl_warning = RunWarning(code="no-libnccl", text=text)
 
     def _measure_loops(self, repeat: Measurements) -> None:
@@ -299,8 +298,8 @@ class Calibrator:
             "cores.used_gathering": runs["lockstep"],
         }
         # All costs that are not listed above are those of a rank's local loops.
-        loop_workload = f"one rank, lists of {sizes.loop}"
-        statistic = f"median of {repeats}, low and high the smallest and largest"
+        loop_workload = f"one rank, lists of {sizes.loop} entries"
+        statistic = f"median of {repeats}, with the extremes as low and high"
         return {
             name: f"{cost.source}; {workloads.get(name, loop_workload)}; {statistic}"
             for name, cost in COSTS.items()

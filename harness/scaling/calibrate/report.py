@@ -1,9 +1,8 @@
-"""Formats the result of `emucoll calibrate` as text. Each line without a `#` is one cost."""
+"""Builds the report of a calibration of this machine. Each row of data is one cost."""
 
-from emucoll.harness.formatting import printable
-from emucoll.harness.report.common import describe_environment, warning_notes
-from emucoll.harness.report.model import Table
-from emucoll.harness.report.terminal import render_text
+from emucoll.harness.formatting import pluralize
+from emucoll.harness.report.common import describe_environment
+from emucoll.harness.report.model import Report, Section, Statement, Table
 from emucoll.harness.scaling.calibrate.host_profile import COSTS
 from emucoll.harness.scaling.calibrate.schema import CalibratedValue, CalibrateResult
 
@@ -11,22 +10,25 @@ _TIME_UNITS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 """Units of time with their length in seconds, the longest first."""
 
 
-def render_calibrate(result: CalibrateResult) -> str:
-    """Return the whole result as text for stdout."""
-    header = ["what the emulation costs on this machine: measured"]
-    if result.environment is not None:
-        header.append(describe_environment(result.environment))
-    if result.spec is not None:
-        times = "once" if result.spec.repeat == 1 else f"{result.spec.repeat} times, in turns"
-        legend = "value: the median, low and high: the smallest and the largest"
-        header.append(f"measured {times}; {legend}")
-    return render_text(
-        header,
-        _costs_table(result.values),
-        warning_notes(result),
-        "What this cannot tell: these are costs of emucoll's ranks, in Python, on this "
-        "machine's loopback; NCCL's own are others.",
-        f"Result: {printable(result.file or '')}",
+def build_report(result: CalibrateResult) -> Report:
+    """Return the report of a calibration that has written its file."""
+    assert result.spec is not None and result.environment is not None
+    method = "Each cost was measured once."
+    if result.spec.repeat > 1:
+        method = (
+            f"Each cost was measured {result.spec.repeat} times. The value is the median, and low "
+            "and high are the extremes."
+        )
+    costs = pluralize(len(result.values), "cost")
+    saved = f"emucoll measured {costs} of this machine, and saved them in {result.file}."
+    return Report(
+        result=result,
+        title="Calibration of this machine",
+        verdict=[Statement("OK", saved, has_path=True)],
+        setup=[describe_environment(result.environment), method],
+        sections=[Section("costs", "Measured costs", [_costs_table(result.values)])],
+        limits="These are the costs of emucoll's Python ranks on this machine's loopback "
+        "interface. NCCL's own costs are different.",
     )
 
 
@@ -39,8 +41,6 @@ def _costs_table(costs: list[CalibratedValue]) -> Table:
         method = COSTS[cost.name].how if cost.name in COSTS else ""
         rows.append((cost.name, *numbers, unit, method))
     head = ("name", "value", "low", "high", "unit", "how")
-    # Unit and method are aligned to the left. The rows have no leading `#`, so scripts can read
-    # them.
     return Table(head, rows, extra_text_columns=("unit", "how"), is_data=True)
 
 

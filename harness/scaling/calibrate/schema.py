@@ -97,8 +97,8 @@ def check_spec(spec: CalibrateSpec) -> None:
         raise UsageError(f"--repeat is {spec.repeat}: expected {expected}")
     if _NAME.fullmatch(spec.name) is None:
         raise UsageError(
-            f"--name {spec.name!r}: expected letters, digits, '.', '_' and '-', a letter or digit "
-            "first; --out FILE writes to any place"
+            f"--name {spec.name!r}: expected letters, digits, '.', '_' and '-', with a letter or "
+            "digit first. To choose a path, use --out FILE."
         )
     if spec.name.endswith(".toml"):
         raise UsageError(f"--name {spec.name!r}: leave .toml out, or give the file with --out")

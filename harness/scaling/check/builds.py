@@ -29,9 +29,9 @@ class BuildFailed(UsageError):
 
     def __init__(self, tree: Tree, command: str, returncode: int, output: str) -> None:
         ending = f"exit code {returncode}" if returncode > 0 else f"signal {-returncode}"
-        self.reason = f"`{one_line(command)}` ended with {ending}"
+        self.reason = f"The command `{one_line(command)}` ended with {ending}."
         self.output = printable_lines(output.expandtabs()) or "(it printed nothing)"
-        super().__init__(f"{tree.name} does not build: {self.reason}\n{self.output}")
+        super().__init__(f"{tree.name} does not build. {self.reason}\n{self.output}")
 
 
 def build(tree: Tree, runs: Sequence[Run], progress: Callable[[str, float], None]) -> None:
@@ -50,7 +50,8 @@ def build(tree: Tree, runs: Sequence[Run], progress: Callable[[str, float], None
                 )
                 cleanup.callback(_end_session, shell)
             while shell.returncode is None:
-                progress(f"building {tree.name}: {log_tail(log, lines=1)}".removesuffix(": "), 0.0)
+                last_line = log_tail(log, lines=1)
+                progress(f"building {tree.name}" + (f": {last_line}" if last_line else ""), 0.0)
                 with suppress(subprocess.TimeoutExpired):
                     shell.wait(_PROGRESS_INTERVAL_S)
             if shell.returncode:

@@ -60,7 +60,7 @@ def run_revisions(
             if missing and not any(result.ok for result in pairs[-1].values()):
                 raise UsageError(
                     f"neither revision has the module {min(missing)}, which a run imports\n"
-                    "commit it to both, or move it out of the repository and put it on PYTHONPATH"
+                    "Commit it to both, or move it out of the repository and put it on PYTHONPATH."
                 )
     # Each side is a set of several runs, like the result of a sweep.
     base_runs, candidate_runs = (

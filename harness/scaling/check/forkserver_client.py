@@ -129,7 +129,7 @@ class ForkServer:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
-            raise HarnessError("the process that starts runs has ended")
+            raise HarnessError("the process that starts the runs ended unexpectedly")
         return int(line)
 
     def end(self) -> None:

@@ -151,20 +151,20 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
         if exact.shares or exact.text == ALL_ZERO:
             fails = any(term in too_fast for term in exact.shares)
             return replace(
-                result, verdict="fail" if fails else "pass", note=f"grows as {exact.text}"
+                result, verdict="fail" if fails else "pass", note=f"It grows as {exact.text}."
             )
 
     if result.metric == "library.peak_rss_bytes" and median_at_largest < 2 * np.median(values[0]):
         # In small jobs the peak is that of the topologies, whatever the ranks. Where their memory
-        # begins to exceed it, the rise looks steeper than any law.
-        return replace(result, note="the memory has hardly grown at these sizes: use larger ones")
+        # begins to exceed it, the rise looks steeper than any complexity class.
+        return replace(result, note="The memory hardly grows at these sizes. Use larger sizes.")
 
     growth = fit_growth(rank_counts, values)
     if growth.answer == "nothing":  # all values are 0
-        return replace(result, verdict="pass", note="there is none")
+        return replace(result, verdict="pass", note="It is 0 at every size.")
     classes, exponent = [fit.law for fit in growth.fits], growth.exponent
     if classes:
-        result = replace(result, note=f"grows as {' or '.join(classes)}")
+        result = replace(result, note=f"It grows as {' or '.join(classes)}.")
         if not any(name in too_fast for name in classes):
             return replace(result, verdict="pass")
         if all(name in too_fast for name in classes):
@@ -173,8 +173,9 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     # verdict so far if it lies wholly on one side of the allowed exponent.
     if exponent is None:
         return result
-    power = f"n to the power of {exponent.value:.2f} ({exponent.low:.2f}-{exponent.high:.2f})"
-    result = replace(result, note=f"{result.note}; {power}" if classes else f"grows as {power}")
+    power = f"{exponent.value:.2f} ({exponent.low:.2f} to {exponent.high:.2f})"
+    note = f"The best fit is n to the power of {power}."
+    result = replace(result, note=f"{result.note} {note}" if classes else note)
     max_exponent = effective_exponent(gate.grows, rank_counts) + _EXPONENT_TOLERANCE
     if exponent.high <= max_exponent:
         return replace(result, verdict="pass")
@@ -211,7 +212,7 @@ def _judge_measured(
         log_samples = [np.log(candidate / base)] if in_pairs else [np.log(candidate), -np.log(base)]
         log_limit = float(np.log(bound / base_median))
     if min(map(len, log_samples)) < MIN_PAIRS:
-        return replace(result, note=f"at least {MIN_PAIRS} runs are needed to tell")
+        return replace(result, note=f"A decision needs at least {MIN_PAIRS} repeats.")
     low, mean, high = _confidence_interval(log_samples)
     if base_median is not None:
         ratio, lowest, highest = np.exp([mean, low, high]).tolist()

@@ -17,7 +17,7 @@ def git(folder: Path, *arguments: str) -> str:
             stdin=subprocess.DEVNULL,
         )
     except FileNotFoundError:
-        raise UsageError("git is not installed: a check against a base needs it") from None
+        raise UsageError("git is not installed, but a check against a base needs it") from None
     if completed.returncode:
         raise UsageError(f"git {arguments[0]}: {last_line(completed.stderr)}")
     return completed.stdout.decode(errors="replace").strip()

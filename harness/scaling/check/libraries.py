@@ -19,8 +19,8 @@ from emucoll.harness.scaling.check.worktrees import Tree
 from emucoll.harness.spec.text_files import is_file
 
 _OWN_FILE = (
-    "give `library` a path inside the repository, and `build` a command that writes it there. "
-    "emucoll sweep --library A,B compares two files that exist already"
+    "Set `library` to a path inside the repository, and `build` to a command that writes that "
+    "file. To compare two existing files, use `emucoll sweep --library A,B`."
 )
 
 
@@ -49,15 +49,15 @@ class Libraries:
                 raise self._missing_library_error(tree, path)
             self.digests[tree][path] = file_digest(str(tree.folder / path))
             if (source := _newer_source(tree, tree.folder / path)) is not None:
-                self._stale.append(f"{path} of {tree.name} is older than {source}")
+                self._stale.append(f"In {tree.name}, {path} is older than {source}.")
 
     def verify(self, tree: Tree, run: Run, result: RunResult) -> None:
         """Raise UsageError if a run has loaded another library than the one that was prepared."""
         path = run.spec.library
         if path and result.library and result.library.digest != self.digests[tree][path]:
             raise UsageError(
-                f"{printable(path)} of {tree.name} has changed between the runs\nlet its build "
-                "finish, and start again"
+                f"{printable(path)} of {tree.name} changed between the runs\nWait for its build to "
+                "finish, and start again."
             )
 
     def files(self, tree: Tree) -> list[str]:
@@ -71,8 +71,8 @@ class Libraries:
         """
         if self._stale:
             text = (
-                f"{'; '.join(self._stale)}. If the library depends on that file, its change is not "
-                "tested: give the run a `build` command that writes the library"
+                f"{' '.join(self._stale)} If the library depends on that file, the change to the "
+                "file is not tested. Give the run a `build` command that writes the library."
             )
             yield RunWarning(code="stale-library", text=text)
         candidate = self.digests[self._trees[-1]]
@@ -80,10 +80,13 @@ class Libraries:
         if baseline is not None and candidate:
             base = baseline.libraries
             if names := differing_variables(baseline.variables, users_variables()):
-                text = f"the baseline was made with other values of {', '.join(names)}"
+                text = f"The baseline was made with different values of {', '.join(names)}."
                 yield RunWarning(code="other-variables", text=text)
         if same := [path for path, digest in candidate.items() if base.get(path) == digest]:
-            text = f"both sides have the same bytes in {', '.join(same)}: no change to it is tested"
+            text = (
+                f"The base and the candidate have identical builds of {', '.join(same)}, so no "
+                "change to the library is tested."
+            )
             yield RunWarning(code="same-library", text=text)
 
     def _reject_shared_files(self) -> None:

@@ -21,8 +21,8 @@ from emucoll.harness.scaling.check.import_hook import (
 from emucoll.harness.scaling.check.sources import Checkout, Repository
 
 _USE_BASELINE = (
-    "or build the base yourself, store a baseline there with emucoll check --update, and check "
-    "against that"
+    "Alternatively, build the base yourself, save a baseline there with `emucoll check --update`, "
+    "and check against that baseline."
 )
 
 
@@ -67,8 +67,9 @@ class ImportAudit:
         logs = sorted(folder.glob(f"*{import_hook.LOG_SUFFIX}"))
         if not logs:
             raise UsageError(
-                f"it is not known which files {self._name} has loaded: {sys.executable} did not "
-                "import sitecustomize from PYTHONPATH\nrun the check with a Python that does"
+                f"emucoll cannot tell which files {self._name} loaded, because {sys.executable} "
+                "did not import sitecustomize from PYTHONPATH\n"
+                "Run the check with a Python that imports it."
             )
         for log in logs:
             with log.open("rb") as opened:
@@ -87,8 +88,8 @@ class ImportAudit:
             self.hosts_started += 1
         elif event == "ambiguous":  # `file` lists all candidates
             raise UsageError(
-                f"{self._name} has several modules called {module}: {file}\nstart the check in the "
-                "project that you mean, or put its folder on PYTHONPATH"
+                f"{self._name} has several modules called {module}: {file}\nStart the check in the "
+                "project that you mean, or put its folder on PYTHONPATH."
             )
         elif event == "withheld":  # the hook refused to load it from outside the checkout
             self._record_missing_module(module, file)
@@ -110,29 +111,29 @@ class ImportAudit:
         if is_inside(file, self._repository.changed_submodules):
             raise UsageError(
                 f"{self._name} imports {module} from a submodule that differs between the two "
-                f"sides, and submodules are not checked out: {file}\ncheck inside the submodule, "
-                f"{_USE_BASELINE}"
+                f"sides, and submodules are not checked out: {file}\n"
+                f"Run the check inside the submodule. {_USE_BASELINE}"
             )
         is_installed_copy = rules.copies.get(module) == file
         if is_installed_copy:
             if not self._repository.has_source(module):
                 raise UsageError(
                     f"{self._name} imports {module}, which is only in the installed copy of this "
-                    f"repository: {file}\nif it has a source in the repository, install with pip "
-                    f"install --editable; if it is generated or compiled, do that and commit it, "
-                    f"{_USE_BASELINE}"
+                    f"repository: {file}\nIf its source is in the repository, install with "
+                    "`pip install --editable`. If it is generated or compiled, do the same, and "
+                    f"also commit the module. {_USE_BASELINE}"
                 )
         elif is_inside(file, rules.ignored):  # ignored by git
             raise UsageError(
-                f"{self._name} imports {module}, which is not in git, so that each side cannot "
-                f"have its own: {file}\ncommit it, {_USE_BASELINE}"
+                f"{self._name} imports {module}, which is not in git, so the two sides cannot "
+                f"each have their own version: {file}\nCommit the module. {_USE_BASELINE}"
             )
         if self._is_user_module(module) and (candidates := self._checkout.files_named(module)):
             # Without this error, the algorithm would seem to be missing from this revision, and
             # the gates of its runs would be skipped.
             raise UsageError(
                 f"{self._name} cannot import {module}, although it has {candidates[0]}\n"
-                "put that module's folder on PYTHONPATH"
+                "Put that module's folder on PYTHONPATH."
             )
         # The fork server tries to preload emucoll's modules under both their old and their new
         # names, so some of those are always missing.
@@ -153,15 +154,15 @@ class ImportAudit:
         # The hook redirects such imports, so this one came before the hook was installed.
         if self.rules.is_in_other_checkout(file) or is_installed_copy:
             raise UsageError(
-                f"{self._name} has loaded {module} from {file}, which is not its own, so both "
-                "sides would run one file\nit is imported while Python starts: remove the .pth "
-                "file or the installation that does this"
+                f"{self._name} loaded {module} from {file}, which is outside its checkout, so both "
+                "sides would run the same file\nThe module is imported while Python starts. Remove "
+                "the .pth file or the installed package that imports it."
             )
         if self._is_user_module(module) and (originals := self._repository.files_named(module)):
             raise UsageError(
-                f"{self._name} has loaded {module} from {file}, which may be a copy of the "
-                f"repository's {originals[0]}, so both sides would run one file\nput the "
-                "repository's folder on PYTHONPATH, or rename one if they are unrelated"
+                f"{self._name} loaded {module} from {file}, which may be a copy of the "
+                f"repository's {originals[0]}, so both sides would run the same file\nPut the "
+                "repository's folder on PYTHONPATH. If the two files are unrelated, rename one."
             )
 
     @contextmanager

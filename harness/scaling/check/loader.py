@@ -12,13 +12,7 @@ from msgspec.structs import replace
 from emucoll.errors import UsageError
 from emucoll.harness.results.analysis.growth import MIN_SIZES, TERMS
 from emucoll.harness.results.codec import decode
-from emucoll.harness.results.metrics import (
-    LIBRARY,
-    NOT_OF_PROGRAMS,
-    TIMERS,
-    expand_metric_name,
-    is_count,
-)
+from emucoll.harness.results.metrics import TIMERS, expand_metric_name, is_count
 from emucoll.harness.scaling.check.schema import Baseline
 from emucoll.harness.scaling.check.spec import DEFAULT_REPEAT, KINDS, CheckSpec, Gate, GateKind, Run
 from emucoll.harness.spec.numbers import parse_number, parse_share
@@ -28,6 +22,8 @@ from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.text_files import read_toml
 from emucoll.harness.spec.units import parse_size, parse_time
 from emucoll.harness.spec.user_text import quoted
+from emucoll.harness.spec.workload import LIBRARY_METRIC_PREFIX
+from emucoll.harness.spec.workloads import workload_of
 
 _GATES_EXAMPLE = 'exact = ["messages", "bytes"], or law, projection or time'
 """What a gate's table may hold, as error messages show it."""
@@ -80,7 +76,9 @@ def _parse_runs(file: str, content: object) -> list[Run]:
         if build is not None and (not build.strip() or "\0" in build):
             raise UsageError(f"{file}: {table.where}: build is {build!r}: expected a shell command")
         if build is not None and "library" not in table.content:
-            raise UsageError(f"{file}: {table.where}: build needs library, the file that it writes")
+            raise UsageError(
+                f"{file}: {table.where}: build needs library, which names the file that it writes"
+            )
     return [
         # A table with lists of values expands to one command for each combination.
         Run(words=command.words, spec=command.spec, name=name, build=build)
@@ -93,7 +91,7 @@ def _pop_text(file: str, table: Table, key: str) -> str | None:
     """Remove a key from a table, and return its text; None if it is absent. Raises UsageError."""
     text = table.content.pop(key, None)
     if text is not None and not isinstance(text, str):
-        raise UsageError(f"{file}: {table.where}: {key} is {text!r}: expected a text")
+        raise UsageError(f"{file}: {table.where}: {key} is {text!r}: expected a string")
     return text
 
 
@@ -108,7 +106,7 @@ def _parse_gate(table: Mapping[str, Any], runs: Sequence[Run]) -> Gate:
     # The gate's kind is a key whose value lists the metrics, as in `exact = ["messages"]`.
     kinds = [kind for kind in KINDS if kind in table]
     if len(kinds) != 1:
-        raise UsageError(f"expected one of {', '.join(KINDS)}, with the metrics it is for")
+        raise UsageError(f"expected exactly one of the keys {', '.join(KINDS)}")
     kind, per_rank = kinds[0], table.get("per-rank", False)
     run_name = table.get("of")  # None: the gate is for all runs
     run_names = sorted({run.name for run in runs if run.name is not None})
@@ -132,7 +130,7 @@ def _parse_metrics(given: object) -> tuple[str, ...]:
     metrics: list[str] = []
     for name in names:
         if not isinstance(name, str):
-            raise UsageError(f"{name!r} is no metric: expected a name")
+            raise UsageError(f"{name!r} is not a metric: expected a name")
         metrics += expand_metric_name(name)
     if not metrics:
         raise UsageError("expected the names of metrics")
@@ -149,7 +147,7 @@ def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
         grows = str(at_most).replace("^2", "²")
         if above_base is not None or grows not in TERMS:
             raise UsageError(
-                f"a law gate needs at-most with the name of a law: {suggest_name(grows, TERMS)}"
+                f"a law gate needs a complexity class in at-most: {suggest_name(grows, TERMS)}"
             )
         return replace(gate, grows=grows)
     if at_most is None and above_base is None:
@@ -183,31 +181,32 @@ def _parse_percentage(given: object) -> float:
 
 def _check_gate_fits_runs(gate: Gate, runs: Sequence[Run]) -> None:
     """Raise UsageError if none of the gate's `runs` can yield the values that it needs."""
-    of_rings = [name for name in gate.metrics if name in NOT_OF_PROGRAMS]
-    if of_rings and all(run.spec.program for run in runs):
+    workloads = [workload_of(run.spec) for run in runs]
+    for name in gate.metrics:
+        if any(workload.has_metric(name) for workload in workloads):
+            continue
+        if name.startswith(LIBRARY_METRIC_PREFIX):
+            raise UsageError(f"{name} needs runs with a library")
         raise UsageError(
-            f"a program has no {of_rings[0]}: its counts are requests, messages, bytes and "
-            "connections, and its time is total_s"
+            f"{workloads[0].noun} has no {name}. Its counts are requests, messages, bytes and "
+            f"connections, and its time is {workloads[0].metrics.main}."
         )
     if gate.kind == "projection" and not any(run.is_simulated for run in runs):
         if any(run.spec.charge_cpu for run in runs):
             raise UsageError(
-                "with charge-cpu the times include measured CPU, and vary from run to run: put "
-                "them in a time gate, or leave charge-cpu out"
+                "with charge-cpu, the times include measured CPU time and vary from run to run. "
+                "Put them in a time gate, or leave out charge-cpu."
             )
-        raise UsageError('a projection needs runs with world = "virtual" and a cluster')
+        raise UsageError('a projection gate needs runs with world = "virtual" and a cluster')
     if gate.kind == "time" and all(run.is_simulated for run in runs):
-        raise UsageError("a time gate needs runs that are measured: without world")
+        raise UsageError('a time gate needs runs that are measured. Leave out world = "virtual".')
     if gate.kind == "exact" and (noisy := [name for name in gate.metrics if not is_count(name)]):
-        raise UsageError(f"{noisy[0]} is measured: put it in a time gate")
-    of_library = [name for name in gate.metrics if name.startswith(LIBRARY)]
-    if of_library and not any(run.spec.library for run in runs):
-        raise UsageError(f"{of_library[0]} needs runs with a library")
+        raise UsageError(f"{noisy[0]} is not a count. Put it in a time gate.")
     # A law gate fits the growth within a series: runs that differ only in their number of ranks.
     sizes_by_series = Counter(series_key(run.spec) for run in runs)
     if gate.kind == "law" and max(sizes_by_series.values()) < MIN_SIZES:
         switch = explain_real_switch(run.spec for run in runs) or ""
-        raise UsageError(f"a law needs runs of {MIN_SIZES} sizes or more\n{switch}".rstrip())
+        raise UsageError(f"a law gate needs runs of {MIN_SIZES} sizes or more\n{switch}".rstrip())
 
 
 def baseline_path(file: str) -> Path:
@@ -230,12 +229,13 @@ def load_baseline(spec: CheckSpec, path: Path) -> Baseline | None:
         if not spec.needs_base:
             return None
         raise UsageError(
-            f"there is no base: --base REF names a revision, and no baseline is stored in {path} "
-            f"({error.strerror})\nemucoll check {spec.file} --update stores one"
+            f"there is nothing to compare with, because --base is missing and the baseline {path} "
+            f"cannot be read ({error.strerror})\nName a git revision with --base REF, or save a "
+            f"baseline with `emucoll check {spec.file} --update`."
         ) from None
     try:
         return decode(data, Baseline)
     except UsageError as error:
         raise UsageError(
-            f"{path}: {error}\nemucoll check {spec.file} --update makes it anew"
+            f"{path}: {error}\nSave a new baseline with `emucoll check {spec.file} --update`."
         ) from None

@@ -142,6 +142,6 @@ def blame_line(gate: Gate, result: GateResult, calls: Mapping[int, Calls]) -> Ga
         return result
     text = rise.describe(*sizes)
     if gate.grows is None and not base:
-        text = f"{rise.operation} at {rise.location} has the largest share"
-    note = text if result.note is None else f"{result.note}; {text}"
+        text = f"The largest share comes from {rise.operation} at {rise.location}."
+    note = text if result.note is None else f"{result.note} {text}"
     return replace(result, note=note, location=rise.location)

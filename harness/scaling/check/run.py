@@ -19,10 +19,10 @@ import msgspec
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import USAGE
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.environment import environment_differences, read_environment
 from emucoll.harness.results.metrics import (
-    LIBRARY,
     Metric,
     extract_metrics,
     is_common_metric,
@@ -56,6 +56,8 @@ from emucoll.harness.scaling.check.worktrees import (
 from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
+from emucoll.harness.spec.workload import LIBRARY_METRIC_PREFIX
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.revisions import CORRECTIONS, CURRENT_REVISION
 
 RETRIES = 2
@@ -117,7 +119,9 @@ def check(
             trees, base_name = [base, here], base.name
             baseline = None  # a revision takes precedence
         elif baseline is not None:
-            base_name = f"the baseline of {(baseline.revision or '-')[:10]}"
+            base_name = "the baseline"
+            if baseline.revision is not None:
+                base_name += f" of {baseline.revision[:10]}"
         side_by_side = stack.enter_context(SideBySide(here, trees, spec.runs))
         checker = _Checker(spec, side_by_side, progress, baseline, force)
         # This makes the runs. Failed gates are sorted first, then inconclusive ones.
@@ -157,8 +161,8 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
             ):
                 checker.run_once(record)
             if record.failure is not None:
-                reason = _failure_text(record.failure)
-                raise UsageError(f"a baseline needs runs that end well\n{reason}")
+                reason = record.explain(record.failure)
+                raise UsageError(f"cannot save a baseline, because a run failed\n{reason}")
             # `record.candidate` has the working tree's metrics, in one dict for each repeat.
             metrics = {
                 name: [repeat[name] for repeat in record.candidate if name in repeat]
@@ -208,9 +212,9 @@ class _RunRecord:
     candidate: list[dict[str, Metric]] = field(default_factory=list)
     """The candidate's metrics by name."""
     failure: RunResult | None = None
-    """The candidate's first result that did not end well."""
+    """The candidate's first failed result."""
     base_failure: RunResult | None = None
-    """The base's first result that did not end well."""
+    """The base's first failed result."""
     calls: Calls = field(default_factory=lambda: Calls([], []))
     """A program's calls by line, which belong to the metrics of `base` and `candidate`."""
 
@@ -219,6 +223,19 @@ class _RunRecord:
         """Whether a program has polled or lost races, in a run that does not replay exactly."""
         calls = (call for side in self.calls for repeat in side for call in repeat)
         return not self.run.is_simulated and any(call.retries for call in calls)
+
+    @property
+    def uses_workers(self) -> bool:
+        """Whether emucoll runs the ranks' code, and so knows their algorithms and phases."""
+        return workload_of(self.run.spec).uses_workers
+
+    def explain(self, failure: RunResult) -> str:
+        """Return why a repeat of this run failed."""
+        error = failure.error
+        assert error is not None
+        # Outside the workers, the evidence is only a log, which says less than the cause.
+        detail = error.evidence if self.uses_workers else error.cause or error.evidence
+        return error.what if detail is None else f"{error.what.rstrip('.')}: {detail}"
 
     def add(self, base: RunResult | None, candidate: RunResult) -> None:
         """Record one repeat: each side's metrics, or its failure if that is its first. If the
@@ -285,16 +302,19 @@ class _Checker:
         percent between installations. Raises UsageError if the baseline lacks a run or metric of
         the check file.
         """
-        advice = f"the file has changed\nemucoll check {self._spec.file} --update makes it anew"
+        advice = (
+            "The check file has changed. Save a new baseline with "
+            f"`emucoll check {self._spec.file} --update`."
+        )
         for name in _compared_metrics(self._spec):
             if name not in baseline.compared:
-                raise UsageError(f"the baseline has no metric {name}: {advice}")
+                raise UsageError(f"the baseline has no metric {name}\n{advice}")
         stored_runs = {run.words: run for run in baseline.runs}
         for record in self.records:
             stored_run = stored_runs.get(record.run.words)
             if stored_run is None:
                 raise UsageError(
-                    f"the baseline has no run {' '.join(record.run.words)!r}: {advice}"
+                    f"the baseline has no run {' '.join(record.run.words)!r}\n{advice}"
                 )
             stored = stored_run.metrics
             record.calls.base.extend(stored_run.calls)
@@ -378,23 +398,24 @@ class _Checker:
             failure, base_failure = record.failure, record.base_failure
             # If a baseline has the run, it was valid once, so rejecting it is a regression.
             if failure is not None and failure.exit_code == USAGE and not record.base:
-                raise UsageError(f"there is a run that cannot be made\n{_failure_text(failure)}")
+                raise UsageError(f"one of the check's runs cannot start\n{record.explain(failure)}")
             # A base may lack an algorithm or option that the candidate adds; that is no error.
             # A library that it cannot run is one, whatever the message's words.
-            if base_failure and (record.run.spec.library or not _lacks_feature(base_failure)):
+            if base_failure and not (record.uses_workers and _lacks_feature(base_failure)):
                 base_tree = self._side_by_side.trees[0]
                 raise UsageError(
-                    f"{base_tree.name} cannot make a run that the candidate "
-                    f"makes: {_failure_text(base_failure)}\nchoose another --base"
+                    f"a run fails in the base, {base_tree.name}, although it works in the "
+                    f"candidate: {record.explain(base_failure)}\nChoose another --base."
                 )
 
     def _judge_no_run_failed(self) -> GateResult:
         """Return the result of the implicit gate that no run of the candidate may fail."""
         failures = [
-            f"{' '.join(record.run.words)}: {_failure_text(record.failure)}"
+            f"`{' '.join(record.run.words)}`: {record.explain(record.failure)}"
             for record in self.records
             if record.failure is not None
         ]
+        count = f"{len(failures):,} of {pluralize(len(self.records), 'run')}"
         return GateResult(
             name=ALL_RUNS_GATE,
             kind="exact",
@@ -403,7 +424,7 @@ class _Checker:
             of="all runs",
             candidate=len(failures),  # the candidate's value of the metric "failed"
             bound=0,
-            note=failures[0] if failures else None,
+            note=f"{count} failed. The first was {failures[0]}" if failures else None,
         )
 
     # -- judging
@@ -544,49 +565,57 @@ class _Checker:
         """Return the warnings about what was checked, and about comparisons that were left out."""
         texts: dict[str, str] = {}  # by the warning's code
         if changed := count_changed_files(self._candidate):
-            files = "1 file differs" if changed == 1 else f"{changed} files differ"
-            texts["dirty"] = f"{files} from the commit; what is here is checked"
+            texts["dirty"] = (
+                f"The working tree has uncommitted changes in {pluralize(changed, 'file')}, and "
+                "the check includes them."
+            )
         # The baseline's machine matters only if --force has its measured values compared.
         baseline_machine = self._baseline.environment if self._baseline and self._force else None
         if differences := environment_differences(baseline_machine, read_environment(LOOP)):
             texts["other-machine"] = (
-                f"the baseline is another machine's ({', '.join(differences)}): what was measured "
-                "there is compared all the same, as --force wants it"
+                f"The baseline was made on a different machine ({', '.join(differences)}). Its "
+                "measured values are compared anyway, because of --force."
             )
         if any(map(self._has_corrected_plan, self._spec.runs)):
             texts["corrected-plan"] = (
-                "the plan ran as it was when the baseline was made. It has been corrected since: "
-                f"{CORRECTIONS}. emucoll check {self._spec.file} --update takes the corrected one"
+                "The plan ran as it was when the baseline was made. It has been corrected since: "
+                f"{CORRECTIONS}. To use the corrected plan, run "
+                f"`emucoll check {self._spec.file} --update`."
             )
         if self._unpaired_metrics:
             texts["needs-base"] = (
-                f"left out: {', '.join(self._unpaired_metrics)}: measured values need a base that "
-                "runs at the same time; give --base REF, or --force to compare them all the same"
+                f"These comparisons were skipped: {', '.join(self._unpaired_metrics)}. Measured "
+                "values need a base that runs at the same time. Add --base REF, or add --force to "
+                "compare them with the baseline anyway."
             )
         if self._timing_dependent:
             texts["timing-dependent"] = (
-                f"the counts of {', '.join(self._timing_dependent)} depend on timing, so gates "
-                'leave out their retries and what varies; runs with world = "virtual" and without '
-                "charge-cpu repeat exactly, and are gated in full"
+                f"The counts of {', '.join(self._timing_dependent)} depend on timing, so the gates "
+                "leave out retries and calls whose number varies. To gate all calls, use "
+                'world = "virtual" without charge-cpu, which repeats exactly.'
             )
         if missing := ", ".join(self._missing_in_base):
-            texts["new-metrics"] = f"left out: {missing}: the base does not have it"
+            texts["new-metrics"] = (
+                f"These metrics were skipped because the base lacks them: {missing}."
+            )
         # The check goes on if the base fails a run because it lacks a feature of the candidate.
         if new_runs := sum(record.base_failure is not None for record in self.records):
             texts["new-runs"] = (
-                f"the base does not have yet what {new_runs} of {len(self.records)} runs need: "
-                "gates that compare are left out there"
+                f"The base lacks code or options for {new_runs} of "
+                f"{pluralize(len(self.records), 'run')}, so their comparisons were skipped."
             )
         if self._base and self._base.revision == self._candidate.revision and not changed:
-            texts["same-code"] = "base and candidate are the same commit: nothing can differ"
+            texts["same-code"] = (
+                "The base and the candidate are the same commit, so they cannot differ."
+            )
         if self._base and self._runs_made and not self.loaded_files().candidate:
             texts["no-own-code"] = (
-                "the runs load no module of this repository: no change to its code is tested"
+                "The runs import no module from this repository, so none of its code is tested."
             )
         law_runs = (self._select_runs(gate) for gate in self._spec.gates if gate.kind == "law")
         for records in law_runs:
             if switch := explain_real_switch(record.run.spec for record in records):
-                texts["real-switch"] = f"{switch}. A law needs {MIN_SIZES} sizes in one series"
+                texts["real-switch"] = f"{switch} A law gate needs {MIN_SIZES} sizes in one series."
         warnings = [RunWarning(code=code, text=text) for code, text in texts.items()]
         return [*warnings, *self.libraries.warnings(self._baseline)]
 
@@ -595,9 +624,9 @@ def _required_metrics(gate: Gate, records: Sequence[_RunRecord]) -> list[str]:
     """Return those of a gate's metrics that some run must have, or the gate would pass untested.
     The others may be those of a server or a phase that only some algorithms have.
     """
-    if all(record.run.spec.library for record in records):
+    if not any(record.uses_workers for record in records):
         return [name for name in gate.metrics if not is_common_metric(name)]
-    return [name for name in gate.metrics if name.startswith(LIBRARY)]
+    return [name for name in gate.metrics if name.startswith(LIBRARY_METRIC_PREFIX)]
 
 
 def _failed_build(failure: BuildFailed) -> GateResult:
@@ -624,7 +653,7 @@ def _nothing_compared() -> GateResult:
         metric="compared",
         of="all runs",
         candidate=0,
-        note="every gate that needs a base was left out",
+        note="Every gate that needs a base was skipped.",
     )
 
 
@@ -665,13 +694,3 @@ def _lacks_feature(failed_run: RunResult) -> bool:
     if error.code is None:
         return _MISSING_FEATURE_TEXT.search(error.what) is not None
     return error.code in _MISSING_FEATURE_CODES
-
-
-def _failure_text(failed_run: RunResult) -> str:
-    """Return in one line why a run failed."""
-    error = failed_run.error
-    assert error is not None
-    # The evidence of a real library is its log, which says less than the cause.
-    is_library = failed_run.spec is not None and failed_run.spec.library is not None
-    detail = error.cause if is_library and error.cause else error.evidence
-    return error.what if detail is None else f"{error.what}: {detail}"

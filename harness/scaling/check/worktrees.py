@@ -21,7 +21,8 @@ from pathlib import Path
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import HARNESS
 from emucoll.harness.results.codec import from_json
-from emucoll.harness.results.schema import RunResult, failure_result
+from emucoll.harness.results.failures import failure_result
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.processes.signals import record_signals
 from emucoll.harness.scaling.check.core_swapping import partition_cores, rotate_cores
 from emucoll.harness.scaling.check.forkserver_client import ForkServer
@@ -32,6 +33,7 @@ from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
 from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.profiles.clusters import MAX_BLOCKS_BY_EVENTS
+from emucoll.harness.spec.workloads import workload_of
 
 _PRELOADED = (
     "emucoll.harness.cli.commands",
@@ -43,8 +45,8 @@ _PRELOADED = (
     "emucoll.harness.run.virtual",
 )
 """Modules that nearly every run imports. They are imported once for all runs."""
-_PRELOADED_FOR_LIBRARIES = (*_PRELOADED[:2], "emucoll.harness.runtime.library.run")
-"""The same where all runs are of real libraries, which need none of emucoll's own ranks."""
+_PRELOADED_WITHOUT_WORKERS = (*_PRELOADED[:2], "emucoll.harness.runtime.library.run")
+"""The same if no run has ranks in emucoll's worker processes."""
 _PYTORCH = "torch.distributed"
 _SOURCE_ENDINGS = (".py", ".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".cuh")
 _OWN_WORKTREE = re.compile(r"worktree (?P<parent>.*/emucoll-(?P<pid>\d+)-\w+)/[^/]+")
@@ -109,7 +111,7 @@ class _PendingRun:
         except UsageError as error:
             evidence = last_line(self._stderr.read_bytes()) or str(error)
             return failure_result(
-                f"{self._tree.name} does not run emucoll",
+                f"emucoll printed no result in {self._tree.name}",
                 code=ErrorCode.HARNESS_FAILED,
                 evidence=evidence,
                 exit_code=HARNESS,
@@ -148,9 +150,9 @@ class SideBySide:
         make. No process is started yet.
         """
         self.trees = list(trees)
-        only_libraries = bool(runs) and all(run.spec.library for run in runs)
+        needs_workers = not runs or any(workload_of(run.spec).uses_workers for run in runs)
         self._preloaded: tuple[str, ...] = (
-            _PRELOADED_FOR_LIBRARIES if only_libraries else _PRELOADED
+            _PRELOADED if needs_workers else _PRELOADED_WITHOUT_WORKERS
         )
         if any(map(_may_be_vectorized, runs)):
             self._preloaded += ("numba",)
@@ -225,9 +227,9 @@ class SideBySide:
             # If the runs load no file of the repository, the hook makes no difference.
             if audit.files and audit.hosts_started < expected:
                 raise UsageError(
-                    f"it is not known which files {tree.name} has loaded on the other hosts: they "
-                    f"do not see {self._hook_folders[tree].parent}\nset TMPDIR to a folder that "
-                    "all hosts share, and keep the repository in one"
+                    f"emucoll cannot tell which files {tree.name} loaded on the other hosts, "
+                    f"because they cannot see {self._hook_folders[tree].parent}\nSet TMPDIR to a "
+                    "folder that all hosts share, and put the repository in a shared folder too."
                 )
 
     def run_in_all_trees(
@@ -325,15 +327,15 @@ def temporary_worktree(here: Tree, revision: str) -> Iterator[Tree]:
     """
     if here.revision is None:
         raise UsageError(
-            f"{here.folder} is in no git repository that has a commit: there is no {revision!r} to "
-            "compare with\nemucoll check … --update stores a baseline instead"
+            f"cannot compare with {revision!r}, because {here.folder} is not in a git repository "
+            "that has a commit\nYou can save a baseline instead, with `emucoll check … --update`."
         )
     try:
         commit = git(here.folder, "rev-parse", "--verify", f"{revision}^{{commit}}")
     except UsageError as error:
         raise UsageError(
-            f"there is no revision {revision!r} here\n{error}; a shallow clone may lack it: git "
-            "fetch it first (actions/checkout: fetch-depth: 0)"
+            f"there is no revision {revision!r} here\n{error}\nA shallow clone may lack the "
+            "revision, so fetch it first. With actions/checkout, set `fetch-depth: 0`."
         ) from None
     _remove_stale_worktrees(here)
     # By the process id in the name, a later check can tell that the folder was left behind.
@@ -347,8 +349,8 @@ def temporary_worktree(here: Tree, revision: str) -> Iterator[Tree]:
             folder = top / here.folder.relative_to(here.top)
             if not folder.is_dir():
                 raise UsageError(
-                    f"{revision} has no folder {folder.relative_to(top)}: start the check where "
-                    "both have one"
+                    f"{revision} has no folder {folder.relative_to(top)}. Start the check in a "
+                    "folder that both sides have."
                 )
             yield Tree(f"{revision} ({commit[:10]})", folder, top, commit)
         finally:

@@ -13,10 +13,11 @@ from emucoll.harness.diagnosis.diagnose.loader import JobFiles
 from emucoll.harness.diagnosis.diagnose.schema import DiagnoseResult, FileRead
 from emucoll.harness.diagnosis.diagnose.verdict import diagnose_files
 from emucoll.harness.diagnosis.init_analysis.collector import Logs
+from emucoll.harness.diagnosis.init_analysis.naming import format_versions, join_sentences
 from emucoll.harness.diagnosis.init_analysis.problems import summarize_troubles
 from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, TroubleKind
 from emucoll.harness.diagnosis.nccl_logs.files import BINARY
-from emucoll.harness.formatting import pluralize
+from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.scaling.compare.operands import LogOperands
@@ -25,13 +26,14 @@ from emucoll.harness.scaling.compare.schema import CompareResult, Diagnosis, Ope
 from emucoll.harness.scaling.compare.two_jobs import compare_jobs, label_by_job
 from emucoll.harness.spec.releases import nearest_release, parse_release
 from emucoll.harness.spec.skew import format_skew
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans import PLANS
 
 MAX_FILES = 1000
 """The highest number of files in the result."""
 _MAX_LISTED_COMMUNICATORS, _MAX_LISTED_FILES = 8, 3
 """The highest numbers of communicators, and of files, that a message lists."""
-_LOG_VARIABLES = "NCCL_DEBUG=INFO NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV NCCL_DEBUG_FILE=nccl.%h.%p"
+_LOG_VARIABLES = "`NCCL_DEBUG=INFO NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV NCCL_DEBUG_FILE=nccl.%h.%p`"
 """The environment variables with which a job writes the logs that are needed here."""
 _UNREADABLE = "unreadable-files"
 _NCCL_NAME_PREFIX = "nccl-"
@@ -63,8 +65,8 @@ def _describe_logs(
     run = operands.run
     if run is not None and not run.phases:
         raise UsageError(
-            f"the run in {operands.run_name!r} failed and has no phases\nrun it again with the "
-            "same flags"
+            f"the run in {operands.run_name!r} failed and has no phases to compare\nRun it again "
+            "with the same flags."
         )
     matching = [] if run is None else emulated_communicators(run, logs.communicators)
     error = _comparison_error(run, logs, matching)
@@ -73,7 +75,10 @@ def _describe_logs(
     warnings = [RunWarning(code=code, text=text) for code, text in codes_and_texts]
     # A healthy job without timings is no failure, if there is no run to compare it with.
     if error is not None and run is None and _all_inits_completed(logs):
-        text = f"no timings line that is whole, so where the time went isn't known; {error.next}"
+        text = (
+            "The logs have no complete timings line, so they do not show where the time went. "
+            f"{error.next}"
+        )
         warnings.append(RunWarning(code="no-timings", text=text))
         error = None
     return CompareResult(
@@ -142,9 +147,9 @@ def _add_diagnosis(
             raise _no_nccl_lines_error(diagnosis.read)
         result.ok, result.error = is_decided and operands.run is None, None
         if not result.ok:
-            text = "the files have no line of NCCL, and so no timings"
+            text = "the files contain no lines from NCCL, and therefore no timings"
             result.error = RunError(
-                code=ErrorCode.NO_EVIDENCE, what=text, next=f"run the job with {_LOG_VARIABLES}"
+                code=ErrorCode.NO_EVIDENCE, what=text, next=f"Run the job with {_LOG_VARIABLES}."
             )
     if diagnosis.outcome != "healthy" or result.summary is None:
         result.summary = diagnosis.summary
@@ -160,11 +165,11 @@ def _add_diagnosis(
 def _no_nccl_lines_error(files: Sequence[FileRead]) -> UsageError:
     lines = sum(file.lines for file in files)
     names = _format_first_names([file.file for file in files])
-    unread = "".join(f"; {text}" for code, text in _file_warnings(files) if code == _UNREADABLE)
+    unread = "".join(f"{text} " for code, text in _file_warnings(files) if code == _UNREADABLE)
     return UsageError(
-        f"no line of NCCL in {pluralize(len(files), 'file')} of {pluralize(lines, 'line')}: "
-        f"{names}{unread}\na real job writes them with {_LOG_VARIABLES} in its environment "
-        "(docs/topics/job-logs.md)"
+        f"found no lines from NCCL in {pluralize(len(files), 'file')} with "
+        f"{pluralize(lines, 'line')}: {names}\n{unread}To get NCCL's logs, run the job with "
+        f"{_LOG_VARIABLES}. See docs/topics/job-logs.md."
     )
 
 
@@ -173,14 +178,14 @@ def _describe_operands(operands: LogOperands, logs: Logs) -> list[Operand]:
     described = []
     run = operands.run
     if run is not None and operands.run_name is not None:
-        formation = "" if run.formation is None else f", formation {run.formation.name}"
-        plan = "" if run.spec is None or run.spec.plan is None else f", plan {run.spec.plan}"
-        text = f"nranks {run.nranks}{plan}{formation}, {run.kind}"
+        text = f"a {run.kind} run of {run.nranks} ranks"
+        if run.spec is not None:
+            text += f" with {workload_of(run.spec).describe()}"
         described.append(Operand(role="base", kind="run", names=[operands.run_name], text=text))
     lines = sum(file.lines for file in logs.files)
     nccl_lines = sum(file.nccl_lines for file in logs.files)
-    text = f"{pluralize(len(logs.files), 'file')}, {pluralize(lines, 'line')}"
-    text += f", {nccl_lines:,} of NCCL"
+    text = f"{pluralize(len(logs.files), 'file')} with {pluralize(lines, 'line')}"
+    text += f", {nccl_lines:,} of them from NCCL"
     described.append(Operand(role="candidate", kind="nccl-log", names=operands.names, text=text))
     return described
 
@@ -204,28 +209,41 @@ def _comparison_error(
     if any(comm.nranks == run.nranks for comm in timed):
         return RunError(
             code=ErrorCode.NOTHING_TO_COMPARE,
-            what=f"the logs' communicators of {run.nranks} ranks were split from others",
+            what=f"all communicators of {run.nranks} ranks in the logs were created by a split",
             evidence=_format_communicator_sizes(timed),
-            cause="a run emulates ncclCommInitRank; a split has other steps, and no bootstrap line",
-            next="give the log of the job's first communicator",
+            cause=(
+                "A run emulates ncclCommInitRank. A split has different steps, and logs no "
+                "Bootstrap timings."
+            ),
+            next="Pass the log of the job's first communicator.",
         )
     sizes = sorted({comm.nranks for comm in timed if comm.nranks and not comm.is_split})
     if not sizes:
         return RunError(
             code=ErrorCode.NOTHING_TO_COMPARE,
-            what=f"no communicator of {run.nranks} ranks in the logs",
+            what=f"the logs show no communicator of {run.nranks} ranks",
             evidence=_format_communicator_sizes(timed),
-            cause="no line says how many ranks took part, or all were split from others",
-            next="keep the Init START, COMPLETE and timings lines: NCCL_DEBUG_SUBSYS with INIT",
+            cause=(
+                "Either no line states the number of ranks, or all communicators were created by "
+                "a split."
+            ),
+            next=(
+                "Add INIT to NCCL_DEBUG_SUBSYS, and do not filter out the Init START, COMPLETE "
+                "and timings lines."
+            ),
         )
     return RunError(
         code=ErrorCode.NOTHING_TO_COMPARE,
-        what=f"the run has {run.nranks} ranks, the logs' communicators have "
-        f"{', '.join(map(str, sizes[:_MAX_LISTED_COMMUNICATORS]))}",
+        what=(
+            f"the run has {run.nranks} ranks, but the communicators in the logs have "
+            f"{', '.join(map(str, sizes[:_MAX_LISTED_COMMUNICATORS]))}"
+        ),
         evidence=_format_communicator_sizes(timed),
-        cause="times of different n do not compare",
-        next=f"emucoll run -np {sizes[-1]} --plan {nearest_plan(logs.versions)} --out DIR, and "
-        "compare DIR",
+        cause="Times for different numbers of ranks cannot be compared.",
+        next=(
+            f"Run `emucoll run -np {sizes[-1]} --plan {nearest_plan(logs.versions)} --out DIR`, "
+            "and compare DIR with the logs."
+        ),
     )
 
 
@@ -254,32 +272,38 @@ def _no_timings_error(logs: Logs) -> RunError:
     initialization that never ended, an NCCL too old to print timings, or an incomplete log.
     """
     init_lines = sum(file.init_lines for file in logs.files)
-    evidence = pluralize(init_lines, "Init START or COMPLETE line")
-    evidence += f"; versions: {_format_versions(logs.versions)}"
+    evidence = f"The logs have {pluralize(init_lines, 'Init START or COMPLETE line')}"
+    evidence += f" from {format_versions(logs.versions) or 'an unknown version'}."
     if torn := sum(file.torn for file in logs.files):
-        evidence += f"; {torn} torn lines"
+        evidence += f" They have {pluralize(torn, 'garbled line')}."
     if damaged := sum(file.damaged for file in logs.files):
-        evidence += f"; {pluralize(damaged, 'timings line')} whose parts do not fit or are in doubt"
+        evidence += f" They have {pluralize(damaged, 'timings line')} with doubtful numbers."
     # The troubles are sorted, the worst first.
     if logs.troubles and (worst := logs.troubles[0]).kind in _FATAL_TROUBLES:
-        evidence = f"no timings line, which NCCL prints at the end; {evidence}"
+        evidence = (
+            "There is no timings line, which NCCL prints at the end of an initialization. "
+            f"{evidence}"
+        )
         return RunError(
             code=ErrorCode.NO_EVIDENCE, what=worst.what, evidence=evidence, next=worst.next
         )
     releases = [parse_release(version) for version in logs.versions]
     if releases and max(releases) < _FIRST_RELEASE_WITH_TIMES:
-        cause = f"NCCL prints them since 2.22, and this is {_format_versions(logs.versions)}"
+        cause = (
+            "NCCL prints timings only since release 2.22, and this job used "
+            f"{format_versions(logs.versions)}."
+        )
         library = "RCCL" if all(name.startswith("RCCL") for name in logs.versions) else "NCCL"
-        advice = f"run the job with {library} 2.23 or later and {_LOG_VARIABLES}"
+        advice = f"Run the job with {library} 2.23 or later, and with {_LOG_VARIABLES}."
     else:
         cause = (
-            "NCCL_DEBUG_SUBSYS leaves INIT and BOOTSTRAP out, the log was cut or filtered, or the "
-            "job ended before its initialization did"
+            "Possibly NCCL_DEBUG_SUBSYS lacks INIT and BOOTSTRAP, the log was truncated or "
+            "filtered, or the job ended during its initialization."
         )
         if not releases:  # the logs name no version, so it may be an old one too
-            cause = f"NCCL before 2.22 prints none; {cause}"
-        advice = f"run the job with {_LOG_VARIABLES}"
-    text = "the logs hold lines of NCCL, and no timings line that is whole"
+            cause = f"{cause} Also, NCCL prints no timings before release 2.22."
+        advice = f"Run the job with {_LOG_VARIABLES}."
+    text = "the logs contain lines from NCCL, but no complete timings line"
     return RunError(
         code=ErrorCode.NO_EVIDENCE, what=text, evidence=evidence, cause=cause, next=advice
     )
@@ -290,13 +314,12 @@ def _format_communicator_sizes(communicators: Sequence[LogCommunicator]) -> str:
     seen in the logs.
     """
     descriptions = [
-        f"communicator {comm.index}: "
-        f"{'unknown size' if comm.nranks is None else f'{comm.nranks} ranks'}"
-        f"{' (split)' if comm.is_split else ''}, {comm.seen} seen"
+        f"communicator {comm.index}{' (a split)' if comm.is_split else ''} has "
+        f"{comm.nranks or 'an unknown number of'} ranks, {comm.seen} of them in the logs"
         for comm in communicators[:_MAX_LISTED_COMMUNICATORS]
     ]
     more = len(communicators) - _MAX_LISTED_COMMUNICATORS
-    return "; ".join(descriptions) + (f"; {more} more" if more > 0 else "")
+    return join_sentences(*descriptions, f"there are {more} more" if more > 0 else None)
 
 
 # -- what a reader must know
@@ -307,32 +330,35 @@ def _run_warnings(run: RunResult, logs: Logs) -> Iterator[tuple[str, str]]:
     if run.kind == "measured":
         cores = "the host's" if run.environment is None else f"{run.environment.cores}"
         text = (
-            f"the run's seconds are wall time of {run.nranks} ranks on {cores} cores, not a "
-            "cluster's: compare shares first, and seconds as orders of magnitude"
+            f"The run's times were measured with {run.nranks} ranks on {cores} cores, so they are "
+            "not those of a cluster. Compare the shares first, and treat the seconds as orders of "
+            "magnitude."
         )
         yield "loopback-time", text
     if run.saturated:
         text = (
-            "the run was saturated: emucoll's own CPU was the limit, and every verdict is noise; "
-            "fewer ranks or more cores leave room"
+            "The run was limited by this machine's CPU, so every phase has the verdict `noise`. "
+            "Use fewer ranks or more cores."
         )
         yield "saturated", text
     if conditions := _timing_options(run):
-        yield "run-conditions", f"the run had {', '.join(conditions)}: its times include that"
+        yield "run-conditions", f"The run's times include the effect of {join_words(conditions)}."
     formation = None if run.formation is None else run.formation.name
     if formation is None or not formation.startswith(_NCCL_NAME_PREFIX):
         text = (
-            f"the run formed its ring by {formation}, NCCL forms it through a root: only bootstrap "
-            "and bootstrap.ring mean the same; --formation nccl-root has NCCL's steps, --plan "
-            "nccl-2.27.7 and others a release's whole init"
+            f"The run formed its ring with {formation}, whereas NCCL uses a root. So only "
+            "bootstrap and bootstrap.ring are comparable. Use --formation nccl-root for NCCL's "
+            "steps, or a plan such as --plan nccl-2.27.7 for a release's whole initialization."
         )
         yield "other-formation", text
     plan = None if run.spec is None else run.spec.plan
     if plan is not None and plan.startswith(_NCCL_NAME_PREFIX) and logs.versions:
         nearest = nearest_plan(logs.versions)
         if parse_release(nearest)[:2] != parse_release(plan)[:2]:  # another minor release
-            text = f"the run is of plan {plan}, the logs are of {_format_versions(logs.versions)}"
-            yield "other-release", f"{text}: plan {nearest} is nearer"
+            text = (
+                f"The run used the plan {plan}, but the job used {format_versions(logs.versions)}."
+            )
+            yield "other-release", f"{text} The plan {nearest} is closer to that release."
 
 
 def _timing_options(run: RunResult) -> list[str]:
@@ -342,13 +368,17 @@ def _timing_options(run: RunResult) -> list[str]:
     spec = run.spec
     if spec is None:
         return []
-    conditions = [] if spec.start_skew is None else [f"start skew {format_skew(spec.start_skew)}"]
+    conditions = (
+        [] if spec.start_skew is None else [f"the start skew {format_skew(spec.start_skew)}"]
+    )
     if spec.hop_delay_s:
         conditions.append(f"a hop delay of {spec.hop_delay_s:g} s")
     if run.restarts:
-        conditions.append(f"{pluralize(spec.restarts, 'restart')}, of which the last is compared")
+        conditions.append(f"{pluralize(spec.restarts, 'restart')} (the last one is compared)")
     if spec.steps is not None:
-        conditions.append(f"the first {pluralize(spec.steps, 'step')} of its AllGathers alone")
+        conditions.append(
+            f"running only the first {pluralize(spec.steps, 'step')} of each AllGather"
+        )
     if spec.inject:
         conditions.append(f"{pluralize(len(spec.inject), 'injected fault')}")
     if spec.external_ranks:
@@ -360,59 +390,60 @@ def _log_warnings(logs: Logs) -> Iterator[tuple[str, str]]:
     """Yield the code and text of each warning about logs that are mixed, damaged or incomplete."""
     if len(logs.versions) > 1:
         text = (
-            f"found {_format_versions(logs.versions)}; all ranks should have the same version, "
-            "since phases differ between versions; see which library each rank loads, or give "
-            "each job's logs alone"
+            f"The logs come from several versions: {format_versions(logs.versions)}. All ranks "
+            "should use the same one, because the phases differ between versions. Check which "
+            "library each rank loads, or pass each job's logs separately."
         )
         yield "mixed-versions", text
     if mixed := [comm.index for comm in logs.communicators if _has_mixed_formats(comm)]:
         text = (
-            f"in {pluralize(len(mixed), 'communicator')} (first {mixed[0]}) only a part of the "
-            "ranks has the phase alloc: Init lines of NCCL 2.22 and of later versions stand side "
-            "by side"
+            f"In {pluralize(len(mixed), 'communicator')} (the first is number {mixed[0]}), only "
+            "some ranks report the phase alloc. The logs mix Init lines of NCCL 2.22 with those "
+            "of later versions."
         )
         yield "mixed-forms", text
     if torn := sum(file.torn for file in logs.files):
         # A torn line was cut off, for example by another process that wrote in between.
         rejoined = sum(file.rejoined for file in logs.files)
         text = (
-            f"{pluralize(torn, 'line')} torn, {rejoined} of them put together again; of the others "
-            "only what is complete before the tear counts; a file per rank (NCCL_DEBUG_FILE) keeps "
-            "lines whole"
+            f"Found {pluralize(torn, 'line')} cut off by other output, and reassembled {rejoined} "
+            "of them. Of the others, only the complete values before the cut are used. To keep "
+            "lines whole, write one file per rank with NCCL_DEBUG_FILE."
         )
         yield "torn-lines", text
     if damaged := sum(file.damaged for file in logs.files):
         text = (
-            f"the parts of {pluralize(damaged, 'timings line')} left out: they do not fit the "
-            "total, or may be the end of another torn line; a file per rank (NCCL_DEBUG_FILE) "
-            "prevents it"
+            f"Ignored the phases in {pluralize(damaged, 'timings line')}, because they do not add "
+            "up to the total, or may belong to another line that was cut off. To prevent this, "
+            "write one file per rank with NCCL_DEBUG_FILE."
         )
         yield "damaged-lines", text
     if logs.shared_threads:
         text = (
-            f"{pluralize(logs.shared_threads, 'thread name')} (host, process and thread id) found "
-            "in several processes: their Bootstrap lines have no rank; give a file per process, or "
-            "let the launcher mark its lines"
+            f"Several processes share {pluralize(logs.shared_threads, 'thread name')} (host, "
+            "process id and thread id), so their Bootstrap lines cannot be assigned to ranks. "
+            "Write one file per process, or make the launcher label its lines."
         )
         yield "shared-threads", text
     if pending := sum(comm.incomplete for comm in logs.communicators):
         text = (
-            f"found {pluralize(pending, 'initialization')} that started, missing their completion: "
-            "the log is truncated, or they failed or hang; give the whole log, or look at these "
-            "ranks"
+            f"Found {pluralize(pending, 'initialization')} that began but did not complete. "
+            "Either the log is truncated, or these ranks failed or hang. Pass the complete log, "
+            "or look at these ranks."
         )
         yield "incomplete", text
     if cut := [comm for comm in logs.communicators if comm.phases and not _has_init_timings(comm)]:
         text = (
-            f"{pluralize(len(cut), 'communicator')} (first {cut[0].index}) with Bootstrap timings "
-            "and no Init timings: the log is cut, or NCCL_DEBUG_SUBSYS leaves INIT out"
+            "The logs have Bootstrap timings but no Init timings for "
+            f"{pluralize(len(cut), 'communicator')} (the first is number {cut[0].index}). Either "
+            "the log is truncated, or NCCL_DEBUG_SUBSYS lacks INIT."
         )
         yield "no-init-timings", text
     if folded := sum(file.folded for file in logs.files):
         text = (
-            f"Ray left out {pluralize(folded, 'line')} that differ from others in numbers alone, "
-            "so ranks without a line may be well; RAY_DEDUP_LOGS=0 in the driver's environment "
-            "keeps them"
+            f"Ray removed {pluralize(folded, 'line')} that differed from others only in numbers, "
+            "so ranks without a line may be healthy. To keep such lines, set RAY_DEDUP_LOGS=0 in "
+            "the driver's environment."
         )
         yield "folded-lines", text
 
@@ -423,9 +454,13 @@ def _file_warnings(files: Sequence[FileRead]) -> Iterator[tuple[str, str]]:
     if left_out := sorted((file for file in files if file.why), key=lambda file: not file.unread):
         text = "; ".join(f"{file.file!r}: {file.why}" for file in left_out[:_MAX_LISTED_FILES])
         more = len(left_out) - _MAX_LISTED_FILES
-        yield _UNREADABLE, f"left out: {text}" + (f"; and {more} more" if more > 0 else "")
+        text += f"; and {more} more" if more > 0 else ""
+        yield _UNREADABLE, f"Some files could not be read completely: {text}."
     if empty := [file.file for file in files if file.kind == "other" and not file.why]:
-        text = f"no line of NCCL in {pluralize(len(empty), 'file')}: {_format_first_names(empty)}"
+        text = (
+            f"Found no lines from NCCL in {pluralize(len(empty), 'file')}: "
+            f"{_format_first_names(empty)}."
+        )
         yield "no-nccl-lines", text
 
 
@@ -441,12 +476,6 @@ def _has_mixed_formats(communicator: LogCommunicator) -> bool:
     """
     rank_counts = {phase.name: phase.ranks for phase in communicator.phases}
     return 0 < rank_counts.get("alloc", 0) < rank_counts.get("kernels", 0)
-
-
-def _format_versions(versions: dict[str, int]) -> str:
-    """Return the NCCL versions as text, with the number of processes that wrote each."""
-    words = [f"{name} ({pluralize(count, 'process')})" for name, count in versions.items()]
-    return ", ".join(words) or "none named"
 
 
 def _format_first_names(names: Sequence[str]) -> str:

@@ -66,8 +66,8 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
             return Pair(base, candidate)
         if base is not None and base.is_sweep:
             raise UsageError(
-                f"{names[0]!r} is a sweep, but logs are compared with a single run: "
-                "DIR/runs has a folder for each"
+                f"{names[0]!r} is a sweep, but logs can be compared only with a single run. The "
+                "sweep's directory `runs` has one for each of its runs."
             )
     return _classify_log_operands(names)
 
@@ -82,7 +82,9 @@ def _classify_log_operands(names: list[str]) -> LogOperands:
     for number, name in enumerate(names):
         result = _load_result(Path(name))
         if isinstance(result, SweepResult):
-            raise UsageError(f"{name!r} is a sweep: it can be compared with another one or a run")
+            raise UsageError(
+                f"{name!r} is a sweep, which can be compared only with another sweep or with a run"
+            )
         if result is None:  # no result of emucoll, so a log or a directory of logs
             log_names.append(name)
         elif number == 0:
@@ -91,8 +93,8 @@ def _classify_log_operands(names: list[str]) -> LogOperands:
             raise _misplaced_run_error(name, run_name)
     if run is not None and not log_names:
         raise UsageError(
-            f"{run_name!r} is a run, but there is nothing to compare it with\nexpected emucoll "
-            "compare RESULT LOG…, the logs being NCCL's with NCCL_DEBUG=INFO"
+            f"{run_name!r} is a run, but there is nothing to compare it with\nAdd a second "
+            "result, or logs that NCCL wrote with NCCL_DEBUG=INFO: emucoll compare RESULT LOG…"
         )
     return LogOperands(run, run_name, log_names)
 
@@ -114,8 +116,8 @@ def _load_result(path: Path) -> RunResult | SweepResult | None:
         file = path / RESULT_FILE if path.is_dir() else path
         # A sweep writes its index as it goes, and its result only at the end.
         if path.is_dir() and not file.exists() and (path / INDEX_FILE).exists():
-            text = f"{str(path)!r} is a sweep that has not ended"
-            raise UsageError(f"{text}\nthe same emucoll sweep with --resume ends it")
+            text = f"{str(path)!r} is a sweep that has not finished"
+            raise UsageError(f"{text}\nTo finish it, run the same `emucoll sweep` with --resume.")
         # A path that does not exist goes on to open(), which reports it.
         is_directory = file is not path
         if not file.is_file() and (is_directory or file.exists()):
@@ -135,13 +137,14 @@ def _load_result(path: Path) -> RunResult | SweepResult | None:
         schema = read_schema_name(data)
     except UsageError:
         if _RESULT_START.match(data):
-            text = f"{str(path)!r} begins as a document of emucoll, and is cut or broken"
+            text = f"{str(path)!r} looks like a result of emucoll, but is truncated or corrupt"
             raise UsageError(text) from None
         return None  # a log may begin with a brace
     if schema not in (RunResult.schema, SweepResult.schema):
         raise UsageError(
-            f"{str(path)!r} is a document of {schema}\nit cannot be compared; expected "
-            f"{RunResult.schema} or {SweepResult.schema}, which emucoll run and sweep write"
+            f"{str(path)!r} has the schema {schema}, which cannot be compared\nExpected "
+            f"{RunResult.schema} or {SweepResult.schema}, as written by `emucoll run` and "
+            "`emucoll sweep`."
         )
     try:
         return decode(data, SweepResult) if schema == SweepResult.schema else from_json(data)
@@ -159,7 +162,7 @@ def _missing_path_message(path: Path) -> str:
     text = f"there is no file or directory {name!r}"
     # A bare word may be a mistyped branch or commit.
     if "/" not in name and "." not in name:
-        text += "\nif a git revision is meant: git does not know it, and two are needed"
+        text += "\nTo compare git revisions, pass two that exist in this repository."
     return text
 
 
@@ -169,9 +172,10 @@ def _misplaced_run_error(name: str, run_name: str | None) -> UsageError:
     """
     if run_name is None:
         return UsageError(
-            f"{name!r} is a run and comes after logs\nput it first: emucoll compare RESULT LOG…"
+            f"{name!r} is a run, but comes after the logs\nPut the run first: emucoll compare "
+            "RESULT LOG…"
         )
     return UsageError(
-        f"{run_name!r} and {name!r} are both runs, but there are more arguments\n"
-        "expected two runs, or one run and logs"
+        f"{run_name!r} and {name!r} are both runs, but there are more arguments\nPass either two "
+        "runs, or one run and logs."
     )

@@ -141,12 +141,12 @@ def _emulated_phase_times(phases: dict[str, Phase]) -> dict[str, _PhaseTime]:
             name: _PhaseTime(seconds, _share(seconds, bootstrap_s), phases[name].kind)
             for name, seconds in parts.items()
         }
-        barrier_note = "less the barrier" if barrier_s else None
+        barrier_note = "barrier subtracted" if barrier_s else None
         times["bootstrap"] = _PhaseTime(bootstrap_s, share=None, kind=kind, note=barrier_note)
         # The time that none of NCCL's timers covers gets a row, with a note on what it consists of.
         note = "connect, accept"
         if "bootstrap.get_key" in means:  # the ring was formed through a store
-            note = "the store's part, connect, accept"
+            note = "store, connect, accept"
         share = _share(unexplained_s, bootstrap_s)
         times[UNEXPLAINED] = _PhaseTime(unexplained_s, share, kind, note)
     # NCCL's Init also has the phases `allgathers` and `rest`. In a run without the former, `rest`

@@ -15,6 +15,7 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.common import describe_build
 from emucoll.harness.results.changed_plans import changed_plan_warnings
 from emucoll.harness.results.environment import (
@@ -27,6 +28,7 @@ from emucoll.harness.results.metrics import Kind, Metric, extract_metrics
 from emucoll.harness.results.program_lines import (
     QUANTITY_BY_COUNT,
     TRAFFIC,
+    LineChange,
     changed_lines,
     depends_on_timing,
 )
@@ -94,9 +96,9 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
         ],
         rows=rows,
         lines=[
-            row
-            for key in {label: (label, nranks) for label, nranks in sorted(common)}.values()
-            for row in _compare_lines(key, base[key][-1], candidate[key][-1])
+            LineRow(**structs.asdict(change), of=label, nranks=nranks)
+            for label, nranks in dict(sorted(common)).items()  # the largest size of each label
+            for change in changed_traffic(base[label, nranks][-1], candidate[label, nranks][-1])
         ],
         saturated=any(bool(run.saturated) for run in pair.candidate.points),
     )
@@ -123,17 +125,17 @@ def _with_common_library(pair: Pair) -> list[Runs]:
 def _library_warnings(pair: Pair) -> Iterator[RunWarning]:
     """Yield warnings if the sides' real libraries ran under different conditions."""
     sides = pair.base.points, pair.candidate.points
-    base, candidate = (next((run for run in side if run.library), None) for side in sides)
-    if not (base and base.library and candidate and candidate.library):
+    base, candidate = (next(filter(None, (run.library for run in side)), None) for side in sides)
+    if base is None or candidate is None:
         return
-    if names := differing_variables(base.library.variables, candidate.library.variables):
-        text = f"the two were run with different values of {', '.join(names)}"
+    if names := differing_variables(base.variables, candidate.variables):
+        text = f"The base and the candidate ran with different values of {', '.join(names)}."
         yield RunWarning(code="other-variables", text=text)
     base_modes, candidate_modes = ({run.spec.real for run in side if run.spec} for side in sides)
     if base_modes.isdisjoint(candidate_modes):
         text = (
-            "one side has all ranks real and the other only one: their sums over ranks, and their "
-            "timers, do not mean the same; give both the same --real"
+            "All ranks are real on one side, but only one rank is real on the other. Their timers "
+            "and their sums over ranks are therefore not comparable. Use the same --real for both."
         )
         yield RunWarning(code="other-real", text=text)
 
@@ -144,7 +146,7 @@ def _runs_by_configuration(runs: Runs) -> _Side:
     """
     succeeded = [(run.spec, run) for run in runs.points if run.ok and run.spec is not None]
     if not succeeded:
-        raise UsageError(f"{runs.name!r} has no run that ended well: there is nothing to compare")
+        raise UsageError(f"{runs.name!r} has no successful run, so there is nothing to compare")
     # Runs that differ only in their number of ranks are a series, and share a name.
     names = series_names(tuple(spec for spec, _ in succeeded))
     side: dict[tuple[str, int], list[RunResult]] = {}
@@ -162,16 +164,12 @@ def _collect_metrics(runs: Sequence[RunResult]) -> dict[str, list[Metric]]:
     return metrics
 
 
-def _compare_lines(key: tuple[str, int], base: RunResult, candidate: RunResult) -> list[LineRow]:
-    """Return where the traffic of two programs differs; nothing unless both runs are of one."""
+def changed_traffic(base: RunResult, candidate: RunResult) -> list[LineChange]:
+    """Return the source lines whose traffic differs, if both runs are of programs."""
     if base.program is None or candidate.program is None:
         return []
-    label, nranks = key
-    return [
-        LineRow(**structs.asdict(change), of=label, nranks=nranks)
-        for quantity in TRAFFIC
-        for change in changed_lines(quantity, base.program.calls, candidate.program.calls)
-    ]
+    calls = base.program.calls, candidate.program.calls
+    return [change for quantity in TRAFFIC for change in changed_lines(quantity, *calls)]
 
 
 def _compare_configuration(
@@ -203,7 +201,7 @@ def _compare_configuration(
         else:
             side = "base" if name in base else "candidate"
             median = {side: float(np.median(values))}  # for the row's field of that side
-            yield replace(row, **median, note=f"the {side} alone has it", verdict="noise")
+            yield replace(row, **median, note=f"only in the {side}", verdict="noise")
 
 
 def _environment(runs: Runs) -> Environment | None:
@@ -222,8 +220,14 @@ def _comparability_warnings(
     """
     warnings = []
     if machine_differences:
-        effect = "they are compared all the same" if force else "left out; --force compares them"
-        text = f"seconds are of two machines ({', '.join(machine_differences)}): {effect}"
+        effect = (
+            "Their times are compared anyway, because of --force."
+            if force
+            else "Their times are not compared. Add --force to compare them anyway."
+        )
+        text = (
+            f"The results come from different machines ({', '.join(machine_differences)}). {effect}"
+        )
         warnings.append(RunWarning(code="other-machine", text=text))
     min_repeats = MIN_PAIRS if pair.in_pairs else MIN_RUNS
     repeat_counts = (
@@ -235,8 +239,8 @@ def _comparability_warnings(
     )
     if (fewest := min(repeat_counts, default=min_repeats)) < min_repeats:
         text = (
-            f"some were run {fewest} times: what has noise needs {min_repeats} runs of each for "
-            f"a verdict; --repeat {min_repeats + 2}"
+            f"Some configurations have only {pluralize(fewest, 'run')}, but a verdict on a noisy "
+            f"metric needs {min_repeats} on each side. Use --repeat {min_repeats + 2}."
         )
         warnings.append(RunWarning(code="few-runs", text=text))
     runs = (*pair.base.points, *pair.candidate.points)
@@ -246,14 +250,14 @@ def _comparability_warnings(
     warnings += changed_plan_warnings(runs)
     if any(map(depends_on_timing, runs)):
         text = (
-            "a program has polled or lost races, so its counts depend on timing and are judged "
-            "like times; --world virtual without --charge-cpu repeats them exactly"
+            "A program polled or lost races, so its counts depend on timing, and are judged like "
+            "times. To get repeatable counts, use --world virtual without --charge-cpu."
         )
         warnings.append(RunWarning(code="timing-dependent", text=text))
     if any(run.saturated for run in runs):
         text = (
-            "some runs were saturated: their seconds are the sum of all ranks' work; CPU seconds "
-            "and counts do not suffer"
+            "Some runs were limited by this machine's CPU, so their times reflect the total work "
+            "of all ranks. CPU times and counts are not affected."
         )
         warnings.append(RunWarning(code="saturated", text=text))
     return warnings
@@ -268,9 +272,9 @@ def _measured_apart_warning(pair: Pair, rows: Sequence[Row]) -> list[RunWarning]
     if pair.in_pairs or not differing:
         return []
     text = (
-        f"{differing} of {len(noisy)} measured metrics differ, and the two were not measured at "
-        "the same time: some differ by chance, or because the machine has changed its speed; two "
-        "revisions with --runs run side by side"
+        f"{differing} of {len(noisy)} measured metrics differ, but the two sides were not "
+        "measured at the same time. Some differences may be due to chance, or to a change in the "
+        "machine's speed. To run both sides at the same time, compare two revisions with --runs."
     )
     return [RunWarning(code="apart", text=text)]
 
@@ -280,14 +284,17 @@ def _no_common_runs_error(sides: Sequence[_Side]) -> RunError:
     configurations of each.
     """
     base, candidate = [
-        "; ".join(f"{label} of {nranks} ranks" for label, nranks in list(side)[:4])
+        "; ".join(f"{label} with {nranks} ranks" for label, nranks in list(side)[:4])
         for side in sides
     ]
     return RunError(
         code=ErrorCode.NOTHING_TO_COMPARE,
-        what="the two have no run in common",
-        evidence=f"base: {base}; candidate: {candidate}",
-        next="run the same sizes of the same plan, or formation and AllGather",
+        what="the base and the candidate have no run in common",
+        evidence=f"The base ran {base}. The candidate ran {candidate}.",
+        next=(
+            "Run both sides with the same numbers of ranks, and with the same plan, program, or "
+            "formation and AllGather."
+        ),
     )
 
 
@@ -300,8 +307,7 @@ def _operand(role: Literal["base", "candidate"], runs: Runs, is_revision: bool) 
         for run in runs.points
         if run.spec is not None
     }
-    count = len(runs.points)
-    text = f"{count} run{'s' if count > 1 else ''}: {', '.join(sorted(labels))}"
+    text = f"{pluralize(len(runs.points), 'run')} of {', '.join(sorted(labels))}"
     return Operand(
         role=role,
         kind="revision" if is_revision else "sweep" if runs.is_sweep else "run",

@@ -119,7 +119,7 @@ class CompareResult(Document, kw_only=True, tag="emucoll.compare/1"):
     operands: list[Operand] = msgspec.field(default_factory=list)
     """What was compared."""
     summary: str | None = None
-    """One sentence on what the logs show. It is None when runs are compared."""
+    """A summary of what the logs show. It is None when runs are compared."""
     diagnosis: Diagnosis | None = None
     """The diagnosis of the job. It is None unless the files belong to a single job."""
     troubles: list[Trouble] = msgspec.field(default_factory=list)

@@ -57,7 +57,7 @@ def label_by_job(
             continue
         roles = _roles(communicators[trouble.communicator], first_candidate_log)
         role = "candidate" if "candidate" in roles else "base"
-        by_role[role].append(replace(trouble, what=f"in the {role}, {trouble.what}"))
+        by_role[role].append(replace(trouble, what=f"{trouble.what} This happened in the {role}."))
     return [trouble for labelled in by_role.values() for trouble in labelled]
 
 
@@ -106,7 +106,13 @@ def _phase_row(name: str, *jobs: _JobTimes) -> Row:
     samples = ([times[name] for times in job.values() if times and name in times] for job in jobs)
     base, candidate = (fmean(seconds) if seconds else None for seconds in samples)
     if base is None or candidate is None:
-        return Row(metric=name, base=base, candidate=candidate, unit="s", note="of one job only")
+        return Row(
+            metric=name,
+            base=base,
+            candidate=candidate,
+            unit="s",
+            note="only one job has this phase",
+        )
     verdict: Verdict = "worse" if candidate > base else "better"
     if max(base, candidate) <= TOLERANCE * min(base, candidate):
         verdict = "same"

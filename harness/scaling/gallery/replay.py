@@ -34,7 +34,7 @@ def gallery(
     """
     if spec.name is None:
         if spec.n:
-            raise UsageError("-np varies a story: name one, as in emucoll gallery gloo -np 1024")
+            raise UsageError("-np needs the name of a case, as in `emucoll gallery gloo -np 1024`")
         return GalleryResult(spec=spec, ok=True, stories=[story.info for story in STORIES.values()])
     name = spec.name.strip().lower().replace("_", "-")
     if name not in (ALL, *STORIES):
@@ -47,7 +47,7 @@ def gallery(
         sizes, multiple = spec.n or story.default_sizes, story.size_multiple
         if any(n % multiple for n in sizes):
             raise UsageError(
-                f"-np: the groups of story {story.info.name} need a multiple of {multiple} ranks"
+                f"-np must be a multiple of {multiple} for the process groups of {story.info.name}"
             )
         if story.info.kind != "measured":  # it is simulated, so the cluster has to be large enough
             find_cluster(spec.cluster, max(sizes))
@@ -72,9 +72,9 @@ def check_memory(story: Story, n: int, machine: Machine) -> None:
     free = min((bound for bound in bounds if bound is not None), default=None)
     if free is not None and (need := n * story.bytes_per_rank) > free:
         raise PreflightRefused(
-            f"story {story.info.name} plays each of {n:,} ranks, which takes about "
-            f"{format_size(need)} of memory, and this machine has {format_size(free)} free: "
-            f"give -np with at most {free // story.bytes_per_rank}"
+            f"reproducing {story.info.name} with {n:,} ranks needs about {format_size(need)} of "
+            f"memory, but this machine has only {format_size(free)} free. Use -np with at most "
+            f"{free // story.bytes_per_rank} ranks."
         )
 
 

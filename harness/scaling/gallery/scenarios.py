@@ -14,7 +14,7 @@ from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.scaling.gallery.schema import GallerySpec
 from emucoll.harness.scaling.project.projection import project
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.uncertainty import HIGH_QUANTILE, LOW_QUANTILE, sample_clusters
+from emucoll.harness.scaling.project.uncertainty import quantile_interval, sample_clusters
 from emucoll.harness.spec.groups import Listed
 from emucoll.harness.spec.layouts import Grouping
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -41,10 +41,7 @@ Replay: TypeAlias = Callable[[GallerySpec], Iterator[Timing]]
 
 def _with_interval(seconds: float, samples: list[float]) -> Timing:
     """Return a time with the interval that the quantiles of `samples` give, if there are any."""
-    if not samples:
-        return Timing(seconds)
-    low_s, high_s = np.quantile(samples, (LOW_QUANTILE, HIGH_QUANTILE)).tolist()
-    return Timing(seconds, low_s, high_s)
+    return Timing(seconds, *quantile_interval(samples)) if samples else Timing(seconds)
 
 
 def projected(plan: str, phase: str | None = None, **options: Any) -> Replay:

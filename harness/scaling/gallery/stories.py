@@ -45,8 +45,8 @@ _EXPERTS = "megatron:tp=8,cp=2,ep=8,pp=16"
 _PROJECT = "emucoll project --cluster h100-roce-98k --plan"
 _TOTALS = published_values()
 _ON_STORE = (
-    "The requests were written after the source, with its times known. Their costs are the "
-    "cluster's."
+    "The simulated requests follow the source, whose times were already known. Their costs come "
+    "from the cluster file."
 )
 
 _NCCLX = Story(
@@ -54,11 +54,11 @@ _NCCLX = Story(
         name="ncclx",
         title="From NCCL to Meta's NCCLX",
         source="arXiv 2510.20171",
-        mechanism="NCCL staggered check-ins at its one root by a millisecond a rank, and every "
-        "rank looped over all pairs. NCCLX forms the ring through a store, gathers in both "
-        "directions, and drops those loops.",
-        replay="Both plans, without the GPU work that the published totals include (emucoll "
-        "validate --published fits a constant for it).",
+        mechanism="NCCL staggered the check-ins at its single root by a millisecond per rank, "
+        "and every rank looped over all pairs of ranks. NCCLX forms the ring through a store, "
+        "runs its AllGathers in both directions, and drops those loops.",
+        replay="Both plans are simulated without the GPU work that the published totals include. "
+        "`emucoll validate --published` fits a constant for that work.",
         basis="reconstructed",
         based_on=" ".join(RECONSTRUCTED_FROM.values()),
         command=f"{_PROJECT} nccl-2.22.3,ncclx-2025 -np 8192,32768,98304",
@@ -76,13 +76,15 @@ _NEW_GROUP = Story(
         name="new-group",
         title="new_group: a barrier of the members only",
         source="pytorch/pytorch #99931",
-        mechanism="Each new group made all ranks meet at the store, so 192 groups were 192 "
-        "barriers in a row. With use_local_synchronization a rank meets only for its own three.",
-        replay="Three groups of two for each rank, with the barrier of that time, which polled "
-        "every 10 ms. Measured was gloo on one host; here it is NCCL on the cluster.",
+        mechanism="Each new group ended with a store barrier of all ranks, so 192 groups meant "
+        "192 barriers in a row. With use_local_synchronization, a rank waits only in the "
+        "barriers of its own three groups.",
+        replay="Each rank belongs to three groups of two ranks. The barrier polls every 10 ms, "
+        "as PyTorch's did at the time. The published times are for gloo on one host, whereas "
+        "emucoll simulates NCCL on the cluster.",
         basis="reconstructed",
-        based_on="The groups and the polling barrier were modelled on the report, with its times "
-        "known. The costs are the cluster's.",
+        based_on="The groups and the polling barrier follow the report, whose times were already "
+        "known. The costs come from the cluster file.",
         command="emucoll gallery new-group -np 256,1024",
         published=[
             *(Point(4, 0.12, 0.05), Point(8, 0.25, 0.04), Point(16, 0.51, 0.03)),
@@ -102,14 +104,15 @@ _MEGASCALE = Story(
         name="megascale",
         title="MegaScale: no barrier of all ranks after each group",
         source="arXiv 2402.15627, at second hand",
-        mechanism="The number of groups grows with the ranks, so a barrier of all ranks after each "
-        "costs n² requests. Making groups in an order that needs few barriers leaves n.",
-        replay="The second of two changes: another store had brought 1,047 s to 361 s. After it "
-        "stands an upper bound. The groups of that job are not known: three kinds are assumed, "
-        "and each further one adds its barriers.",
+        mechanism="The number of groups grows with the number of ranks, so a global barrier "
+        "after each group costs n² requests in total. Creating the groups in an order that needs "
+        "few barriers reduces this to n.",
+        replay="This is the second of two fixes. The first, a different store, had reduced 1,047 "
+        "s to 361 s. The published time after the fix is an upper bound. The job's groups are "
+        "not known, so emucoll assumes three kinds. Each further kind would add more barriers.",
         basis="reconstructed",
-        based_on="The three kinds of groups and the polling barrier were assumed with the "
-        "published times known. The costs are the cluster's.",
+        based_on="The three kinds of groups and the polling barrier were chosen when the "
+        "published times were known. The costs come from the cluster file.",
         command=f"{_PROJECT} pytorch-2.13 -np 2048 --groups '{_DENSE}' --group-barrier polling",
         published=[Point(2048, 361, 5)],
     ),
@@ -123,10 +126,10 @@ _ELASTIC = Story(
         name="elastic",
         title="torchrun's agents: n requests for n²",
         source="pytorch/pytorch #124982",
-        mechanism="Every agent read every other agent's key, to assign ranks and again to leave. "
-        "Now one agent assigns them, and a counter is the barrier.",
-        replay="The agents' store requests; n counts hosts. The published times are whole jobs, "
-        "with the start of their processes.",
+        mechanism="Every agent read every other agent's key, once to assign ranks and again "
+        "before it exited. Now one agent assigns the ranks, and the exit barrier is a counter.",
+        replay="Only the agents' store requests are simulated, and n is the number of hosts. The "
+        "published times are for whole jobs, including the start of their processes.",
         basis="reconstructed",
         based_on=_ON_STORE,
         command="emucoll gallery elastic -np 1000,12288",
@@ -141,12 +144,14 @@ _LIBUV = Story(
         name="libuv",
         title="TCPStore: an event loop for a scan of all clients",
         source="PyTorch's tutorial on the libuv back end",
-        mechanism="The old store polled all its connections before it accepted one more, so n "
-        "clients cost n². libuv hears only of the sockets that have something.",
-        replay="All ranks connect and count themselves. The published before is a timeout, so a "
-        "lower bound. Name look-ups, retries and the clients' stagger are left out.",
+        mechanism="The old store polled all its connections before it accepted another one, so "
+        "the time for n clients grew as n². With libuv, the store looks only at sockets that are "
+        "ready.",
+        replay="All ranks connect and increment a counter. The published time before the fix is "
+        "a timeout, and so only a lower bound. Name lookups, retries and the clients' stagger "
+        "are not simulated.",
         basis="reconstructed",
-        based_on=f"{_ON_STORE} That of a scan was measured on PyTorch 2.13's old store.",
+        based_on=f"{_ON_STORE} The cost of polling was measured on PyTorch 2.13's old store.",
         command="emucoll gallery libuv -np 1024..32768",
         published=[Point(98304, 1800, 100)],
     ),
@@ -159,10 +164,12 @@ _GLOO = Story(
         name="gloo",
         title="gloo's full mesh: addresses in batches",
         source="pytorch/gloo #407, #408",
-        mechanism="Each rank read every peer's key by itself, and each value grew with the ranks. "
-        "Now values are bare addresses, and come 128 in a request.",
-        replay="The store's requests and bytes, then the pairs' connections one after another. The "
-        "store's time for each key of a batch is left out; the published hardware is not known.",
+        mechanism="Each rank read every peer's key in a separate request, and each value grew "
+        "with the number of ranks. Now a value is only an address, and one request fetches 128 "
+        "of them.",
+        replay="emucoll simulates the store's requests and bytes, and then connects the pairs "
+        "one after another. It leaves out the store's time for each key in a batch. The source "
+        "does not name its hardware.",
         basis="reconstructed",
         based_on=_ON_STORE,
         command="emucoll gallery gloo -np 768,16384",
@@ -177,9 +184,10 @@ _OPEN_MPI = Story(
         name="open-mpi",
         title="Open MPI: look-ups for a node's ranks only",
         source="open-mpi/ompi #3011",
-        mechanism="Each rank looked up every rank of the job at its start. Now it looks up those "
-        "of its own node.",
-        replay="16 ranks ask a server on their node. A TCPStore's costs stand for those of PMIx.",
+        mechanism="At start-up, each rank looked up every rank of the job. Now it looks up only "
+        "the ranks on its own node.",
+        replay="16 ranks query a server on their node. The costs of a TCPStore are used in place "
+        "of those of PMIx.",
         basis="reconstructed",
         based_on=_ON_STORE,
         command="emucoll gallery open-mpi -np 640,98304",
@@ -194,13 +202,14 @@ _RING_CHECK = Story(
         name="ring-check",
         title="NCCL's ring check: a bitmap for a search",
         source="NVIDIA/nccl #1789",
-        mechanism="Every rank searched each ring for each rank, n²/2 comparisons a ring. Since "
-        "2.28.7 it walks the ring once and marks a bitmap.",
-        replay="Both loops run compiled on this machine. One ring is timed, and counted for the "
-        "16 that NCCL takes on hosts of 8 GPUs. The report has 13 to 52 s, for 16 to 32 rings.",
+        mechanism="Every rank searched each ring for each rank, which takes n²/2 comparisons per "
+        "ring. Since NCCL 2.28.7, it walks the ring once and marks the ranks in a bitmap.",
+        replay="Both loops run as compiled code. The time for one ring is multiplied by 16, "
+        "which is the number of rings that NCCL uses on hosts with 8 GPUs. The source reports 13 "
+        "to 52 s for 16 to 32 rings.",
         basis="reconstructed",
-        based_on="The loops are transcribed from NCCL's source, and the number of rings is the "
-        "real library's. The replay was written with the published time known.",
+        based_on="The loops are transcribed from NCCL's source, and the number of rings comes "
+        "from the real library. The published time was known when they were written.",
         command="emucoll run --plan nccl-2.27.7 -np 4096 --steps 8 --channels 32",
         kind="measured",
         published=[Point(98304, 26)],
@@ -217,12 +226,14 @@ _MEGATRON = Story(
         name="megatron",
         title="Megatron: must every rank create every group?",
         source="NVIDIA/Megatron-LM #1662, #5079, #5214",
-        mechanism="Every rank calls new_group for every group, also for those of others. With "
-        "use_local_synchronization it would call it once for each kind.",
-        replay=f"The calls alone, for {_EXPERTS} without a bound device or a store barrier. The "
-        "communicators cost the same either way. The proposals have no figures to compare with.",
+        mechanism="Every rank calls new_group for every group, even if it is not a member. With "
+        "use_local_synchronization, it would make only one call for each kind of group.",
+        replay=f"Only the calls are simulated, for {_EXPERTS} without a bound device or a store "
+        "barrier. The communicators cost the same either way. The proposals give no times to "
+        "compare with.",
         basis="predicted",
-        based_on="From the cluster's cost of a call of new_group. No published figure checks it.",
+        based_on="They follow from the cost of a new_group call in the cluster file. No "
+        "published time confirms them.",
         command=f"{_PROJECT} pytorch-2.15 -np 16384 --groups {_EXPERTS} --draws 0 "
         "--group-callers members",
         published=[],

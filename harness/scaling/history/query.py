@@ -69,8 +69,9 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
             values_by_series[key] = values_by_series.pop(key, {}) | {entry: values}
     if not known_metrics:
         raise UsageError(
-            f"{history.library.directory} holds no {'such run' if wanted else 'run'} that ended "
-            "well: emucoll run keeps its runs there, emucoll runs lists them"
+            f"the history in {history.library.directory} has no successful run"
+            f"{' that matches these filters' if wanted else ''}. `emucoll run` adds runs to the "
+            "history, and `emucoll runs` lists them."
         )
     if not values_by_series:
         suggestion = suggest_name(metric, sorted(known_metrics))
@@ -87,7 +88,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
         )
         for key, values_by_run in values_by_series.items()
     ]
-    text = f"runs that cannot be read are left out: {', '.join(sorted(unreadable)[:8])}"
+    text = f"Some runs cannot be read, and are left out: {', '.join(sorted(unreadable)[:8])}."
     warnings = [RunWarning(code="damaged", text=text)] if unreadable else []
     warnings += changed_plan_warnings(results)
     return HistoryResult(ok=True, warnings=warnings, metric=metric, unit=unit, series=series)
@@ -98,7 +99,7 @@ def _series_key(entry: PastRun, result: RunResult) -> _SeriesKey:
     and `--no-record` make no difference, so they are set to fixed values; nor does the machine of a
     simulated run.
     """
-    assert result.spec is not None, "a kept run has a spec"
+    assert result.spec is not None, "a saved run has a spec"
     host = result.environment if result.kind == "measured" else None
     variables = {} if result.library is None else result.library.variables
     return _SeriesKey(

@@ -12,6 +12,7 @@ from emucoll.harness.scaling.history.store import History, runs_to_keep
 from emucoll.harness.scaling.sweep.schema import Commit
 from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 
 
 class HistoryRecorder:
@@ -42,7 +43,9 @@ class HistoryRecorder:
             return None
 
     def _warn(self, error: UsageError) -> None:
-        self._show_note(printable(f"WARNING history: this run is not kept: {error}"))
+        self._show_note(
+            printable(f"WARNING history: This run is not added to the history: {error}")
+        )
 
 
 GIT_TIMEOUT_S = 2.0
@@ -53,7 +56,8 @@ def find_commit(spec: Spec) -> Commit | None:
     """Return the commit of the repository that holds the user's algorithm or real library, else
     that of the working folder; None if neither has one. The algorithms must have been loaded.
     """
-    if spec.library and (commit := _read_commit(Path(spec.library).parent, algorithm_file=None)):
+    folder = workload_of(spec).source_folder
+    if folder is not None and (commit := _read_commit(folder, algorithm_file=None)):
         return commit
     for module in map(sys.modules.get, user_modules(spec)):
         if module is not None and module.__file__ is not None:

@@ -19,7 +19,12 @@ from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.scaling.sweep.schema import Commit, PastRun
-from emucoll.harness.scaling.sweep.store import RUNS_FOLDER, RunLibrary, index_entry
+from emucoll.harness.scaling.sweep.store import (
+    RUNS_FOLDER,
+    RunLibrary,
+    ambiguous_id_error,
+    index_entry,
+)
 from emucoll.harness.spec.user_text import quoted
 
 HISTORY_VARIABLE, STATE_VARIABLE = "EMUCOLL_HISTORY", "EMUCOLL_STATE"
@@ -83,8 +88,8 @@ class History:
         except OSError as error:
             shutil.rmtree(folder, ignore_errors=True)
             raise UsageError(
-                f"cannot write to {self._runs_folder}: {error.strerror}; {STATE_VARIABLE} names "
-                f"another folder, {HISTORY_VARIABLE}=off keeps no runs"
+                f"cannot write to {self._runs_folder}: {error.strerror}. Set {STATE_VARIABLE} to "
+                f"another folder, or set {HISTORY_VARIABLE}=off."
             ) from None
         return run_id
 
@@ -123,9 +128,7 @@ class History:
             return ids[-1] if ids else None
         matches = [run_id for run_id in ids if prefix and run_id.startswith(prefix)]
         if len(matches) > 1:
-            raise UsageError(
-                f"{prefix!r} may be {len(matches)} runs, such as {', '.join(matches[:3])}"
-            )
+            raise ambiguous_id_error(prefix, matches)
         return matches[0] if matches else None
 
     def resolve(self, name: str) -> str:

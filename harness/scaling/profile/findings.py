@@ -7,18 +7,15 @@ far beyond the measured sizes is only known between bounds, so the lower bound d
 is a finding.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from operator import itemgetter
 from statistics import median
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 import msgspec
 
-from emucoll.harness.formatting import format_quantity
 from emucoll.harness.results.analysis.exact_growth import (
-    ALL_ZERO,
     MIN_SIZES,
     NONE_FITS,
     NOT_ENOUGH_SIZES,
@@ -35,17 +32,24 @@ from emucoll.harness.results.analysis.growth import (
 from emucoll.harness.results.schema import HotKey
 from emucoll.harness.scaling.profile.hot_functions import hottest_function
 from emucoll.harness.scaling.profile.known_bottlenecks import (
-    MANY_KEYS,
-    MERGED_GATHERS,
+    Bottleneck,
     BottleneckQuery,
+    bottleneck_of_groups,
     bottleneck_of_keys,
     find_bottleneck,
     ring_bottleneck,
 )
-from emucoll.harness.scaling.profile.measure import Metric, Resource, Series
+from emucoll.harness.scaling.profile.measure import Metric, Series
+from emucoll.harness.scaling.profile.phases import (
+    GROUPS,
+    MERGED_GATHERS,
+    SERVER_PHASE,
+    parse_group_phase,
+)
+from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE, worst_first
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.schema import UNITS, Finding
-from emucoll.harness.scaling.profile.simulate import SERVER_PHASE, TimeBreakdown
+from emucoll.harness.scaling.profile.simulate import TimeBreakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.plans.steps import Gather
@@ -56,14 +60,10 @@ MIN_VISIBLE_SHARE = 0.5
 that complexity to hold. The rest may be hidden, because other ranks are waited for at the same
 time.
 """
-MAX_EXPONENT_DIFFERENCE = 0.05
-"""The difference below which two exponents count as equal."""
 MIN_SHARE_TO_ADVISE = 0.1
 """The share of the longest AllGather's time from which on another AllGather of the plan is included
 in the advice.
 """
-MIN_FINDING_SHARE = 0.01
-"""The share of the time at the target below which nothing is a finding."""
 MIN_EXCESS = 1.5
 MIN_EXCESS_OF_LOOP = 3.0
 MIN_EXCESS_OF_REAL_SERVER = 3.0
@@ -84,8 +84,6 @@ findings about time are by their share of the time.
 _LIMITS_PER_RANK = {"memory": MAX_BYTES_PER_RANK, "connections": MAX_CONNECTIONS_PER_RANK}
 MIN_SUPERLINEAR_EXPONENT = 1.4
 """The exponent above which the memory or connections of all ranks grow faster than their number."""
-REAL_SERVER_OPTIONS = {"root": "--root libnccl", "store": "--store torch"}
-"""The option that runs the real server in place of emucoll's own."""
 
 
 @dataclass(frozen=True)
@@ -193,6 +191,10 @@ class Evidence:
         """
         excess_s = {}
         for metric, measured in self.values_at_target.items():
+            # The groups' AllGathers are cut short in the runs, and grow from one member upwards.
+            # Their CPU time therefore cannot be compared with the model's.
+            if metric.phase == GROUPS:
+                continue
             on_path_s = self.simulated_s(metric.entity, metric.phase, self.spec.target)
             # A server also uses simulated CPU off the critical path, while no rank waits for it.
             simulated_s = max(on_path_s, self.at_target.served_s.get(metric.entity, 0.0))
@@ -230,13 +232,10 @@ def ranked_findings(evidence: Evidence) -> list[Finding]:
     return worst_first(weighted_findings(evidence))
 
 
-def worst_first(weighted: Iterable[tuple[float, Finding]]) -> list[Finding]:
-    """Return the findings by descending weight."""
-    return [finding for _, finding in sorted(weighted, key=itemgetter(0), reverse=True)]
-
-
-def weighted_findings(evidence: Evidence) -> list[tuple[float, Finding]]:
-    """Return all findings, each after its weight.
+def weighted_findings(
+    evidence: Evidence, min_share_of_limit: float = MIN_FINDING_SHARE
+) -> list[tuple[float, Finding]]:
+    """Return all findings, each after its weight. They have no texts yet.
 
     Time is weighted by its share of the whole, and memory and connections by their share of a
     rank's limit. Extrapolated amounts are weighted by their lower bound.
@@ -255,8 +254,7 @@ def weighted_findings(evidence: Evidence) -> list[tuple[float, Finding]]:
         if limit is None or not _grows_faster_than_ranks(evidence.growth_by_metric[metric]):
             continue
         weight = amount.low / target / limit  # per rank, of the limit
-        # A program's author wants to know of such growth long before it reaches the limit.
-        if weight > MIN_FINDING_SHARE or evidence.spec.program is not None:
+        if weight >= min_share_of_limit:
             weighted.append((weight, _measured_finding(evidence, metric)))
     # The phases on the simulated critical path, unless their measured CPU was reported above.
     measured_phases = {
@@ -269,25 +267,6 @@ def weighted_findings(evidence: Evidence) -> list[tuple[float, Finding]]:
         if share >= MIN_FINDING_SHARE and (times.entity, times.phase) not in measured_phases:
             weighted.append((share, _simulated_finding(evidence, times, share)))
     return weighted
-
-
-def fastest_growing(findings: Sequence[Finding]) -> Finding | None:
-    """Return the finding that will overtake the worst one at some larger size; None if none clearly
-    will. `findings` are sorted, the worst first.
-    """
-    if not findings or findings[0].exponent is None:
-        return None
-    worst = findings[0]
-    highest = max(finding.exponent for finding in findings if finding.exponent is not None)
-    # Of the findings with nearly the highest exponent, the first is the largest.
-    fastest = next(
-        finding
-        for finding in findings
-        if finding.exponent is not None and finding.exponent > highest - MAX_EXPONENT_DIFFERENCE
-    )
-    assert fastest.low is not None and worst.high is not None  # the bounds of their exponents
-    # It clearly grows faster only if the ranges of the two exponents do not overlap.
-    return fastest if fastest is not worst and fastest.low > worst.high else None
 
 
 def fit_measured_growth(by_size: dict[int, list[float]]) -> Growth:
@@ -318,7 +297,10 @@ def _measured_finding(evidence: Evidence, metric: Metric) -> Finding:
         at_target=at_target.value,
         at_target_low=at_target.low,
         at_target_high=at_target.high,
-        text="",  # `_explain` writes it
+        largest_size=largest,
+        at_largest_size=measured,
+        growth_note=None if growth.fits else _describe_last_growth(evidence.series[metric]),
+        text="",
     )
     if metric.resource == "cpu":  # memory and connections have no share of the time
         # At the largest size, the whole is the simulated time plus the CPU measured beyond it.
@@ -334,7 +316,17 @@ def _measured_finding(evidence: Evidence, metric: Metric) -> Finding:
             share_at_target=at_target.value / evidence.whole_s,
             shares_by_law=shares if len(shares) > 1 else {},
         )
-    return _explain(evidence, finding, largest, measured)
+    return _complete(evidence, finding)
+
+
+def _describe_last_growth(by_size: Mapping[int, Sequence[float]]) -> str | None:
+    """Say how the median grows between the two largest sizes, if it is positive at both."""
+    smaller, largest = sorted(by_size)[-2:]
+    at_smaller, at_largest = median(by_size[smaller]), median(by_size[largest])
+    if at_smaller <= 0 or at_largest <= 0:
+        return None
+    exponent = exponent_between(smaller, at_smaller, largest, at_largest)
+    return f"Between the two largest sizes, it grows as n^{exponent:z.2f}."
 
 
 def _simulated_finding(evidence: Evidence, times: PhaseTimes, share_at_target: float) -> Finding:
@@ -356,49 +348,28 @@ def _simulated_finding(evidence: Evidence, times: PhaseTimes, share_at_target: f
         at_target=times.seconds[evidence.spec.target],
         share_at_target=share_at_target,
         share=times.seconds[largest] / whole_at_largest_s if whole_at_largest_s else None,
-        text="",  # `_explain` writes it
+        largest_size=largest,
+        at_largest_size=times.seconds[largest],
+        growth_note=_explain_few_sizes(evidence, times) if complexity == NOT_ENOUGH_SIZES else None,
+        text="",
     )
-    return _explain(evidence, finding, largest, times.seconds[largest], times.main_activity)
+    return _complete(evidence, finding, times.main_activity)
 
 
-def _explain(
-    evidence: Evidence, finding: Finding, n: int, amount: float, activity: str | None = None
-) -> Finding:
-    """Complete a finding with its text, known remedy, source location and amounts per rank.
+def _explain_few_sizes(evidence: Evidence, times: PhaseTimes) -> str:
+    """Say why too few sizes show how a simulated phase grows."""
+    takes_time = [times.seconds.get(n, 0.0) > 0 for n in evidence.spec.n]
+    if takes_time.count(False) > takes_time.count(True):
+        return "It begins only above most of the sizes that were run."
+    return "There are too few sizes to be sure of its growth."
 
-    `amount` is its value at `n` ranks, the largest size that was run. `activity` is what takes most
-    of a simulated phase's time, such as "sleep".
+
+def _complete(evidence: Evidence, finding: Finding, activity: str | None = None) -> Finding:
+    """Complete a finding with its cause, remedy, source location and amounts per rank. `activity`
+    is what takes most of a simulated phase's time, such as "sleep".
     """
-    spec, run, entity, phase = evidence.spec, evidence.run_at_target, finding.entity, finding.phase
-    # Look for a known bottleneck. That of the store's hottest keys is the most specific, and wins.
-    min_exponent = finding.low or 0.0
-    query = BottleneckQuery(entity, phase, finding.resource, activity, min_exponent)
-    bottleneck = find_bottleneck(query, run.plan, run.nroots)
-    is_allgather = phase in (MERGED_GATHERS, *(gather.phase for gather in run.plan.gathers))
-    if bottleneck is None and is_allgather:
-        bottleneck = ring_bottleneck(_slowest_gathers(evidence), spec.target)
-    hot_keys = evidence.hot_keys if entity == "store" else ()
-    key_bottleneck = bottleneck_of_keys([key.requests for key in hot_keys], nranks=max(spec.n))
-    bottleneck = key_bottleneck or bottleneck
-    location = evidence.find_culprit(finding, activity) or _find_location(evidence, entity, phase)
-
-    # Write the text: the amounts first, then whichever of the other sentences apply.
-    name = phase if bottleneck is None else f"{bottleneck.name} ({phase})"
-    resource = _describe_resource(entity, finding.resource, activity)
-    sentences = [f"{name}, {resource}: {describe_amounts(evidence, finding, n, amount)}"]
-    is_python_server = entity in REAL_SERVER_OPTIONS and entity not in spec.real_servers
-    if finding.kind == "measured" and is_python_server:
-        option = REAL_SERVER_OPTIONS[entity]
-        sentences.append(f"It is emucoll's own, in Python: {option} measures the real one")
-    if key_bottleneck is not None:
-        others = ", as others were" if key_bottleneck is MANY_KEYS else ""
-        how_often = f"{hot_keys[0].requests} times at {max(spec.n)}"
-        sentences.append(f"{hot_keys[0].key!r} was asked for {how_often}{others}")
-    if bottleneck is not None:
-        sentences.append(f"Avoided by {bottleneck.fix}")
-    if location is not None:
-        sentences.append(f"See {location}")
-
+    spec, bottleneck = evidence.spec, _known_bottleneck(evidence, finding, activity)
+    location = evidence.find_culprit(finding, activity) or _find_location(evidence, finding)
     # Seconds are those of one rank. Other amounts are sums over all ranks.
     is_time = UNITS.get(finding.resource) == "s"
     return msgspec.structs.replace(
@@ -406,61 +377,32 @@ def _explain(
         per_rank_at_target=finding.at_target if is_time else finding.at_target / spec.target,
         in_total_at_target=finding.at_target * spec.target if is_time else finding.at_target,
         location=location,
-        known_fix=None if bottleneck is None else bottleneck.fix,
-        text=". ".join(sentences),
+        **remedy_fields(bottleneck),
     )
 
 
-def describe_amounts(evidence: Evidence, finding: Finding, n: int, amount: float) -> str:
-    """Describe a finding's `amount` at `n` ranks, its growth, and its amount at the target."""
-
-    def with_unit(value: float) -> str:
-        unit = UNITS.get(finding.resource)
-        return f"{value:,.0f}" if unit is None else format_quantity(value, unit, decimals=1)
-
-    text = f"{with_unit(amount)} at {n} ranks"
-    if finding.share is not None:
-        text += f" ({finding.share:.1%} of the whole)"
-    text += f", {_describe_growth(evidence, finding)}"
-    text += f", {with_unit(finding.at_target)} at {evidence.spec.target}"
-    metric = Metric(finding.entity, finding.phase, cast(Resource, finding.resource))
-    if finding.kind == "measured" and finding.law == NONE_FITS:
-        # No complexity fits all sizes, so give the growth between the last two instead.
-        by_size = evidence.series.get(metric)  # the counts of a program's lines are not there
-        if by_size and (exponent := _last_exponent(by_size)) is not None:
-            text += f" (as n^{exponent:.2f} between the two largest sizes)"
-    if finding.kind == "simulated" and not evidence.is_simulated:
-        # The smaller sizes were simulated, but the target was extrapolated from them.
-        text += " (extrapolated)"
-    if finding.at_target_low is not None and finding.at_target_high is not None:
-        text += f" [{with_unit(finding.at_target_low)}, {with_unit(finding.at_target_high)}]"
-    if finding.shares_by_law:  # several complexities fit equally well, each with its own share
-        shares = (f"{share:.0%} (as {name})" for name, share in finding.shares_by_law.items())
-        text += f", {' or '.join(shares)}"
-    elif finding.share_at_target is not None:
-        text += f", {finding.share_at_target:.0%}"
-    return text
+def _known_bottleneck(
+    evidence: Evidence, finding: Finding, activity: str | None
+) -> Bottleneck | None:
+    """Return the most specific of the known bottlenecks that explain a finding."""
+    run, phase, largest = evidence.run_at_target, finding.phase, max(evidence.spec.n)
+    if (group_phase := parse_group_phase(phase)) is not None:
+        return bottleneck_of_groups(group_phase, run.spec)
+    keys = evidence.hot_keys if finding.entity == "store" else ()
+    if (of_keys := bottleneck_of_keys([key.requests for key in keys], largest)) is not None:
+        count = f"At {largest:,} ranks, {keys[0].key!r} was requested {keys[0].requests:,} times."
+        return of_keys._replace(cause=f"{of_keys.cause} {count}")
+    query = BottleneckQuery(finding.entity, phase, finding.resource, activity, finding.low or 0.0)
+    bottleneck = find_bottleneck(query, run.plan, run.nroots)
+    is_allgather = phase in (MERGED_GATHERS, *(gather.phase for gather in run.plan.gathers))
+    if bottleneck is None and is_allgather:
+        return ring_bottleneck(_slowest_gathers(evidence), evidence.spec.target)
+    return bottleneck
 
 
-def _last_exponent(by_size: Mapping[int, Sequence[float]]) -> float | None:
-    """Return the growth exponent between the medians at the two largest sizes; None unless both
-    are positive.
-    """
-    smaller, largest = sorted(by_size)[-2:]
-    at_smaller, at_largest = median(by_size[smaller]), median(by_size[largest])
-    if at_smaller <= 0 or at_largest <= 0:
-        return None
-    return exponent_between(smaller, at_smaller, largest, at_largest)
-
-
-def _describe_resource(entity: str, resource: str, activity: str | None) -> str:
-    """Return the resource and its owner, as in `CPU of the store`."""
-    names = {"cpu": "CPU", "wait": f"waiting ({activity})"}
-    name = "sleep" if activity == "sleep" else names.get(resource, resource)
-    if entity == "rank":
-        return f"{name} of a rank" if UNITS.get(resource) == "s" else f"{name} of all ranks"
-    # What is neither all ranks nor a server is a single straggler, such as "rank 7".
-    return f"{name} of the {entity}" if entity in ("root", "store") else f"{name} of {entity} alone"
+def remedy_fields(bottleneck: Bottleneck | None) -> dict[str, Any]:
+    """Return a known bottleneck as keyword arguments of Finding."""
+    return {} if bottleneck is None else {"cause": bottleneck.cause, "known_fix": bottleneck.fix}
 
 
 def _slowest_gathers(evidence: Evidence) -> list[Gather]:
@@ -474,42 +416,14 @@ def _slowest_gathers(evidence: Evidence) -> list[Gather]:
     return sorted(slow, key=lambda gather: -phase_s.get(gather.phase, 0.0))
 
 
-def _find_location(evidence: Evidence, entity: str, phase: str) -> str | None:
+def _find_location(evidence: Evidence, finding: Finding) -> str | None:
     """Return the source line where a phase of ranks begins, or a server's hottest function."""
+    phase = finding.phase
     if phase == MERGED_GATHERS:  # all AllGathers together; point to the slowest one
         phase = _slowest_gathers(evidence)[0].phase
     if phase in evidence.locations:
         return evidence.locations[phase]
-    return hottest_function(evidence.sampled, entity) if phase == SERVER_PHASE else None
-
-
-def _describe_growth(evidence: Evidence, finding: Finding) -> str:
-    """Return in words how a finding's amount grows. Several complexities may fit equally well."""
-    complexities = finding.laws or [finding.law]
-    if NOT_ENOUGH_SIZES in complexities:
-        # Either few sizes were run, or the phase takes no time at most of them.
-        if not _is_only_at_large_sizes(evidence, finding.entity, finding.phase):
-            return "too few sizes tell how it grows"
-        slope = "" if finding.exponent is None else f"; there as n^{finding.exponent:.2f}"
-        return f"begins above most sizes that were run{slope}"
-    growing = " or ".join(name for name in complexities if name != CONSTANT)
-    if CONSTANT in complexities:
-        return f"does not grow, or as {growing}" if growing else "does not grow"
-    none_fits = growing in (NONE_FITS, ALL_ZERO)
-    text = "grows by none of the laws" if none_fits else f"grows as {growing}"
-    # `low` and `high` are the range of the fitted exponent.
-    return text if finding.exponent is None else f"{text} [{finding.low:.2f}, {finding.high:.2f}]"
-
-
-def _is_only_at_large_sizes(evidence: Evidence, entity: str, phase: str) -> bool:
-    """Return whether a simulated phase takes no time at most of the sizes that were run."""
-    takes_time = [
-        times.seconds.get(n, 0.0) > 0
-        for times in evidence.phase_times
-        if (times.entity, times.phase) == (entity, phase)
-        for n in evidence.spec.n
-    ]
-    return takes_time.count(False) > takes_time.count(True)
+    return hottest_function(evidence.sampled, finding.entity) if phase == SERVER_PHASE else None
 
 
 def exponent_fields(exponent: Exponent | None) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from emucoll.harness.scaling.profile.folding import OUTSIDE_ALGORITHMS
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.schema import GrowthFigure
+from emucoll.programs.program import PROGRAM
 
 MIN_SHARE = 0.01
 """The share of a role's samples at the largest size below which a function is left out."""
@@ -107,6 +108,7 @@ def role_cpu_s(figures: Iterable[GrowthFigure], role: str, n: int) -> tuple[floa
         for figure in figures
         if (figure.entity, figure.resource, figure.kind) == (role, "cpu", "measured")
         and figure.function is None
+        and figure.phase != PROGRAM  # that is only the program's own code, not all of a rank's CPU
         and (measured_s := figure.at(n)) is not None
     ]
     total_s = sum(measured_s for measured_s, _ in phases)

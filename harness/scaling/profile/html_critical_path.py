@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
 from emucoll.errors import UsageError
-from emucoll.harness.formatting import format_seconds
+from emucoll.harness.formatting import as_sentence, format_seconds
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Missing, Section, Table, Text
 from emucoll.harness.report.phase_colours import Colours, phase_of
@@ -15,10 +15,9 @@ from emucoll.harness.results.forward_compatibility import unknown_names, writer_
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.spans import Recording
 from emucoll.harness.scaling.profile.critical_path import critical_path_of_run
+from emucoll.harness.scaling.profile.report import PATH_TITLE, critical_path_table
 from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
 
-_MAX_IN_CHART, _MAX_IN_TABLE = 400, 60
-"""The most segments of the path that are shown. The longest are chosen."""
 Key = TypeVar("Key")
 Cells = TypeVar("Cells", bound=tuple[str, ...])
 
@@ -30,30 +29,33 @@ def critical_path_to_show(
     none, return why. `command` is how to repeat the run.
     """
     if isinstance(result, ProfileResult):
-        advice = "see the profile's warnings, and its error"
-        return result.critical_path or Missing("path", "no target was simulated", advice)
+        advice = "See the profile's warnings and its error."
+        return result.critical_path or Missing("path", "The target was not simulated.", advice)
     if recording is None or result.spec is None:
-        return Missing("path", "no span was kept", f"{command} keeps them")
+        return Missing("path", "The run saved no spans.", f"Run `{command}`, which saves them.")
     if unknown := unknown_names(result.spec):  # such as a plan that a newer release has added
-        why = f"this release of emucoll does not know {' and '.join(unknown)}"
-        return Missing("path", why, f"{writer_release(result)}, which wrote it, shows it")
+        why = f"This release of emucoll does not know {' and '.join(unknown)}."
+        return Missing("path", why, f"Use {writer_release(result)}, which wrote the result.")
     # `who` reads "store", "root 0", "rank 7" or "root or store". Only the servers matter here.
     with_full_queue = {word for queue in result.full_queues for word in queue.who.split()}
     try:
         path = critical_path_of_run(result.spec, recording, with_full_queue & {"root", "store"})
     except UsageError as error:  # the user's own plan cannot be imported from this directory
-        return Missing("path", str(error), "go where the run's plan is found")
-    return path or Missing("path", "no rank was in a phase", "emucoll run … --out of one that is")
+        advice = "Run `emucoll report` in the directory from which the run's plan can be imported."
+        return Missing("path", as_sentence(str(error)), advice)
+    return path or Missing.after_failure("path", "No rank entered a phase.", command)
 
 
 def critical_path_section(
     result: RunResult | ProfileResult, path: list[PathSegment], colours: Colours
 ) -> Section:
     """Return the path as one row of bars, coloured by phase, and as tables."""
-    origin = "It is simulated at the target size."
+    where, origin = "at the target", "The times are simulated for the target size."
     if isinstance(result, RunResult):
-        origin = "" if result.kind is None else f"Its times are {result.kind}."
-    explanation = "This chain of ranks and servers decided when the last rank finished."
+        where, origin = "of the run", f"The times are {result.kind or 'those of the run'}."
+    explanation = (
+        "The critical path is the chain of ranks and servers that the last rank waited for."
+    )
     phases = _seconds_by(path, _phase)
     legend = [(phase, colours[phase]) for phase in phases if phase in colours]
     if len(legend) < len(phases):
@@ -63,14 +65,14 @@ def critical_path_section(
     by_activity = _seconds_by(path, lambda segment: (segment.what,))
     caption = f"Time on the path by phase, {format_seconds(total_s)} in total"
     blocks: list[Block] = [
-        Text(f"{explanation} {origin}".rstrip(), "quiet"),
+        Text(f"{explanation} {origin}", "quiet"),
         Legend(legend),
-        Chart("path", _path_figure(_longest_segments(path, _MAX_IN_CHART), colours), height_px=150),
+        Chart("path", _path_figure(path, colours), height_px=150),
         _shares_table(("role", "phase"), by_role_and_phase, total_s, caption),
         _shares_table(("activity",), by_activity, total_s, "Time on the path by activity"),
-        _segments_table(path, total_s),
+        critical_path_table(path, where),
     ]
-    return Section("path", "The critical path", blocks)
+    return Section("path", PATH_TITLE, blocks)
 
 
 def path_phases(path: Sequence[PathSegment] | Missing) -> list[str]:
@@ -89,12 +91,6 @@ def _phase(segment: PathSegment) -> str:
 
 def _duration_s(segment: PathSegment) -> float:
     return segment.until_s - segment.from_s
-
-
-def _longest_segments(path: Sequence[PathSegment], count: int) -> list[PathSegment]:
-    """Return the `count` longest segments in the order of time."""
-    longest = sorted(path, key=_duration_s, reverse=True)[:count]
-    return sorted(longest, key=lambda segment: segment.from_s)
 
 
 def _seconds_by(path: Sequence[PathSegment], key: Callable[[PathSegment], Key]) -> dict[Key, float]:
@@ -141,17 +137,3 @@ def _path_figure(path: Sequence[PathSegment], colours: Colours) -> Json:
         yaxis={"visible": False},
         uniformtext={"mode": "hide", "minsize": 11},
     )
-
-
-def _segments_table(path: Sequence[PathSegment], total_s: float) -> Table:
-    """Return a table of the longest segments in the order of time."""
-    rows = []
-    for segment in _longest_segments(path, _MAX_IN_TABLE):
-        times = map(format_seconds, (segment.from_s, segment.until_s, _duration_s(segment)))
-        share = f"{_duration_s(segment) / total_s:.1%}" if total_s else None
-        rows.append((segment.who, segment.phase, segment.what, *times, share))
-    caption = "The segments of the path, in order"
-    if len(rows) < len(path):
-        caption = f"The {len(rows):,} longest of the path's {len(path):,} segments, in order"
-    head = ("who", "phase", "activity", "from", "until", "time", "share")
-    return Table(head, rows, text_columns=3, caption=caption)

@@ -33,7 +33,9 @@ from emucoll.harness.scaling.profile.hot_functions import (
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples
 from emucoll.harness.scaling.profile.schema import GrowthFigure, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.tables import FUNCTIONS_CAPTION
 
+FLAMES_TITLE = "Where the CPU time goes"
 _ROW_PX = 22
 MIN_SHARE_ON_PAGE, _MIN_SHARE_IN_SVG = 0.002, 0.0005
 """The least share of a flame graph's width that is drawn: narrower bars cannot be seen."""
@@ -73,7 +75,7 @@ def flames_section(
         )
         blocks += [Text("Predicted for the target size", "heading"), Text(explanation, "quiet")]
         for sampled in at_largest_size:
-            blocks += _target_blocks(sampled, result.figures, result.spec)
+            blocks += _target_blocks(sampled, result.figures, result.spec.target)
     blocks.append(Text("Measured at the largest size that ran", "heading"))
     used = {
         _package(frame, sampled)
@@ -82,20 +84,24 @@ def flames_section(
         for frame in stack
     }
     blocks.append(Legend([entry for entry in _PACKAGE_COLOURS.items() if entry[0] in used]))
-    return Section("flames", "Where the CPU goes", [*blocks, *map(_sampled_chart, at_largest_size)])
+    return Section("flames", FLAMES_TITLE, [*blocks, *map(_sampled_chart, at_largest_size)])
 
 
 def explain_no_samples(result: RunResult | ProfileResult, command: str) -> Missing:
     """Return the reason why no stacks were sampled, and what to do about it."""
     if isinstance(result, RunResult):
-        advice = "emucoll profile … --out DIR samples what each role does"
-        return Missing("flames", "a run is not sampled", advice)
+        advice = "Run `emucoll profile … --out DIR`, which samples the ranks and the servers."
+        return Missing("flames", "`emucoll run` does not sample stacks.", advice)
     for warning in result.warnings:
         if warning.code == "not-sampled":
-            return Missing("flames", warning.text, f"{command} again after that")
+            return Missing("flames", warning.text, f"Fix that, and then run `{command}` again.")
     if result.spec is not None and not result.spec.sample:
-        return Missing("flames", "it was told not to sample", f"{command} without --no-sample")
-    return Missing("flames", "no stack was sampled (samples.json)", command)
+        return Missing(
+            "flames", "Sampling was turned off.", f"Run `{command}` without --no-sample."
+        )
+    return Missing(
+        "flames", "No stacks were sampled, or samples.json is gone.", f"Run `{command}`."
+    )
 
 
 def export_files(samples: Samples | None) -> dict[str, bytes]:
@@ -111,7 +117,8 @@ def export_files(samples: Samples | None) -> dict[str, bytes]:
         document = to_speedscope(f"emucoll {role}", profiles, f"emucoll {__version__}")
         flame = _call_tree(by_size[-1], _MIN_SHARE_IN_SVG)
         cpu = format_seconds(flame.total_s[0])  # node 0 is the tree's root
-        svg = flame_svg(flame, f"{role}, {by_size[-1].n:,} ranks: {cpu} of CPU a bring-up")
+        title = f"{role}, {by_size[-1].n:,} ranks: {cpu} of CPU time per initialization"
+        svg = flame_svg(flame, title)
         files[f"{role}{FLAMES_SUFFIX}"] = svg.encode(errors="backslashreplace")
         files[f"{role}{SPEEDSCOPE_SUFFIX}"] = msgspec.json.encode(document)
     return files
@@ -126,7 +133,7 @@ def _samples_by_role(samples: Samples | None) -> dict[str, list[RoleSamples]]:
 
 def _describe_step_limit(spec: ProfileSpec) -> str:
     """Return a note if only the first steps of the AllGathers were run, else ""."""
-    if spec.program is not None or unknown_names(spec):  # or a newer release wrote the spec
+    if not spec.workload.supports("steps") or unknown_names(spec):  # those of a newer release
         return ""
     try:
         steps = spec.real_run_spec(max(spec.n)).steps
@@ -167,27 +174,20 @@ def _package(function: str, sampled: RoleSamples) -> str:
     return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), other)
 
 
-def _target_blocks(
-    sampled: RoleSamples, figures: list[GrowthFigure], spec: ProfileSpec
-) -> list[Block]:
+def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: int) -> list[Block]:
     """Return a flame graph of one rank's or one server's CPU, extrapolated from `sampled` to
     the target, followed by notes on its limits.
     """
-    role, target = sampled.role, spec.target
+    role = sampled.role
     growth = growth_by_function(role, sampled.n, figures)
     if not growth:
-        return [
-            Text(
-                f"There is no prediction, as no function of the {role} has a known growth.", "quiet"
-            )
-        ]
+        note = f"There is no prediction, because no function of the {role} has a known growth."
+        return [Text(note, "quiet")]
     counts = counts_for_all_steps(sampled)
     seconds = [count * seconds_per_sample(sampled) for count in counts]
     # Functions whose growth is unknown grow as the whole role does, or else not at all.
     default_growth, assumption = UNKNOWN_GROWTH, f"keep their time at {sampled.n:,} ranks"
-    # The figure of a program's ranks is only their own code's CPU, and not all that was sampled.
-    has_total = spec.program is None or role != "rank"
-    if has_total and (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
+    if (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
         measured_s, at_target_s = role_cpu
         default_growth = FunctionGrowth(factor=at_target_s / measured_s, exponent=None)
         assumption = f"grow like the {role}'s total CPU time"
@@ -205,8 +205,11 @@ def _target_blocks(
     )
     blocks: list[Block] = [flame_chart(f"scaling-{role}", flame, exponent_colours(flame), caption)]
     if sum(sampled.counts) < _MIN_SAMPLES:
-        note = "With so few samples, the widths are uncertain. The table “All figures” has the"
-        blocks.append(Text(f"{note} range of each function's exponent.", "quiet"))
+        note = (
+            "With so few samples, the widths are uncertain. The table "
+            f"“{FUNCTIONS_CAPTION}” has the range of each function's exponent."
+        )
+        blocks.append(Text(note, "quiet"))
     if (unknown := unknown_growth_share(sampled.stacks, counts, growth)) > _NEGLIGIBLE_SHARE:
         note = f"{unknown:.0%} of the samples are in functions whose growth is not known."
         blocks.append(Text(f"{note} The chart assumes that they {assumption}.", "quiet"))

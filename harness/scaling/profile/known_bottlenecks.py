@@ -6,13 +6,13 @@ from typing import NamedTuple
 from emucoll.collectives.schedule import both_ways
 from emucoll.formation.base import Formation
 from emucoll.harness.results.program import ProgramCall
+from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.scaling.profile.phases import MERGED_GATHERS, GroupPhase
+from emucoll.harness.spec.run import Spec
 from emucoll.plans.local import RING_CHECK_BITMAP
 from emucoll.plans.steps import Gather, Plan
 from emucoll.programs.program import PROGRAM
 from emucoll.servers.store_state import TOLD_KEYS
-
-MERGED_GATHERS = "AllGathers"
-"""The name for all AllGathers of a plan together, where it has several."""
 
 
 def gather_phase_names(plan: Plan) -> dict[str, str]:
@@ -24,77 +24,136 @@ def gather_phase_names(plan: Plan) -> dict[str, str]:
 
 
 class Bottleneck(NamedTuple):
-    """A known bottleneck, and what avoids it."""
+    """Why a known bottleneck arises, and what to do about it."""
 
-    name: str
+    cause: str
     fix: str
 
 
-STAGGER = Bottleneck("fixed stagger", "a stagger by rate (NCCL 2.23 and later), or several roots")
-STAGGER_BY_RATE = Bottleneck("stagger by rate", "a higher NCCL_UID_STAGGER_RATE, or more roots")
-ONE_ROOT = Bottleneck(
-    "one root serves everybody in turn",
-    "several roots (+multiroot), or a ring through a TCPStore (ncclx)",
+_MORE_ROOTS = "several roots (add +multiroot to the plan), or form the ring through a store"
+STAGGER = Bottleneck(
+    "Each rank sleeps before it checks in with the root, and higher ranks sleep longer.",
+    "Use NCCL 2.23 or later, whose sleep is shorter, or use several roots.",
 )
-COLLECTING_ROOT = ONE_ROOT._replace(fix=f"eager forwarding (NCCL 2.23 and later), {ONE_ROOT.fix}")
+STAGGER_BY_RATE = STAGGER._replace(fix="Raise NCCL_UID_STAGGER_RATE, or use more roots.")
+ONE_ROOT = Bottleneck(
+    "A single root serves all ranks, one after another.", f"Use {_MORE_ROOTS} as NCCLX does."
+)
+COLLECTING_ROOT = Bottleneck(
+    f"{ONE_ROOT.cause} It answers only when all of them have checked in.",
+    f"Use NCCL 2.23 or later, whose root answers early. You can also use {_MORE_ROOTS}.",
+)
 SEVERAL_ROOTS = Bottleneck(
-    "a root serves its ranks in turn", "fewer ranks a root, or a ring through a TCPStore (ncclx)"
+    "Each root serves its ranks one after another.",
+    "Use more roots, or form the ring through a store as NCCLX does.",
 )
 STORE = Bottleneck(
-    "one store serves everybody", "a key per neighbour, multi-get, an event loop in C++"
+    "A single store serves all ranks, one request after another.",
+    "Let each rank read only its neighbour's key, fetch several keys with one request, or use a "
+    "store with an event loop in C++.",
 )
 SCANNED_STORE = Bottleneck(
-    "one store serves everybody, each the longer the more there are",
-    "a hash map where it looks through all of them, an event loop",
+    "The store needs more time for each request when it has more clients.",
+    "Use a hash map where the store scans all of its clients, and use an event loop.",
 )
 HOT_KEY = Bottleneck(
-    "one key of the store is read by all", "a key per neighbour, multi-get, or fewer readers"
+    "All ranks read the same key of the store.",
+    "Let each rank read only its neighbour's key, fetch several keys with one request, or let "
+    "fewer ranks read the key.",
 )
 MANY_KEYS = Bottleneck(
-    "many keys of the store are read by all", "an AllGather between the ranks, or fewer readers"
+    "Every rank reads many keys of the store.",
+    "Exchange the data with an AllGather, or let fewer ranks read it.",
 )
 POLLED_KEY = Bottleneck(
-    "one key of the store is asked for again and again", "WAIT, which is answered when it is time"
+    "The ranks poll one key of the store.",
+    "Use the store's wait request, which is answered as soon as the key is set.",
 )
 RING_CHECK = Bottleneck(
-    "ring check by nested loops", "a bitmap (nccl #1789; nccl-2.28.9 and ncclx)"
+    "Each rank verifies its rings with two nested loops over all ranks.",
+    "Use a bitmap for that check, as NCCL 2.28.9 and NCCLX do (see nccl #1789).",
 )
-PAIRWISE_LOOP = Bottleneck("a loop over pairs of ranks", "a hash, or one pass (nccl #1789)")
+PAIRWISE_LOOP = Bottleneck(
+    "The growth suggests a loop over all pairs of ranks.",
+    "Replace the loop with a hash table or a single pass.",
+)
 BACKLOG = Bottleneck(
-    "a connect storm overflows a backlog",
-    "a larger somaxconn, retries with jitter, a ping after connecting",
+    "So many ranks connect at once that an accept queue overflows.",
+    "Raise net.core.somaxconn, add jitter to the retries, and ping after connecting.",
 )
-LATE_RANK = Bottleneck("one rank is late", "a deadline, and an error that reaches its neighbours")
-CONNECTIONS = Bottleneck("connections grow with the ranks", "keep them, or connect when needed")
+LATE_RANK = Bottleneck(
+    "One rank is late, and the others wait for it.",
+    "Set a deadline, and report the error to that rank's neighbours.",
+)
+LATE_START = Bottleneck(
+    "The ranks start at different times (--start-skew), and all of them wait for the last one.",
+    "Start the ranks closer together, for example by pulling the container image beforehand.",
+)
+CONNECTIONS = Bottleneck(
+    "Each rank opens more connections as the job grows.",
+    "Reuse connections, or open each one only when it is needed.",
+)
 MEMORY = Bottleneck(
-    "each rank keeps what grows with the ranks", "trim the record, share what is alike"
+    "Each rank keeps more data as the job grows.",
+    "Make the records smaller, and share the data that is the same for many ranks.",
 )
+RING_STEPS = "A ring AllGather needs more steps for more ranks, and each step waits for the last."
+
+# Bottlenecks of programs.
 ONE_RANK_COMPUTES = Bottleneck(
-    "one rank computes for all", "dividing the work among ranks, or doing less for each"
+    "One rank does work for all others.",
+    "Divide that work among the ranks, or do less of it per rank.",
 )
 RETRIES = Bottleneck(
-    "ranks try again and again", "waiting for a key instead of polling, or add instead of a race"
+    "Most of these calls are retries.",
+    "Wait for a key instead of polling it, and use add where ranks race to update a key.",
 )
-STORE_OF_PROGRAM = STORE._replace(fix="fewer requests of each rank, or one client for each host")
+STORE_OF_PROGRAM = STORE._replace(
+    fix="Send fewer requests from each rank, or let one rank per host use the store."
+)
 SUPERLINEAR_TRAFFIC = {
     "requests": Bottleneck(
-        "each rank's requests grow with the ranks",
-        "a counter and one key to wait for, or one multi_get in place of many gets",
+        "Each rank sends more requests as the job grows.",
+        "Replace many calls of get with one multi_get. For a barrier, count the ranks with add, "
+        "and wait for a single key.",
     ),
     "bytes": Bottleneck(
-        "each rank's bytes grow with the ranks", "sending each rank only the part that it needs"
+        "Each rank transfers more bytes as the job grows.",
+        "Send each rank only the part that it needs.",
     ),
-    "connections": CONNECTIONS._replace(fix="a ring or a tree, or connecting when needed"),
+    "connections": CONNECTIONS._replace(
+        fix="Connect the ranks in a ring or a tree, or open each connection only when it is needed."
+    ),
 }
 
-FEWER_MESSAGES = (
-    "fewer messages that wait for each other, fewer peers, or fewer bytes from one rank"
+# Bottlenecks of process groups. The remedies are those that `emucoll project` advises.
+GLOO_ADDRESSES = Bottleneck(
+    "Each member of a gloo group reads the addresses of all members from the store, which serves "
+    "one request after another.",
+    "Start Megatron with --disable-gloo-process-groups, if your checkpoints do not need these "
+    "groups. To profile that, add gloo=0 to the layout.",
 )
-"""What avoids the bottleneck of an AllGather that is a coroutine."""
-BOTH_WAYS = "both ways round (NCCL 2.28.7 and later)"
-FEWER_RINGS = "fewer of them"
-WITHOUT_SIZES = "without the sizes"
-"""The three things that may avoid the bottleneck of ring AllGathers."""
+GLOO_MESH = GLOO_ADDRESSES._replace(
+    cause="Each member of a gloo group connects to all other members, one at a time."
+)
+GROUP_COMMUNICATORS = Bottleneck(
+    "Each group initializes a communicator of its own.",
+    "Use one group where several have the same ranks, and do not create groups that the job never "
+    "uses.",
+)
+GROUP_CALLS = Bottleneck(
+    "Every rank calls new_group for every group, even if it is not a member.",
+    "Let only a group's members call new_group, with use_local_synchronization=True. To profile "
+    "that, add --group-callers members.",
+)
+GROUP_BARRIER = Bottleneck(
+    "A barrier through the store follows each call of new_group.",
+    "Use PyTorch 2.1 or later, and do not set TORCH_DIST_INIT_BARRIER.",
+)
+GROUP_COLORS = Bottleneck(
+    "Each split begins with an AllGather of all ranks, however small its groups are.",
+    "Create new groups instead of splitting. To profile that, use --group-init new_group or new.",
+)
 
 STEEP_EXPONENT = 1.5
 """The exponent of CPU over ranks above which a loop within a loop is likely."""
@@ -114,14 +173,32 @@ def ring_bottleneck(gathers: Sequence[Gather], n: int) -> Bottleneck:
     AllGathers do not use yet. The first takes longest; if it is a coroutine, it is named instead.
     """
     if gathers and gathers[0].is_coroutine:
-        return Bottleneck(f"the messages of {gathers[0].schedule.name}", FEWER_MESSAGES)
+        return Bottleneck(
+            f"The time goes into the messages of the AllGather {gathers[0].schedule.name}.",
+            "Use fewer messages that wait for each other, fewer peers, or fewer bytes from any one "
+            "rank.",
+        )
     schedules = [gather.formulas for gather in gathers if not gather.is_coroutine]
-    fixes = [FEWER_RINGS]
+    fixes = ["Run fewer AllGathers."]
     if not all(both_ways(schedule, n, schedule.rounds(n)) for schedule in schedules):
-        fixes.insert(0, BOTH_WAYS)
+        fixes.insert(0, "Send in both directions around the ring, as NCCL does from 2.28.7 on.")
     if any(schedule.frames == "sized" for schedule in schedules):  # a size precedes each block
-        fixes.append(WITHOUT_SIZES)
-    return Bottleneck("the step chain of ring AllGathers", ", ".join(fixes))
+        fixes.append("Do not send each block's size as a separate message.")
+    return Bottleneck(RING_STEPS, " ".join(fixes))
+
+
+def bottleneck_of_groups(phase: GroupPhase, spec: Spec) -> Bottleneck | None:
+    """Return the bottleneck behind a phase of the spec's process groups; None if none is known."""
+    gloo_kinds = {kind.name for kind in spec.groups if kind.backend == "gloo"}
+    return {
+        "calls": GROUP_CALLS if spec.group_callers == "all" else None,
+        "colors": GROUP_COLORS,
+        # The few requests for NCCL's unique ids queue behind the many of the gloo groups.
+        "store": GLOO_ADDRESSES if gloo_kinds else GROUP_COMMUNICATORS,
+        "formation": GLOO_MESH if phase.kind in gloo_kinds else GROUP_COMMUNICATORS,
+        "steps": GROUP_COMMUNICATORS,
+        "store_barrier": GROUP_BARRIER,
+    }[phase.part]
 
 
 MIN_POLLS_PER_RANK = 3.0
@@ -173,6 +250,8 @@ def find_bottleneck(query: BottleneckQuery, plan: Plan, nroots: int) -> Bottlene
     """
     if query.activity == "syn-retry":  # a listener's accept queue was full
         return BACKLOG
+    if query.phase == START_SKEW:
+        return LATE_START
     if query.entity not in ("rank", "root", "store"):  # it names a straggler, as "rank 7"
         return ONE_RANK_COMPUTES if (query.phase, query.resource) == (PROGRAM, "cpu") else LATE_RANK
     # Look up the general bottleneck, then refine it by what the plan already does.

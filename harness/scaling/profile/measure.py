@@ -11,25 +11,21 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
+from emucoll.harness.formatting import as_sentence
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.analysis.growth import MIN_SIZES
+from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.results.program import ProgramResult
-from emucoll.harness.results.schema import (
-    HotKey,
-    RunFailed,
-    RunResult,
-    RunWarning,
-    error_from_exception,
-)
+from emucoll.harness.results.schema import HotKey, RunFailed, RunResult, RunWarning
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.run import run
 from emucoll.harness.runtime.tcp.local_work import time_one_rank
 from emucoll.harness.scaling.profile.known_bottlenecks import gather_phase_names
-from emucoll.harness.scaling.profile.simulate import SERVER_PHASE
+from emucoll.harness.scaling.profile.phases import ALL_PHASES, GROUPS, SERVER_PHASE
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.spec.profiles.clusters import KNOWN_LOOPS, LOOPS_PREFIX
 from emucoll.harness.spec.profiles.loader import Value
-from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Address
 from emucoll.plans.steps import Plan
@@ -38,8 +34,6 @@ from emucoll.rank import Job
 from emucoll.wire.nccl import UniqueId
 
 Resource: TypeAlias = Literal["cpu", "memory", "connections", "messages", "bytes", "requests"]
-ALL_PHASES = "all"
-"""The phase of figures that are not divided by phase."""
 _HARNESS_PHASES = ("bootstrap.barrier", "admission", "start-skew", "loop")
 """The phases of the harness itself, which no real job has."""
 
@@ -98,7 +92,7 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
             if not result.ok:
                 if result.error is not None and result.exit_code != INTERRUPTED:
                     # Add to the error which of the sizes failed.
-                    text = f"of {n} ranks: {result.error.what}"
+                    text = f"at {n:,} ranks: {result.error.what}"
                     result.error = msgspec.structs.replace(result.error, what=text)
                 raise RunFailed(result)
             for metric, value in extract_metrics(run_spec, result).items():
@@ -186,6 +180,8 @@ class TargetRegime:
         first = self._spec.target
         # Go down from the largest power of two within the target, until one behaves differently.
         for exponent in reversed(range(1, self._spec.target.bit_length())):
+            if 2**exponent < (self._spec.roots or 1):  # every root needs a rank
+                break
             if not self._matches_target(metric, _find_regime(self._spec, 2**exponent)):
                 break
             first = 2**exponent
@@ -217,7 +213,7 @@ def _find_regime(spec: ProfileSpec, n: int) -> _Regime:
     """Return how a run of `n` ranks behaves in the respects that change at some size: whether ranks
     stagger their check-ins, how they fetch the unique ids, and how full the roots are.
     """
-    resolved = resolve(spec.real_run_spec(n))
+    resolved = resolve(spec.without_groups().real_run_spec(n))
     run_spec, formation, nroots = resolved.spec, resolved.plan.formation, resolved.nroots
     root_ranks = math.ceil(n / max(1, nroots))
     # If any of a root's ranks staggers, the last one does.
@@ -273,7 +269,7 @@ def record_largest_run(spec: ProfileSpec, directory: str) -> list[RunWarning]:
         error = error_from_exception(usage_error)
     if error is None:
         return []
-    text = f"the report does not show what each rank did when: the run for it failed: {error.what}"
+    text = f"The HTML report has no timeline, because its run failed. {as_sentence(error.what)}"
     return [RunWarning(code="not-recorded", text=text)]
 
 
@@ -301,11 +297,16 @@ def extract_metrics(spec: Spec, result: RunResult) -> dict[Metric, float]:
             values |= _counter_metrics(entity, work)
             if work.cpu_s is not None:
                 # All roots run in one process, and the metric is the CPU of one of them.
-                servers = resolved.nroots if entity == "root" else 1
+                servers = count_all_roots(resolved) if entity == "root" else 1
                 values[Metric(entity, SERVER_PHASE, "cpu")] = work.cpu_s / servers
             if work.peak_rss_bytes is not None:
                 values[Metric(entity, ALL_PHASES, "memory")] = float(work.peak_rss_bytes)
     return values
+
+
+def count_all_roots(resolved: Resolved) -> int:
+    """Return the number of roots in their process, including those of the process groups."""
+    return max(1, resolved.nroots + len(resolved.groups.roots))
 
 
 def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric, float]:
@@ -333,7 +334,9 @@ def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric
         elif phase.cpu_s is not None:
             self_s = phase.cpu_s - nested_s.get(phase.name, 0.0)
             per_rank_s = self_s / n * to_all_steps.get(phase.name, 1.0)
-            metric = Metric("rank", merged_names.get(phase.name, phase.name), "cpu")
+            # A framework's groups have hundreds of phases, which count as one.
+            name = GROUPS if phase.name.partition(".")[0] == GROUPS else phase.name
+            metric = Metric("rank", merged_names.get(name, name), "cpu")
             values[metric] = values.get(metric, 0.0) + per_rank_s
     return values
 
@@ -405,7 +408,7 @@ def time_user_loops(spec: ProfileSpec) -> dict[str, Value]:
         return {}
     phase_s = time_one_rank(resolved.spec)
     iteration_s = {name: phase_s[phase] / count for phase, (name, count) in loops.items() if count}
-    source = "an iteration, timed here on one rank: no cluster's file knows this loop"
+    source = "No cluster file has this loop, so an iteration was timed on this machine."
     return {
         LOOPS_PREFIX + name: Value(seconds, low=seconds, high=seconds, source=source, why=source)
         for name, seconds in iteration_s.items()

@@ -1,46 +1,73 @@
 """The options of `emucoll profile`, except those about output, for the command and for Python."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import click
 
 from emucoll.errors import UsageError
 from emucoll.harness.scaling.profile.spec import STEPS, ProfileSpec
+from emucoll.harness.spec.groups import check_groups
 from emucoll.harness.spec.launch import pop_launch
+from emucoll.harness.spec.layouts import Grouping, Layout, make_group_kinds, scalable_layout
+from emucoll.harness.spec.options.keywords import parse_keywords
 from emucoll.harness.spec.options.option import COUNT, COUNTS, TIME, Option, OptionGroups
 from emucoll.harness.spec.options.run import (
     OUTPUT,
     OWN_CODE,
+    PROCESS_GROUPS,
     REAL_LIBRARY,
     RUN_OPTIONS,
     SEVERAL_HOSTS,
     options_of_run,
 )
-from emucoll.harness.spec.suggestions import suggest_name
+from emucoll.harness.spec.workloads import workload_type
 from emucoll.loading import look_in_working_folder
 
+DEFAULT_TARGET = 98_304
+_GROUPS_HELP = (
+    "Create process groups after the communicator of all ranks. Give the layout of a framework, "
+    "such as `megatron-0.19:tp=8,pp=16`, or a grid such as `tp=8,pp=16,dp=*`. The data parallelism "
+    "grows with the number of ranks, so every size must hold whole replicas."
+)
+_DELAY_HELP = {
+    "start_skew": "Start the ranks at different times. `uniform:5s` spreads the starts over 5 "
+    "seconds. `normal:2s:500ms` gives a mean and a standard deviation. `ranks:7=20s` delays only "
+    "rank 7. By default, all ranks start together.",
+    "inject": "Slow down a rank, a host or a link, as in `rank=7:slow=10`, `host=1:slow=10` or "
+    "`link=0/1:delay=1ms`. The rank or host must exist at the smallest size.",
+}
 PROFILE_OPTIONS: OptionGroups = {
     "Sizes": [
         Option(
             "-np, --nranks N,…",
             "Numbers of ranks to run on this machine, as a list or as a series that doubles, such "
             "as `128..2048`. Give at least five sizes, so that emucoll can distinguish n from n². "
-            "With --library, the largest size should be at least an eighth of the target.",
+            "With --library, the largest size should be at least an eighth of the target. "
+            "Default: `128..2048`, or `8..128` for a program and `1024..16384` for a library.",
             COUNTS,
             dest="n",
-            required=True,
+            default=None,
         ),
         Option(
             "--target N",
-            "Number of ranks of the large job whose bottleneck you want to find.",
+            "Number of ranks of the large job whose bottleneck you want to find. "
+            f"Default: {DEFAULT_TARGET}, or the size that --groups specifies.",
             COUNT,
-            required=True,
+            default=None,
         ),
         Option(
             "--cluster NAME|FILE",
             "Cluster on which the large job is simulated. Default: `h100-roce-98k`.",
         ),
+        Option(
+            "--ranks-per-host H",
+            "Number of ranks on a host. Default: the GPUs per host of the cluster, or 8 with "
+            "--library.",
+            COUNT,
+        ),
+        *options_of_run("nvls"),
     ],
     "Algorithm": [
         *options_of_run("plan", "formation", "allgather", "record_bytes"),
@@ -67,17 +94,19 @@ PROFILE_OPTIONS: OptionGroups = {
             rare=True,
         ),
         Option(
-            "--ranks-per-host H",
-            "Number of GPUs that the library sees on a host. Default: 8.",
-            COUNT,
-        ),
-        Option(
             "--save-plan FILE",
             "Save the library's AllGathers and CPU times as a plan. You can give this file to the "
             "--plan option of `emucoll run` and `emucoll project`.",
         ),
     ],
     OUTPUT: [],  # the command has options here, which Python does not accept
+    PROCESS_GROUPS: [
+        replace(option, help=_GROUPS_HELP, default=None) if option.key == "groups" else option
+        for option in RUN_OPTIONS[PROCESS_GROUPS]
+    ],
+    "Delays and faults, in the simulations only": [
+        replace(option, help=_DELAY_HELP[option.key]) for option in options_of_run(*_DELAY_HELP)
+    ],
     "Measurement": [
         Option("--repeat K", "Run each size K times. Default: 3.", COUNT),
         Option(
@@ -100,7 +129,7 @@ PROFILE_OPTIONS: OptionGroups = {
             "Which root the runs on this machine use. `builtin` is emucoll's own root, and "
             "`libnccl` starts the root of a real NCCL. Default: `builtin`.",
         ),
-        *options_of_run("roots"),
+        *options_of_run("roots", "uid_stagger_rate", "uid_stagger_threshold"),
         Option(
             "--store builtin|torch",
             "Which store the runs on this machine use. `builtin` is emucoll's own store, and "
@@ -115,18 +144,51 @@ def parse_profile_spec(values: Mapping[str, object]) -> ProfileSpec:
     """Return the spec for options that are named with underscores, and whose values are written as
     on the command line or as lists. Raises UsageError.
     """
-    options = {option.key: option for group in PROFILE_OPTIONS.values() for option in group}
-    options["np"] = options.pop("nranks")
-    fields: dict[str, Any] = {}
-    for key, value in values.items():
-        if key not in options:
-            raise UsageError(f"unknown option {key!r}: {suggest_name(key, options)}")
-        parser = options[key].to_click(ProfileSpec)
-        text = ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
-        try:
-            fields[options[key].name] = parser.type.convert(text, param=parser, ctx=None)
-        except click.ClickException as error:
-            raise UsageError(error.format_message()) from None
+    return make_profile_spec(parse_keywords(PROFILE_OPTIONS, values))
+
+
+def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
+    """Return the spec for the parsed values of PROFILE_OPTIONS. Raises UsageError."""
     look_in_working_folder()  # lets the user's own module:name be imported from there
-    launch = pop_launch(fields)
-    return ProfileSpec(**fields, launch=launch)
+    fields = dict(options)
+    fields["launch"] = pop_launch(fields)
+    grouping = fields.get("groups") or ()
+    fields["groups"] = layout = scalable_layout(grouping)
+    if grouping and layout is None:
+        raise UsageError(
+            "a profile cannot use groups that a file lists rank by rank, because it runs several "
+            "sizes. Give --groups a layout, such as megatron:tp=8,pp=16 or tp=8,dp=*."
+        )
+    unit = 1 if layout is None else layout.min_nranks
+    if fields.get("target") is None:
+        fields["target"] = _default_target(grouping, layout)
+    if (target := fields["target"]) % unit:
+        raise UsageError(
+            f"--target {target} does not fit --groups, which needs a multiple of {unit} ranks"
+        )
+    if grouping:  # a size that the user has given to dp must be that of the target
+        check_groups(make_group_kinds(grouping, target), target)
+    if fields.get("n") is None:
+        fields["n"] = _default_sizes(workload_type(fields).profile_sizes, unit, target)
+    return ProfileSpec(**fields)
+
+
+def _default_target(grouping: Grouping, layout: Layout | None) -> int:
+    """Return the size of the job if the groups specify it, and else the usual one that fits."""
+    if layout is None:
+        return DEFAULT_TARGET
+    if isinstance(grouping, Layout) and grouping.is_open:
+        return max(2, DEFAULT_TARGET // layout.min_nranks) * layout.min_nranks
+    return layout.ranks_per_replica * layout.sizes[layout.growing]
+
+
+def _default_sizes(usual: Sequence[int], unit: int, target: int) -> tuple[int, ...]:
+    """Return a doubling series like `usual`, of multiples of `unit` that do not exceed `target`.
+    Raises UsageError if that leaves fewer than two sizes.
+    """
+    first = max(2, unit)
+    while 2 * first <= min(usual[0], target >> (len(usual) - 1)):
+        first *= 2
+    if target < 2 * first:
+        raise UsageError(f"--target is {target}: expected at least {2 * first}")
+    return tuple(first << step for step in range(len(usual)) if first << step <= target)

@@ -9,23 +9,19 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Literal
 
-from msgspec.structs import replace
-
-from emucoll.harness.formatting import format_quantity
 from emucoll.harness.results.analysis.growth import Exponent
 from emucoll.harness.scaling.profile.findings import (
     MAX_CONNECTIONS_PER_RANK,
-    MIN_FINDING_SHARE,
     MIN_SUPERLINEAR_EXPONENT,
     Evidence,
     PhaseTimes,
-    describe_amounts,
     exponent_fields,
+    remedy_fields,
     weighted_findings,
-    worst_first,
 )
 from emucoll.harness.scaling.profile.known_bottlenecks import bottleneck_of_line
-from emucoll.harness.scaling.profile.program_lines import CONNECT, Line, Traffic, idle_calls
+from emucoll.harness.scaling.profile.program_lines import Line, Traffic, idle_calls
+from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE, worst_first
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure
 from emucoll.programs.program import PROGRAM
 
@@ -36,9 +32,10 @@ MAX_LINES = 20
 def program_findings(evidence: Evidence, lines: Sequence[Line]) -> list[Finding]:
     """Return all findings about a program, the worst at the target first."""
     traffic_s = _traffic_seconds(evidence, lines)
+    # A program's author wants to know of growing memory long before it reaches the limit.
     weighted = [
         (weight, finding)
-        for weight, finding in weighted_findings(evidence)
+        for weight, finding in weighted_findings(evidence, min_share_of_limit=0.0)
         if not _is_explained_by_lines(finding, traffic_s)
     ]
     for line, seconds in _divide_among_lines(traffic_s, lines, evidence.spec.target).items():
@@ -130,7 +127,7 @@ def _line_finding(
     spec, call, growth = evidence.spec, line.call, line.growth[resource]
     largest = max(n for n in spec.n if n in line.counts[resource])
     bottleneck = bottleneck_of_line(call, resource, _is_superlinear(growth.exponent), entity)
-    finding = Finding(
+    return Finding(
         entity=entity,
         phase=_phase_of(line),
         resource=resource,
@@ -141,23 +138,16 @@ def _line_finding(
         at_target=growth.at_target,
         per_rank_at_target=growth.at_target / spec.target,
         in_total_at_target=growth.at_target,
+        time_at_target_s=None if share is None else share * evidence.whole_s,
+        largest_size=largest,
+        at_largest_size=line.counts[resource][largest],
         location=call.location,
+        caller=call.function,
+        source_line=call.code,
         kind=_kind(evidence),
-        known_fix=None if bottleneck is None else bottleneck.fix,
+        **remedy_fields(bottleneck),
         text="",
     )
-    subject = f"{call.operation} in {call.function}"
-    if call.code is None and call.operation == CONNECT:
-        subject = f"the connection that {call.function} is given"
-    subject = subject if bottleneck is None else f"{bottleneck.name} ({subject})"
-    amounts = describe_amounts(evidence, finding, largest, line.counts[resource][largest])
-    sentences = [f"{subject}, {resource} of all ranks: {amounts}"]
-    if share is not None:
-        sentences[0] += f" of the time ({format_quantity(share * evidence.whole_s, 's')})"
-    if bottleneck is not None:
-        sentences.append(f"Avoided by {bottleneck.fix}")
-    sentences.append(f"See {call.location}" + (f": {call.code}" if call.code else ""))
-    return replace(finding, text=". ".join(sentences))
 
 
 def line_figures(evidence: Evidence, lines: Sequence[Line]) -> list[GrowthFigure]:

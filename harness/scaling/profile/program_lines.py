@@ -7,7 +7,8 @@ from typing import Literal, TypeAlias
 
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.scaling.profile.count_growth import CountGrowth, fit_count
-from emucoll.harness.scaling.profile.simulate import SERVER_PHASE, Part, TimeBreakdown
+from emucoll.harness.scaling.profile.phases import SERVER_PHASE
+from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
 from emucoll.harness.scaling.profile.source_lines import definition_of
 from emucoll.programs.program import PROGRAM, Program
 from emucoll.sim.cost import Costs

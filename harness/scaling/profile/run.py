@@ -18,6 +18,7 @@ import msgspec
 
 from emucoll.errors import ErrorCode, HarnessError, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
+from emucoll.harness.formatting import as_sentence, join_words
 from emucoll.harness.results.analysis.growth import MIN_SIZES, Growth, fit_growth
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.program import ProgramResult
@@ -34,7 +35,6 @@ from emucoll.harness.scaling.profile.findings import (
     PhaseTimes,
     estimate_exponent,
     exponent_fields,
-    fastest_growing,
     fit_complexity,
     fit_measured_growth,
     ranked_findings,
@@ -54,20 +54,22 @@ from emucoll.harness.scaling.profile.measure import (
     record_largest_run,
     time_user_loops,
 )
+from emucoll.harness.scaling.profile.phases import SERVER_PHASE
 from emucoll.harness.scaling.profile.program_findings import line_figures, program_findings
 from emucoll.harness.scaling.profile.program_lines import Line, estimate_breakdown, follow_lines
+from emucoll.harness.scaling.profile.ranking import fastest_growing
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.sampling import sample
 from emucoll.harness.scaling.profile.saving import keep_result
 from emucoll.harness.scaling.profile.schema import (
     SOCKETS_ONLY,
+    TARGET_NOT_SIMULATED,
     UNITS,
     Finding,
     GrowthFigure,
     ProfileResult,
 )
 from emucoll.harness.scaling.profile.simulate import (
-    SERVER_PHASE,
     SimulationFailed,
     TimeBreakdown,
     extrapolate_breakdown,
@@ -75,6 +77,7 @@ from emucoll.harness.scaling.profile.simulate import (
 )
 from emucoll.harness.scaling.profile.source_lines import plan_locations, users_functions
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress, check_profile
+from emucoll.harness.scaling.profile.wording import Wording
 from emucoll.harness.scaling.project.assemble import list_inputs
 from emucoll.harness.scaling.project.tasks import make_setting
 from emucoll.harness.scaling.project.uncertainty import with_values
@@ -104,16 +107,19 @@ def profile(
     """
     result = ProfileResult(ok=False) if result is None else result
     result.spec, result.seed = spec, spec.seed
-    if spec.library is not None:
-        profile_library(spec, progress, result)
-        return result
+    make_profile = _profile_workers if spec.workload.uses_workers else profile_library
+    make_profile(spec, progress, result)
+    return result
+
+
+def _profile_workers(spec: ProfileSpec, progress: Progress, result: ProfileResult) -> None:
+    """Fill `result` with the profile of ranks that run in emucoll's workers."""
     check_profile(spec)
     for n in spec.n:  # reject a size that does not fit this machine before any is run
         lay_out_and_validate(resolve(spec.real_run_spec(n)))
     cluster = find_cluster(spec.cluster, spec.target)
     with lock_directory(spec.out), keep_result(result, spec.out):
         _profile(result, spec, cluster, progress)
-    return result
 
 
 def _profile(
@@ -144,7 +150,7 @@ def _profile(
         raise
     result.warnings = [*_run_warnings(runs), *_few_sizes_warnings(spec)]
     if spec.out is not None:
-        progress(f"every span: {max(spec.n)} ranks", 0.5)
+        progress(f"recording a run of {max(spec.n):,} ranks", 0.5)
         result.warnings += record_largest_run(spec, os.path.join(spec.out, RUN_FOLDER))
 
     # Sample the call stacks.
@@ -166,8 +172,8 @@ def _profile(
     else:
         result.error = RunError(
             code=ErrorCode.NO_BOTTLENECK,
-            what="nothing can be said of what dominates at the target",
-            next="more sizes, or more repeats",
+            what="the measurements do not show what dominates at the target",
+            next="give -np more sizes, or raise --repeat",
         )
 
 
@@ -206,9 +212,9 @@ def _simulate_if_possible(
             # Of a traceback, the last line has the exception.
             obstacle = ": ".join([error.what, *(error.evidence or "").splitlines()[-1:]])
     text = (
-        f"virtual time is not possible ({obstacle}). The answer is from the runs over sockets "
-        f"alone, extrapolated to {spec.target} ranks: it has CPU, memory and counts, but no "
-        "sleeping and no waiting for the network"
+        f"This code cannot be simulated ({obstacle}). The answer is therefore extrapolated from "
+        "the runs over sockets alone. It includes CPU time, memory and counts, but no sleeps and "
+        "no waits for the network."
     )
     result.warnings = [RunWarning(code=SOCKETS_ONLY, text=text), *result.warnings]
     lines = _follow_lines(spec, cluster, runs.programs)
@@ -221,11 +227,11 @@ def _follow_lines(
     spec: ProfileSpec, cluster: Cluster, programs: Mapping[int, Sequence[ProgramResult]]
 ) -> list[Line]:
     """Return the lines of the program from its runs by size; none if a plan is profiled."""
-    if spec.program is None:
+    if not programs:
         return []
     costs = make_setting(cluster, sequential_hosts(min(spec.n), cluster.gpus_per_host)).costs
     calls = {n: runs[-1].calls for n, runs in programs.items()}
-    return follow_lines(find_program(spec.program), calls, spec.target, costs)
+    return follow_lines(find_program(spec.label), calls, spec.target, costs)
 
 
 def _measure(
@@ -250,7 +256,7 @@ def _sample(
     if not spec.sample:
         return []
     if spec.launch is not None:
-        text = "functions are sampled on one machine only: leave --launcher out to see them"
+        text = "Functions can only be sampled on one machine. To see them, leave out --launcher."
         result.warnings += [RunWarning(code="not-sampled", text=text)]
         return []
     sampled, warnings = sample(spec, runs.totals_s, progress)
@@ -259,7 +265,7 @@ def _sample(
         try:
             save_samples(Samples(sampled=sampled), os.fspath(spec.out))
         except UsageError as error:
-            result.warnings += [RunWarning(code="not-sampled", text=str(error))]
+            result.warnings += [RunWarning(code="not-sampled", text=as_sentence(str(error)))]
     return sampled
 
 
@@ -270,7 +276,7 @@ def add_findings(
     real_programs: Mapping[int, Sequence[ProgramResult]],
 ) -> None:
     """Fill `result` with the findings, and with the figures behind them."""
-    spec, at_target, breakdowns = evidence.spec, evidence.at_target, evidence.breakdowns
+    spec, breakdowns = evidence.spec, evidence.breakdowns
     # Simulated counts reach larger sizes, and have no retries that only shared cores cause.
     simulated = {n: [run.program] for n, run in breakdowns.items() if run.program is not None}
     lines = _follow_lines(spec, cluster, simulated or real_programs)
@@ -283,16 +289,21 @@ def add_findings(
         evidence = replace(evidence, series=own_cpu_series(programs) | others)
     culprits = Culprits(spec, cluster, breakdowns, evidence.locations, evidence.sampled, lines)
     evidence = replace(evidence, find_culprit=culprits.locate)
-    is_plan = spec.program is None
-    result.findings = ranked_findings(evidence) if is_plan else program_findings(evidence, lines)
+    result.findings = program_findings(evidence, lines) if programs else ranked_findings(evidence)
     result.verdict = result.findings[0] if result.findings else None  # the worst one
     result.fastest_growing = fastest_growing(result.findings)
     result.figures = [
         *line_figures(evidence, lines),
         *_measured_figures(evidence.series, spec, result.findings),
     ]
-    if evidence.is_sockets_only:
-        return
+    if not evidence.is_sockets_only:
+        _add_simulation(result, evidence, lines)
+    Wording(result, spec).fill_in_texts()
+
+
+def _add_simulation(result: ProfileResult, evidence: Evidence, lines: Sequence[Line]) -> None:
+    """Add to `result` the simulation's times, its critical path, and the warnings about it."""
+    spec, at_target = evidence.spec, evidence.at_target
     # Retries over sockets may be due to shared cores, but no finding rests on them.
     warnings = [warning for warning in result.warnings if warning.code != "shared-cores"]
     result.warnings = [
@@ -319,9 +330,10 @@ def _add_simulated_findings(
             spec, cluster, lambda stage, share: progress(f"after a failed run, {stage}", share)
         )
         sizes = sorted({n for by_size in series.values() for n in by_size})
+        measured = f"Only {', '.join(map(str, sizes))} ranks were" if sizes else "Nothing was"
         text = (
-            "a run failed, and none came after it: what was measured is of "
-            f"{', '.join(map(str, sizes)) or 'no'} ranks, and all else is of virtual time"
+            f"The runs stopped after one of them failed. {measured} measured, and all other "
+            "numbers are simulated."
         )
         result.warnings = [RunWarning(code="run-failed", text=text)]
         evidence = replace(evidence, series=filter_to_target_regime(spec, series))
@@ -474,23 +486,17 @@ def _few_sizes_warnings(spec: ProfileSpec) -> list[RunWarning]:
     """
     if len(spec.n) < MIN_SIZES:
         text = (
-            f"{len(spec.n)} sizes cannot tell n from n²: what was measured is not carried to "
-            f"{spec.target}, and all that is said of it is of virtual time; name {MIN_SIZES} "
-            "sizes or more"
+            "There are too few sizes to extrapolate the CPU time and the memory that were "
+            f"measured. Give -np at least {MIN_SIZES} sizes."
         )
-        if spec.program is not None:  # its exact counts need fewer
-            text = (
-                f"{len(spec.n)} sizes are too few to extrapolate the CPU and memory that the runs "
-                f"over sockets have measured; name {MIN_SIZES} sizes or more"
-            )
         return [RunWarning(code="too-few-sizes", text=text)]
     warnings = []
     for server, (usable, first_usable) in TargetRegime(spec).servers_lacking_sizes().items():
         unusable = ", ".join(map(str, sorted(set(spec.n) - usable)))
         text = (
-            f"the CPU of {server} is not carried to {spec.target}: at {unusable} ranks it does "
-            f"something else than there, and {len(usable)} sizes are too few; name {MIN_SIZES} "
-            f"from {first_usable} on, powers of two for instance"
+            f"The measured CPU time of {server} was not extrapolated, because it works differently "
+            f"at {unusable} ranks than at the target. That leaves too few sizes. Give -np at least "
+            f"{MIN_SIZES} sizes from {first_usable} on, such as powers of two."
         )
         warnings.append(RunWarning(code="below-threshold", text=text))
     return warnings
@@ -503,16 +509,17 @@ def _run_warnings(runs: RunsSummary) -> list[RunWarning]:
     warnings = []
     if runs.saturated:
         text = (
-            f"at {', '.join(map(str, runs.saturated))} ranks this machine's own CPU was the limit "
-            "of the runs: how long they took says nothing of a cluster, and nothing here rests on "
-            "it; CPU seconds and counts do not suffer"
+            f"At {', '.join(map(str, runs.saturated))} ranks, the runs kept this machine's CPUs "
+            "busy, so their wall times say nothing about a cluster. No finding depends on those "
+            "times, and the CPU times and counts are not affected."
         )
         warnings.append(RunWarning(code="saturated", text=text))
     # A step that was left out is missing only from the measurements: the simulation runs them all.
-    note = "; so its CPU and connections are in nothing that was measured, but in virtual time"
+    note = "The measurements lack its CPU time and connections, but the simulations include it."
     for warning in runs.warnings:
         if warning.code == "no-barrier":  # the AllGathers were cut too short for one
-            warnings.append(RunWarning(code=warning.code, text=warning.text + note))
+            text = f"{as_sentence(warning.text)} {note}"
+            warnings.append(RunWarning(code=warning.code, text=text))
         elif warning.code in _PROGRAM_WARNINGS:
             warnings.append(warning)
     return warnings
@@ -521,12 +528,16 @@ def _run_warnings(runs: RunsSummary) -> list[RunWarning]:
 def _race_warnings(spec: ProfileSpec, lines: Sequence[Line]) -> list[RunWarning]:
     """Warn that a program's simulation varies with --charge-cpu, or hides races without it."""
     if spec.charge_cpu:
-        text = "the ranks' own CPU time has passed as virtual time, so the simulations vary"
+        text = (
+            "With --charge-cpu, the simulation includes CPU time that was measured on this "
+            "machine, so its result varies from run to run."
+        )
         return [RunWarning(code="not-replayable", text=text)]
     if races := [line.call.location for line in lines if line.call.operation == "compare_set"]:
         text = (
-            f"the ranks' own code took no virtual time, so the compare_set at {races[0]} loses "
-            "fewer races than on a cluster; --charge-cpu lets it pass as time"
+            "The program's own computation took no time in the simulation. On a cluster the ranks "
+            f"would be slower, and the compare_set at {races[0]} could lose more races. Add "
+            "--charge-cpu to include that time."
         )
         return [RunWarning(code="cpu-not-charged", text=text)]
     return []
@@ -535,22 +546,20 @@ def _race_warnings(spec: ProfileSpec, lines: Sequence[Line]) -> list[RunWarning]
 def _projection_warnings(spec: ProfileSpec, is_simulated: bool) -> list[RunWarning]:
     """Return the warnings about what the seconds at the target are based on."""
     text = (
-        f"seconds at {spec.target} are those of {spec.cluster} in virtual time, whose costs are "
-        "mostly assumptions; CPU was measured here, of Python's code where libnccl or torch would "
-        "run C++"
+        f"The times at {spec.target:,} ranks are simulated for {spec.cluster}, whose costs are "
+        "mostly assumptions. CPU times were measured on this machine. Where NCCL or PyTorch would "
+        "run C++, emucoll ran its own Python code"
     )
-    if spec.program is not None:
-        text = text.partition("; ")[0] + "; the program's own CPU was measured here"
-    elif spec.real_servers:
-        text += f", but for the real {' and '.join(sorted(spec.real_servers))}"
+    real = join_words(sorted(spec.real_servers))
+    text += f", except for the real {real}." if real else "."
     warnings = [
         RunWarning(code="projected", text=text),
         *plan_warnings(spec.plan, content_of(spec.plan), spec.target),
     ]
     if not is_simulated:
         text = (
-            f"{spec.target} ranks would take too much time or memory to simulate, so their "
-            "figures are extrapolated from smaller sizes"
+            f"Simulating {spec.target:,} ranks would take too much time or memory, so the figures "
+            "for that size are extrapolated from smaller sizes."
         )
-        warnings.append(RunWarning(code="target-not-played", text=text))
+        warnings.append(RunWarning(code=TARGET_NOT_SIMULATED, text=text))
     return warnings

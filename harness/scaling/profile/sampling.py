@@ -30,6 +30,7 @@ from emucoll.harness.scaling.profile.folding import (
     keep_whole,
 )
 from emucoll.harness.scaling.profile.hot_functions import is_in_allgather
+from emucoll.harness.scaling.profile.measure import count_all_roots
 from emucoll.harness.scaling.profile.samplers import SAMPLE_INTERVAL_S, Perf, PySpy, Tool
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.source_lines import users_functions
@@ -59,8 +60,8 @@ _IN_EVENT_LOOP = re.compile(r"(^|;)(Runner\.run \(asyncio/|EpollSelector\.select
 its own there.
 """
 PERF_IS_MISSING = (
-    "perf is missing, which sees what runs without Python: install linux-perf (Debian) or "
-    "linux-tools (Ubuntu)"
+    "perf is missing, and emucoll needs it to sample compiled code. On Debian, install linux-perf. "
+    "On Ubuntu, install linux-tools."
 )
 
 
@@ -80,7 +81,7 @@ class Sampler:
         """
         py_spy = PySpy.find()
         if py_spy is None:
-            raise SamplingFailed("py-spy is missing: pip install py-spy")
+            raise SamplingFailed("py-spy is missing. Run `pip install py-spy`.")
         self._py_spy, self._workers_py_spy = py_spy, PySpy(py_spy.program)
         self._workers_py_spy.by_line = by_line
         self._with_controller = with_controller
@@ -158,7 +159,7 @@ class Sampler:
             output = self._samples_file(name)
             stacks = self._tools[name].stacks(output) if output.exists() else Counter[str]()
             if name in self._native_servers and not stacks:
-                self.unsampled[name] = f"perf saw nothing: {self._last_log_line(name)}"
+                self.unsampled[name] = f"perf recorded no samples ({self._last_log_line(name)})."
             elif relevant := keep_bring_up_stacks(stacks):
                 role = "rank" if name.startswith("worker") else name
                 by_role.setdefault(role, Counter()).update(relevant)
@@ -172,14 +173,14 @@ class Sampler:
         # Every run has a worker 0, so its log stands for all.
         if "ermission" in self._log("worker 0"):  # "permission", with or without a capital P
             return (
-                "py-spy may not look into other processes here: run as root, give the container "
-                "CAP_SYS_PTRACE, or set kernel.yama.ptrace_scope to 0"
+                "py-spy is not allowed to inspect other processes. Run as root, give the container "
+                "CAP_SYS_PTRACE, or set kernel.yama.ptrace_scope to 0."
             )
-        return f"py-spy saw nothing: {self._last_log_line('worker 0')}"
+        return f"py-spy recorded no samples ({self._last_log_line('worker 0')})."
 
     def _last_log_line(self, name: str) -> str:
         """Return the last line of output of the tool that samples the process `name`."""
-        return self._log(name).rpartition("\n")[2] or "it said nothing"
+        return self._log(name).rpartition("\n")[2] or "it printed no reason"
 
     def _log(self, name: str) -> str:
         """Return the output so far of the tool that samples the process `name`."""
@@ -266,21 +267,21 @@ def sample(
     unsampled: dict[str, str] = {}
     warnings: list[RunWarning] = []
     for index, n in enumerate(spec.n):
-        progress(f"samples: {n} ranks", index / len(spec.n))
+        progress(f"sampling {n:,} ranks", index / len(spec.n))
         # A short run initializes its ranks several times, so that there are enough samples.
         bring_ups = min(MAX_BRING_UPS, math.ceil(MIN_SAMPLED_S / max(totals_s[n], 1e-3)))
-        if spec.program is not None:  # each of its bring-ups has new processes, which takes long
+        if not spec.workload.supports("restarts"):  # starting new processes each time takes long
             bring_ups = min(bring_ups, spec.repeat)
         try:
             sampled += _sample_size(spec, n, bring_ups, unsampled)
         except SamplingFailed as error:
             remaining_sizes = ", ".join(map(str, spec.n[index:]))
-            text = f"functions were not seen at {remaining_sizes} ranks: {error}"
+            text = f"No functions were sampled at {remaining_sizes} ranks. {error}"
             warnings.append(RunWarning(code="not-sampled", text=text))
             break
     # A server may do too little at small sizes to be seen, so warn only if no size has samples.
     warnings += [
-        RunWarning(code="not-sampled", text=f"no function of the real {role} was seen: {reason}")
+        RunWarning(code="not-sampled", text=f"The real {role} was not sampled. {reason}")
         for role, reason in unsampled.items()
         if role not in {samples.role for samples in sampled}
     ]
@@ -295,7 +296,7 @@ def _sample_size(
     run is interrupted.
     """
     # A program cannot restart on the same store, which has its keys, so it needs several runs.
-    runs, restarts = (1, bring_ups - 1) if spec.program is None else (bring_ups, 0)
+    runs, restarts = (1, bring_ups - 1) if spec.workload.supports("restarts") else (bring_ups, 0)
     run_spec = msgspec.structs.replace(spec.real_run_spec(n), restarts=restarts)
     resolved = resolve(run_spec)
     has_users_code = bool(users_functions(resolved))
@@ -331,7 +332,7 @@ def _sample_size(
         yield RoleSamples(
             role=role,
             n=n,
-            roots=max(1, resolved.nroots) if role == "root" else 1,
+            roots=count_all_roots(resolved) if role == "root" else 1,
             bring_ups=bring_ups,
             steps=all_steps / steps_run if steps_run else 1.0,  # scales up AllGathers cut short
             every_s=cpu_by_role[role] / folded.total() or SAMPLE_INTERVAL_S,  # CPU per sample
@@ -349,9 +350,10 @@ def _run_sampled(spec: Spec, sampler: Sampler) -> RunResult:
     if result.exit_code == INTERRUPTED:
         raise RunFailed(result)
     if result.error is not None:
-        restarts = "; it brings the ranks up several times, as --restarts does"
+        evidence = "" if result.error.evidence is None else f" ({result.error.evidence})"
+        restarts = " It initializes the ranks several times, as --restarts does."
         raise SamplingFailed(
-            f"the run failed: {result.error.what} ({result.error.evidence})"
+            f"The run for sampling failed: {result.error.what.rstrip('.')}{evidence}."
             f"{restarts if spec.restarts else ''}"
         )
     return result

@@ -1,4 +1,4 @@
-"""Keeps a profile's result in its directory, whether the profile ends well or not."""
+"""Saves a profile's result in its directory, whether the profile ends well or not."""
 
 import contextlib
 import os
@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 from emucoll.errors import ErrorCode, HarnessError, UsageError
 from emucoll.harness.results.codec import to_json
+from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.results.saving import try_save
-from emucoll.harness.results.schema import RunError, RunFailed, error_from_exception
+from emucoll.harness.results.schema import RunError, RunFailed
 from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, prepare_directory, save_file
 from emucoll.harness.scaling.profile.schema import ProfileResult
 
@@ -23,8 +24,8 @@ def keep_result(result: ProfileResult, out: str | None) -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        kept = "what had been measured until then is here" if result.figures else None
-        result.error = RunError(code=ErrorCode.INTERRUPTED, what="interrupted", next=kept)
+        saved = "this result has what was measured until then" if result.figures else None
+        result.error = RunError(code=ErrorCode.INTERRUPTED, what="interrupted", next=saved)
         raise
     except RunFailed as error:
         result.error = error.result.error

@@ -14,6 +14,8 @@ UNITS = {"cpu": "s", "wait": "s", "memory": "B", "bytes": "B"}
 """The units of resources. Resources that are not listed are plain numbers."""
 SOCKETS_ONLY = "sockets-only"
 """The code of the warning that nothing could be simulated."""
+TARGET_NOT_SIMULATED = "target-not-played"
+"""The code of the warning that the target was extrapolated from smaller simulations."""
 
 
 ScarceResource: TypeAlias = Literal["cpu", "wait", "memory", "connections", "bytes", "requests"]
@@ -28,7 +30,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     `rank 7`.
     """
     phase: str
-    """The phase in which the resource is used. With `--library`, the phases are NCCL's timers."""
+    """The phase in which the resource is used. With `--library`, the phases are NCCL's timers.
+    Those of process groups are named `groups.KIND.PART`, as in `emucoll project`.
+    """
     resource: ScarceResource
     function: str | None = None
     """With `--library`, the C++ function that uses the CPU time. `phase` is then empty."""
@@ -69,14 +73,30 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """
     at_target_high: float | None = None
     """The upper end of that interval."""
+    time_at_target_s: float | None = None
+    """For a count that has a share, the time that the count takes at the target size."""
+    largest_size: int | None = None
+    """The largest size that was run. It is None in results of earlier releases."""
+    at_largest_size: float | None = None
+    """The amount at that size."""
+    growth_note: str | None = None
+    """If no growth could be fitted, a sentence on what is known about it."""
     location: str | None = None
     """The code that is responsible. With `--library`, it is the name of the function."""
+    caller: str | None = None
+    """For a line of a program, the function that contains it. With `--library`, the function that
+    calls `function` most often.
+    """
+    source_line: str | None = None
+    """For a line of a program, its source code."""
     kind: Literal["measured", "simulated"]
     """Whether the law was fitted to measured or to simulated amounts."""
+    cause: str | None = None
+    """Why this cost arises, if it is a known bottleneck."""
     known_fix: str | None = None
     """A known way to avoid this bottleneck."""
     text: str
-    """The finding in words."""
+    """The finding in words. These are the sentences that the command prints in its verdict."""
 
 
 class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):

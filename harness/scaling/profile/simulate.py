@@ -23,12 +23,15 @@ from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.runtime.result.program import summarize_program
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.scaling.profile.groups import STORE_PARTS, GroupTime, time_groups
+from emucoll.harness.scaling.profile.phases import SERVER_PHASE
 from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.scaling.profile.source_lines import span_location
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.scaling.project.tasks import make_setting
-from emucoll.harness.spec.profiles.clusters import Cluster, sequential_hosts
+from emucoll.harness.spec.profiles.clusters import Cluster, Setting, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import Spec
 from emucoll.programs.program import PROGRAM
 from emucoll.sim.path import Path, Piece, What
 from emucoll.trace import Timed
@@ -37,8 +40,6 @@ _MIN_STRAGGLER_SHARE, _MIN_STRAGGLER_FACTOR = 0.9, 3.0
 """A single rank is named as the cause of a part of the path if it has this share of the part's
 time, and took this many times as long over the phase as the median rank.
 """
-SERVER_PHASE = "serve"
-"""The name of a server's only phase."""
 MAX_EVENTS = 8_000_000
 """The number of events after which the simulation of one size is given up. They take a few minutes;
 NCCL's plans have 37 events per rank.
@@ -119,12 +120,17 @@ class TimeBreakdown:
 def make_simulation(
     spec: ProfileSpec, n: int, cluster: Cluster, path: Path | None = None, runs_ranks: bool = False
 ) -> VirtualRun:
-    """Return the simulation of `n` ranks on `cluster`, which has not begun. With `runs_ranks`, each
-    rank goes through all phases itself, even where their times could be computed.
+    """Return the simulation of `n` ranks on `cluster`, which has not begun. It has no process
+    groups. With `runs_ranks`, each rank goes through all phases itself, even where their times
+    could be computed.
     """
-    setting = make_setting(cluster, sequential_hosts(n, cluster.gpus_per_host))
-    setting = replace(setting, times_only=not runs_ranks)
-    return VirtualRun(resolve(spec.virtual_run_spec(n)), setting, path)
+    run_spec = spec.without_groups().virtual_run_spec(n)
+    setting = replace(_setting_of(run_spec, cluster), times_only=not runs_ranks)
+    return VirtualRun(resolve(run_spec), setting, path)
+
+
+def _setting_of(spec: Spec, cluster: Cluster) -> Setting:
+    return make_setting(cluster, sequential_hosts(spec.nranks, spec.ranks_per_host))
 
 
 def simulate_breakdown(
@@ -150,7 +156,7 @@ def simulate_breakdown(
     outcome = run.run()
     if outcome.trouble is not None:  # the run failed; add its size to the error
         error, exit_code = explain_failure(run.spec, outcome)
-        where = f"{n} ranks in virtual time"
+        where = f"{n:,} ranks in virtual time"
         text = f"{error.what} ({where})" if exit_code == INTERRUPTED else f"{where}: {error.what}"
         named_error = msgspec.structs.replace(error, what=text)
         failed = RunResult(ok=False, spec=run.spec, error=named_error, exit_code=exit_code)
@@ -163,9 +169,31 @@ def simulate_breakdown(
     }
     # The critical path is the one that leads to the rank that finished last.
     breakdown = _break_down(run, path.to(run.last_done), served_s)
+    if spec.groups is not None:
+        with_groups = spec.virtual_run_spec(n)
+        breakdown = _add_groups(
+            breakdown, time_groups(with_groups, _setting_of(with_groups, cluster), run)
+        )
     program = None if spec.program is None else summarize_program(run.resolved, outcome)
     cost_s = process_time() - start_s
     return replace(breakdown, program=program, cost_s=cost_s, events=run.loop.events)
+
+
+def _add_groups(breakdown: TimeBreakdown, groups: Sequence[GroupTime]) -> TimeBreakdown:
+    """Append the times of the process groups to those of the communicator of all ranks."""
+    parts, path, total_s = dict(breakdown.parts), list(breakdown.path), breakdown.total_s
+    served_s = dict(breakdown.served_s)
+    for phase, activity, seconds in groups:
+        parts[Part("rank", phase.name, activity)] = seconds
+        from_s, total_s = total_s, total_s + seconds
+        path.append(
+            PathSegment(
+                who="several", phase=phase.name, what=activity, from_s=from_s, until_s=total_s
+            )
+        )
+        if phase.part in STORE_PARTS:  # the store is busy while ranks wait for it
+            served_s["store"] = served_s.get("store", 0.0) + seconds
+    return replace(breakdown, total_s=total_s, parts=parts, path=path, served_s=served_s)
 
 
 def _break_down(
@@ -202,7 +230,7 @@ def _report_events(on_events: Callable[[int], object], events: int) -> int:
     loop should call again. Raises TooManyEvents.
     """
     if events >= MAX_EVENTS:
-        raise TooManyEvents(f"given up after {events} events")
+        raise TooManyEvents(f"emucoll gave up after {events:,} events")
     on_events(events)
     return min(MAX_EVENTS, events + _EVENTS_PER_REPORT)
 
@@ -280,8 +308,10 @@ def simulate_sizes(
     max_bytes = psutil.virtual_memory().available * MAX_MEMORY_SHARE
     initial_rss = peak_rss_bytes()
     min_s, min_bytes = MIN_CPU_TO_PREDICT_S, MIN_BYTES_TO_PREDICT
+    usual_limits = detour_limits = MAX_SIMULATION_S, max_bytes
     if spec.program is not None:
         min_s, min_bytes = MIN_PROGRAM_CPU_TO_PREDICT_S, MIN_PROGRAM_BYTES_TO_PREDICT
+        detour_limits = MAX_DETOUR_S, min(MAX_DETOUR_BYTES, max_bytes)
 
     def exceeds(n: int, limit_s: float, limit_bytes: float) -> bool:
         expected_s = _predict_simulation_cost(cpu_s, n, min_s, _program_exponent(breakdowns))
@@ -290,13 +320,11 @@ def simulate_sizes(
 
     for n in spec.simulated_sizes:
         is_required = n <= max(spec.n)  # the measured sizes are compared with their simulations
-        limits = MAX_SIMULATION_S, max_bytes
-        if spec.program is not None and exceeds(spec.target, *limits):
-            limits = MAX_DETOUR_S, min(MAX_DETOUR_BYTES, max_bytes)
+        limits = detour_limits if exceeds(spec.target, *usual_limits) else usual_limits
         if not is_required and exceeds(n, *limits):
             break
         ranks_done = sum(breakdowns.keys())
-        stage, share = f"virtual time: {n} ranks", ranks_done / sum(spec.simulated_sizes)
+        stage, share = f"simulating {n:,} ranks", ranks_done / sum(spec.simulated_sizes)
         progress(stage, share)
 
         # The defaults bind this iteration's values.
@@ -313,8 +341,7 @@ def simulate_sizes(
             if not is_required:
                 break
             raise HarnessError(
-                f"{n} ranks are too many to be simulated in virtual time ({error}): name smaller "
-                "sizes with -np"
+                f"{n:,} ranks are too many to simulate ({error}). Give -np smaller sizes."
             ) from error
         cpu_s.append((n, breakdowns[n].cost_s))
         rss_growth.append((n, float(peak_rss_bytes() - initial_rss)))

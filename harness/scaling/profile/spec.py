@@ -1,24 +1,28 @@
 """The input of `emucoll profile`, and its checks."""
 
 from collections.abc import Callable
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, Self, TypeAlias
 
 import msgspec
+from msgspec.structs import asdict, replace
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.project.spec import DEADLINE_S, check_range
+from emucoll.harness.spec.faults import Injection, as_kind
+from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
 from emucoll.harness.spec.launch import Launch, reject_attach
-from emucoll.harness.spec.names import check_known_name
-from emucoll.harness.spec.options.option import field_defaults
-from emucoll.harness.spec.plan_file import content_of, load_plan
+from emucoll.harness.spec.layouts import Layout
+from emucoll.harness.spec.options.run import DEFAULTS, complete_spec, refuse_unsupported
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from emucoll.harness.spec.program import UNSUPPORTED_FIELDS, check_program
 from emucoll.harness.spec.resolved import has_nvls, resolve
-from emucoll.harness.spec.run import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
+from emucoll.harness.spec.run import INT_MAX, Spec, check, is_endpoint
+from emucoll.harness.spec.skew import StartSkew
+from emucoll.harness.spec.workload import Workload
+from emucoll.harness.spec.workloads import workload_of, workload_type
 from emucoll.plans.steps import Gather
-from emucoll.programs.program import PROGRAM
 
 Progress: TypeAlias = Callable[[str, float], None]
 """A callback that receives the current stage of a profile, and the share of the work that is done.
@@ -31,6 +35,10 @@ _SIZE_RATIO = 4
 _MAX_QUICK_BYTES = 1 << 20
 """The bytes per rank up to which a cut-through AllGather is always run whole. A rank takes so few
 in a few reads, however many steps they came by, so a part of the steps cannot be scaled to all.
+"""
+_ONLY_SIMULATED = ("cluster", "start_skew", "inject", "charge_cpu")
+"""The options that runs on this machine do not get. They would mostly change their wall time, on
+which no finding rests.
 """
 
 
@@ -71,7 +79,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The path of a real NCCL. One real rank runs it at each size, and nothing is simulated."""
     real: Literal["all", "one"] | None = None
     ranks_per_host: int | None = None
-    """With a library, the GPUs of a host."""
+    """The ranks of a host. None: as on the cluster, or 8 with a library."""
     save_plan: str | None = None
     """With a library, the file to which its plan is written."""
     program: str | None = None
@@ -80,6 +88,29 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the CPU time of a program's own code passes as virtual time."""
     sample_controller: bool = False
     """Whether emucoll's controller is sampled, too."""
+    groups: Layout | None = None
+    """The process groups, as a layout that fits every size."""
+    group_init: GroupInit | None = None
+    group_callers: Callers = "all"
+    group_barrier: StoreBarrier = "off"
+    used_groups: tuple[str, ...] | None = None
+    nvls: bool | None = None
+    """Whether hosts have NVLink multicast. None: as on the cluster."""
+    uid_stagger_rate: float = DEFAULTS.uid_stagger_rate
+    uid_stagger_threshold: int = DEFAULTS.uid_stagger_threshold
+    start_skew: StartSkew | None = None
+    """When the ranks start in the simulations."""
+    inject: tuple[Injection, ...] = ()
+    """The faults in the simulations."""
+
+    def __post_init__(self) -> None:
+        # msgspec decodes a fault only into its base class, as in a Spec.
+        msgspec.structs.force_setattr(self, "inject", tuple(map(as_kind, self.inject)))
+
+    @property
+    def workload(self) -> type[Workload]:
+        """The kind of what the ranks run."""
+        return workload_type(asdict(self))
 
     @property
     def real_servers(self) -> frozenset[str]:
@@ -90,9 +121,10 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """A short name for what is run: the library, the plan or else the algorithms."""
-        if self.library is not None:
-            return self.library
-        return self.plan or Spec(nranks=self.target, **self._algorithm_fields()).label
+        named = (self.library, self.program, self.plan)
+        algorithms = {"formation": self.formation, "allgather": self.allgather}
+        given: dict[str, Any] = {field: name for field, name in algorithms.items() if name}
+        return next(filter(None, named), None) or replace(DEFAULTS, **given).label
 
     @property
     def simulated_sizes(self) -> list[int]:
@@ -102,38 +134,48 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         The sizes on the way are a quarter (1 / _SIZE_RATIO) of the next one each, so that together
         they take only a third of the target's time.
         """
+        unit = 1 if self.groups is None else self.groups.min_nranks
         to_target = [self.target]
-        while to_target[0] // _SIZE_RATIO > max(self.n):
-            to_target.insert(0, to_target[0] // _SIZE_RATIO)
+        while (smaller := to_target[0] // _SIZE_RATIO // unit * unit) > max(self.n):
+            to_target.insert(0, smaller)
         return [*sorted(self.n), *(n for n in to_target if n > max(self.n))]
+
+    def without_groups(self) -> Self:
+        """Return the profile of only the communicator of all ranks, which fits any size."""
+        return replace(
+            self,
+            groups=None,
+            group_init=None,
+            group_callers=DEFAULTS.group_callers,
+            group_barrier=DEFAULTS.group_barrier,
+            used_groups=None,
+        )
+
+    def run_options(self) -> dict[str, Any]:
+        """Return the options that a profile shares with a run, by the names of a Spec's fields."""
+        return {
+            name: value
+            for name, value in asdict(self).items()
+            if name in Spec.__struct_fields__ and name not in ("steps", "out", *_ONLY_SIMULATED)
+        } | {"groups": self.groups or ()}
 
     def real_run_spec(self, n: int) -> Spec:
         """Return the spec of a run of `n` ranks on this machine. Long AllGathers are cut to
-        `steps`.
+        `steps`. Raises UsageError.
         """
         cluster = find_cluster(self.cluster, self.target)
-        spec = Spec(
-            nranks=n,
-            **self._algorithm_fields(),
-            plan_file=content_of(self.plan),
-            channels=self.channels,
-            roots=self.roots,
-            root=self.root,
-            store=self.store,
-            ranks_per_host=cluster.gpus_per_host,
-            nvls=has_nvls(self.plan, cluster.has_nvls),
-            seed=self.seed,
-            deadline_s=self.deadline_s,
-            launch=self.launch,
-            driver=self.driver,
-        )
-        return msgspec.structs.replace(spec, steps=self._step_limit(spec))
+        per_host = cluster.gpus_per_host if self.ranks_per_host is None else self.ranks_per_host
+        spec = complete_spec(self.run_options() | {"nranks": n, "ranks_per_host": per_host})
+        nvls = has_nvls(self.plan, cluster.has_nvls if self.nvls is None else self.nvls)
+        return replace(spec, nvls=nvls, steps=self._step_limit(spec))
 
     def _step_limit(self, spec: Spec) -> int | None:
         """Return the number of steps after which the AllGathers of `spec` are cut short, the same
         for all sizes; None if they are short enough to run whole.
         """
         resolved = resolve(spec)
+        if spec.groups and resolved.groups.formation is None:
+            return None  # the ranks of a split find each other by addresses that all steps bring
         plan, extreme_sizes = resolved.plan, (min(self.n), max(self.n))
         # `limited` marks the AllGathers to which --steps applies.
         slow = [gather for gather in plan.gathers if gather.limited and not self._is_quick(gather)]
@@ -166,35 +208,18 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         # The deadline also limits how long a program's rank may spin, as on a clock that stands
         # still. At the sizes that are run here, it has been met over sockets.
         is_bounded = self.program is not None and n in self.n
-        return msgspec.structs.replace(
+        return replace(
             self.real_run_spec(n),
+            **{name: getattr(self, name) for name in _ONLY_SIMULATED},
             steps=None,
-            charge_cpu=self.charge_cpu,
             deadline_s=self.deadline_s if is_bounded else DEADLINE_S,
             handshake_s=DEADLINE_S,
             world="virtual",
             launch=None,
-            cluster=self.cluster,
             root="builtin",
             store="builtin",
             driver="compiled",
         )
-
-    def _algorithm_fields(self) -> dict[str, Any]:
-        """Return the fields of a Spec that select what is run: a plan, or its parts."""
-        if self.program is not None:
-            no_allgather = {"allgather": None, "record_bytes": None}
-            return {"program": self.program, "formation": PROGRAM, **no_allgather}
-        parts = {
-            name: value
-            for name in ("formation", "allgather", "record_bytes")
-            if (value := getattr(self, name)) is not None
-        }
-        if self.plan is None:
-            return parts
-        formation = load_plan(self.plan).formation.name
-        # A plan has AllGathers of its own, so None overrides the defaults of a Spec.
-        return {"plan": self.plan, "formation": formation, "allgather": None, "record_bytes": None}
 
 
 def check_common_options(spec: ProfileSpec) -> None:
@@ -208,60 +233,54 @@ def check_common_options(spec: ProfileSpec) -> None:
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
 
 
-def _reject_options_beside_program(spec: ProfileSpec) -> None:
-    """Raise UsageError for an option that configures what a program replaces."""
-    for name, default in field_defaults(ProfileSpec).items():
-        if name in UNSUPPORTED_FIELDS and getattr(spec, name) != default:
-            raise UsageError(
-                f"--program and --{name.replace('_', '-')}: the ranks run only the program, with "
-                "no ring, root or AllGather; leave one of the two out"
-            )
+def refuse_options_of_other_workloads(spec: ProfileSpec) -> None:
+    """Raise UsageError for an option that a run of the same workload would refuse."""
+    steps = None if spec.steps == STEPS else spec.steps
+    refuse_unsupported(
+        spec.workload, spec.run_options() | {"steps": steps, "charge_cpu": spec.charge_cpu}
+    )
 
 
 def check_profile(spec: ProfileSpec) -> None:
     """Raise UsageError for input that makes no sense, or to which no growth can be fitted."""
     reject_attach(spec.launch, "a profile")
-    for name in ("real", "ranks_per_host", "save_plan"):
-        if getattr(spec, name) is not None:
-            raise UsageError(f"--{name.replace('_', '-')} is for a real NCCL: give --library, too")
-    if spec.program is not None:
-        _reject_options_beside_program(spec)
-    elif spec.charge_cpu:
-        raise UsageError("--charge-cpu applies to a --program; leave it out")
-    if spec.sample_controller and not spec.sample:
-        raise UsageError("--sample-controller and --no-sample: leave one of the two out")
-    if spec.plan is not None and (spec.formation or spec.allgather or spec.record_bytes):
+    refuse_options_of_other_workloads(spec)
+    if spec.save_plan is not None:
+        raise UsageError("--save-plan needs --library", error_code=ErrorCode.UNSUPPORTED_OPTION)
+    if fault := next((fault for fault in spec.inject if not fault.is_slowdown), None):
         raise UsageError(
-            f"--plan {spec.plan}: a plan has a formation and AllGathers of its own; leave "
-            "--formation, --allgather and --record-bytes out"
+            f"--inject {fault} does not apply to a profile, which needs runs that finish. Use a "
+            "fault that only slows the job down, such as rank=7:slow=10, or use `emucoll run`.",
+            error_code=ErrorCode.UNSUPPORTED_OPTION,
         )
-    if not 2 <= len(spec.n) <= MAX_SIZES:
-        noun = "size" if len(spec.n) == 1 else "sizes"
+    if spec.inject and spec.groups is not None:
         raise UsageError(
-            f"-np names {len(spec.n)} {noun}: expected 2 to {MAX_SIZES}, "
-            f"and {MIN_SIZES} to tell n from n², as in -np 128,256,512,1024,2048"
+            "emucoll cannot profile --inject together with --groups, because its model of process "
+            "groups has no faults. Use `emucoll run --world virtual` for both at one size.",
+            error_code=ErrorCode.UNSUPPORTED_OPTION,
+        )
+    if spec.sample_controller and not spec.sample:
+        raise UsageError("--sample-controller cannot be combined with --no-sample")
+    if not 2 <= len(spec.n) <= MAX_SIZES:
+        raise UsageError(
+            f"-np has {pluralize(len(spec.n), 'size')}, but a profile needs 2 to {MAX_SIZES}. To "
+            f"tell n from n², give at least {MIN_SIZES}, as in -np 128..2048."
         )
     check_common_options(spec)
     check_range("--steps", spec.steps, 1, INT_MAX)
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if is_endpoint(server):  # the HOST:PORT of somebody else's process
             raise UsageError(
-                f"{flag} {server}: it runs already, and what it takes cannot be seen; name "
-                "one that is started here"
+                f"{flag} {server} is already running, so emucoll cannot measure it. Name a server "
+                "that emucoll starts."
             )
-    if spec.plan is not None:
-        check_known_name("plan", spec.plan)
-    if spec.formation is not None:
-        check_known_name("formation", spec.formation)
-    if spec.allgather is not None and spec.allgather != NO_ALLGATHER:
-        check_known_name("AllGather", spec.allgather)
     # Fail now if the cluster is unknown or too small, or if any of the runs would be rejected.
-    find_cluster(spec.cluster, spec.target, "--target")
+    cluster = find_cluster(spec.cluster, spec.target, "--target")
     for n in spec.n:
-        run = spec.real_run_spec(n)
-        check(run)
-        if run.program is not None:
-            check_program(run)
-        validate_run(resolve(run))
+        validate_run(resolve(spec.real_run_spec(n)))
+    cluster.check_room(spec.target, spec.real_run_spec(spec.target).ranks_per_host)
     for n in spec.simulated_sizes:
-        validate_run(resolve(spec.virtual_run_spec(n)), with_dry_runs=False)
+        # Groups are projected, so the limits on the requests of a run do not apply to them.
+        check(simulated := spec.without_groups().virtual_run_spec(n))
+        workload_of(simulated).check()
+        validate_run(resolve(simulated), with_dry_runs=False)

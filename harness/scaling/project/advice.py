@@ -49,7 +49,7 @@ def advise(
     worthwhile_s = MIN_SHARE * times.total_s
     proposed = [[change] for change in propose_changes(job, trials.base, times)]
     best_by_topic: dict[str, _Trial] = {}
-    for trial in trials.run(proposed, lambda share: progress("advice", share)):
+    for trial in trials.run(proposed, lambda share: progress("trying changes", share)):
         if times.total_s - trial.total_s >= worthwhile_s:
             best_by_topic.setdefault(trial.changes[0].topic, trial)
     ranked = list(best_by_topic.values())
@@ -71,7 +71,7 @@ def advise(
             compatible.append(change)
     together = None
     if len(compatible) > 1:
-        for trial in trials.run([compatible], lambda share: progress("advice together", share)):
+        for trial in trials.run([compatible], lambda share: progress("combining changes", share)):
             if ranked[0].total_s - trial.total_s >= worthwhile_s:
                 together = describe(trial)
     return [describe(trial) for trial in ranked], together

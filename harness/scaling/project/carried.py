@@ -21,11 +21,11 @@ from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import LateRanks, expected_last_start_s, format_skew
 from emucoll.plans.releases import nccl_release_of, nearest_nccl_plan
 
-_CONSTANT = "constant for each rank"
+_CONSTANT = "constant per rank"
 _BESIDE_THE_PLAN = {
     "topo": "exchange within a host",
-    "allgathers": "AllGathers, which grow with the ranks",
-    "connections": "tables, which grow with the ranks",
+    "allgathers": "AllGathers, which grow with n",
+    "connections": "tables, which grow with n",
     "rest": "loops and barrier",
 }
 """What a plan has under the timers to which a cluster adds."""
@@ -33,7 +33,7 @@ _BESIDE_THE_PLAN = {
 
 def with_default_plan(spec: ProjectSpec) -> ProjectSpec:
     """Give a spec that names nothing to project the plan of the cluster's NCCL, if it names one."""
-    if spec.plan or spec.formation or spec.allgather:
+    if spec.names:
         return spec
     version = find_cluster(spec.cluster, nranks=1).profile.values.get(VERSION)
     if version is None:
@@ -41,16 +41,15 @@ def with_default_plan(spec: ProjectSpec) -> ProjectSpec:
     return msgspec.structs.replace(spec, plan=(nearest_nccl_plan(version.words),))
 
 
-def carried_phases(run: Spec, cluster: Cluster) -> list[CarriedPhase]:
-    """Return what the cluster adds to `run`, and how each part was carried to its size."""
+def carried_phases(spec: ProjectSpec, run: Spec, cluster: Cluster) -> list[CarriedPhase]:
+    """Return what the cluster adds to `run`, and how each part was scaled to its size."""
     values = cluster.profile.values
     logged_n = int(values[LOGGED_RANKS].value) if LOGGED_RANKS in values else 0
+    # --start-skew replaces the cluster's skew.
+    skew = () if spec.start_skew else _carried_skew(values, logged_n or run.nranks, run.nranks)
     return [
         CarriedPhase(name=name, measured_s=seconds, measured_n=logged_n, how=how)
-        for name, seconds, how in (
-            *_carried_skew(values, logged_n or run.nranks, run.nranks),
-            *_carried_timers(values, run),
-        )
+        for name, seconds, how in (*skew, *_carried_timers(values, run))
     ]
 
 
@@ -59,7 +58,7 @@ def _carried_skew(
 ) -> Iterator[tuple[str, float, str]]:
     if (skew := start_skew(values, logged_n)) is None:
         return
-    how = "the same ranks are late by the same time, though a larger job may have later ones"
+    how = "the same ranks are equally late, although a larger job may have worse stragglers"
     if not isinstance(skew, LateRanks):
         last = format_seconds(expected_last_start_s(skew, n))
         how = (
@@ -77,7 +76,7 @@ def _carried_timers(values: Mapping[str, Value], run: Spec) -> Iterator[tuple[st
         yield (
             timer,
             values[key].value,
-            _CONSTANT + (f", beside the plan's {beside}" if beside else ""),
+            _CONSTANT + (f", added to the plan's {beside}" if beside else ""),
         )
     if keys := _group_keys(values, run):
         sections = " and ".join(dict.fromkeys(key.partition(".")[0] for key in keys))
@@ -104,16 +103,17 @@ def calibration_warnings(spec: ProjectSpec, run: Spec, cluster: Cluster) -> Iter
             own = nccl_release_of(load_plan(plan))
             if own is None or parse_release(own) == parse_release(logged):
                 continue
-            text = f"{plan} has NCCL {own}, and {name} was calibrated with {printable(logged)}"
+            text = f"{plan} uses NCCL {own}, but {name} was calibrated with {printable(logged)}"
             if nearest_nccl_plan(own) == nearest:
-                text += ", which has no plan of its own"
+                text += ", which has no plan of its own."
             else:
-                text += f" (plan {nearest}): the calibrated times are taken to be the same in both"
+                text += f" (plan {nearest}). The calibrated times are assumed to hold for both."
             yield RunWarning(code="other-release", text=text)
     if any(key.startswith("first_init.") for key in _group_keys(values, run)):
         text = (
-            f"{name} lacks times of later communicators, so each process group pays those of the "
-            "first without kernels, which is probably too much: calibrate with the logs of a job "
-            "that creates several communicators"
+            f"The cluster {name} has calibrated times only for the first communicator of a "
+            "process. Each process group is assumed to take these times too, except for loading "
+            "kernels. That is probably too long. Calibrate with the logs of a job that creates "
+            "several communicators."
         )
         yield RunWarning(code="groups-as-first", text=text)

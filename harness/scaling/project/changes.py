@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
+from emucoll.harness.formatting import join_words
 from emucoll.harness.scaling.project.members import members_by_size
 from emucoll.harness.scaling.project.simulate import Task, Times
 from emucoll.harness.scaling.project.spec import ProjectSpec
@@ -33,6 +34,8 @@ MIN_SHARE = 0.01
 LONG_QUEUE = 65_535
 FASTER_STAGGER = 3
 """The factor by which the rate of check-ins is raised."""
+_PACKAGES = {"nccl": ("NCCL", "nvidia-nccl-cu12=={}"), "pytorch": ("PyTorch", "torch=={}.*")}
+"""The name of each library, and how pip installs a release of it."""
 
 Topic: TypeAlias = Literal[
     "queue", "roots", "stagger", "release", "barrier", "callers", "unused", "split", "gloo"
@@ -164,7 +167,7 @@ def _other_stagger(run: Resolved, somaxconn: int) -> Iterator[Change]:
         yield Change("stagger", "turn the stagger off", setting, {"uid_stagger_threshold": ranks})
     elif is_staggered:
         faster = max(round(FASTER_STAGGER * rate), round(DEFAULTS.uid_stagger_rate))
-        text = f"stagger at {faster} check-ins a second"
+        text = f"stagger at {faster} check-ins per second"
         yield Change(
             "stagger", text, f"NCCL_UID_STAGGER_RATE={faster}", {"uid_stagger_rate": float(faster)}
         )
@@ -200,8 +203,8 @@ def _newer_release(job: ProjectSpec, run: Resolved) -> Iterator[Change]:
         previous = PLANS[release]
     if best is not None:
         library, _, version = best.partition("-")
-        text = f"upgrade to {'NCCL' if library == 'nccl' else 'PyTorch'} {version}"
-        package = f"torch=={version}.*" if library == "pytorch" else f"nvidia-nccl-cu12=={version}"
+        title, requirement = _PACKAGES[library]
+        text, package = f"upgrade to {title} {version}", requirement.format(version)
         plan = best + job.plan[0].removeprefix(name)
         yield Change("release", text, f"pip install '{package}'", {"plan": (plan,)})
 
@@ -213,7 +216,7 @@ def _cheaper_calls(run: Resolved, times: Times) -> Iterator[Change]:
     if spec.group_barrier != "off":
         setting = "unset TORCH_DIST_INIT_BARRIER"
         if spec.group_barrier == "polling":
-            setting = "PyTorch 2.1 or later, without TORCH_DIST_INIT_BARRIER"
+            setting = "use PyTorch 2.1 or later, without TORCH_DIST_INIT_BARRIER"
         yield Change("barrier", "turn the store barrier off", setting, {"group_barrier": "off"})
     calls_s = sum(kind.parts_s["calls"] + kind.parts_s["store_barrier"] for kind in times.groups)
     if spec.group_callers == "all" and _may_matter(times, calls_s):
@@ -242,22 +245,24 @@ def _fewer_communicators(run: Resolved) -> Iterator[Change]:
             repeats.setdefault(first, []).append(kind.name)
     if not repeats:
         return
-    uses = ", ".join(f"{first} for {' and '.join(names)}" for first, names in repeats.items())
+    uses = "; ".join(f"{first} instead of {join_words(names)}" for first, names in repeats.items())
     if run.spec.group_init == "first_use":
-        how = "a group that is never used gets no communicator, so your job may save this already"
+        how = "If your job never uses the replaced groups, it already saves this time"
     else:
-        how = "do not create the replaced kinds, since new_group makes a communicator at once"
+        how = "Do not create the replaced groups, because new_group initializes them at once"
     yield Change(
         "unused",
         "use one group where several have the same ranks",
-        f"use {uses} ({how})",
+        f"use {uses}. {how}",
         {"group_init": "first_use", "used_groups": tuple(kept)},
     )
 
 
 def _without_gloo_groups(job: ProjectSpec) -> Iterator[Change]:
     if (layout := without_gloo(job.groups)) is not None:
-        setting = "Megatron's --disable-gloo-process-groups, if your checkpoints do not need them"
+        setting = (
+            "pass --disable-gloo-process-groups to Megatron, unless your checkpoints need them"
+        )
         yield Change(
             "gloo", "leave out the gloo groups", setting, {"groups": layout, "groups_text": None}
         )
@@ -276,13 +281,13 @@ def _split_or_new(run: Resolved, times: Times) -> Iterator[Change]:
     if init == "split_group":
         yield Change(
             "split",
-            "make new groups instead of splits",
+            "create new groups instead of splitting",
             "new_group instead of split_group, and no device_id in init_process_group",
             # None leaves the choice to the release, which another change may replace.
             {"group_init": None if default_group_init(run.spec.plan) else "new_group"},
         )
     elif init == "split":
-        text, setting = "make new communicators", "ncclCommInitRank instead of ncclCommSplit"
+        text, setting = "create new communicators", "ncclCommInitRank instead of ncclCommSplit"
         yield Change("split", text, setting, {"group_init": "new"})
     elif init is not None:
         # Each kind's split begins with an AllGather of all ranks. Its records are small, but it

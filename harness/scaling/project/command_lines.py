@@ -12,8 +12,11 @@ from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.groups import format_groups
 from emucoll.harness.spec.layouts import Layout
 from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY
+from emucoll.harness.spec.profiles.job_keys import SKEW, SKEW_FACTOR
+from emucoll.harness.spec.profiles.loader import with_change
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.skew import format_skew
 
 
 def project_command(job: ProjectSpec) -> str:
@@ -28,6 +31,11 @@ def ett_command(job: ProjectSpec) -> str | None:
     """
     if job.pairs or job.rank_order != "host":
         return None
+    if job.start_skew is not None:
+        # `ett` takes a skew only from its cluster, whose own factor must not stretch this one.
+        cluster = with_change(job.cluster, SKEW, format_skew(job.start_skew))
+        cluster = with_change(cluster, SKEW_FACTOR, 1)
+        job = msgspec.structs.replace(job, cluster=cluster, start_skew=None)
     ignored = ("draws", "seed", "out", "advice")  # these do not describe the job
     words = [word for name, option in _options(job) if name not in ignored for word in option]
     return shlex.join(["emucoll", "ett", *words])
@@ -69,6 +77,8 @@ def _options(job: ProjectSpec) -> Iterator[tuple[str, list[str]]]:
         if name == "groups":
             written = str(value) if isinstance(value, Layout) else format_groups(value)
             yield name, [flag, job.groups_text or written]
+        elif name == "start_skew":
+            yield name, [flag, format_skew(value)]
         elif name == "validation":
             yield name, [word for path in value for word in (flag, path)]
         elif isinstance(value, bool):

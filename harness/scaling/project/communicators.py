@@ -193,7 +193,7 @@ class Communicators:
             raise KeyboardInterrupt
         if outcome.trouble is not None or outcome.formation_s is None:
             raise HarnessError(
-                f"a group of {len(hosts)} ranks in virtual time failed: {outcome.trouble}"
+                f"the simulation of a group of {len(hosts):,} ranks failed: {outcome.trouble}"
             )
         if has_roots:
             formation_s = outcome.formation_s - last_s

@@ -22,6 +22,7 @@ from emucoll.collectives import (
 from emucoll.errors import Undecided, UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation
+from emucoll.harness.formatting import join_words
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.scaling.project.schema import Evidence
@@ -106,10 +107,10 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
     ]
     if unchecked:
         text = (
-            f"no run has checked the model of {', '.join(unchecked)}: the held-out error is that "
-            f"of {BRUCK.name}, whose connections and messages cost the same; to check one, run "
-            "emucoll validate --regime latency-bound --allgather NAME --out FILE, and add "
-            "--validation FILE here"
+            f"The simulation of {join_words(unchecked)} has not been compared with real runs. It "
+            f"is assumed to be as accurate as that of {BRUCK.name}, whose connections and messages "
+            "are modelled in the same way. To check it, run `emucoll validate --regime "
+            "latency-bound --allgather NAME --out FILE`, and then add --validation FILE."
         )
         warnings.append(RunWarning(code="validation-borrowed", text=text))
     evidence = []
@@ -119,10 +120,10 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
         if not points:
             names = [name for name, plan in plans.items() if part in plan_parts(plan)]
             raise Undecided(
-                f"{', '.join(names)}: the model of {part} was never checked against a run, so its "
-                f"projection would have no basis: run emucoll validate --regime latency-bound "
-                f"{_validate_option_for(part, plans[names[0]])} --out FILE, then add --validation "
-                "FILE here" + "".join(f"; {warning.text}" for warning in warnings)
+                f"emucoll cannot project {join_words(names)}, because its model of {part} was "
+                "never checked against a run. Run `emucoll validate --regime latency-bound "
+                f"{_validate_option_for(part, plans[names[0]])} --out FILE`, and then add "
+                "--validation FILE." + "".join(f" {warning.text}" for warning in warnings)
             )
         evidence.append(
             Evidence(
@@ -175,15 +176,14 @@ def _validation_warning(
     # A doubtful validation is used for the parts that no trusted one checks, and else ignored.
     if unsupported := [part for part in checked if part not in trusted_parts]:
         text = (
-            f"--validation {name} {doubt}, and no decided validation checks "
-            f"{', '.join(unsupported)}: do not rely on the held-out error before emucoll validate "
-            "has ended with exit code 0"
+            f"The validation {name} {doubt}, and no other validation covers "
+            f"{join_words(unsupported)}. Do not rely on the held-out error until `emucoll "
+            "validate` has ended with exit code 0."
         )
         return RunWarning(code="validation-undecided", text=text)
-    reason = doubt or f"has no latency-bound run of {', '.join(parts)}"
-    return RunWarning(
-        code="validation-unused", text=f"--validation {name} {reason}: it is not used"
-    )
+    reason = doubt or f"has no latency-bound run of {' or '.join(parts)}"
+    text = f"The validation {name} {reason}, so it is not used."
+    return RunWarning(code="validation-unused", text=text)
 
 
 def _validate_option_for(part: str, plan: Plan) -> str:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.formation.nccl import UNSTAGGERED_RANKS_2_22, NcclRoot
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.exact_growth import predict_growth_factor
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.ranks.state import START_SKEW
@@ -23,6 +24,8 @@ from emucoll.harness.scaling.project.command_lines import format_run_command
 from emucoll.harness.scaling.project.schema import FAILS_WARNING, Failure
 from emucoll.harness.scaling.project.simulate import Task, Times, simulate_all_ranks
 from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.project.tasks import roots_at_size, skew_at_size
+from emucoll.harness.scaling.project.verdict import describe_failure
 from emucoll.harness.spec.layouts import scalable_layout
 from emucoll.harness.spec.profiles.clusters import MAX_SIMULATED_RANKS, Cluster
 from emucoll.harness.spec.profiles.loader import with_change
@@ -108,9 +111,8 @@ def failure_warnings(spec: ProjectSpec, failures: list[Failure]) -> list[RunWarn
     return [
         RunWarning(
             code=FAILS_WARNING,
-            text=f"{failure.plan} fails from {'' if failure.exact else 'about '}"
-            f"{failure.from_n:,} ranks, and its times are those without this limit: "
-            f"{failure.what}; raise {failure.setting}",
+            text=f"With {failure.plan}, the job would not start. {describe_failure(failure)} The "
+            "reported times assume that you have done so.",
         )
         for failure in failures
         if failure.from_n <= max(spec.n)
@@ -161,7 +163,7 @@ class _Job:
         if plan.front is not None or plan.has_lookup or groups_keep_store:
             has_more_clients = groups.formation is not None and groups.formation.server == "store"
             exact = not (self._spec.groups and has_more_clients)
-            basis = "counted: the store holds a listener, and a connection for each rank"
+            basis = "The store needs one descriptor for its listener, and one for each rank."
             size = _Size(self._round_up(nofile), exact, basis)
             yield _Limit(key, nofile, "the store runs out of descriptors", setting, size)
         if of_ranks := self._descriptors_of_ranks(nofile):
@@ -174,7 +176,7 @@ class _Job:
             n: own + sum(kind.descriptors for kind in times.groups) / n
             for n, times in sorted(self._by_size.items())
         }
-        basis = "estimated from the mean of the descriptors that a rank's groups hold"
+        basis = "The size is estimated from the mean number of descriptors per rank."
         # Only the full meshes of gloo groups grow with the job, and they do so linearly.
         sizes = list(held)[-2:]
         meshes = [
@@ -212,7 +214,7 @@ class _Job:
         if size := min(filter(None, sizes), default=None):
             key, value = "limits.store_timeout", format_time(timeout_s)
             setting = f"init_process_group(timeout=…) ({self._describe(key, f'{timeout_s:g} s')})"
-            yield _Limit(key, value, "a call of the store times out", setting, size)
+            yield _Limit(key, value, "a call to the store times out", setting, size)
 
     def _hidden_store_waits(self, timeout_s: float) -> Iterator[_Size]:
         """Yield the sizes at which the store times out for reasons that small sizes do not show."""
@@ -220,11 +222,17 @@ class _Job:
         if timeout_s <= costs.syn_give_up_s:
             # All ranks connect at once, and each round of SYNs fills the accept queue once.
             rounds = 1 + sum(retry_s < timeout_s for retry_s in costs.syn_retries_s)
-            basis = f"estimated: the accept queue takes {self._queue:,} in each of {rounds} rounds"
+            basis = (
+                f"The size is an estimate. Ranks send {pluralize(rounds, 'round')} of SYNs before "
+                f"the timeout, and the accept queue admits {self._queue:,} connections per round."
+            )
             yield _Size(self._round_up(max(rounds * self._queue + 1, beyond)), False, basis)
         if plan.front is not None and (per_root := self._per_root):
             n = math.sqrt(timeout_s * per_root / (LENGTH_BYTES + UNIQUE_ID_BYTES) / costs.byte_s)
-            basis = "estimated: the store sends every rank the unique ids of all roots"
+            basis = (
+                "The size is estimated from the time that the store needs to send the unique ids "
+                "of all roots to every rank."
+            )
             yield _Size(self._round_up(max(n, beyond)), False, basis)
 
     def retries(self) -> Iterator[_Limit]:
@@ -249,7 +257,7 @@ class _Job:
         if self._queue > LISTEN_BACKLOG:  # NCCL asks for no longer queue
             setting = f"the number of roots ({self._resolved.nroots:,})"
         if has_fixed_retries(formation):
-            setting += " or net.ipv4.tcp_syn_retries; this release's 3 tries have no setting"
+            setting += " or net.ipv4.tcp_syn_retries (this release always tries 3 times)"
         else:
             setting += f" or NCCL_SOCKET_RETRY_CNT ({self._describe(key, limits.connect_retries)})"
         what = "ranks give up connecting to a root whose accept queue is full"
@@ -272,8 +280,8 @@ class _Job:
         if rounds * served < 1:
             n = min(n, rounds * self._queue / (1 - rounds * served))
         basis = (
-            f"estimated: ranks come faster than the {1 / service_s:,.0f} a second that the root "
-            f"serves, and try for {patience_s:,.0f} s"
+            f"The size is an estimate. The root serves {1 / service_s:,.0f} ranks per second, but "
+            f"they arrive faster. Each rank keeps trying for {patience_s:,.0f} s."
         )
         return _Size(self._round_up(max(n, self._largest + 1)), False, basis)
 
@@ -288,8 +296,9 @@ class _Job:
         skew_s = self._longest_s[self._largest].get(START_SKEW, 0.0)
         n = (timeout_s - skew_s) / RENDEZVOUS_S_PER_HOST * sum(per_host) / len(per_host)
         basis = (
-            "not simulated: in proportion to a published 10 s for 4,000 hosts (pytorch #124982), "
-            "after the start skew; for the back end static, not for c10d"
+            "The rendezvous is not simulated. Its time is scaled from a published 10 s for 4,000 "
+            "hosts (pytorch #124982), and added to the start skew. This applies to the backend "
+            "`static`, and not to `c10d`."
         )
         setting = f"torchrun --rdzv-conf timeout=… ({self._describe(key, f'{timeout_s:g} s')})"
         size = _Size(self._round_up(n), False, basis)
@@ -320,7 +329,8 @@ class _Job:
             first_job(spec),
             n=(n,),
             cluster=cluster,
-            roots=None if spec.roots is None else math.ceil(spec.roots * n / self._largest),
+            roots=roots_at_size(spec, n),
+            start_skew=skew_at_size(spec, n),
         )
         if self._layout not in (None, spec.groups):  # as typed, they fit one size only
             job = msgspec.structs.replace(job, groups=self._layout or (), groups_text=None)
@@ -369,8 +379,9 @@ class _Job:
         exact = (
             high - low == self._unit and self._spec.rank_order == "host" and not self._spec.groups
         )
-        passes = f"{low:,} ranks pass, and " if low else ""
-        return _Size(high, exact, f"simulated: {passes}{high:,} fail")
+        starts = f"starts with {pluralize(low, 'rank')} and " if low else ""
+        basis = f"In simulations, the job {starts}fails with {pluralize(high, 'rank')}."
+        return _Size(high, exact, basis)
 
     def _extrapolate(self, wait_s: Mapping[int, float], limit_s: float) -> _Size | None:
         """Return the first size at which a wait, which is known for some sizes, exceeds `limit_s`
@@ -385,4 +396,5 @@ class _Job:
             return None
         sizes = range(self._unit, horizon + self._unit, self._unit)
         n = sizes[bisect_left(sizes, needed_factor, key=factor_at)]
-        return _Size(n, False, f"extrapolated from simulations of up to {self._largest:,} ranks")
+        basis = f"The size is extrapolated from simulations of up to {self._largest:,} ranks."
+        return _Size(n, False, basis)

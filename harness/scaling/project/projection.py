@@ -153,6 +153,7 @@ def project(
             project_plan(spec, plan, n, by_size, sampled.get((plan, n)), validations.evidence)
             for n in spec.n
         ]
+    first_run = make_run_spec(spec.names[0], max(spec.n), spec, cluster)
     return ProjectResult(
         kind="projected",
         spec=spec,
@@ -172,7 +173,7 @@ def project(
         left_out=[
             name for name in NCCL_INIT_PHASES if any(name in plan.left_out for plan in plans)
         ],
-        carried=carried_phases(make_run_spec(spec.names[0], max(spec.n), spec, cluster), cluster),
+        carried=carried_phases(spec, first_run, cluster),
         advice=advice,
         advice_together=together,
         speed_ups=compare_plans(spec, nominal, sampled),
@@ -190,8 +191,8 @@ def _explain_other_sizes(spec: ProjectSpec) -> Iterator[None]:
     except AlgorithmError as error:
         if error.nranks not in spec.n:
             error.evidence += (
-                f"\nproject also simulates {error.nranks:,} ranks, to fit the growth; "
-                "`emucoll run --world virtual` simulates one size alone"
+                f"\n`emucoll project` also simulates {error.nranks:,} ranks, to fit the growth. "
+                "To simulate only one size, use `emucoll run --world virtual`."
             )
         raise
 
@@ -308,7 +309,7 @@ class _Simulations:
         ranks_done = np.cumsum([task.spec.nranks for task in reversed(tasks)])
 
         def report_progress(tasks_done: int) -> None:
-            self.progress("simulations", float(ranks_done[tasks_done - 1] / ranks_done[-1]))
+            self.progress("simulating", float(ranks_done[tasks_done - 1] / ranks_done[-1]))
 
         times = iter(self.simulators.simulate_all(tasks, report_progress))
         return {(plan, n): [next(times) for _ in clusters[n]] for plan, n in runs}
@@ -344,19 +345,19 @@ def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -
     largest_validated = max((part.largest_n for part in validations.evidence), default=0)
     if max(spec.n) > largest_validated:
         text = (
-            f"the model was checked against runs of at most {largest_validated} ranks whose "
-            f"messages were milliseconds late; {max(spec.n)} ranks, latencies of microseconds, "
-            "barriers, loops and what a framework does in front lie outside of that"
+            f"The model was checked against runs of at most {largest_validated:,} ranks, with "
+            f"latencies of milliseconds. It was not checked for {max(spec.n):,} ranks or for "
+            "latencies of microseconds. Nor were barriers, loops and the framework's start-up."
         )
         warnings.append(RunWarning(code="extrapolated", text=text))
     if 0 < spec.draws < _MIN_SAMPLES:
         text = (
-            f"{spec.draws} draws are few for an interval that holds 90 % of them: --draws "
-            f"{_MIN_SAMPLES} or more"
+            f"--draws {spec.draws} gives too few samples for a reliable 90% interval. Use "
+            f"--draws {_MIN_SAMPLES} or more."
         )
         warnings.append(RunWarning(code="few-draws", text=text))
     assumed = [key for key, value in cluster.profile.values.items() if value.source is None]
     if assumed:
-        text = f"assumed, not measured, of {spec.cluster}: {', '.join(assumed)}"
+        text = f"These values of {spec.cluster} are assumed, not measured: {', '.join(assumed)}."
         warnings.append(RunWarning(code="assumed", text=text))
     return warnings

@@ -14,15 +14,15 @@ TOLERANCE = 1.5
 PUBLISHED_SIZES = (8192, 32768, 98304)
 """The numbers of ranks for which total times are published."""
 BASIS_LEGEND = (
-    "A published figure is reconstructed if it went into the model or was known when an input was "
-    "chosen. Only the others are predicted, and only they can validate the model."
+    "`reconstructed` means that the published time was known when the model or its inputs were "
+    "chosen. `predicted` means that it was not. Only a predicted time can validate the model."
 )
 RECONSTRUCTED_FROM = {
-    "nccl": "NCCL's release is not published: nccl-2.22.3, whose stagger is the largest part, was "
-    "chosen with the totals known. The costs of its loops owe nothing to published times: they "
-    "were measured in the real library.",
-    "ncclx": "The plan ncclx-2025 and the store's cost, cpu.store_read, were added after the model "
-    "had missed NCCLX's totals.",
+    "nccl": "The source does not name NCCL's release. The plan nccl-2.22.3, in which the stagger "
+    "takes longest, was chosen when the published totals were known. The costs of its loops were "
+    "measured in the real library, independently of these totals.",
+    "ncclx": "The plan ncclx-2025 and the store's cost cpu.store_read were added after the model "
+    "had missed NCCLX's published totals.",
 }
 """For each system, the inputs that were derived from its published times or chosen with knowledge
 of them. Because of these, agreement with its totals does not validate the model.
@@ -32,16 +32,18 @@ TIMING_LINE_PLAN, TIMING_LINE_RANKS = "nccl-2.27.7", 98304
 TIMING_LINE_PHASES = ("bootstrap", "allgathers")
 """The phases of the timing line that plans have, too."""
 TIMING_LINE_GUESS = (
-    f"The line names no release, so {TIMING_LINE_PLAN} is a guess from its date. It is one rank's "
-    "line, possibly of an emulation on CPUs, and the model's phases are means over all ranks."
+    f"The log line names no release, so {TIMING_LINE_PLAN} is a guess based on its date. The line "
+    "comes from a single rank, possibly in an emulation on CPUs. The projected phases are means "
+    "over all ranks."
 )
 PREDICTED_BOOTSTRAP = (
     "The latencies, the costs of messages and the formations were set before this figure was "
     "collected, and have not changed since."
 )
 RECONSTRUCTED_AFTER_BOOTSTRAP = (
-    "Nothing was fitted to this figure, but it was known when the channels, the costs of loops, "
-    "and the work under topo and connections were taken from runs of the real library."
+    "Nothing was fitted to this figure. However, it was already known when runs of the real "
+    "library supplied the number of channels, the costs of loops, and the work in the phases topo "
+    "and connections."
 )
 """This and the above are the bases of the phases in NCCL's logs, unless a log has its own."""
 _LAYOUT: dict[str, Kind] = dict.fromkeys(

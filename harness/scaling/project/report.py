@@ -1,168 +1,201 @@
-"""Formats a projection as text. Each line without a leading `#` is one plan at one size."""
+"""Builds the report of a projection. Its rows of data are one for each plan at each size."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
-from msgspec.structs import replace
-
-from emucoll.harness.formatting import format_number, format_or_dash, printable
-from emucoll.harness.report.common import saved_line, warning_notes
-from emucoll.harness.report.model import Line, Part, Row, Table
-from emucoll.harness.report.terminal import render_text
+from emucoll.harness.formatting import (
+    as_sentence,
+    format_number,
+    format_or_dash,
+    join_words,
+    pluralize,
+)
+from emucoll.harness.report.common import describe_saving
+from emucoll.harness.report.model import Block, Indented, Line, Report, Row, Section, Table, Text
+from emucoll.harness.report.terminal import WIDTH
 from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, NOT_ENOUGH_SIZES
 from emucoll.harness.results.phases import AFTER_LAST, GPU_PHASES
 from emucoll.harness.results.storage import PROJECTION_FILE
 from emucoll.harness.scaling.project.schema import (
-    Advice,
-    Failure,
+    FAILS_WARNING,
     ProjectedPlan,
     ProjectResult,
     SpeedUp,
 )
+from emucoll.harness.scaling.project.verdict import (
+    describe_failure,
+    format_saving,
+    main_plan,
+    name_phases,
+    verdict,
+)
 from emucoll.harness.spec.groups import NEW_GROUP_INITS
 from emucoll.harness.spec.layouts import Layout, describe_release
+from emucoll.harness.spec.skew import format_skew
 from emucoll.hosts import host_sizes
 
 _MIN_SHARE_SHOWN = 0.001
 """The smallest share of the total with which a phase is shown. The JSON has all phases."""
+_ROUTINE_WARNINGS = ("extrapolated", "assumed", "group-of-one", FAILS_WARNING)
 _NOTE_ON_SMALL_JOBS = (
-    "In real logs of small jobs (up to 32 ranks), loading kernels, allocating memory, finding the "
-    "topology, searching graphs and connecting to peers take most of the time: 84 % in the median."
+    "In logs of real jobs with up to 32 ranks, loading kernels, allocating memory, detecting the "
+    "topology, searching graphs and connecting to peers take most of the time. The median is 84%."
 )
-LIMITATIONS = (
-    "GPU work, topology search and connections to peers count only if the cluster is calibrated; "
-    "networks are taken to have no queues, hosts to have a core for every rank. Between low "
-    "and high lie 90 % of what the cluster's ranges allow; the held-out error is how far the "
-    "model was off in runs that it did not see, and is not part of them."
+_LIMITS = (
+    "GPU work, the topology search and connections to peers are included only if the cluster file "
+    "was calibrated from logs. The model assumes that the network has no queues, and that every "
+    "rank has its own core. An interval shows only the effect of the cluster's uncertain values. "
+    "It does not include the error of the model."
 )
 
 
-def render_project(result: ProjectResult) -> str:
-    """Return the whole projection as text for stdout."""
-    out = None if result.spec is None else result.spec.out
-    inputs = [
-        (entry.name, *map(format_number, (entry.value, entry.low, entry.high)))
-        for entry in result.inputs
-    ]
-    return render_text(
-        ["initialization: projected, no rank was run on such a cluster", spec_lines(result)],
-        plans_table(result.plans),
-        _advice_part(result),
-        _failures_part(result),
-        describe_left_out_phases(result),
-        carried_table(result),
-        *map(_phases_part, result.plans),
-        *map(groups_table, result.plans),
-        [describe_speed_up(speed_up) for speed_up in result.speed_ups],
-        published_table(result),
-        sensitivity_table(result),
-        Table(("value", "is", "low", "high"), inputs),
-        evidence_table(result),
-        warning_notes(result),
-        f"What this cannot tell: {LIMITATIONS}",
-        saved_line(result, out, picture=PROJECTION_FILE),
+def build_report(result: ProjectResult) -> Report:
+    """Return the report, without the charts that `charts.projection_page` adds."""
+    spec = result.spec
+    return Report(
+        result=result,
+        title="Initialization (projected)",
+        verdict=verdict(result),
+        setup=list(_describe_setup(result)),
+        sections=[_advice_section(result), _failures_section(result), _numbers_section(result)],
+        inputs=result.inputs,
+        limits=_LIMITS,
+        saved=describe_saving(result, None if spec is None else spec.out, PROJECTION_FILE),
+        routine_warnings=_ROUTINE_WARNINGS,
     )
 
 
-def spec_lines(result: ProjectResult) -> list[str]:
-    """Return the cluster and the options with which the projection was made."""
-    spec = result.spec
-    if spec is None:
-        return []
-    lines = [f"cluster {printable(spec.cluster)}: {result.cluster}"]
-    lines.append(f"rank order: {printable(spec.rank_order)}")
-    if isinstance(spec.groups, Layout):
-        lines += [f"groups {spec.groups}", *describe_release(str(spec.groups))]
+def describe_job(plan: ProjectedPlan) -> str:
+    """Return a name such as `nccl-2.27.7 at 1,024 ranks`."""
+    return f"{plan.name} at {pluralize(plan.n, 'rank')}"
+
+
+def _describe_setup(result: ProjectResult) -> Iterator[str]:
+    if (spec := result.spec) is None:
+        yield result.cluster or ""
+        return
+    yield "All times come from simulations. No rank ran on a real cluster."
+    yield f"The cluster is {spec.cluster} ({result.cluster})."
+    options = [f"--rank-order {spec.rank_order}"]
     if spec.ranks_per_host is not None:
-        lines.append(f"ranks per host: {','.join(map(str, host_sizes(spec.ranks_per_host)))}")
+        options.append(f"--ranks-per-host {','.join(map(str, host_sizes(spec.ranks_per_host)))}")
     if spec.nvls is not None:
-        lines.append("nvls" if spec.nvls else "no-nvls")
+        options.append("--nvls" if spec.nvls else "--no-nvls")
+    if spec.start_skew is not None:
+        options.append(f"--start-skew {format_skew(spec.start_skew)}")
     # These two options matter only where the groups are made by calls of `new_group`.
     if any(plan.group_init in NEW_GROUP_INITS for plan in result.plans):
-        lines.append(f"group-callers {spec.group_callers} group-barrier {spec.group_barrier}")
-    return lines
+        options += f"--group-callers {spec.group_callers}", f"--group-barrier {spec.group_barrier}"
+    yield f"The job was simulated with {join_words(options)}."
+    if isinstance(spec.groups, Layout):
+        yield f"The process groups are {spec.groups}."
+        yield from describe_release(str(spec.groups))
 
 
-def plans_table(plans: Sequence[ProjectedPlan]) -> Table:
-    """Return a row of data for each plan at each size."""
-    head = ("plan", "n", "total\n(s)", "low\n(5 %)", "high\n(95 %)", "held-out\nerror")
+def _advice_section(result: ProjectResult) -> Section | None:
+    if not result.advice:
+        return None
+    plan = main_plan(result)
+    blocks: list[Block] = [
+        Text(f"The savings are for {describe_job(plan)}. They cannot be added up.", "quiet")
+    ]
+    for advice in filter(None, (*result.advice, result.advice_together)):
+        combine = "combine these changes: " if advice is result.advice_together else ""
+        blocks.append(
+            [
+                Text(f"To save {format_saving(advice, plan)}, {combine}{advice.change}."),
+                _detail(f"How: {advice.setting}"),
+                _command("To project it", advice.command),
+                _command("To simulate it in full", advice.check),
+            ]
+        )
+    return Section("advice", "What to change", blocks)
+
+
+def _failures_section(result: ProjectResult) -> Section | None:
+    blocks: list[Block] = [
+        [
+            Text(describe_failure(failure)),
+            _detail(as_sentence(failure.basis)) if failure.basis else None,
+            _command("To simulate it", failure.command),
+        ]
+        for failure in result.fails
+    ]
+    if not blocks:
+        return None
+    return Section("fails", f"Sizes at which {result.fails[0].plan} fails to start", blocks)
+
+
+def _detail(text: str) -> Indented:
+    return Indented(text, "#   ", "#     ", WIDTH)
+
+
+def _command(purpose: str, command: str | None) -> Line | None:
+    return None if command is None else Line(f"{purpose}: ", "#   ", command)
+
+
+def _numbers_section(result: ProjectResult) -> Section:
+    has_several = len(result.plans) > 1
+    blocks: list[Block] = [
+        _totals_table(result.plans),
+        [_describe_speed_up(speed_up) for speed_up in result.speed_ups],
+        " ".join(_describe_left_out_phases(result)) or None,
+        _carried_table(result),
+        *(_phases_table(plan, is_folded=has_several) for plan in result.plans),
+        *map(_groups_table, result.plans),
+        _published_table(result),
+        _sensitivity_table(result),
+        _inputs_table(result),
+        _evidence_table(result),
+    ]
+    return Section("numbers", "Times in detail", blocks)
+
+
+def _totals_table(plans: Sequence[ProjectedPlan]) -> Table:
+    head = ("plan", "n", "total\n(s)", "low\n(5%)", "high\n(95%)", "held-out\nerror")
     rows: list[Row] = []
     for plan in plans:
         times = _format_times(plan.total_s, plan.low_s, plan.high_s)
         error = format_or_dash(plan.held_out_error, ".1%")
         rows.append((plan.name, plan.n, *times, error, plan.largest_phase))
-    return Table((*head, "largest phase"), rows, text_columns=0, is_data=True)
+    return Table(
+        (*head, "longest phase"),
+        rows,
+        caption="Time until the last rank has finished. The held-out error is how far the model "
+        "was off for real runs that were not used to build it.",
+        extra_text_columns=("longest phase",),
+        is_data=True,
+    )
 
 
-def _advice_part(result: ProjectResult) -> Part:
-    """Return each change with its saving, its setting, and the command that shows it."""
-    if not result.advice:
-        return None
-    first = result.advice[0]
-    lines = [Line(f"advice for {first.plan}, {first.n} ranks: the seconds that a change saves")]
-    for advice in all_advice(result):
-        lines.append(Line(f"  {advice.saves_s:.4g} s: {advice.change}"))
-        lines += _detail_lines(
-            {"set": advice.setting}, {"project": advice.command, "simulate": advice.check}
-        )
-    return lines
-
-
-def _detail_lines(
-    texts: Mapping[str, str | None], commands: Mapping[str, str | None]
-) -> list[Line]:
-    """Return an indented line for each text and each command that there is, after its label."""
-    return [
-        *(Line(f"    {label}: {text}") for label, text in texts.items() if text),
-        *(Line(f"    {label}: ", command=text) for label, text in commands.items() if text),
-    ]
-
-
-def all_advice(result: ProjectResult) -> list[Advice]:
-    """Return each single change, and then those that go together."""
-    if (together := result.advice_together) is None:
-        return result.advice
-    return [*result.advice, replace(together, change=f"together: {together.change}")]
-
-
-def failure_size(failure: Failure) -> str:
-    """Return the size from which the job fails; an estimate is rounded, and marked as one."""
-    if failure.exact:
-        return f"{failure.from_n:,}"
-    return f"about {float(f'{failure.from_n:.3g}'):,.0f}"
-
-
-def _failures_part(result: ProjectResult) -> Part:
-    """Return the sizes from which the job fails, each with the setting that moves it."""
-    if not result.fails:
-        return None
-    lines: list[Part] = [Line(f"where {result.fails[0].plan} fails rather than slows")]
-    for failure in result.fails:
-        lines.append(Line(f"  from {failure_size(failure)} ranks: {failure.what}"))
-        details = {"setting": failure.setting, "basis": failure.basis}
-        lines += _detail_lines(details, {"simulate": failure.command})
-    return lines
-
-
-def carried_table(result: ProjectResult) -> Table | None:
-    """Return the phases that were measured in logs, and how they were carried to larger sizes."""
+def _carried_table(result: ProjectResult) -> Table:
     rows = [
         (phase.name, f"{phase.measured_s:.4g}", phase.measured_n or None, phase.how)
         for phase in result.carried
     ]
-    head = ("calibrated phase", "seconds", "logged ranks", "carried")
-    return Table(head, rows, extra_text_columns=("carried",)).unless_empty()
+    head = ("phase", "seconds", "logged ranks", "how it scales")
+    caption = "Times that the cluster file adds to the plan"
+    return Table(head, rows, caption=caption, extra_text_columns=head[-1:])
 
 
-def evidence_table(result: ProjectResult) -> Table:
-    """Return how far the model of each part was off in the runs that checked it."""
+def _inputs_table(result: ProjectResult) -> Table:
+    rows = [
+        (entry.name, *map(format_number, (entry.value, entry.low, entry.high)))
+        for entry in result.inputs
+    ]
+    caption = "Values of the cluster and their ranges (times in seconds)"
+    return Table(("key", "value", "low", "high"), rows, caption=caption, is_folded=True)
+
+
+def _evidence_table(result: ProjectResult) -> Table:
     rows = [
         (check.part, check.points, check.largest_n, f"{check.error:.1%}", f"{check.worst:.1%}")
         for check in result.grounds
     ]
-    return Table(("checked against runs", "points", "at most n", "error", "worst"), rows)
+    head = ("algorithm", "comparisons", "most ranks", "median error", "worst error")
+    return Table(head, rows, caption="Error of the model in real runs")
 
 
-def describe_left_out_phases(result: ProjectResult) -> list[str]:
+def _describe_left_out_phases(result: ProjectResult) -> list[str]:
     """Return sentences about the phases of a real initialization that the plans leave out."""
     # Plans that lack the same phases share a sentence.
     names_by_phases: dict[tuple[str, ...], list[str]] = {}
@@ -171,24 +204,21 @@ def describe_left_out_phases(result: ProjectResult) -> list[str]:
         if phases:
             names_by_phases.setdefault(phases, []).append(name)
     sentences = [
-        f"Left out of {', '.join(names)}: the {'phases' if len(phases) > 1 else 'phase'} "
-        f"{', '.join(phases)} of a real initialization."
+        f"The times of {join_words(names)} leave out NCCL's {name_phases(phases)}."
         for phases, names in names_by_phases.items()
     ]
     if sentences and any(plan.groups for plan in result.plans):
-        sentences.append("The communicators of the process groups lack these phases, too.")
+        sentences.append("So do the times of the process groups.")
     present = {phase.name for plan in result.plans for phase in plan.phases}
     present -= {phase.name for phase in result.carried}  # real logs include that work
     if partial := [name for name in GPU_PHASES if name in present]:
-        sentences.append(f"Left out of {', '.join(partial)}: the work of GPUs, NICs and drivers.")
+        sentences.append(
+            f"The work of GPUs, NICs and drivers is missing from the {name_phases(partial)}."
+        )
     return [*sentences, _NOTE_ON_SMALL_JOBS] if sentences else []
 
 
-def _phases_part(plan: ProjectedPlan) -> Part:
-    return [Line(f"{plan.name}, {plan.n} ranks, by phase"), phases_table(plan)]
-
-
-def phases_table(plan: ProjectedPlan) -> Table:
+def _phases_table(plan: ProjectedPlan, is_folded: bool) -> Table:
     """Return a plan's top-level phases, each followed by the phases directly within it. A coroutine
     is followed by its time after the last rank came, however short that is.
     """
@@ -209,11 +239,15 @@ def phases_table(plan: ProjectedPlan) -> Table:
         share = phase.seconds / plan.total_s if plan.total_s else 0.0
         rows.append((indent + phase.name, *times, f"{share:.1%}", phase.law))
     return Table(
-        ("phase", "seconds", "low", "high", "share", "law"), rows, extra_text_columns=("law",)
+        ("phase", "seconds", "low", "high", "share", "growth"),
+        rows,
+        caption=f"Phases of {describe_job(plan)} (mean per rank)",
+        extra_text_columns=("growth",),
+        is_folded=is_folded,
     )
 
 
-def groups_table(plan: ProjectedPlan) -> Table | None:
+def _groups_table(plan: ProjectedPlan) -> Block:
     """Return a row for each kind of process group, with the growth of each figure in brackets."""
     if not plan.groups:
         return None
@@ -222,65 +256,73 @@ def groups_table(plan: ProjectedPlan) -> Table | None:
         phases = [phase for phase in plan.phases if phase.within == f"groups.{group.kind}"]
         longest = max(phases, key=lambda phase: phase.seconds)
         longest_step = longest.name.rpartition(".")[2] if group.seconds else None
-        # `group.laws` has the complexities of these four figures, in this order and by their names.
+        # `group.laws` has the growth of these four figures, in this order and by their names.
         figures = (f"{group.seconds:.4g}", group.connections, group.requests, group.descriptors)
         with_growth = (
             f"{figure}" if growth in (ALL_ZERO, NOT_ENOUGH_SIZES) else f"{figure} ({growth})"
             for figure, growth in zip(figures, group.laws.values(), strict=True)
         )
         rows.append((group.kind, longest_step, group.count, group.size, *with_growth))
-    head = ("kind", "mostly", "count", "size", *plan.groups[0].laws.keys())
-    return Table(head, rows, text_columns=2, caption=_describe_groups(plan))
+    head = ("kind", "longest part", "groups", "size", *plan.groups[0].laws.keys())
+    caption = f"Process groups of {describe_job(plan)}"
+    return [
+        Table(head, rows, text_columns=2, caption=caption, is_folded=True),
+        Text(_describe_groups(plan), "quiet"),
+    ]
 
 
 def _describe_groups(plan: ProjectedPlan) -> str:
-    """Return how long a plan takes to create its process groups, and how much is at the store."""
     seconds = [group.seconds for group in plan.groups]
     at_store_s = sum(
         phase.seconds
         for phase in plan.phases  # the steps of a kind are named groups.KIND.STEP
         if phase.name.count(".") > 1 and phase.name.endswith((".store", ".store_barrier"))
     )
+    groups = pluralize(sum(group.count for group in plan.groups), "group")
     return (
-        f"{plan.name}, {plan.n} ranks, {sum(group.count for group in plan.groups)} groups by "
-        f"{plan.group_init}: {sum(seconds):.4g} s, {at_store_s:.4g} of them at the store. Kind "
-        f"{plan.dominant_kind} takes longest, {max(seconds):.4g} s. Seconds are means over all "
-        "ranks, members or not"
+        f"Creating {groups} with --group-init {plan.group_init} takes {sum(seconds):.4g} s, of "
+        f"which {at_store_s:.4g} s are spent on the store. The {plan.dominant_kind} groups take "
+        f"longest, with {max(seconds):.4g} s. These times are means over all ranks, including "
+        "those that are not members."
     )
 
 
-def describe_speed_up(speed_up: SpeedUp) -> str:
-    """Return a sentence that compares two plans at one size."""
-    text = f"{speed_up.n} ranks: {printable(speed_up.base)} takes {speed_up.ratio:.3g} times "
-    text += f"as long as {printable(speed_up.plan)}"
+def _describe_speed_up(speed_up: SpeedUp) -> str:
+    text = (
+        f"At {pluralize(speed_up.n, 'rank')}, {speed_up.base} takes {speed_up.ratio:.3g} times as "
+        f"long as {speed_up.plan}"
+    )
     if speed_up.low is not None:
-        text += f" (between {speed_up.low:.3g} and {speed_up.high:.3g})"
+        text += f" (90% interval {speed_up.low:.3g} to {speed_up.high:.3g})"
     if speed_up.published is not None:
-        text += f"; published: {speed_up.published:.3g} times"
-    return text
+        text += f". The published ratio is {speed_up.published:.3g}"
+    return f"{text}."
 
 
-def published_table(result: ProjectResult) -> Part:
-    """Return the published initialization times of these plans, with their sources."""
+def _published_table(result: ProjectResult) -> Block:
+    if not result.published:
+        return None
     rows = [(point.system, point.plan, point.n, f"{point.seconds:g}") for point in result.published]
     sources = "; ".join(dict.fromkeys(point.source for point in result.published))
-    note = (
-        f"{sources}. These totals include GPU work, which plans leave out. They were known when "
-        "the model's inputs were chosen, so agreement with them does not validate it: see emucoll "
-        "validate --published."
-    )
-    return [Table(("published", "as", "n", "seconds"), rows), note] if rows else None
+    head = ("system", "closest plan", "n", "seconds")
+    return [
+        Table(head, rows, text_columns=2, caption=f"Published times ({sources})"),
+        "These times include GPU work, which the plans leave out. They were known when the model's "
+        "inputs were chosen, so agreement with them does not validate the model. For details, run "
+        "`emucoll validate --published`.",
+    ]
 
 
-def sensitivity_table(result: ProjectResult) -> Table | None:
-    """Return by how much each plan's time changes if one of the cluster's values grows by 1 %."""
+def _sensitivity_table(result: ProjectResult) -> Table | None:
     if not result.sensitivities:
         return None
     effects = sorted(
         result.sensitivities, key=lambda effect: (effect.plan, -abs(effect.elasticity))
     )
     rows = [(effect.value, effect.plan, f"{effect.elasticity:+.2f} %") for effect in effects]
-    return Table(("1 % more of", "makes", f"at {result.sensitivities[0].n}"), rows, text_columns=2)
+    ranks = pluralize(effects[0].n, "rank")
+    caption = f"How the total at {ranks} changes if a value of the cluster is 1% higher"
+    return Table(("key", "plan", "change"), rows, text_columns=2, caption=caption)
 
 
 def _format_times(*seconds: float | None) -> list[str]:

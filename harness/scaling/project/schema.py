@@ -180,7 +180,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
     exact: bool = False
     """True if `from_n` is exact, and False if it is an estimate."""
     basis: str = ""
-    """How `from_n` was found."""
+    """How `from_n` was found, in a few sentences."""
     command: str | None = None
     """The `emucoll run` command that shows the failure in virtual time. It is None if no such run
     is possible.

@@ -124,9 +124,9 @@ def simulate_all_ranks(task: Task) -> Times:
     resolved = with_calibrated_phases(resolve(spec), task.setting.init_s)
     result = run_on_cluster(resolved, task.setting, on_success=note_leads)
     if not result.ok or result.total_s is None:
-        reason = "no word why" if result.error is None else result.error.what
+        reason = "the reason is unknown" if result.error is None else result.error.what
         raise HarnessError(
-            f"{task.spec.label} of {task.spec.nranks} ranks in virtual time failed: {reason}"
+            f"the simulation of {task.spec.label} with {task.spec.nranks:,} ranks failed: {reason}"
         )
     # Leave out what is not a part of the ranks' own time, except for the start skew, without which
     # the phases would not add up to the total.

@@ -18,6 +18,7 @@ from emucoll.harness.spec.profiles.rank_order import describe_surplus, read_rank
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import INT_MAX, MAX_CHANNELS, Spec
 from emucoll.harness.spec.run import check as check_run
+from emucoll.harness.spec.skew import StartSkew
 from emucoll.hosts import RanksPerHost
 from emucoll.plans.steps import Plan
 
@@ -75,6 +76,8 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     uid_stagger_threshold: int = _RUN_DEFAULTS.uid_stagger_threshold
     advice: bool = True
     """Whether changes to the job are tried."""
+    start_skew: StartSkew | None = None
+    """The distribution of the ranks' start times. None: as the cluster has it."""
 
     @property
     def pairs(self) -> dict[str, Spec]:
@@ -106,13 +109,13 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 def check(spec: ProjectSpec) -> None:
     """Raise UsageError if the specification is invalid."""
-    if not (spec.plan or spec.formation or spec.allgather):
+    if not spec.n:
+        raise UsageError("-np is missing: expected numbers of ranks, as in -np 8192,98304")
+    if not spec.names:
         raise UsageError(
             "--plan is missing: expected plans, as in --plan ncclx,nccl-2.30.7, or AllGathers, as "
             "in --allgather ring-bidir,recursive-doubling"
         )
-    if not spec.n:
-        raise UsageError("-np is missing: expected numbers of ranks, as in -np 8192,98304")
     check_sampling(spec.n, spec.draws, spec.seed)
     check_range("--channels", spec.channels, 1, MAX_CHANNELS)
     for plan in spec.plan:
@@ -123,14 +126,16 @@ def check(spec: ProjectSpec) -> None:
     for allgather in spec.allgather:
         check_known_name("AllGather", allgather)
     if spec.record_bytes is not None and not spec.pairs:
-        raise UsageError("--record-bytes is for --allgather: a plan has records of its own")
+        raise UsageError(
+            "--record-bytes needs --allgather or --formation, because a plan sets its own sizes"
+        )
     for run in spec.pairs.values():
         check_run(run)
         resolve(run)  # raises if a user's own formation or AllGather cannot be loaded
     lists = {"--plan": spec.plan, "--formation": spec.formation, "--allgather": spec.allgather}
     for name, given in (*lists.items(), ("-np", spec.n)):
         if len(set(given)) < len(given):
-            raise UsageError(f"{name} names one twice: expected each once")
+            raise UsageError(f"{name} lists the same value twice")
     if spec.out == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
 
@@ -167,7 +172,8 @@ def assign_hosts(
     # `rack` and files assume the cluster's own number of ranks per host; `random` only shuffles.
     if ranks_per_host not in (None, per_host) and order != "random":
         raise UsageError(
-            f"--rank-order {order} fills hosts its own way: leave --ranks-per-host out"
+            f"--rank-order {order} cannot be combined with --ranks-per-host, because it decides "
+            "itself which ranks share a host"
         )
     if order == "rack":
         return _round_robin_hosts(nranks, per_host, cluster.hosts_per_rack)
@@ -194,7 +200,9 @@ def _round_robin_hosts(nranks: int, per_host: int, hosts_per_rack: int) -> Hosts
     UsageError if the cluster has no racks.
     """
     if hosts_per_rack == 1:
-        raise UsageError("--rank-order rack: the cluster has no racks: it has no hosts_per_rack")
+        raise UsageError(
+            "--rank-order rack: the cluster has no racks. Set hosts_per_rack in its file."
+        )
     hosts = []
     ranks_per_rack = per_host * hosts_per_rack
     for first_rank in range(0, nranks, ranks_per_rack):

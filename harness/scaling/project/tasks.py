@@ -20,6 +20,7 @@ from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, Setting, find
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.run import check as check_run
+from emucoll.harness.spec.skew import LateRanks, StartSkew
 
 
 def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
@@ -39,9 +40,9 @@ def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spe
         record_bytes=None,
     )
     calibrated = cluster_defaults(cluster, algorithms.plan, n)
-    roots = spec.roots
-    if roots is not None and n not in spec.n:  # as many ranks for each root as at the largest size
-        roots = math.ceil(roots * n / max(spec.n))
+    roots, skew = spec.roots, spec.start_skew
+    if n not in spec.n:
+        roots, skew = roots_at_size(spec, n), skew_at_size(spec, n)
     return msgspec.structs.replace(
         algorithms,
         roots=roots,
@@ -49,7 +50,7 @@ def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spe
         uid_stagger_threshold=spec.uid_stagger_threshold,
         nranks=n,
         channels=spec.channels or calibrated["channels"],
-        start_skew=calibrated["start_skew"],
+        start_skew=skew or calibrated["start_skew"],
         ranks_per_host=per_host,
         nvls=has_nvls(algorithms.plan, cluster.has_nvls if spec.nvls is None else spec.nvls),
         groups=make_group_kinds(grouping, n),
@@ -63,6 +64,20 @@ def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spe
         world="virtual",
         cluster=spec.cluster,
     )
+
+
+def roots_at_size(spec: ProjectSpec, n: int) -> int | None:
+    """Return `--roots` for `n` ranks, with as many ranks per root as at the largest size."""
+    return None if spec.roots is None else math.ceil(spec.roots * n / max(spec.n))
+
+
+def skew_at_size(spec: ProjectSpec, n: int) -> StartSkew | None:
+    """Return `--start-skew` for `n` ranks, which may be too few to include the late ones."""
+    if not isinstance(spec.start_skew, LateRanks):
+        return spec.start_skew
+    # As with the skew of a cluster, ranks wrap around. If two collide, the longer delay is kept.
+    by_delay = sorted(spec.start_skew.late_s.items(), key=lambda entry: entry[1])
+    return LateRanks(late_s={rank % n: late_s for rank, late_s in by_delay})
 
 
 def make_task(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Task:

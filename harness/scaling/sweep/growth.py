@@ -1,9 +1,9 @@
-"""Summarizes the growth of one metric in the form that JSON results have."""
+"""Summarizes the growth of one metric, for JSON results and for reports."""
 
 from collections.abc import Mapping, Sequence
 from statistics import median
 
-from emucoll.harness.results.analysis.growth import fit_growth
+from emucoll.harness.results.analysis.growth import CONSTANT, TERMS, fit_growth
 from emucoll.harness.scaling.sweep.schema import Law
 
 
@@ -31,3 +31,17 @@ def fit_metric(series: str, metric: str, unit: str, by_size: Mapping[int, Sequen
         sizes=sizes,
         values=[median(by_size[n]) for n in sizes],
     )
+
+
+def format_growth(fit: Law) -> str:
+    """Return the complexities that fit a metric. Of more than two, only the slowest and the fastest
+    are named. A metric that shows no growth is called constant, though slow growth may hide in it.
+    """
+    # `laws` are all complexity classes that fit. `law` is the best, or the reason why none fits.
+    if fit.law == CONSTANT:
+        return fit.law
+    if len(fit.laws) <= 2:
+        return " or ".join(fit.laws) or fit.law
+    # TERMS lists the classes from the slowest growth to the fastest.
+    slowest, *_, fastest = sorted(fit.laws, key=list(TERMS).index)
+    return f"{slowest} to {fastest}"

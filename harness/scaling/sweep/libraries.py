@@ -38,6 +38,6 @@ class SweptLibraries:
         """Raise UsageError if a stored run does not belong with those that would be made now."""
         if (change := self.describe_change(result)) is not None:
             raise UsageError(
-                f"the stored run {run_id} was made with {change}, so the sweep cannot be resumed\n"
-                "choose another --out; emucoll compare OLD NEW then compares the two sweeps"
+                f"the saved run {run_id} was made with {change}, so the sweep cannot be resumed\n"
+                "Choose another --out. To compare the two sweeps, run `emucoll compare OLD NEW`."
             )

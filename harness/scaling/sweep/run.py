@@ -3,31 +3,20 @@ fits how the runs' metrics grow with the number of ranks.
 """
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 import msgspec
 
 from emucoll.errors import ErrorCode, HarnessError, PreflightRefused, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.metrics import (
-    NOT_OF_PROGRAMS,
-    TIMERS,
-    Metric,
-    extract_metrics,
-    is_common_metric,
-)
+from emucoll.harness.results.failures import failure_from_exception, interrupted_result
+from emucoll.harness.results.metrics import Metric, extract_metrics, is_common_metric
 from emucoll.harness.results.program_lines import depends_on_timing
 from emucoll.harness.results.saving import lock_directory
-from emucoll.harness.results.schema import (
-    RunError,
-    RunFailed,
-    RunResult,
-    RunWarning,
-    failure_from_exception,
-    interrupted_result,
-)
+from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
 from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.run import run
@@ -42,27 +31,13 @@ from emucoll.harness.scaling.sweep.spec import (
     list_points,
     shuffle_points,
 )
-from emucoll.harness.scaling.sweep.store import RunLibrary
+from emucoll.harness.scaling.sweep.store import HOW_TO_RESUME, RunLibrary
+from emucoll.harness.scaling.sweep.verdict import explain_failures
 from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.revisions import CORRECTIONS, CURRENT_REVISION
 
-_FITTED_METRICS = (
-    *("total_s", "formation_s", "ranks.cpu_s", "root.cpu_s", "store.cpu_s"),
-    *("ranks.messages", "ranks.bytes", "ranks.connections", "store.requests", "store.bytes"),
-    *("rss_bytes_per_rank", "peak_rss_bytes"),
-)
-"""The metrics whose growth a sweep's result has."""
-_FITTED_LIBRARY_METRICS = (
-    *("library.peak_rss_bytes", "library.device_bytes", "library.gpu_calls"),
-    *("ranks.messages", "ranks.bytes", "ranks.connections"),
-)
-"""The same for a real library, after its CPU and its timers."""
-_FITTED_PROGRAM_METRICS = (
-    *("total_s", "ranks.cpu_s", "store.cpu_s", "ranks.requests", "ranks.messages", "ranks.bytes"),
-    *("ranks.connections", "store.requests", "store.bytes", "rss_bytes_per_rank", "peak_rss_bytes"),
-)
-"""The same for a program."""
 _PROGRAM_WARNINGS = ("uncounted-sockets", "shared-globals", "cpu-not-charged")
 """The warnings of a run that change how a program's growth is read."""
 
@@ -86,8 +61,8 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
     with lock_directory(spec.out):
         if not resume and (stored_ids := library.ids()):
             raise UsageError(
-                f"{spec.out} holds {len(stored_ids)} runs already: go on with --resume, which "
-                "keeps them, or choose another --out"
+                f"{spec.out} already contains {pluralize(len(stored_ids), 'run')}. Add --resume to "
+                "continue that sweep, or choose another --out."
             )
         to_repeat = _review_library_runs(spec, library, real_libraries)
         prepare_directory(spec.out)
@@ -103,7 +78,7 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
             raise _interruption(library) from None
         results = {point: library.load(point.id) for point in list_points(spec)}
         unrelated_ids = set(library.ids()) - {point.id for point in results}
-    error = _summarize_failures(results)
+    error = explain_failures(spec, results)
     return SweepResult(
         # A sweep with simulated runs, which use no loopback sockets, has no kind of its own.
         kind="measured" if all(run_spec.world == "loopback" for run_spec in spec.runs) else None,
@@ -163,8 +138,8 @@ def _with_stored_revision(
         for run_spec in spec.runs
     )
     text = (
-        f"the sweep goes on with its plan as it was when {spec.out} was begun. The plan has been "
-        f"corrected since: {CORRECTIONS}. A sweep with another --out has the corrected one"
+        f"The sweep continues with the plan as it was when {spec.out} was started. The plan has "
+        f"been corrected since: {CORRECTIONS}. To use the corrected plan, choose another --out."
     )
     notices = [RunWarning(code="corrected-plan", text=text)] if stored < CURRENT_REVISION else []
     return msgspec.structs.replace(spec, runs=runs), notices
@@ -194,8 +169,8 @@ def _run_all(
     for point in points:
         elapsed_s = time.monotonic() - began
         left_s = elapsed_s * (total_ranks - done_ranks) / done_ranks if done_ranks else None
-        label_and_size = point.id.rsplit("-", 1)[0]  # the id without its hash and repeat
-        detail = f"{label_and_size}, repeat {point.repeat}"
+        label, ranks = workload_of(point.spec).short_label, pluralize(point.spec.nranks, "rank")
+        detail = f"{label} with {ranks}, repeat {point.repeat}"
         progress(detail, done_ranks / total_ranks, left_s)
         result = _run_point(point, library)
         if result.exit_code == INTERRUPTED:
@@ -204,12 +179,12 @@ def _run_all(
         if (change := real_libraries.describe_change(result)) is not None:
             prepare_directory(library.folder(point.id))
             raise UsageError(
-                f"the sweep has ended because it met {change}\nlet the build finish, and start "
-                "again with another --out"
+                f"the sweep stopped because a run used {change}\nWait for the build to finish, and "
+                "start again with another --out."
             )
         if point.id not in library:  # it could not be saved
             assert result.error is not None
-            raise UsageError(f"{result.error.what}; what is there stays, go on with --resume")
+            raise UsageError(f"{result.error.what.rstrip('.')}. {HOW_TO_RESUME}")
         library.add_to_index({point.id: (point.repeat, result)})
         done_ranks += point.spec.nranks
 
@@ -236,23 +211,10 @@ def _run_point(point: Point, library: RunLibrary) -> RunResult:
 
 def _interruption(library: RunLibrary) -> RunFailed:
     """Return the exception with which an interrupted sweep ends."""
-    text = f"the sweep was interrupted; {len(library.ids())} runs are kept in {library.directory}"
-    advice = "the same command with --resume goes on"
+    saved = pluralize(len(library.ids()), "run")
+    text = f"the sweep was interrupted after it had saved {saved} in {library.directory}"
+    advice = "To continue, run the same command with --resume."
     return RunFailed(interrupted_result(text, next=advice))
-
-
-def _summarize_failures(results: Mapping[Point, RunResult]) -> RunError | None:
-    """Return the error of a sweep some of whose runs failed; None if none did."""
-    failed = [point for point, result in results.items() if not result.ok]
-    if not failed:
-        return None
-    first_error = results[failed[0]].error
-    return RunError(
-        code=ErrorCode.RUNS_FAILED,
-        what=f"{len(failed)} of {len(results)} runs failed; the first: {failed[0].id}",
-        evidence=None if first_error is None else first_error.what,
-        next="emucoll show ID tells why; remove a run's folder and --resume to run it again",
-    )
 
 
 def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[RunWarning]:
@@ -262,15 +224,16 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
     warnings = []
     if saturated := sum(bool(result.saturated) for result in results.values()):
         text = (
-            f"in {saturated} of {len(results)} runs this machine's own CPU was the limit: their "
-            "seconds are the sum of all ranks' work; compare CPU seconds and counts"
+            f"This machine's CPUs limited {saturated} of {len(results)} runs. Their times are the "
+            "sum of all ranks' work, and not what a cluster would take. Compare their CPU times "
+            "and their counts instead."
         )
         warnings.append(RunWarning(code="saturated", text=text))
     if unsteady := sum(map(depends_on_timing, results.values())):
         text = (
-            f"in {unsteady} of {len(results)} runs the program has polled or lost races, so its "
-            "counts depend on this machine's timing; --world virtual without --charge-cpu repeats "
-            "them exactly"
+            f"In {unsteady} of {len(results)} runs, the program polled or lost races, so its "
+            "counts depend on this machine's timing. For repeatable counts, use --world virtual "
+            "without --charge-cpu."
         )
         warnings.append(RunWarning(code="timing-dependent", text=text))
     # What the code does wrong, it does in every run, so the last run's warning stands for all.
@@ -284,8 +247,8 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
         warnings.append(RunWarning(code="real-switch", text=switch))
     if unrelated_runs:
         text = (
-            f"{unrelated_runs} more runs are kept there, and this result is without them: for one "
-            "of all, name their sizes and their --repeat as well"
+            f"The directory also has {pluralize(unrelated_runs, 'other run')}, which this result "
+            "leaves out. To include all runs, add their sizes and their --repeat to the command."
         )
         warnings.append(RunWarning(code="others-kept", text=text))
     return warnings
@@ -302,15 +265,11 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
         if not result.ok:
             continue
         metrics = extract_metrics(result)
-        timers = [name for name in metrics if name.startswith(TIMERS)]
-        of_library = ("library.cpu_s", *timers, *_FITTED_LIBRARY_METRICS)
-        of_ranks = _FITTED_METRICS if result.program is None else _FITTED_PROGRAM_METRICS
-        for name in of_ranks if result.library is None else of_library:
-            if name in metrics:
-                series = names[series_key(point.spec)]
-                by_size = values_by_series_and_metric.setdefault((series, name), {})
-                by_size.setdefault(point.spec.nranks, []).append(metrics[name].value)
-                units[name] = metrics[name].unit
+        series = names[series_key(point.spec)]
+        for name in _select_metrics(workload_of(point.spec).metrics.fitted, metrics):
+            by_size = values_by_series_and_metric.setdefault((series, name), {})
+            by_size.setdefault(point.spec.nranks, []).append(metrics[name].value)
+            units[name] = metrics[name].unit
     return [
         fit_metric(series, metric, units[metric], by_size)
         for (series, metric), by_size in values_by_series_and_metric.items()
@@ -318,14 +277,22 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
     ]
 
 
+def _select_metrics(wanted: Sequence[str], available: Collection[str]) -> Iterator[str]:
+    """Yield the wanted metrics that are available. A name that ends in a dot is a prefix."""
+    for name in wanted:
+        if name.endswith("."):
+            yield from (metric for metric in available if metric.startswith(name))
+        elif name in available:
+            yield name
+
+
 def _fit_all_lines(spec: SweepSpec, results: Mapping[Point, RunResult]) -> list[LineLaw]:
-    """Fit the growth of the lines of each series that runs a program."""
-    lines = []
-    for key, name in series_names(spec.runs).items():
-        if key.program is not None:
-            runs = [result for point, result in results.items() if series_key(point.spec) == key]
-            lines += fit_lines(name, runs)
-    return lines
+    """Fit the growth of the lines of each series. Only programs have lines."""
+    names = series_names(spec.runs)
+    runs_by_series: dict[str, list[RunResult]] = {}
+    for point, result in results.items():
+        runs_by_series.setdefault(names[series_key(point.spec)], []).append(result)
+    return [line for series, runs in runs_by_series.items() for line in fit_lines(series, runs)]
 
 
 def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
@@ -336,16 +303,14 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
     builds = {(run.library.digest, run.spec.real) for run in results if run.library and run.spec}
     if len(builds) > 1:
         raise UsageError(
-            "these runs are of several libraries, or some have all ranks real and others only "
-            'one, so there is no law of growth: fit each library by itself, with real="one"'
+            "cannot fit the growth, because these runs use different libraries or different values "
+            'of `real`. Fit each library separately, with real="one".'
         )
     by_size: dict[int, list[float]] = {}
     unit = ""
     for result in results:
         if result.error is not None:
-            raise UsageError(f"a run failed, so there is no law of growth: {result.error.what}")
-        if result.program is not None and metric in NOT_OF_PROGRAMS:
-            raise UsageError(f"a program has no {metric}: its time is total_s")
+            raise UsageError(f"cannot fit the growth, because a run failed: {result.error.what}")
         metrics = extract_metrics(result)
         # A run may lack a known metric, such as the store's requests if it has no store. That
         # counts as 0.
@@ -354,7 +319,10 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
                 f"no metric is called {metric!r}: {suggest_name(metric, metrics)}",
                 error_code=ErrorCode.UNKNOWN_NAME,
             )
+        assert result.spec is not None, "a successful run has a spec"
+        if not (workload := workload_of(result.spec)).has_metric(metric):
+            main = workload.metrics.main
+            raise UsageError(f"{workload.noun} has no {metric}. Its time is {main}.")
         value, unit, _ = metrics.get(metric, Metric(value=0.0, unit=unit, kind="exact"))
-        assert result.nranks is not None
-        by_size.setdefault(result.nranks, []).append(value)
+        by_size.setdefault(result.spec.nranks, []).append(value)
     return fit_metric(series="", metric=metric, unit=unit, by_size=by_size)

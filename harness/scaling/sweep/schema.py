@@ -22,7 +22,7 @@ class Law(msgspec.Struct, frozen=True, kw_only=True):
     enough evidence`. It is `nothing` if all values are 0.
     """
     laws: list[str] = []
-    """All laws that fit about equally well."""
+    """All complexity classes that fit about equally well."""
     exponent: float | None = None
     """The exponent p in the best fit of the form a + b × nᵖ."""
     low: float | None = None
@@ -137,6 +137,6 @@ class RunsResult(Document, kw_only=True, tag="emucoll.runs/1"):
     of: int | None = None
     """The number of runs in the sweep before filtering. It is None if there is no sweep."""
     history: list[PastRun] = msgspec.field(default_factory=list)
-    """The runs that `emucoll run` has kept in the history, the oldest first. The list is empty with
-    `--in`.
+    """The runs that `emucoll run` has saved in the history, the oldest first. The list is empty
+    with `--in`.
     """

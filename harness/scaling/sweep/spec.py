@@ -1,7 +1,6 @@
 """The spec of a sweep, and the runs that it consists of."""
 
 import hashlib
-import os
 import random
 import re
 from typing import NamedTuple
@@ -14,6 +13,7 @@ from emucoll.harness.spec.options.grids import check_run_count
 from emucoll.harness.spec.options.option import field_defaults
 from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 
 MAX_REPEATS = 1000
 """The largest number of times that a sweep makes each run."""
@@ -75,8 +75,7 @@ def shuffle_points(sweep: SweepSpec) -> list[Point]:
 
 def _file_name_label(spec: Spec) -> str:
     """Return what the spec runs, as a part of a file name."""
-    label = spec.label if spec.library is None else os.path.basename(spec.library)
-    return re.sub(r"[^\w.+-]+", "_", label.replace(" ", "-"))
+    return re.sub(r"[^\w.+-]+", "_", workload_of(spec).short_label.replace(" ", "-"))
 
 
 def _hash_spec(spec: Spec) -> str:
@@ -112,7 +111,9 @@ def check_sweep(sweep: SweepSpec) -> None:
     check_run_count(len(sweep.runs), sweep.repeat)
     # Runs with the same hash would be saved in the same folder.
     if len({*map(_hash_spec, sweep.runs)}) < len(sweep.runs):
-        raise UsageError("two runs of the sweep are the same: name each once, and use --repeat")
+        raise UsageError(
+            "two runs of the sweep are the same. List each run once, and use --repeat."
+        )
     for spec in sweep.runs:
         # `--launcher attach` works only for commands that start a single run.
         reject_attach(spec.launch, "a sweep")

@@ -30,6 +30,8 @@ _COLUMNS = StoredRun.__struct_fields__
 _CREATE_TABLE = f"CREATE TABLE IF NOT EXISTS runs ({', '.join(_COLUMNS)}, PRIMARY KEY (id))"
 LOCK_TIMEOUT_S = 30.0
 """The seconds to wait while another process writes to the index."""
+HOW_TO_RESUME = "The saved runs are intact. Fix the problem, and continue with --resume."
+_HOW_TO_REINDEX = f"Remove {INDEX_FILE}, and run the sweep again with --resume to rebuild it."
 
 
 class RunLibrary:
@@ -72,14 +74,14 @@ class RunLibrary:
         if len(matches) == 1:
             return matches[0]
         if not ids:
-            raise UsageError(f"{self.directory} holds no stored runs")
+            raise UsageError(f"{self.directory} contains no saved runs")
         if not matches:
             raise UsageError(
-                f"no run in {self.directory} is called {prefix!r}; emucoll runs --in "
-                f"{self.directory} lists them",
+                f"no run in {self.directory} is called {prefix!r}. To list the runs, run "
+                f"`emucoll runs --in {self.directory}`.",
                 error_code=ErrorCode.UNKNOWN_NAME,
             )
-        raise UsageError(f"{prefix!r} may be {len(matches)} runs, such as {', '.join(matches[:3])}")
+        raise ambiguous_id_error(prefix, matches)
 
     def load(self, run_id: str) -> RunResult:
         """Return the result of the run with this id. Raises UsageError."""
@@ -150,8 +152,8 @@ class RunLibrary:
         path = self._path / INDEX_FILE
         if not create and not is_file(path):
             raise UsageError(
-                f"{self.directory} holds no stored runs: emucoll sweep … --out {self.directory} "
-                "makes some"
+                f"{self.directory} contains no saved runs. To create some, run "
+                f"`emucoll sweep … --out {self.directory}`."
             )
         try:
             self._path.mkdir(parents=True, exist_ok=True)
@@ -163,10 +165,14 @@ class RunLibrary:
                         index.execute(f"ALTER TABLE runs ADD COLUMN {name}")
                 yield index
         except (sqlite3.Error, OSError) as error:
-            advice = "it can be removed, emucoll sweep … --resume makes it again"
-            if getattr(error, "sqlite_errorname", "") == "SQLITE_FULL":
-                advice = "what is there stays, make room and go on with --resume"
-            raise UsageError(f"cannot use {path}: {error}; {advice}") from error
+            is_disk_full = getattr(error, "sqlite_errorname", "") == "SQLITE_FULL"
+            advice = HOW_TO_RESUME if is_disk_full else _HOW_TO_REINDEX
+            raise UsageError(f"cannot use {path}: {error}. {advice}") from error
+
+
+def ambiguous_id_error(prefix: str, matches: Sequence[str]) -> UsageError:
+    """Return the error for the beginning of an id that several runs share."""
+    return UsageError(f"{prefix!r} matches {len(matches)} runs, such as {', '.join(matches[:3])}")
 
 
 def _missing_columns(index: sqlite3.Connection) -> list[str]:
@@ -208,6 +214,5 @@ def _from_row(row: Sequence[object]) -> StoredRun:
         return msgspec.convert(dict(zip(_COLUMNS, row, strict=True)), StoredRun, strict=False)
     except (msgspec.ValidationError, ValueError) as error:
         raise UsageError(
-            f"the index is of another version ({error}): remove {INDEX_FILE}, and emucoll sweep … "
-            "--resume makes it again"
+            f"another release of emucoll wrote the index ({error}). {_HOW_TO_REINDEX}"
         ) from error

@@ -73,7 +73,7 @@ def predict_latency_bound(
     virtual = msgspec.structs.replace(spec, world="virtual", hop_delay_s=0.0)
     result = run_on_cluster(resolve(virtual), setting)
     if not result.ok:
-        raise HarnessError(f"the model of {spec.formation} and {spec.allgather} failed")
+        raise HarnessError(f"the simulation of {spec.formation} and {spec.allgather} failed")
     return latency_bound_times(result, checks_allgather)
 
 
@@ -134,7 +134,7 @@ def count_operations(spec: Spec) -> Counts:
     if isinstance(outcome.trouble, Interruption):
         raise KeyboardInterrupt
     if outcome.trouble is not None or outcome.formation_s is None:
-        raise HarnessError(f"the model of {spec.formation} failed")
+        raise HarnessError(f"the simulation of {spec.formation} failed")
     counters = [network.counters for network in run.networks]
     gathered = _allgather_traffic(run.resolved)
     store = outcome.servers.get("store")

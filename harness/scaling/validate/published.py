@@ -98,7 +98,7 @@ def compare_published(progress: Callable[[str, float], None]) -> Comparison:
     rows = [
         row for system, totals in fitted.items() for row in compare_totals(system, values, totals)
     ]
-    progress(f"{TIMING_LINE_PLAN}, the timing line", 1.0)
+    progress(f"simulating {TIMING_LINE_PLAN}", 1.0)
     spec = ProjectSpec(plan=(TIMING_LINE_PLAN,), n=(TIMING_LINE_RANKS,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, TIMING_LINE_RANKS)
     times = simulate(make_task(TIMING_LINE_PLAN, TIMING_LINE_RANKS, spec, cluster))
@@ -175,7 +175,7 @@ def compare_ratios(
                 low=low,
                 high=high,
                 basis="reconstructed",
-                based_on="It is the ratio of two reconstructed totals.",
+                based_on="It follows from two reconstructed totals.",
             )
         )
     return ratios
@@ -236,14 +236,14 @@ def _simulate_totals(
     largest_first = sorted(PUBLISHED_SIZES, reverse=True)
     times = simulators.simulate_all(
         [make_task(plan, n, spec, cluster) for n in largest_first],
-        lambda count: progress(f"{plan}, its sizes", count / len(PUBLISHED_SIZES) / 2),
+        lambda count: progress(f"simulating {plan}", count / len(PUBLISHED_SIZES) / 2),
     )
     at_size = dict(zip(largest_first, times, strict=True))
     # The second half is a small size, with the nominal values first and then with each sample.
     clusters = [cluster, *sample_clusters(cluster, SAMPLES, spec.seed)]
     small_runs = simulators.simulate_all(
         [make_task(plan, MAX_SAMPLED_RANKS, spec, variant) for variant in clusters],
-        lambda count: progress(f"{plan}, its draws", 0.5 + count / len(clusters) / 2),
+        lambda count: progress(f"sampling {plan}", 0.5 + count / len(clusters) / 2),
     )
     nominal, *sampled = (
         {n: scaled_total_s(at_size[n], base=small_runs[0], changed=run) for n in PUBLISHED_SIZES}

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from emucoll.errors import ErrorCode
+from emucoll.harness.formatting import join_words
 from emucoll.harness.report.progress import Progress, Silent
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunFailed, RunResult, RunWarning
@@ -108,9 +109,9 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
     if doubts:
         error = RunError(
             code=ErrorCode.TOO_NOISY,
-            what="it could not be decided whether the model is right",
-            evidence="; ".join(doubts),
-            next="run it again when nothing else runs",
+            what="the machine was too busy to tell how accurate the model is",
+            evidence=" ".join(doubts),
+            next="validate again when nothing else is running",
         )
     return ValidateResult(
         kind="measured",
@@ -155,15 +156,15 @@ def _out_of_range_warnings(rows: Sequence[PublishedRow]) -> list[RunWarning]:
     outside = [row for row in rows if not row.inside and not row.fitted]
     if not outside:
         return []
-    places = ", ".join(f"{row.system} at {row.n}" for row in outside)
-    text = f"published totals outside of the projection's interval: {places}"
+    places = join_words([f"{row.system} at {row.n:,} ranks" for row in outside])
+    text = f"The published total lies outside the projection's interval for {places}."
     for row in outside:
         excess_s = excess_over_trend_s(rows, row)
         if excess_s > 0:
             text += (
-                f"; {row.system} at {row.n} lies {excess_s:.2g} s above the line between its "
-                "neighbours, and since every part of a plan grows at least as fast as the ranks, "
-                "so much of it or more has a cause that no plan has"
+                f" The total of {row.system} at {row.n:,} ranks lies {excess_s:.2g} s above the "
+                "straight line between the next smaller and the next larger size. No plan can "
+                "explain this excess, because every part of a plan grows at least linearly."
             )
     return [RunWarning(code="outside", text=text)]
 
@@ -180,16 +181,16 @@ def _cancellation_warnings(phases: Sequence[PublishedPhase]) -> list[RunWarning]
     if is_miss(ratios["total"]) or not miss_in_opposite_directions:
         return []
     text = (
-        "the timing line's total agrees only because two phases err in opposite directions: the "
-        f"model has {ratios[lowest]:.2g} times the real {lowest} and {ratios[highest]:.2g} times "
-        f"the real {highest}"
+        "The total of the `Init timings` line matches only because two errors cancel out. The "
+        f"model projects {ratios[lowest]:.2g} times the real {lowest} and {ratios[highest]:.2g} "
+        f"times the real {highest}."
     )
     return [RunWarning(code="errors-cancel", text=text)]
 
 
 def _describe_run(spec: Spec) -> str:
     """Describe a run in the progress display."""
-    late = f", messages {spec.hop_delay_s * 1e3:g} ms late" if spec.hop_delay_s else ""
+    late = f", messages delayed by {spec.hop_delay_s * 1e3:g} ms" if spec.hop_delay_s else ""
     return f"{spec.label}, {spec.nranks} ranks{late}"
 
 
@@ -315,24 +316,27 @@ def _warnings(points: Sequence[ValidatedPoint], background_load: float) -> list[
     warnings = []
     if background_load > MAX_LOAD_OF_OTHERS:
         text = (
-            f"other processes took {background_load:.0%} of the cores' time meanwhile: what was "
-            "measured includes their effect; run it again when nothing else runs"
+            f"Other processes used {background_load:.0%} of the cores' time, which distorts the "
+            "measured times. Validate again when nothing else is running."
         )
         warnings.append(RunWarning(code="busy", text=text))
     # A run that is meant to wait for its messages must leave the cores mostly idle.
     cpu_bound = [
-        f"{point.formation or point.allgather} at {point.n}"
+        f"{point.formation or point.allgather} at {point.n} ranks"
         for point in points
         if point.regime == LATENCY_BOUND and (point.cores_busy or 0.0) > MAX_LATENCY_BOUND_LOAD
     ]
     if cpu_bound:
-        runs = ", ".join(dict.fromkeys(cpu_bound))
-        text = f"the cores were busy for more than half of the time: {runs}"
+        runs = join_words(list(dict.fromkeys(cpu_bound)))
+        text = (
+            f"The runs of {runs} were not latency-bound, because they kept the cores busy for more "
+            "than half of the time."
+        )
         warnings.append(RunWarning(code="not-latency-bound", text=text))
     if any(point.regime == EMULATION and point.phase in (CPU, WALL) for point in points):
         text = (
-            "seconds of the regime `emulation` are those of ranks that share these cores, and say "
-            "nothing of a cluster's"
+            "In the regime `emulation`, all ranks share this machine's cores. These times say "
+            "nothing about a cluster."
         )
         warnings.append(RunWarning(code="emulation", text=text))
     return warnings

@@ -268,7 +268,7 @@ def _score_total(row: PublishedRow) -> ScoredJob:
         plan=row.plan,
         cluster=CLUSTER,
         ranks_per_host=find_cluster(CLUSTER, row.n).gpus_per_host,
-        guess="The release. No constant for GPU work is added here.",
+        guess="The release is a guess. No constant for GPU work is added here.",
         figures=[score("total", row.published_s, projected_s, ("reconstructed", basis))],
     )
 

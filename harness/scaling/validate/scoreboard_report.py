@@ -1,32 +1,54 @@
-"""Formats the scoreboard of `emucoll validate --published` as text."""
+"""Builds the scoreboard in the report of `emucoll validate --published`."""
 
 from collections.abc import Sequence
 
 from emucoll.harness.formatting import format_seconds, pluralize
-from emucoll.harness.report.model import Part, Table
+from emucoll.harness.report.model import Block, Notes, Section, Statement, Table
 from emucoll.harness.scaling.project.published import TOLERANCE
 from emucoll.harness.scaling.validate_schema import ScoredFigure, ScoredJob, ScoreSummary
 
-_LEGEND = (
-    "Scoreboard: every real time that we know, beside its projection without any fitted constant. "
-    f"MISS: off by more than a factor of {TOLERANCE}, even allowing for the log's rounding. "
-    "Left out: the plan has no such phase; of topo and connections it has only the CPU's part. "
-    "Unresolved: the real time is below the log's resolution, or is only a bound."
+_LEGEND = Notes(
+    [
+        (
+            "MISS",
+            f"The projection is off by more than a factor of {TOLERANCE}, even after allowing for "
+            "the log's rounding.",
+        ),
+        ("left out", "The plan has no such phase."),
+        ("unresolved", "The real time is too short for the log to show, or is only a bound."),
+    ]
+)
+_INTRODUCTION = (
+    "These tables compare every real time that we know with its projection. No fitted constant is "
+    "added. In the phases topo and connections, a plan includes only the work of the CPU."
 )
 _WORD_BY_VERDICT = {"miss": "MISS", "left-out": "left out"}
 _SIGN_BY_BOUND = {None: "", "below": "< ", "above": "> "}
 
 
-def scoreboard_parts(jobs: Sequence[ScoredJob], summaries: Sequence[ScoreSummary]) -> list[Part]:
+def scoreboard_verdict(jobs: Sequence[ScoredJob]) -> list[Statement]:
+    """Say how many of the real times the model comes close to."""
+    judged = [figure for job in jobs for figure in job.figures if figure.verdict in ("ok", "miss")]
+    close = [figure for figure in judged if figure.verdict == "ok"]
+    blind, blind_and_close = (
+        sum(figure.basis == "predicted" for figure in figures) for figures in (judged, close)
+    )
+    text = (
+        f"The projection is within a factor of {TOLERANCE} for {len(close)} of "
+        f"{pluralize(len(judged), 'published time')}. Counting only the times that were not known "
+        f"when the model's inputs were chosen, it is that close for {blind_and_close} of {blind}."
+    )
+    return [Statement("accuracy", text)]
+
+
+def scoreboard_section(jobs: Sequence[ScoredJob], summaries: Sequence[ScoreSummary]) -> Section:
     """Return a table and the sources for each group of jobs, then the bases, then the summary."""
-    if not jobs:
-        return []
     # Many figures share a basis, so the tables refer to its explanation by number.
     bases = dict.fromkeys(
         figure.based_on for job in jobs for figure in job.figures if figure.verdict != "left-out"
     )
     numbers = {based_on: number for number, based_on in enumerate(bases, start=1)}
-    parts: list[Part] = [[_LEGEND]]
+    parts: list[Block] = [[_INTRODUCTION, _LEGEND]]
     for group in dict.fromkeys(job.group for job in jobs):
         members = [job for job in jobs if job.group == group]
         head = ("job", "n", "phase", "real", "projected", "projected\n÷ real", "verdict", "basis")
@@ -35,10 +57,11 @@ def scoreboard_parts(jobs: Sequence[ScoredJob], summaries: Sequence[ScoreSummary
             for job in members
             for figure in job.figures
         ]
-        table = Table(head, rows, caption=group, extra_text_columns=("phase", "verdict", "basis"))
+        words = ("phase", "verdict", "basis")
+        table = Table(head, rows, caption=f"Category: {group}", extra_text_columns=words)
         parts.append([table, *dict.fromkeys(map(_describe_job, members))])
     parts.append([f"[{number}] {based_on}" for based_on, number in numbers.items()])
-    return [*parts, _summary_table(summaries)]
+    return Section("scoreboard", "Scoreboard", [*parts, _summary_table(summaries)])
 
 
 def _figure_cells(figure: ScoredFigure, numbers: dict[str, int]) -> tuple[str | None, ...]:
@@ -54,14 +77,14 @@ def _figure_cells(figure: ScoredFigure, numbers: dict[str, int]) -> tuple[str | 
 
 
 def _describe_job(job: ScoredJob) -> str:
-    model = f"{job.plan or 'Replayed'} on {job.cluster}"
+    model = f"It is simulated {f'as {job.plan} ' if job.plan else ''}on {job.cluster}"
     if job.ranks_per_host is not None:
-        model += f", {pluralize(job.ranks_per_host, 'rank')} per host"
-    return f"{job.name}: {job.source}. {model}. Guessed or uncertain: {job.guess}"
+        model += f", with {pluralize(job.ranks_per_host, 'rank')} per host"
+    return f"{job.name} is from {job.source}. {model}. Assumptions: {job.guess}"
 
 
 def _summary_table(summaries: Sequence[ScoreSummary]) -> Table:
-    head = ("group", "phase", "figures", "predicted", "misses", "left out")
+    head = ("category", "phase", "times", "predicted", "misses", "left out")
     rows = [
         (
             *(row.group, row.phase, row.figures, row.predicted, row.misses, row.left_out),
@@ -69,7 +92,7 @@ def _summary_table(summaries: Sequence[ScoreSummary]) -> Table:
         )
         for row in summaries
     ]
-    caption = "summary: projected ÷ real, by phase"
+    caption = "Summary by phase. The last three columns are the projected time divided by the real."
     return Table((*head, "median", "lowest", "highest"), rows, text_columns=2, caption=caption)
 
 

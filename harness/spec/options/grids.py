@@ -57,8 +57,9 @@ def check_run_count(combinations: int, repeat: int = 1) -> None:
     if combinations * repeat > MAX_RUNS:
         repeats = f" × {repeat} repeats" if repeat > 1 else ""
         raise UsageError(
-            f"{combinations} specs{repeats}: expected at most {MAX_RUNS} runs\nevery combination "
-            "of the lists is run: shorten them, or use a doubling series such as 128..2048"
+            f"{combinations} specs{repeats}: expected at most {MAX_RUNS} runs\n"
+            "Every combination of the lists is run. Shorten them, or use a doubling series such as "
+            "128..2048."
         )
 
 

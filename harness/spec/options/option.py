@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cache
-from typing import Any, Literal, TypeAlias
+from typing import Any, TypeAlias
 
 import click
 import msgspec
@@ -11,8 +11,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.spec import numbers, units
 from emucoll.harness.spec.options.remarks import remark
-
-World: TypeAlias = Literal["loopback", "virtual"]
+from emucoll.harness.spec.workload import World
 
 
 # ParamType cannot be subscripted before click 8.4.

@@ -4,26 +4,19 @@
 option needs a field with a default in `Spec`, and an `Option` of the same name here.
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 import click
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.spec.calibrated import cluster_defaults
 from emucoll.harness.spec.faults import HELP_FORMS, parse_injection
 from emucoll.harness.spec.group_plan import default_group_init
 from emucoll.harness.spec.groups import GROUP_INITS
-from emucoll.harness.spec.launch import OPTIONS as LAUNCH_OPTIONS
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.layouts import Layout, make_group_kinds, parse_grouping
-from emucoll.harness.spec.library import (
-    INSTEAD,
-    MAX_ALL_REAL_BY_DEFAULT,
-    SUPPORTED_FIELDS,
-    check_library,
-    fill_in_library,
-)
-from emucoll.harness.spec.names import check_known_name
+from emucoll.harness.spec.library import MAX_ALL_REAL_BY_DEFAULT
 from emucoll.harness.spec.numbers import parse_count, parse_names, remark_on_numbers, split_list
 from emucoll.harness.spec.options.option import (
     COUNT,
@@ -39,25 +32,23 @@ from emucoll.harness.spec.options.option import (
     Option,
     OptionGroups,
     ParsedType,
-    World,
+    field_defaults,
 )
-from emucoll.harness.spec.plan_file import content_of, load_plan
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from emucoll.harness.spec.program import UNSUPPORTED_FIELDS, check_program
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import (
     MAX_CHANNELS,
     MAX_HOP_DELAY_S,
     MAX_RESTARTS,
-    NO_ALLGATHER,
     Spec,
     check,
 )
 from emucoll.harness.spec.units import parse_hop_delay
+from emucoll.harness.spec.workload import Workload, World
+from emucoll.harness.spec.workloads import workload_type
 from emucoll.hosts import RanksPerHost, shortest_form
 from emucoll.loading import look_in_working_folder
 from emucoll.plans.revisions import CURRENT_REVISION
-from emucoll.programs.program import PROGRAM
 
 DEFAULTS = Spec(nranks=1)
 """A spec with the default of every option."""
@@ -492,6 +483,10 @@ SHARED_OPTIONS: OptionGroups = {
     for heading, group in RUN_OPTIONS.items()
 }
 """The options of `run` that `doctor`, `sweep`, check files and the Python API take, too."""
+_NOT_GIVEN = field_defaults(Spec) | {
+    option.name: None for option in RUN_OPTIONS_BY_KEY.values() if option.default is None
+}
+"""The value that each field of a spec has before it is completed, if its option was not given."""
 
 
 def common_groups_first(groups: OptionGroups) -> OptionGroups:
@@ -523,24 +518,29 @@ def make_spec(options: dict[str, Any]) -> Spec:
     """Return the spec for the parsed values of RUN_OPTIONS. Raises UsageError."""
     fields = dict(options)
     fields["launch"] = pop_launch(fields)
+    # --hop-delay is parsed into two values: between hosts, and within one.
+    fields["hop_delay_s"], fields["intra_host_delay_s"] = options["hop_delay_s"]
+    return complete_spec(fields)
+
+
+def complete_spec(given: Mapping[str, Any]) -> Spec:
+    """Return the checked spec that has these fields, and for all others the values that `emucoll
+    run` would choose. `groups` may be a layout. Raises UsageError.
+    """
+    fields = {**_NOT_GIVEN, **given}
+    look_in_working_folder()  # lets the user's own module:name be imported from there
+    workload = workload_type(fields)
+    refuse_unsupported(workload, fields)
+    workload.fill_in(fields)
     # The default timeout grows with the ranks: with many on few cores, one can be silent for long.
     if fields["handshake_s"] is None:
         extra_s = HANDSHAKE_S_PER_RANK * max(0, fields["nranks"])  # nranks is not checked yet
         fields["handshake_s"] = DEFAULTS.handshake_s + extra_s
-    # --hop-delay is parsed into two values: between hosts, and within one.
-    fields["hop_delay_s"], fields["intra_host_delay_s"] = options["hop_delay_s"]
-    look_in_working_folder()  # lets the user's own module:name be imported from there
-    if fields["program"] is not None:
-        _reject_options_beside_program(options)
-        fields["formation"] = PROGRAM
-    elif fields["library"] is not None:
-        _reject_options_beside_library(options)
-        fill_in_library(fields)
-    elif fields["real"] is not None:
-        raise UsageError("--real says which ranks run a real NCCL: give --library, too")
-    else:
-        _fill_in_algorithm(fields)
     _fill_in_hosts(fields)
+    # Lack of NVLink multicast (NVLS) is stored only if it changes what runs, so that specs which
+    # run the same steps are equal. A real library decides that by itself.
+    if workload.uses_workers:
+        fields["nvls"] = has_nvls(fields["plan"], hosts_have_it=fields["nvls"])
     # A layout such as `megatron:tp=8` is kept as text, and expanded into this run's groups.
     if isinstance(fields["groups"], Layout):
         fields["group_layout"] = str(fields["groups"])
@@ -551,42 +551,26 @@ def make_spec(options: dict[str, Any]) -> Spec:
     # Options that need virtual time are rejected here. Those that need real sockets are rejected
     # when a simulation starts, by `check_virtual_options`.
     if spec.world != "virtual" and (flags := flags_needing_world(spec, "virtual")):
-        raise UsageError(f"{flags[0]}: it needs --world virtual, too")
+        raise UsageError(f"{flags[0]} needs --world virtual")
     check(spec)
-    if spec.library is not None:
-        check_library(spec)
-    elif spec.program is not None:
-        check_program(spec)
-    else:
-        resolve(spec)  # raises if a plan, formation or AllGather cannot be loaded
+    workload(spec).check()
+    if workload.uses_workers:
+        resolve(spec)  # a user's plan may also fail on these hosts
     return spec
 
 
-def _given_options(options: dict[str, Any]) -> list[Option]:
-    """Return the options whose values differ from their defaults."""
-    return [
-        option
-        for option in RUN_OPTIONS_BY_KEY.values()
-        if options.get(option.name) not in (None, option.default_for(Spec))
-    ]
-
-
-def _reject_options_beside_program(options: dict[str, Any]) -> None:
-    """Raise UsageError for an option that configures what a program replaces."""
-    for option in _given_options(options):
-        if option.name in UNSUPPORTED_FIELDS:
+def refuse_unsupported(workload: type[Workload], fields: Mapping[str, Any]) -> None:
+    """Raise UsageError for the first option that was given, and does not apply to the workload."""
+    for option in RUN_OPTIONS_BY_KEY.values():
+        value = fields.get(option.name)
+        is_given = value is not None and value != _NOT_GIVEN.get(option.name)
+        if is_given and (reason := workload.refusal(option.name)) is not None:
+            is_switch_off = value is False
+            flag = f"--no-{option.flag.removeprefix('--')}" if is_switch_off else option.flag
             raise UsageError(
-                f"--program and {option.flag}: the ranks run only the program, with no ring, root "
-                "or AllGather; leave one of the two out"
+                f"{flag} does not apply to {workload.noun}. {reason}",
+                error_code=ErrorCode.UNSUPPORTED_OPTION,
             )
-
-
-def _reject_options_beside_library(options: dict[str, Any]) -> None:
-    """Raise UsageError for an option that configures emucoll's own ranks or servers."""
-    for option in _given_options(options):
-        if option.name not in (*SUPPORTED_FIELDS, *LAUNCH_OPTIONS):
-            instead = INSTEAD.get(option.name, "it is for emulated ranks; leave one of the two out")
-            raise UsageError(f"--library and {option.flag}: {instead}")
 
 
 def _fill_in_hosts(fields: dict[str, Any]) -> None:
@@ -603,30 +587,3 @@ def _fill_in_hosts(fields: dict[str, Any]) -> None:
         defaults |= cluster_defaults(cluster, fields["plan"], fields["nranks"])
         cluster.check_room(fields["nranks"], fields["ranks_per_host"] or cluster.gpus_per_host)
     fields |= {name: value for name, value in defaults.items() if fields[name] is None}
-    # Lack of NVLink multicast (NVLS) is stored only if it changes the plan, so that specs which run
-    # the same steps are equal.
-    if fields["library"] is None:
-        fields["nvls"] = has_nvls(fields["plan"], hosts_have_it=fields["nvls"])
-
-
-def _fill_in_algorithm(fields: dict[str, Any]) -> None:
-    """Without a plan, give `formation`, `allgather` and `record_bytes` their defaults where the
-    user did not set them. With a plan, `formation` becomes the plan's and the other two stay None.
-    Raises UsageError if one is given beside a plan, and for unknown names.
-    """
-    plan, field_names = fields["plan"], ("formation", "allgather", "record_bytes")
-    if plan is None:
-        fields |= {name: getattr(DEFAULTS, name) for name in field_names if fields[name] is None}
-        check_known_name("formation", fields["formation"])
-        if fields["allgather"] != NO_ALLGATHER:
-            check_known_name("AllGather", fields["allgather"])
-        return
-    for option in options_of_run(*field_names):
-        if fields[option.name] is not None:
-            raise UsageError(
-                f"--plan {plan} and {option.flag}: a plan has a formation and AllGathers of its "
-                "own; leave one of the two out"
-            )
-    check_known_name("plan", plan)
-    fields["plan_file"] = content_of(plan)
-    fields["formation"] = load_plan(plan).formation.name

@@ -21,19 +21,19 @@ class Key(NamedTuple):
 
 
 def _loop(what: str) -> Key:
-    return Key("time", f"An iteration of {what}, if it differs from cpu.iteration.", "0.7ns")
+    return Key("time", f"One iteration of {what}, if it differs from cpu.iteration.", "0.7ns")
 
 
 MAIN_KEYS = {
     "hosts": Key("count", "The number of hosts."),
-    "gpus_per_host": Key("count", "The GPUs of a host, which is also the most ranks that it has."),
-    "kernel.somaxconn": Key("count", "The longest accept queue: sysctl net.core.somaxconn."),
-    "limits.nofile": Key("count", "The open files of a process in a job: ulimit -n.", "1024"),
+    "gpus_per_host": Key("count", "The number of GPUs per host. Each runs one rank."),
+    "kernel.somaxconn": Key("count", "The size of an accept queue: sysctl net.core.somaxconn."),
+    "limits.nofile": Key("count", "A job's limit on open files per process: ulimit -n.", "1024"),
     "kernel.release": Key(
         "text", "The Linux release (uname -r), which decides when a lost SYN is sent again.", "6.5"
     ),
     "latency.between_hosts": Key(
-        "time", "A TCP message from one host to another: about half of what ping shows."
+        "time", "The one-way latency of TCP between two hosts: about half of what ping shows."
     ),
     "nvlink_multicast": Key("text", "Whether hosts have NVLink multicast (NVLS): yes or no.", "no"),
 }
@@ -44,14 +44,17 @@ _COMMUNICATORS = {
     "split_init": "each split",
 }
 _JOB_KEYS = {
-    job_keys.VERSION: Key("text", "NCCL's release, whose plan project takes by default.", "2.27.7"),
+    job_keys.VERSION: Key("text", "The NCCL release that `project` uses by default.", "2.27.7"),
     job_keys.CHANNELS: Key("count", "NCCL's channels, if they differ from the plan's.", "16"),
-    job_keys.LOGGED_RANKS: Key("count", "The ranks of the job whose logs gave the values.", "16"),
-    job_keys.SKEW: Key("text", "When ranks start, as --start-skew takes it.", "uniform:0s"),
+    job_keys.LOGGED_RANKS: Key("count", "The number of ranks of the logged job.", "16"),
+    job_keys.SKEW: Key("text", "The ranks' start times, as in --start-skew.", "uniform:0s"),
     job_keys.SKEW_FACTOR: Key("number", "A factor for that skew, which may have a range.", "1"),
     **{
         f"{kind}.{timer}": Key(
-            "time", f"What {_COMMUNICATORS[kind]} takes under `{timer}`, beyond the plan.", "0s"
+            "time",
+            f"The time that {_COMMUNICATORS[kind]} takes in NCCL's timer `{timer}`, in addition "
+            "to the plan's steps.",
+            "0s",
         )
         for kind in job_keys.INIT_KINDS
         for timer in job_keys.TIMERS
@@ -59,35 +62,45 @@ _JOB_KEYS = {
 }
 """The keys that `emucoll calibrate --from-logs` writes."""
 KEYS = MAIN_KEYS | {
-    "hosts_per_rack": Key("count", "The hosts of a rack.", "1"),
-    "latency.within_host": Key("time", "A TCP message between two processes of one host."),
+    "hosts_per_rack": Key("count", "The number of hosts per rack.", "1"),
+    "latency.within_host": Key("time", "The one-way latency of TCP within one host."),
     "latency.within_rack": Key(
-        "time", "A TCP message between two hosts of one rack.", "30us", needs="hosts_per_rack"
+        "time", "The one-way latency of TCP within one rack.", "30us", needs="hosts_per_rack"
     ),
     "latency.jitter": Key("time", "The mean of a message's random extra delay.", "0us"),
     "latency.jitter_distribution": Key(
         "text", "The distribution of that delay: exponential, lognormal or uniform.", "exponential"
     ),
-    "network.bandwidth": Key("size", "The bytes per second of one process's TCP."),
+    "network.bandwidth": Key("size", "The TCP bandwidth of one process, in bytes per second."),
     "cpu.write": Key("time", "The CPU time to send a small message."),
     "cpu.read": Key("time", "The CPU time to receive a small message."),
     "cpu.contention": Key(
-        "time", "The extra CPU time of both on a socket whose two directions are in use.", "0us"
+        "time",
+        "The extra CPU time to send or receive on a socket that is used in both directions.",
+        "0us",
     ),
     "cpu.store_read": Key(
-        "time", "The CPU time of a store's read of requests, if it differs from cpu.read.", "18us"
+        "time",
+        "The store's CPU time to read requests from a socket, if it differs from cpu.read.",
+        "18us",
     ),
     "cpu.connect": Key("time", "The CPU time to open and close a connection."),
     "cpu.accept": Key("time", "The CPU time to accept and close a connection."),
     "cpu.listen": Key("time", "The CPU time to open a listener."),
-    "cpu.iteration": Key("time", "An innermost iteration of NCCL's loops over ranks."),
+    "cpu.iteration": Key(
+        "time", "The CPU time of one innermost iteration of NCCL's loops over ranks."
+    ),
     "loops.ring_check": _loop("the check that every ring contains all ranks"),
     "loops.same_process": _loop("the search for ranks that share a process"),
     "loops.duplicate_gpu": _loop("the search for ranks that share a GPU"),
     "loops.node_numbering": _loop("the numbering of hosts"),
     "loops.split_sort": _loop("the sorting of ranks in a split"),
-    "pytorch.new_group": Key("time", "A call of new_group by a rank that is no member.", "10us"),
-    "pytorch.new_group_rank": Key("time", "What that call adds for each rank it lists.", "160ns"),
+    "pytorch.new_group": Key(
+        "time", "The CPU time of a call of new_group by a rank that is not a member.", "10us"
+    ),
+    "pytorch.new_group_rank": Key(
+        "time", "The CPU time that this call adds for each rank that it lists.", "160ns"
+    ),
     "store.parse": Key("time", "The store's CPU time to parse a key of a batch.", "120ns"),
     "store.lookup": Key("time", "The store's CPU time to look up a key of a batch.", "370ns"),
     "store.client_send": Key("time", "A client's CPU time to send a key of a batch.", "550ns"),

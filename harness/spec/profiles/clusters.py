@@ -248,9 +248,9 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
     slots = cluster.hosts * cluster.gpus_per_host
     if nranks > slots:
         raise UsageError(
-            f"{flag} {nranks}: {name} has {cluster.hosts} hosts × {cluster.gpus_per_host} GPUs = "
-            f"{slots} places: fewer ranks, or a larger cluster"
-            f"{_how_to_enlarge(-(-nranks // cluster.gpus_per_host))}"
+            f"{flag} {nranks}: {name} has only {cluster.hosts} hosts × {cluster.gpus_per_host} "
+            f"GPUs = {slots} GPUs. Use fewer ranks, or a larger "
+            f"cluster{_how_to_enlarge(-(-nranks // cluster.gpus_per_host))}."
         )
     return cluster
 
@@ -279,7 +279,7 @@ def _find_mistakes(values: Mapping[str, Value]) -> Iterator[str]:
             yield str(error) if key in str(error) else f"{key}: {error}"
     yield from find_job_mistakes(values)
     if "network.bandwidth" in values and values["network.bandwidth"].low <= 0:
-        yield "network.bandwidth is 0: expected more"
+        yield "network.bandwidth is 0: expected more than 0"
     for key in ("limits.store_timeout", "limits.rendezvous_timeout"):
         if key in values and values[key].value < 1e-6:
             yield f"{key} is {values[key].value:g} s: expected at least 1us"
@@ -288,7 +288,7 @@ def _find_mistakes(values: Mapping[str, Value]) -> Iterator[str]:
         if key in values and (values[key].value % 1 or values[key].value > most[key]):
             yield f"{key} is {values[key].value:g}: expected a whole number up to {most[key]:,}"
     if "latency.within_rack" in values and cluster.hosts_per_rack == 1:
-        yield "latency.within_rack: expected hosts_per_rack too, above 1"
+        yield "latency.within_rack needs a hosts_per_rack above 1"
 
 
 def check_simulated_ranks(nranks: int) -> None:
@@ -296,7 +296,7 @@ def check_simulated_ranks(nranks: int) -> None:
     if nranks > MAX_SIMULATED_RANKS:
         raise UsageError(
             f"-np {nranks}: at most {MAX_SIMULATED_RANKS:,} ranks can be simulated or projected\n"
-            "emucoll profile --target extrapolates to more from smaller sizes"
+            "For more ranks, `emucoll profile --target` extrapolates from smaller sizes."
         )
 
 

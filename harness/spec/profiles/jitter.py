@@ -35,7 +35,8 @@ class Jitter:
         """Raise UsageError for an unknown distribution."""
         if self.shape not in SHAPES:
             raise UsageError(
-                f"there is no jitter {self.shape!r}: {suggest_name(self.shape, SHAPES)}"
+                f"there is no jitter distribution {self.shape!r}: "
+                f"{suggest_name(self.shape, SHAPES)}"
             )
 
     def __bool__(self) -> bool:

@@ -317,7 +317,10 @@ class _Reader:
         text = f"{len(missing)} keys are missing: {', '.join(missing)}"
         if self._shipped:
             names = ", ".join(self._shipped)
-            text += f'; a first line extends = "NAME" takes them from one of {names}'
+            text += (
+                '. To inherit them, begin the file with extends = "NAME", where NAME is one of '
+                f"{names}"
+            )
         return [text]
 
 
@@ -369,7 +372,9 @@ def _parse_value(key: str, entry: object, kind: Kind, plain_source: str) -> Valu
     why = assumption if source is None else source
     has_exactly_one = (source is None) != (assumption is None)
     if not has_exactly_one or not isinstance(why, str) or not why.strip():
-        raise UsageError(f"{key}: expected its origin: either source or assumption, in words")
+        raise UsageError(
+            f'{key}: say where the value comes from, with either source = "…" or assumption = "…"'
+        )
 
     if kind == "text":
         words = _parse_text_entry(key, entry)

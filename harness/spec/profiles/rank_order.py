@@ -69,10 +69,10 @@ def describe_surplus(path: str, nranks: int) -> str | None:
     mismatch = f"{error_prefix}: it has {len(hosts)} hosts for {nranks} ranks"
     if _begins_with_title([str(host).lower() for host in hosts], surplus=len(hosts) - nranks):
         raise UsageError(
-            f"{mismatch}, and the first, {quoted(hosts[0])}, looks like a title\nput # before a "
-            f"title; if it is a host, list exactly {nranks}"
+            f"{mismatch}, and the first, {quoted(hosts[0])}, looks like a title\n"
+            f"If it is a title, put # before it. If it is a host, list exactly {nranks} hosts."
         )
-    return f"{mismatch}: the first {nranks} are used, from {quoted(hosts[0])} on"
+    return f"{mismatch}. The first {nranks} are used, beginning with {quoted(hosts[0])}."
 
 
 def _begins_with_title(names: list[str], surplus: int) -> bool:

@@ -123,7 +123,7 @@ def test_a_wrong_size_counts_as_one_and_stays(step: int, record_bytes: int) -> N
     pipes = [Pipe(flip=flip if r == 1 else None) for r in range(5)]
     wrong = gathered(RING, pipes, record_bytes)
     announced = record_bytes ^ 0x55
-    text = f"size {announced} announced instead of {record_bytes}"
+    text = f"the size was announced as {announced} instead of {record_bytes}"
     assert (wrong.count, wrong.named) == (1, [BlockMismatch(2, (1 - step) % 5, text, 1, step)])
 
 
@@ -212,7 +212,7 @@ def test_a_large_record_and_an_empty_one() -> None:
             assert gathered(schedule, [Pipe() for _ in range(3)], size).count == 0
 
 
-def test_a_lost_peer_is_told_as_it_is() -> None:
+def test_a_lost_peer_is_reported_unchanged() -> None:
     """Not as a group of errors: who reports it looks at the kind."""
     n, size = 4, 10
     made = {(1, 0, 0): Pipe()}

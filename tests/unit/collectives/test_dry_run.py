@@ -76,12 +76,12 @@ MISTAKES = [
     (planted.names_a_fraction, 0, "names the peer 4.0"),
     (planted.names_itself, 0, "names itself"),
     (planted.sends_beyond_the_last, 0, "sends block 8, but there are only blocks 0-7"),
-    (planted.sends_bytes, 0, "sends what is no block"),
+    (planted.sends_bytes, 0, "sends something that is not a block"),
     (planted.forgets_await, 0, "does not await a call"),
     (planted.forgets_the_last_await, 0, "does not await a call"),
     (planted.forgets_to_await_a_helper, 0, "does not await the coroutine 'recursive_doubling'"),
     (planted.awaits_asyncio, 0, "awaits something other than"),
-    (planted.sends_for_ever, 0, "its loop does not end"),
+    (planted.sends_for_ever, 0, "seems to be in an endless loop"),
 ]
 
 

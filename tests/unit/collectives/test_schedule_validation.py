@@ -79,17 +79,21 @@ class _Lists(_Bare):
     ("kind", "why"),
     [
         (_NotHeld, "step 0 sends block rank + 5, which the rank has not received before"),
-        (_Twice, "after 15 steps a rank of 16 lacks 14 blocks, the first of them rank + 1's"),
+        (
+            _Twice,
+            "after 15 steps with 16 ranks, each rank lacks 14 blocks. The first of them is "
+            "block rank + 1",
+        ),
         (_Half, "step 4 sends block rank + 12, which the rank has not received before"),
-        (_Short, "after 13 steps a rank of 16 lacks 2 blocks"),
+        (_Short, "after 13 steps with 16 ranks, each rank lacks 2 blocks"),
         (_Negative, "rounds(16) is -1: expected 0 or more"),
         (
             _Traffic,
-            "traffic(16, 15, 28) is Traffic(messages=1, sent_bytes=1, blocks=1): its exchanges say",
+            "traffic(16, 15, 28) is Traffic(messages=1, sent_bytes=1, blocks=1), but its exchanges",
         ),
         (_Reach, "reach(16, 15) is (1, 0), but all 16 blocks arrive"),
-        (_Crossed, "a rank receives block rank + -2, and rank + -1 sends rank + -1"),
-        (_Line, "sends on line 2, which is neither the ring's nor one of peers"),
+        (_Crossed, "a rank expects block rank + -2, but rank + -1 sends block rank + -1"),
+        (_Line, "sends on line 2, which is neither a line of the ring nor one of peers"),
         (_Lists, "expected a tuple of tuples of Transfer"),
     ],
 )
@@ -102,6 +106,6 @@ def test_what_is_wrong_is_named(kind: type[_Bare], why: str) -> None:
 
 def test_what_is_cut_through_runs_one_way() -> None:
     both = replace(RING_BIDIR_HEADERLESS, flow="cut-through")
-    assert "is not the one-way ring's" in next(mistakes(both, 8, 28))
+    assert "differs from the one-way ring" in next(mistakes(both, 8, 28))
     sized = replace(RING, flow="cut-through")
-    assert "is not the one-way ring's" in next(mistakes(sized, 8, 28))
+    assert "differs from the one-way ring" in next(mistakes(sized, 8, 28))

@@ -1,5 +1,5 @@
-"""A job of one rank a replica, played on a coordinator's `QuorumState`, and what its views have to
-keep.
+"""A job of one rank a replica, simulated on a coordinator's `QuorumState`, and what its views have
+to keep.
 
 Replicas commit steps, take state, fail, die and come back; what they have learnt is one number, so
 that it shows when two of them trained apart.

@@ -1,4 +1,4 @@
-"""Jobs played round by round: what views torchft's rules and the strict ones issue, and when.
+"""Jobs simulated round by round: what views torchft's rules and the strict ones issue, and when.
 
 The table has what torchft 0.2.0's own lighthouse did in the same cases, with the same limits: two
 replicas required, 0.5 s to join, 0.4 s without a heartbeat.
@@ -23,10 +23,10 @@ from tests.unit.faulttolerance.job import (
 )
 
 LIMITS = Limits(required=2, join_timeout_s=0.5, heartbeat_timeout_s=0.4)
-NOBODY_LEFT = "nobody has the job's state any more"
+NOBODY_LEFT = "no replica has the job's state any more"
 
 
-def play(policy: str, script: str, limits: Limits = LIMITS) -> Job:
+def simulate(policy: str, script: str, limits: Limits = LIMITS) -> Job:
     """A job after a script: at which second which events happen (`Job.happen`)."""
     job = Job(POLICIES[policy], limits)
     for part in script.split("|"):
@@ -76,7 +76,7 @@ AB = "0= a+ b+ a? b?"
 )
 def test_both_decide_as_torchfts_lighthouse_did(script: str, expected: str) -> None:
     for policy in POLICIES:
-        job = play(policy, script)
+        job = simulate(policy, script)
         assert (policy, issued(job), job.broken) == (policy, expected, set())
 
 
@@ -110,9 +110,9 @@ def test_both_decide_as_torchfts_lighthouse_did(script: str, expected: str) -> N
 def test_torchft_breaks_what_strict_keeps(
     script: str, by_torchft: str, broken: set[str], by_strict: str
 ) -> None:
-    job = play("torchft", script)
+    job = simulate("torchft", script)
     assert (issued(job).partition(" | ")[2], job.broken) == (by_torchft, broken)
-    job = play("strict", script)
+    job = simulate("strict", script)
     assert (issued(job).partition(" | ")[2], job.broken) == (by_strict, set())
 
 
@@ -191,7 +191,7 @@ def test_a_coordinator_does_not_remember_the_dead() -> None:
         for name in "ab":
             rounds.on_request(Member(name, start), float(start))
             rounds.decide(float(start))
-    assert len(rounds._heard_s) < 10
+    assert len(rounds._last_heartbeat_s) < 10
 
 
 EVENTS = [f"{name}{mark}" for name in "abcd" for mark in "?????~+-.:!/"]

@@ -75,7 +75,7 @@ def test_who_wants_no_newcomers_gets_none(policy: Policy) -> None:
 def test_torchft_wants_more_than_half_of_those_who_live() -> None:
     late = {"ago_s": 2 * HOUR_S}
     half = torchft(situation(A, beating="b", **late), PATIENT)
-    assert half == "1 of 2 living replicas have asked: more than half must"
+    assert half == "1 of 2 living replicas have asked, which is not a majority"
     assert torchft(situation(A, B, beating="c", **late), PATIENT) == view(1, A, B)
 
 
@@ -116,7 +116,7 @@ def test_strict_goes_on_from_the_epoch_that_members_tell() -> None:
         decided = strict(situation(a, b, last=last, ago_s=5), PATIENT)
         assert decided == view(10, a, Member("b", 4, epoch=3))
         late = strict(situation(a, beating="b", last=last, ago_s=2 * HOUR_S), PATIENT)
-        assert late == "waiting for b: the job's state may be theirs alone"
+        assert late == "waiting for b, because the others may lack the job's state"
 
 
 def test_strict_hears_no_earlier_incarnation() -> None:

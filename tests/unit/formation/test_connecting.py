@@ -213,7 +213,7 @@ STRANGERS = {
 
 @pytest.mark.parametrize("hello", STRANGERS.values(), ids=STRANGERS)
 @pytest.mark.parametrize("count", [1, 5])
-async def test_strangers_are_dropped_and_the_peer_is_taken(
+async def test_unexpected_clients_are_dropped_and_the_peer_is_taken(
     world: World, hello: bytes, count: int
 ) -> None:
     rank = make_rank(world.network())

@@ -107,7 +107,7 @@ def test_several_roots(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "why"), [("nccl-2.22.3", "knows one root alone"), ("ncclx", "has no root")]
+    ("name", "why"), [("nccl-2.22.3", "supports only one root"), ("ncclx", "has no root")]
 )
 def test_where_there_cannot_be_several_roots(name: str, why: str) -> None:
     with pytest.raises(UsageError, match=why):

@@ -30,7 +30,7 @@ def test_the_fourth_allgather(plan: str, options: dict, records: list[int]) -> N
 
 
 @pytest.mark.parametrize(
-    ("asked", "taken", "is_told"),
+    ("asked", "taken", "has_warning"),
     [
         ("nccl-2.26.2", "nccl-2.23.4", True),
         ("nccl-2.32.6+multiroot", "nccl-2.32.3+multiroot", True),
@@ -40,24 +40,24 @@ def test_the_fourth_allgather(plan: str, options: dict, records: list[int]) -> N
         ("pytorch-2.14.1", "pytorch-2.14", False),
     ],
 )
-def test_the_nearest_plan_below(asked: str, taken: str, is_told: bool) -> None:
+def test_the_nearest_plan_below(asked: str, taken: str, has_warning: bool) -> None:
     assert find_plan(asked).name == taken
-    assert (substitution_text(asked) is not None) is is_told
+    assert (substitution_text(asked) is not None) is has_warning
 
 
 def test_what_is_said_of_a_substitution() -> None:
-    assert substitution_text("nccl-2.32") == "nccl-2.32 is taken as its last patch, nccl-2.32.7"
-    assert "both ways round" in substitution_text("nccl-2.28.7")
+    assert substitution_text("nccl-2.32") == "nccl-2.32 is read as its last patch, nccl-2.32.7."
+    assert "bidirectional rings" in substitution_text("nccl-2.28.7")
 
 
 @pytest.mark.parametrize(
     ("asked", "why"),
     [
-        ("nccl-2.27.99", "no such release.*take nccl-2.27.7"),
-        ("nccl-2.33.1", "newer than all.*take nccl-2.32.7"),
-        ("nccl-3.22.1", "newer than all"),
-        ("pytorch-2.17", "newer than all.*take pytorch-2.16"),
-        ("nccl-2.18.1", "older than all.*take nccl-2.22.3"),
+        ("nccl-2.27.99", "no such release.*Use nccl-2.27.7"),
+        ("nccl-2.33.1", "newer than any.*Use nccl-2.32.7"),
+        ("nccl-3.22.1", "newer than any"),
+        ("pytorch-2.17", "newer than any.*Use pytorch-2.16"),
+        ("nccl-2.18.1", "older than all.*Use nccl-2.22.3"),
     ],
 )
 def test_releases_without_a_plan(asked: str, why: str) -> None:

@@ -128,7 +128,7 @@ def test_a_store_program_may_run_loops(world) -> None:
 @pytest.mark.parametrize("world", [VIRTUAL, pytest.param(SOCKETS, marks=pytest.mark.full)])
 def test_a_full_queue_is_blamed_on_the_backlog(world) -> None:
     text = warnings_of(run(samples.short_backlog, np=2, **world))["accept-queue-full"]
-    assert " is 4 long" in text and "`backlog`" in text and "store" not in text
+    assert "length is limited to 4 by" in text and "`backlog`" in text and "store" not in text
 
 
 def test_a_rank_that_exits_closes_its_connections() -> None:
@@ -220,5 +220,7 @@ def test_what_is_not_emulated_is_refused_by_name(name, monkeypatch) -> None:
 
 
 def test_several_hosts_are_refused() -> None:
-    with pytest.raises(api.UsageError, match=r"--launcher: .* is a coroutine"):
+    with pytest.raises(
+        api.UsageError, match=r"--launcher does not apply to .*, which is a coroutine"
+    ):
         run(samples.hangs, launcher="attach:1", control_port=29418)

@@ -208,7 +208,7 @@ def test_retries_over_sockets_come_with_a_warning() -> None:
         (samples.exits_with_0, "program-exited", "4 ranks"),
         (samples.listens, "uncounted-sockets", f"py:{line_of(samples.listens, '.listen()')}"),
         (samples.changes_a_global, "shared-globals", "ARRIVED"),
-        (samples.chatters, "output-cut", "200 further lines"),
+        (samples.chatters, "output-cut", "200 more lines"),
     ],
 )
 def test_warnings(function, code: str, text: str) -> None:
@@ -246,7 +246,7 @@ def test_other_failures_name_the_rank(function, rank: int, evidence: str) -> Non
 def test_a_timeout_says_where_the_other_ranks_are(world) -> None:
     error = run(samples.one_leaves_early, **world).error
     assert error.rank in (2, 3) and "wait timeout after 200ms, keys: /all" in error.evidence
-    assert "rank 0 had returned" in error.cause
+    assert "Rank 0 had already returned" in error.cause
     [place] = [place for place in error.stacks.places if place.ranks == [1]]
     assert place.line == line_of(samples.one_leaves_early, "Event()")
 
@@ -277,8 +277,8 @@ def test_a_rank_that_never_yields_is_stopped(function, texts, monkeypatch) -> No
         ({"program": "ARRIVED"}, "it is of type list"),
         ({"program": "barier"}, "did you mean 'barrier'"),
         ({"program": ""}, "expected package.module:function"),
-        ({"program": "barrier", "allgather": "ring"}, "--program and --allgather"),
-        ({"program": "barrier", "plan": "ncclx"}, "--program and --plan"),
+        ({"program": "barrier", "allgather": "ring"}, "--allgather does not apply to a program"),
+        ({"program": "barrier", "plan": "ncclx"}, "--plan does not apply to a program"),
         ({"program": "barrier", "inject": "worker=0:kill"}, "needs an AllGather"),
         ({"program": "barrier", "charge_cpu": True}, "needs --world virtual"),
     ],

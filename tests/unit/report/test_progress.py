@@ -33,7 +33,16 @@ def test_a_line_says_stage_share_phases_and_time_left() -> None:
     clock.now += 12.3
     progress.update(COUNTS, 8, "allgathers", 0.5, 80.4)
     assert stream.getvalue() == (
-        "[   12.3 s] allgathers  50%  about 1 min 20 s left, 8 ranks: bootstrap 3, allgathers 5\n"
+        "[   12.3 s] allgathers: 50% done, about 1 min 20 s left "
+        "(8 ranks: 3 in bootstrap, 5 in allgathers)\n"
+    )
+
+
+def test_a_line_words_the_stage_and_the_states_of_ranks() -> None:
+    progress, stream, _ = plain()
+    progress.update({"starting": 2000, "bootstrap": 47, "done": 1}, 2048, "forming", 0.2)
+    assert stream.getvalue().endswith(
+        "forming the ring: 20% done (2,048 ranks: 2,000 starting, 47 in bootstrap, 1 done)\n"
     )
 
 
@@ -45,8 +54,8 @@ def test_control_characters_in_users_text_are_escaped() -> None:
     progress.step(odd, 0.5, odd, None)
     progress.note("one\x1b[2J\r\ntwo")
     assert stream.getvalue().split("\n") == [
-        r"[    0.0 s] formation  50%  estimating time left, 8 ranks: odd\x1b[31m\nnext 8",
-        r"[    5.0 s] odd\x1b[31m\nnext  50%  odd\x1b[31m\nnext",
+        r"[    0.0 s] formation: 50% done (8 ranks: 8 in odd\x1b[31m\nnext)",
+        r"[    5.0 s] odd\x1b[31m\nnext: 50% done (odd\x1b[31m\nnext)",
         r"one\x1b[2J\r",
         "two",
         "",
@@ -68,26 +77,26 @@ def test_work_that_is_not_ranks_says_what_it_is() -> None:
     clock.now += 5.0
     progress.step("calibrating", 0.75, "repeat 2 of 2: loops", 61.0)
     assert stream.getvalue() == (
-        "[    0.0 s] calibrating  25%  repeat 1 of 2: loops\n"
-        "[    5.0 s] calibrating  75%  about 1 min 1 s left, repeat 2 of 2: loops\n"
+        "[    0.0 s] calibrating: 25% done (repeat 1 of 2: loops)\n"
+        "[    5.0 s] calibrating: 75% done, about 1 min 1 s left (repeat 2 of 2: loops)\n"
     )
 
 
 @pytest.mark.parametrize(
     ("left", "text"),
     [
-        (None, "estimating time left"),
+        (None, "10% done"),
         (0.0, "about 0 s left"),
         (59.6, "about 1 min 0 s left"),
-        (float("inf"), "an unknown time left"),
-        (float("nan"), "an unknown time left"),
-        (-1.0, "an unknown time left"),
+        (float("inf"), "time left unknown"),
+        (float("nan"), "time left unknown"),
+        (-1.0, "time left unknown"),
     ],
 )
 def test_any_estimate_can_be_formatted(left: float | None, text: str) -> None:
     progress, stream, _ = plain()
     progress.update(COUNTS, 8, "formation", 0.1, left)
-    assert f"%  {text}, 8 ranks" in stream.getvalue()
+    assert f" {text} (8 ranks" in stream.getvalue()
 
 
 @pytest.mark.parametrize(("fraction", "text"), [(-1.0, " 0% "), (7.0, " 100% ")])
@@ -227,7 +236,7 @@ def test_a_terminal_gets_a_bar(
         assert "\x1b[" in text
         assert "allgathers" in text
         assert "50%" in text
-        assert "about 11 s left 8 ranks: bootstrap 3, allgathers 5" in text
+        assert "about 11 s left 8 ranks: 3 in bootstrap, 5 in allgathers" in text
         progress.note("worker 0: pid 17 [bold]")
         assert "worker 0: pid 17 [bold]" in shown(screen)
         progress.close()

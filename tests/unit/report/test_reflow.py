@@ -10,7 +10,7 @@ from emucoll.harness.reflow import fit, fit_command
 from emucoll.harness.report.failure import render_failure
 from emucoll.harness.report.model import Line, Table
 from emucoll.harness.report.terminal import render_text
-from emucoll.harness.results.schema import failure_result
+from emucoll.harness.results.failures import failure_result
 
 WORDS = st.lists(st.text("ab-/1", min_size=1, max_size=45), min_size=1, max_size=8)
 WIDTHS = st.integers(30, 100)
@@ -91,7 +91,8 @@ def test_a_split_table_repeats_the_columns_that_tell_rows_apart() -> None:
     st.lists(st.lists(WORDS.map(" ".join), min_size=4, max_size=4), min_size=1, max_size=3), WIDTHS
 )
 def test_any_table_fits_and_loses_no_word(rows: list[list[str]], width: int) -> None:
-    piped = render_text(Table(rows[0], rows[1:], text_columns=2))
+    # Only a table of data is shown if it has no rows.
+    piped = render_text(Table(rows[0], rows[1:], text_columns=2, is_data=len(rows) == 1))
     shown = fit(piped, width)
     assert_fits(shown, width)
     assert set(shown.split()) | {"#"} == set(piped.split())

@@ -84,7 +84,7 @@ def test_a_repeated_unknown_value_is_reported_once() -> None:
     result = decode(data, ProfileResult)
     assert isinstance(result.verdict, Finding)
     assert (result.verdict.resource, len(result.findings)) == ("power", 9)
-    assert "'power' in verdict.resource and 9 more places:" in result.warnings[0].text
+    assert "'power' in verdict.resource and 9 more places." in result.warnings[0].text
 
 
 @pytest.mark.parametrize(

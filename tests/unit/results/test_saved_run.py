@@ -8,9 +8,9 @@ import pytest
 from msgspec import structs
 
 from emucoll.errors import UsageError
+from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.recording import load_recording
 from emucoll.harness.results.saved_run import check_ranks_recorded, load_recorded
-from emucoll.harness.results.schema import failure_result
 from emucoll.harness.results.storage import load, save
 from emucoll.harness.runtime.simulation.run import run
 from emucoll.harness.spec.run import Spec
@@ -51,12 +51,12 @@ def test_no_directory_of_a_run(tmp_path: Path) -> None:
 
 def test_a_run_without_recording(copied: Path, tmp_path: Path) -> None:
     (copied / "recording.npz").unlink()
-    assert "it is missing, or of a version that kept none; run again with --out" in refused(copied)
+    assert "missing, or an older emucoll did not write it. Run again with --out" in refused(copied)
     spec = Spec(nranks=8, world="virtual", cluster="ethernet-64", out=str(copied))
     assert run(structs.replace(spec, record=False)).ok
-    assert "it was made with --no-record; run again without" in refused(copied)
+    assert "it was made with --no-record. Run again without" in refused(copied)
     save(failure_result("rank 3 failed", exit_code=1, spec=spec), {}, copied)
-    assert "it failed before its end, and such a run keeps no recording" in refused(copied)
+    assert "it failed, and failed runs are not recorded" in refused(copied)
 
 
 def test_damaged_or_mismatched_files_are_rejected(copied: Path) -> None:
@@ -80,5 +80,5 @@ def test_missing_and_external_ranks_are_rejected(copied: Path) -> None:
     check_ranks_recorded(run, (0, 6))
     with pytest.raises(UsageError, match="there is no rank 8, expected 0 to 7"):
         check_ranks_recorded(run, (0, 8))
-    with pytest.raises(UsageError, match="rank 7 was another program"):
+    with pytest.raises(UsageError, match="rank 7 was an external program"):
         check_ranks_recorded(run, (7,))

@@ -12,7 +12,7 @@ from emucoll.harness.results.schema import RunResult
 def test_a_second_writer_is_refused_until_the_first_has_ended(tmp_path: Path) -> None:
     with (
         lock_directory(tmp_path / "out"),
-        pytest.raises(UsageError, match="choose another --out"),
+        pytest.raises(UsageError, match="Choose another --out"),
         lock_directory(tmp_path / "out"),
     ):
         pass

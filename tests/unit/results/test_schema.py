@@ -16,6 +16,7 @@ from emucoll.harness.diagnosis.init_analysis.schema import (
 from emucoll.harness.resilience.ett.schema import EttPoint, EttResult
 from emucoll.harness.results.codec import decode, from_json, to_json
 from emucoll.harness.results.environment import Environment
+from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import (
     AllGather,
     Descriptors,
@@ -35,7 +36,6 @@ from emucoll.harness.results.schema import (
     Work,
     WorkByRole,
     bandwidth,
-    failure_result,
 )
 from emucoll.harness.scaling.calibrate.schema import CalibratedValue, CalibrateResult
 from emucoll.harness.scaling.compare.schema import CompareResult, Operand, Row
@@ -243,7 +243,7 @@ def test_a_result_that_another_program_has_saved(encoding: str) -> None:
         (b'{"schema":"emucoll.run/2","ok":true}', "emucoll.run/2"),
         (b'{"schema":"emucoll.run/1","ok":true}', "exit_code"),
         (b'{"schema":"emucoll.run/1","ok":1,"exit_code":0}', r"\$.ok"),
-        (to_json(NamesResult(ok=True)), "of emucoll.names/1, not of emucoll.run/1"),
+        (to_json(NamesResult(ok=True)), "schema emucoll.names/1, not emucoll.run/1"),
     ],
 )
 def test_what_is_no_run_is_refused_with_the_reason(data: bytes, text: str) -> None:

@@ -10,7 +10,8 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.results import storage
 from emucoll.harness.results.codec import from_json
-from emucoll.harness.results.schema import RunResult, failure_result
+from emucoll.harness.results.failures import failure_result
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import (
     Pids,
     check_file_writable,

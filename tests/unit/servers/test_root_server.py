@@ -166,7 +166,9 @@ STRANGERS = {
 
 
 @pytest.mark.parametrize("hello", STRANGERS.values(), ids=STRANGERS)
-async def test_a_stranger_is_dropped_and_the_ring_forms(world: World, hello: bytes) -> None:
+async def test_an_unexpected_client_is_dropped_and_the_ring_forms(
+    world: World, hello: bytes
+) -> None:
     root = start(world, 1)
     stranger = await root.connect()
     await stranger.send(hello)

@@ -139,15 +139,15 @@ def test_ranks_in_order_keep_a_handful_of_addresses() -> None:
 
 
 REFUSED: list[tuple[dict[str, Any], str]] = [
-    ({"rank": -1}, r"rank -1 .* is not one of 0\.\.3, which root 0 awaits"),
-    ({"rank": 4}, r"rank 4 .* is not one of 0\.\.3"),
-    ({"nranks": 5}, "of a communicator of 5 ranks, but it is root 0 of 1 of one of 4"),
+    ({"rank": -1}, r"rank -1 .* is not among the ranks 0\.\.3 that root 0 expects"),
+    ({"rank": 4}, r"rank 4 .* is not among the ranks 0\.\.3"),
+    ({"nranks": 5}, "for 5 ranks, but this is root 0 of 1 for 4 ranks"),
     ({"rank": 2}, "rank 2 .* has already checked in"),
 ]
 """By any root of 4 ranks, when rank 2 has checked in."""
 REFUSED_SINCE_2_23: list[tuple[dict[str, Any], str]] = [
-    ({"nroots": 2}, "takes this for root 0 of 2"),
-    ({"iroot": 1}, "takes this for root 1 of 1"),
+    ({"nroots": 2}, "expects root 0 of 2"),
+    ({"iroot": 1}, "expects root 1 of 1"),
     ({"offset": 3}, r"offset 3\), which is not emulated"),
 ]
 """By one that knows of several."""
@@ -159,14 +159,14 @@ def test_refusals_change_nothing(change: dict[str, Any], text: str) -> None:
     root.check_in(check_in(2, 4))
     with pytest.raises(RemoteProtocolError, match=text) as caught:
         root.check_in(check_in(0, 4)._replace(**change))
-    assert "NCCL's root quits" in str(caught.value)
+    assert "NCCL's root would quit" in str(caught.value)
     assert root.received == 1
     assert root.check_in(check_in(1, 4)) == [(reply_of(1), ring_of(2))]
 
 
 def test_the_extra_slot_of_several_roots_is_one_only() -> None:
     root = RootState(10, iroot=1, nroots=3)
-    with pytest.raises(RemoteProtocolError, match=r"is not one of 4\.\.7"):
+    with pytest.raises(RemoteProtocolError, match=r"is not among the ranks 4\.\.7"):
         root.check_in(check_in(4, 10, 3)._replace(rank=8))
 
 
@@ -206,7 +206,7 @@ def test_what_a_collecting_root_refuses_changes_nothing(change: dict[str, Any], 
     root.check_in(check_in(2, 4))
     with pytest.raises(RemoteProtocolError, match=text) as caught:
         root.check_in(check_in(0, 4)._replace(**change))
-    assert "NCCL's root quits" in str(caught.value)
+    assert "NCCL's root would quit" in str(caught.value)
     assert root.received == 1
     for rank in (0, 1, 3):
         root.check_in(check_in(rank, 4))

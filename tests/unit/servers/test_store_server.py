@@ -314,7 +314,9 @@ STRANGERS = {
 
 
 @pytest.mark.parametrize("hello", STRANGERS.values(), ids=STRANGERS)
-async def test_a_stranger_is_dropped_and_the_rest_go_on(world: World, hello: bytes) -> None:
+async def test_an_unexpected_client_is_dropped_and_the_rest_go_on(
+    world: World, hello: bytes
+) -> None:
     async with serving(world) as store:
         before = await store.client()
         stranger = await store.stranger()
@@ -326,7 +328,7 @@ async def test_a_stranger_is_dropped_and_the_rest_go_on(world: World, hello: byt
         assert await store.value(b"k") == b""
 
 
-async def test_a_stranger_who_speaks_the_protocol_is_served_and_counted_apart(world: World) -> None:
+async def test_an_unexpected_client_is_served_and_counted_separately(world: World) -> None:
     counts: list[int] = []
     strangers = iter((False, True, False))
     server = StoreServer(world.clock, 10.0, counts.append, is_stranger=lambda _: next(strangers))
@@ -362,7 +364,7 @@ async def test_who_stays_silent_is_dropped(world: World, hello: bytes) -> None:
         start = world.clock.now()
         assert await rest(stranger) == b""
         assert SILENCE_S * 0.9 <= world.clock.now() - start < 10
-        assert store.server.dropped == [f"said nothing valid for {SILENCE_S:g} s"]
+        assert store.server.dropped == [f"sent nothing valid for {SILENCE_S:g} s"]
         await settle(world)
         await known.send(ping(2))
         assert await known.recv(4) == echo(2), "whoever has said hello may be silent as he likes"

@@ -63,5 +63,5 @@ def test_lanes_do_not_wait_for_each_other() -> None:
 
 @pytest.mark.parametrize("allgather", ["bruck", "ring-pipelined"])
 def test_what_it_cannot_say(allgather: str) -> None:
-    with pytest.raises(UsageError, match="no ring in lockstep"):
+    with pytest.raises(UsageError, match="not a ring that runs in lockstep"):
         next(goal(ALLGATHERS[allgather], 8, 3, 28))

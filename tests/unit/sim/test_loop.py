@@ -99,7 +99,7 @@ def test_where_only_deadlines_remain_it_is_a_deadlock_at_once(by: str) -> None:
                 await forever
         await (asyncio.wait_for(forever, 600) if by == "wait_for" else forever)
 
-    with pytest.raises(Deadlock, match="at 7 s of virtual time all ranks and servers wait"):
+    with pytest.raises(Deadlock, match="at 7 s of virtual time, all ranks and servers are waiting"):
         run(main())
 
 
@@ -178,5 +178,5 @@ def test_nothing_real_can_be_waited_for(what: str) -> None:
             case "descriptor":
                 loop.add_reader(0, print)
 
-    with pytest.raises(NotInVirtualTime, match="use the rank's network and clock"):
+    with pytest.raises(NotInVirtualTime, match="Use the rank's network and clock"):
         run(main())

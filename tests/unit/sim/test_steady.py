@@ -38,7 +38,7 @@ def played(times: Times, each: Band) -> Times:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_jump_is_what_playing_gives(seed: int) -> None:
+def test_a_jump_equals_simulating_every_round(seed: int) -> None:
     """Weights from few values, so that many cycles take equally long."""
     numbers = np.random.default_rng(seed)
     n, reach = int(numbers.integers(5, 40)), int(numbers.integers(1, 3))
@@ -118,14 +118,14 @@ def test_most_rounds_of_a_bidirectional_ring_are_skipped(
         numbers.shuffle(hosts)
     starts = numbers.uniform(0.0, skew_s, n)
     counts: Counter[str] = Counter()
-    original = rounds._RoundShape._play
+    original = rounds._RoundShape._simulate_rounds
 
     def counted(self: Any, cpu: Any, wire: Any, costs: Any, wiring: Any, pool: Any, places: Any,
                 slow: Any) -> None:  # fmt: skip
         counts["rounds"] += len(places)
         original(self, cpu, wire, costs, wiring, pool, places, slow)
 
-    monkeypatch.setattr(rounds._RoundShape, "_play", counted)
+    monkeypatch.setattr(rounds._RoundShape, "_simulate_rounds", counted)
     wiring = wires(hosts, costs)
     whole = schedule.rounds(n)
 
@@ -152,7 +152,7 @@ def test_a_backward_lane_in_blocks_equals_one_round_at_a_time(n: int, record_byt
 
     def cpu_and_wire(noise: Noise | None) -> list[list[float]]:
         cpu, wire = np.random.default_rng(n).uniform(0.0, 0.01, n), np.zeros(n)
-        shape.play(300 if n > 8 else 60, cpu, wire, COSTS, wiring, noise, {}, lambda _: None)
+        shape.simulate(300 if n > 8 else 60, cpu, wire, COSTS, wiring, noise, {}, lambda _: None)
         return [cpu.tolist(), wire.tolist()]
 
     assert cpu_and_wire(None) == cpu_and_wire(no_delay)

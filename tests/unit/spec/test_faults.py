@@ -69,10 +69,10 @@ def test_a_time_may_have_any_unit() -> None:
     [
         ("host=3:slow=0.5", "expected a factor above 1"),
         ("host=3:dead@soon", "'soon' is not a time"),
-        ("link=3-0/4:delay=1ms", "3-0 is no range of hosts"),
+        ("link=3-0/4:delay=1ms", "3-0 is not a range of hosts"),
         ("link=0/1:delay=0s", "expected a delay above 0"),
         ("link=0/1:loss=1.5", "expected a share between 0 and 1"),
-        ("link=0/1:loss=0.1.1", "'0.1.1' is no number"),
+        ("link=0/1:loss=0.1.1", "'0.1.1' is not a number"),
         ("link=0/1:cut@3s-2s", "the cut ends before it begins"),
         ("link=0/1:cuts@3s", "did you mean 'link=0/8-15:cut@2s-9s'?"),
         ("hots=0:dead@3s", "did you mean 'host=0:dead@5s'?"),
@@ -80,7 +80,7 @@ def test_a_time_may_have_any_unit() -> None:
     ],
 )
 def test_an_invalid_fault_is_a_usage_error(text: str, message: str) -> None:
-    with pytest.raises(UsageError, match=r"--inject|not a time|no number") as caught:
+    with pytest.raises(UsageError, match=r"--inject|not a time|not a number") as caught:
         parse_injection(text)
     assert message in str(caught.value)
 

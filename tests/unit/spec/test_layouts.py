@@ -66,7 +66,7 @@ def test_gloo_groups_can_be_left_out() -> None:
     assert layout == parse_grouping(str(layout)) == parse_grouping("megatron-0.18: GLOO = 0, tp=2")
     assert groups_of(str(layout), 8) == groups_of("megatron:tp=2", 8)
     assert describe_release(str(layout)) == [
-        "the layout follows Megatron Core 0.18, without its gloo groups"
+        "The layout follows Megatron Core 0.18, without its gloo groups."
     ]
     assert without_gloo(parse_grouping("megatron:tp=2,gloo=1")) == parse_grouping("megatron:tp=2")
     for text in (str(layout), "megatron:tp=2", "torchtitan-0.4:tp=2", "tp=2,dp=*", "tp=2,gloo=4"):
@@ -88,25 +88,25 @@ def test_a_star_takes_the_rest() -> None:
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"groups": "megatron:tp=5"}, "multiple of 5, as in -np 20"),
-        ({"groups": "megatron:tp=2,ep=5"}, "of its experts 10"),
-        ({"groups": "megatron:tp=2,ep=2,dp=6"}, "ep is no factor.*give dp=12"),
+        ({"groups": "megatron:tp=5"}, "multiple of 5, not \\d+. Try -np 20"),
+        ({"groups": "megatron:tp=2,ep=5"}, "of its experts has 10"),
+        ({"groups": "megatron:tp=2,ep=2,dp=6"}, "ep is not a factor.*Give dp=12"),
         ({"groups": "megatron:tp=2,TP=2"}, "tp is named twice"),
         ({"groups": "megatorn:tp=2"}, "did you mean 'megatron'"),
-        ({"groups": "megatron:vp=2"}, "has no vp"),
+        ({"groups": "megatron:vp=2"}, "has no dimension vp"),
         ({"groups": "megatron-0.19.2:tp=2"}, "did you mean 'megatron-0.19'"),
         ({"groups": "torchtitan-0.6:tp=2"}, "did you mean 'torchtitan-0.4'"),
-        ({"groups": "torchtitan-0.4:etp=2"}, "has no etp"),
-        ({"groups": "torchtitan:gloo=0"}, "has no gloo.*follows torchtitan 0.2.2"),
+        ({"groups": "torchtitan-0.4:etp=2"}, "has no dimension etp"),
+        ({"groups": "torchtitan:gloo=0"}, "has no dimension gloo.*follows torchtitan 0.2.2"),
         ({"groups": "megatron-0.19:gloo=off"}, "expected gloo=0"),
         ({"groups": "megatron-0.19:gloo=0,gloo=1"}, "gloo is named twice"),
         ({"groups": "megatron-0.19"}, "needs the degrees"),
         ({"groups": "a=*,b=*"}, "only one size"),
         ({"groups": "Megatron"}, "needs the degrees"),
-        ({"groups": "tp=0,dp=*"}, r"dp=\*.: sizes are 1 and more"),
-        ({"groups": "torchtitan:dp=24"}, "makes no group"),
+        ({"groups": "tp=0,dp=*"}, r"dp=\*.: every size must be at least 1"),
+        ({"groups": "torchtitan:dp=24"}, "creates no group"),
         ({"group_barrier": "on"}, "needs --groups"),
-        ({"groups": "tp=2,dp=*", "used_groups": "pp"}, "no kind is 'pp'"),
+        ({"groups": "tp=2,dp=*", "used_groups": "pp"}, "no kind of group is called 'pp'"),
         ({"ranks_per_host": "8,0"}, "at least 1"),
     ],
 )

@@ -26,19 +26,19 @@ def test_all_ranks_are_real_up_to_64(nranks: int, real: str) -> None:
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
-        ({"np": 12}, "no multiple of the 8 GPUs of a host: use -np 8 or 16"),
+        ({"np": 12}, "not a multiple of the 8 GPUs of a host: use -np 8 or 16"),
         ({"np": 1001}, "use -np 1000 or 1008"),
         ({"np": 8, "real": "one"}, "needs -np 16 or more"),
         ({"np": 1 << 23}, "at most 4194304"),
-        ({"np": 150, "ranks_per_host": "8,7"}, "hosts that are alike"),
+        ({"np": 150, "ranks_per_host": "8,7"}, "hosts of equal size"),
         ({"np": 72, "ranks_per_host": 72}, "NCCL allows 64"),
-        ({"plan": "nccl-2.22.3"}, "--library and --plan"),
-        ({"steps": 4}, "--library and --steps"),
+        ({"plan": "nccl-2.22.3"}, "--plan does not apply to a real library"),
+        ({"steps": 4}, "--steps does not apply to a real library"),
         ({"channels": 4}, "NCCL_MAX_NCHANNELS"),
         ({"world": "virtual"}, "--save-plan"),
-        ({"inject": "rank=1:raise"}, "the only fault is"),
-        ({"groups": "tp=8,dp=2", "group_init": "ncclx"}, "expected split or new"),
-        ({"np": 128, "groups": "tp=16,dp=8"}, "can make none of these groups"),
+        ({"inject": "rank=1:raise"}, "Its only fault is"),
+        ({"groups": "tp=8,dp=2", "group_init": "ncclx"}, "Use split or new"),
+        ({"np": 128, "groups": "tp=16,dp=8"}, "cannot create any of these groups"),
     ],
 )
 def test_what_a_library_cannot_be_run_with(options: dict[str, Any], reason: str) -> None:
@@ -47,7 +47,7 @@ def test_what_a_library_cannot_be_run_with(options: dict[str, Any], reason: str)
 
 
 def test_real_needs_a_library() -> None:
-    with pytest.raises(UsageError, match="give --library"):
+    with pytest.raises(UsageError, match="It needs --library"):
         api.spec(np=16, real="one")
 
 
@@ -77,7 +77,7 @@ def test_the_users_host(encoding: str, tmp_path: Path, monkeypatch: pytest.Monke
     ("text", "reason"),
     [
         (None, "No such file"),
-        ("<system>", "it is no XML"),
+        ("<system>", "it is not valid XML"),
         ("<graphs/>", "<graphs>"),
         (f"<system>{NIC}</system>", "it has 0 GPUs"),
         (f"<system>{GPU}</system>", "it has 0 NICs"),

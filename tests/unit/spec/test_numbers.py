@@ -46,16 +46,16 @@ def test_a_whole_number_however_it_is_typed(text: str, count: int) -> None:
 @pytest.mark.parametrize(
     ("parse", "text", "message"),
     [
-        (parse_count, "many", "'many' is no whole number: expected one such as 1024, 98,304"),
-        (parse_count, "1.5", "'1.5' is no whole number, but 1.5"),
-        (parse_count, "98.304", "a point separates decimals; expected 98304, if that is meant"),
-        (parse_count, "8 16", "no whole number"),
-        (parse_count, "9,83", "no whole number"),
-        (parse_count, "8s", "no whole number"),
+        (parse_count, "many", "'many' is not a whole number: expected one such as 1024, 98,304"),
+        (parse_count, "1.5", "'1.5' is not a whole number: it is 1.5"),
+        (parse_count, "98.304", "a point separates decimals. Did you mean 98304"),
+        (parse_count, "8 16", "not a whole number"),
+        (parse_count, "9,83", "not a whole number"),
+        (parse_count, "8s", "not a whole number"),
         (parse_count, "1e500", "is too large"),
-        (parse_number, "nan", "'nan' is no number"),
+        (parse_number, "nan", "'nan' is not a number"),
         (parse_number, "1e999", "is too large"),
-        (parse_share, "90 %%", "is no number"),
+        (parse_share, "90 %%", "is not a number"),
         (parse_counts, "8;16", "'8;16': expected whole numbers, as in 16384,98304"),
         (parse_counts, "", "'': expected whole numbers"),
         (parse_counts, "8,8.0", "8 is named twice"),
@@ -63,7 +63,7 @@ def test_a_whole_number_however_it_is_typed(text: str, count: int) -> None:
         (parse_names, "a,", "'a,': expected names"),
         (parse_names, "a,b,a", "a is named twice"),
         (parse_ranks, "3,7-", "expected ranks and ranges of them"),
-        (parse_ranks, "9-7", "9-7 is no range"),
+        (parse_ranks, "9-7", "9-7 is not a range"),
         (parse_ranks, "3,1-4", "rank 3 is named twice"),
         (parse_ranks, ",".join(f"{n}0000-{n}9999" for n in range(1, 200)), "expected at most"),
     ],
@@ -92,14 +92,14 @@ def test_lists_and_shares() -> None:
 def test_a_list_with_a_comma_that_may_part_thousands_stays_one_and_is_remarked_on() -> None:
     assert parse_counts("98,304") == (98, 304)
     assert remark_on_list("98,304") == (
-        "98,304 is taken for 2 numbers, 98 and 304; if 98304 is meant, leave the comma out"
+        "98,304 is read as 2 numbers, 98 and 304. If you meant 98304, leave the comma out."
     )
     assert "98 and 304" in (remark_on_list("8192,98,304") or "")
 
 
 def test_no_number_of_a_list_begins_with_a_zero() -> None:
     assert parse_counts("8192,131,072") == (8192, 131_072)
-    assert remark_on_list("100,000") == "100,000 is taken for one number, 100000"
+    assert remark_on_list("100,000") == "100,000 is read as one number, 100000."
 
 
 @pytest.mark.parametrize("text", ["128,256", "128,256,512,1024", "100,200,300", "8192,98304", "8"])
@@ -108,7 +108,7 @@ def test_a_list_that_is_meant_as_one_needs_no_remark(text: str) -> None:
 
 
 def test_an_ambiguous_number_gets_a_remark() -> None:
-    assert remark_on_number("96K") == "96K is taken for 98,304: K is 1,024"
-    assert remark_on_number("98,304") == "98,304 is taken for 98304"
-    assert remark_on_numbers("8,96K") == "96K is taken for 98,304: K is 1,024"
+    assert remark_on_number("96K") == "96K is read as 98,304, because K is 1,024."
+    assert remark_on_number("98,304") == "98,304 is read as 98304."
+    assert remark_on_numbers("8,96K") == "96K is read as 98,304, because K is 1,024."
     assert remark_on_number("98304") is remark_on_number("1e5") is None

@@ -128,8 +128,8 @@ def test_a_changed_file_is_another_run(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "why"),
     [
-        ("channels = 12", "channels = ", "it is no TOML"),
-        ('format = "emucoll.plan/1"', "", "it is no plan file"),
+        ("channels = 12", "channels = ", "it is not valid TOML"),
+        ('format = "emucoll.plan/1"', "", "this is not a plan file"),
         ("plan/1", "plan/2", "'emucoll.plan/2' - at format"),
         ("channels = 12", "chanels = 12", "unknown field chanels"),
         ("channels = 12", "", "missing required field channels"),
@@ -141,12 +141,12 @@ def test_a_changed_file_is_another_run(tmp_path: Path) -> None:
         ('"nccl-2.29.7"', '"mine:PLAN"', "based_on: no plan is called 'mine:PLAN'"),
         ('"nccl-2.29.7"', '"ncclx+multiroot"', "has no root"),
         ("record_bytes = 120", "record_bytes = 30", "an address takes 28 bytes"),
-        ("bootstrap.ring", "bootstrap.other", "an AllGather of those addresses has to come"),
+        ("bootstrap.ring", "bootstrap.other", "must follow an AllGather of those addresses"),
         ("allgathers.peer_info", "peer_info", "expected TIMER.NAME"),
         ('"kernels"', '"rest"', "two steps have the phase 'rest.local'"),
         ('"kernels"', '"total"', "the sum of the others"),
-        ('"kernels"', '"loop"', "is emucoll's own"),
-        ('"kernels"', '"groups"', "is emucoll's own"),
+        ('"kernels"', '"loop"', "has a name that emucoll reserves"),
+        ('"kernels"', '"groups"', "is reserved by emucoll"),
     ],
 )
 def test_a_bad_file_is_refused(tmp_path: Path, old: str, new: str, why: str) -> None:
@@ -162,8 +162,8 @@ def test_a_bad_file_is_refused(tmp_path: Path, old: str, new: str, why: str) -> 
         ("--plan missing.toml", "plan missing.toml: No such file"),
         ("--plan {}+multiroot", "add +multiroot to the file's based_on"),
         ("--plan {} --channels 4", "were measured with 12 channels"),
-        ("--plan {} --plan-revision 1", "applies to a --plan that is no file"),
-        ("--plan ncclx --plan-revision 3", "this emucoll has 1 to 2"),
+        ("--plan {} --plan-revision 1", "does not apply to a plan that is read from a file"),
+        ("--plan ncclx --plan-revision 3", "has the revisions 1 to 2"),
     ],
 )
 def test_options_that_do_not_go_with_a_file(tmp_path: Path, flags: str, why: str) -> None:

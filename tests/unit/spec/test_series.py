@@ -3,7 +3,8 @@
 import pytest
 
 from emucoll.harness import api
-from emucoll.harness.spec.series import explain_real_switch, library_names, series_names
+from emucoll.harness.spec.library import library_names
+from emucoll.harness.spec.series import explain_real_switch, series_names
 
 
 @pytest.mark.parametrize(

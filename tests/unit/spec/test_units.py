@@ -130,16 +130,16 @@ def test_invalid_size_error_shows_examples(text: str) -> None:
 
 
 def test_an_unknown_unit_is_named_with_all_there_are() -> None:
-    with pytest.raises(UsageError, match=r"'5y': no unit 'y'.*us, ms, s, min, h, d"):
+    with pytest.raises(UsageError, match=r"'5y': unknown unit 'y'.*us, ms, s, min, h, d"):
         parse_time("5y")
-    with pytest.raises(UsageError, match=r"'1EiB': no unit 'EiB'.*kB.*KiB"):
+    with pytest.raises(UsageError, match=r"'1EiB': unknown unit 'EiB'.*kB.*KiB"):
         parse_size("1EiB")
 
 
 def test_bits_are_not_taken_for_bytes() -> None:
     with pytest.raises(UsageError, match="Gb are bits: expected bytes, as in 4GB"):
         parse_size("4Gb")
-    with pytest.raises(UsageError, match="a b may be a bit"):
+    with pytest.raises(UsageError, match="a lowercase b could mean bits"):
         parse_bandwidth("400gb/s")
 
 
@@ -204,8 +204,8 @@ def test_bandwidths_and_auto() -> None:
 @pytest.mark.parametrize(
     ("parse", "text", "message"),
     [
-        (parse_bandwidth, "2TB", "expected bytes a second"),
-        (parse_bandwidth, "2TB/min", "expected bytes a second"),
+        (parse_bandwidth, "2TB", "expected bytes per second"),
+        (parse_bandwidth, "2TB/min", "expected bytes per second"),
         (parse_bandwidth, "TB/s", "'TB' is not a size"),
         (parse_time_or_auto, "best", "'best' is not a time"),
     ],

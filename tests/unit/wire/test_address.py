@@ -39,7 +39,7 @@ def test_golden(address: Address, data: bytes) -> None:
 @pytest.mark.parametrize("data", [V4_BYTES, V6_BYTES])
 def test_truncated_and_trailing(data: bytes) -> None:
     for size in range(ADDRESS_BYTES):
-        with pytest.raises(RemoteProtocolError, match=f"28 bytes, and {size} came"):
+        with pytest.raises(RemoteProtocolError, match=f"28 bytes, but {size} arrived"):
             unpack_address(data[:size])
     assert unpack_address(data + b"more") == unpack_address(data)
 
@@ -51,7 +51,7 @@ def test_unused_bytes_of_an_ipv4_address_are_ignored() -> None:
 @pytest.mark.parametrize("family", [0, 1, 0x0200, 0xFFFF])
 def test_unknown_family(family: int) -> None:
     data = family.to_bytes(2, "little") + V4_BYTES[2:]
-    with pytest.raises(RemoteProtocolError, match=f"family {family} "):
+    with pytest.raises(RemoteProtocolError, match=f"family {family}: "):
         unpack_address(memoryview(data))
 
 

@@ -28,8 +28,8 @@ def test_a_message_is_framed() -> None:
         ("", "no message"),
         ("00 000000", "no message"),
         ("01 00000001 61", "compressed"),
-        ("00 00000002 61", "2 bytes was announced, and 1 came"),
-        ("00 00000000 61", "0 bytes was announced, and 1 came"),
+        ("00 00000002 61", "2 bytes was announced, but 1 arrived"),
+        ("00 00000000 61", "0 bytes was announced, but 1 arrived"),
     ],
 )
 def test_a_body_that_is_no_message(body: str, why: str) -> None:
@@ -44,8 +44,8 @@ def test_a_body_that_is_no_message(body: str, why: str) -> None:
         ({"grpc-status": "4"}, DeadlineExceeded, "deadline"),
         ({":status": "404"}, CallFailed, r"HTTP status 404.*UNIMPLEMENTED"),
         ({":status": "500"}, CallFailed, r"HTTP status 500.*UNKNOWN"),
-        ({":status": "200"}, RemoteProtocolError, "without a gRPC status"),
-        ({"grpc-status": "x"}, RemoteProtocolError, "without a gRPC status"),
+        ({":status": "200"}, RemoteProtocolError, "has no gRPC status"),
+        ({"grpc-status": "x"}, RemoteProtocolError, "has no gRPC status"),
         ({"grpc-status": "99"}, CallFailed, r"no reason given \(an unknown status\)"),
     ],
 )

@@ -90,32 +90,37 @@ def test_socket_types_are_nccl_s() -> None:
 @pytest.mark.parametrize("size", [0, 8, 11, 13])
 def test_hello_of_another_size(size: int) -> None:
     data = (pack_hello(MAGIC, SocketType.BOOTSTRAP) + b"x")[:size]
-    with pytest.raises(RemoteProtocolError, match=f"12 bytes, and {size} came"):
+    with pytest.raises(RemoteProtocolError, match=f"12 bytes, but {size} arrived"):
         check_hello(data, MAGIC, SocketType.BOOTSTRAP)
 
 
 @pytest.mark.parametrize(
-    ("came", "text"),
+    ("received", "text"),
     [
-        (b"GET /metrics", r"b'GET /met' came, probably an HTTP request, perhaps a metrics scrape"),
+        (
+            b"GET /metrics",
+            r"received b'GET /met', probably an HTTP request, perhaps a metrics scrape",
+        ),
         (b"OPTIONS / HT", "an HTTP request"),
         (b"SSH-2.0-Open", "an SSH client"),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\xaa", "a TLS client"),
-        (b"hello world\n", "the text b'hello wo' came instead of magic 0x1122334455667788"),
+        (b"hello world\n", "received the text b'hello wo' instead of magic 0x1122334455667788"),
         (
             pack_hello(7, SocketType.PROXY),
-            "magic 0x0000000000000007 came instead of 0x11223344556677",
+            "received magic 0x0000000000000007 instead of 0x11223344556677",
         ),
-        (b"\xff" * 12, "magic 0xffffffffffffffff came"),
+        (b"\xff" * 12, "received magic 0xffffffffffffffff"),
     ],
 )
-def test_wrong_magic_says_what_came(came: bytes, text: str) -> None:
+def test_wrong_magic_says_what_was_received(received: bytes, text: str) -> None:
     with pytest.raises(WrongMagic, match=text):
-        check_hello(came, MAGIC, SocketType.BOOTSTRAP)
+        check_hello(received, MAGIC, SocketType.BOOTSTRAP)
 
 
-def test_wrong_type_says_what_came() -> None:
-    with pytest.raises(WrongSocketType, match=r"for proxy \(2\) where bootstrap \(1\) is served"):
+def test_wrong_type_says_what_was_received() -> None:
+    with pytest.raises(
+        WrongSocketType, match=r"for proxy \(2\), but this listener serves bootstrap \(1\)"
+    ):
         check_hello(pack_hello(MAGIC, SocketType.PROXY), MAGIC, SocketType.BOOTSTRAP)
     with pytest.raises(WrongSocketType, match=r"an unknown purpose \(9\)"):
         check_hello(struct.pack("<Qi", MAGIC, 9), MAGIC, SocketType.BOOTSTRAP)
@@ -162,7 +167,7 @@ def test_length_beyond_the_limit_or_negative(data: bytes) -> None:
 
 @pytest.mark.parametrize("size", [0, 3, 5])
 def test_length_of_another_size(size: int) -> None:
-    with pytest.raises(RemoteProtocolError, match=f"4 bytes, and {size} came"):
+    with pytest.raises(RemoteProtocolError, match=f"4 bytes, but {size} arrived"):
         unpack_length(bytes(size), 256)
 
 
@@ -212,7 +217,7 @@ def test_golden(packed: bytes, data: bytes, unpack: Unpack, value: object) -> No
     assert unpack(data) == value
     for wrong in [data[:size] for size in range(len(data))] + [data + b"\0"]:
         with pytest.raises(
-            RemoteProtocolError, match=f"has {len(data)} bytes, and {len(wrong)} came"
+            RemoteProtocolError, match=f"has {len(data)} bytes, but {len(wrong)} arrived"
         ):
             unpack(wrong)
 
@@ -257,7 +262,7 @@ def test_the_other_layout_is_named() -> None:
         CHECK_IN_2_23.unpack(CHECK_IN_176)
     with pytest.raises(RemoteProtocolError, match=r"older than 2\.23"):
         CHECK_IN_2_29.unpack(bytes(64))
-    with pytest.raises(RemoteProtocolError, match=r"64 bytes, and 172 came.* is 2\.23 or later"):
+    with pytest.raises(RemoteProtocolError, match=r"64 bytes, but 172 arrived.* is 2\.23 or later"):
         CHECK_IN_2_18.unpack(CHECK_IN_172)
 
 
@@ -283,7 +288,7 @@ def test_ids_one_after_another() -> None:
     other = UniqueId(7, RING)
     assert unpack_unique_ids(UNIQUE_ID_DATA + other.pack()) == (UNIQUE_ID, other)
     assert unpack_unique_ids(b"") == ()
-    with pytest.raises(RemoteProtocolError, match="128 bytes, and 127 came"):
+    with pytest.raises(RemoteProtocolError, match="128 bytes, but 127 arrived"):
         unpack_unique_ids(UNIQUE_ID_DATA + UNIQUE_ID_DATA[:127])
 
 

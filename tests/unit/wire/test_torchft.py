@@ -171,13 +171,13 @@ def test_numbers_that_come_one_by_one() -> None:
     ("sent", "why"),
     [
         ("", "lacks its only field"),
-        ("0a05 0a0161", "field 1 of a protobuf message has 5 bytes, and 3 came"),
+        ("0a05 0a0161", "field 1 of a protobuf message has 5 bytes, but 3 arrived"),
         ("0a02 0880", "ends in the middle of a number"),
         ("0a0b 08 ffffffffffffffffffff", "more than 64 bits"),
         ("0a02 0b00", "unknown wire type 3"),
-        ("0a02 1001", "participants of a torchft Quorum has another type"),
-        ("0a03 0a0161", "quorum_id of a torchft Quorum has another type"),
-        ("0a05 1203 0a01ff", "replica_id of a torchft QuorumMember has another type"),
+        ("0a02 1001", "participants of a torchft Quorum has the wrong type"),
+        ("0a03 0a0161", "quorum_id of a torchft Quorum has the wrong type"),
+        ("0a05 1203 0a01ff", "replica_id of a torchft QuorumMember has the wrong type"),
     ],
 )
 def test_what_is_no_view(sent: str, why: str) -> None:

@@ -36,12 +36,17 @@ from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
 _DEAD, _UNRESPONSIVE = "died", "did not answer RAS"
 _ADVICE_BY_CAUSE = {
     _UNRESPONSIVE: (
-        "see whether the process still exists or is stopped, and read its launcher's log and dmesg "
-        "on its host; RAS declares it dead after 60 s"
+        "Check whether the process still exists, and whether it is stopped. Read its launcher's "
+        "log, and dmesg on its host. RAS declares a process dead after 60 s."
     ),
-    ABORTED: "read its stderr: PyTorch aborts after an error, but also after a timeout",
-    "CUDA error": "read the last lines of its log, and look for Xid in dmesg on its host",
-    SYSTEM_ERROR: "read the NCCL WARN lines in its log, which name the call that failed",
+    ABORTED: (
+        "Read the rank's stderr. PyTorch aborts a communicator after an error, but also after a "
+        "timeout."
+    ),
+    "CUDA error": (
+        "Read the last lines of the rank's log, and look for Xid errors in dmesg on its host."
+    ),
+    SYSTEM_ERROR: "Read the NCCL WARN lines in the rank's log. They name the call that failed.",
 }
 _Identity = Gpu | int | tuple[str, int]
 """A global rank if it is known, or else a GPU, or else a communicator's hash and a rank in it."""
@@ -80,7 +85,10 @@ class Analysis:
             if suspects.kind is Kind.BEHIND and self.history.stands_still:
                 advice = Kind.NEVER_CAME.advice
             elif suspects.kind is Kind.BEHIND and suspects.cause:
-                advice = f"ask RAS again; if nothing changes, {Kind.NEVER_CAME.advice}"
+                advice = (
+                    "Query RAS again. If nothing has changed, the job hangs. "
+                    f"{Kind.NEVER_CAME.advice}"
+                )
             yield suspects.to_finding(advice)
 
     def events(self) -> Iterator[Event]:
@@ -353,7 +361,7 @@ class Analysis:
             detail = contrast_counts(comm, fewest, max(ahead, key=sum))
             if self.history.stands_still:
                 interval_s = self.history.interval_s
-                detail += "; the same in two answers"
+                detail += ", unchanged in two reports"
                 detail += f" {interval_s:,.0f} s apart" if interval_s else ""
             self._blame(self._suspects_for(Kind.BEHIND, None), place, group, ranks, detail)
 

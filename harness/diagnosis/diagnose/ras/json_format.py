@@ -19,6 +19,7 @@ from emucoll.harness.diagnosis.diagnose.ras.answer import (
     Sighting,
 )
 from emucoll.harness.diagnosis.diagnose.schema import SourceLine
+from emucoll.harness.diagnosis.nccl_logs.archives import DAMAGED
 
 _SUCCESS, _IN_PROGRESS = 0, 7
 PROTOCOL_LINE = re.compile(r"OK|SERVER PROTOCOL \d+|RAS Monitor Mode.*|=+")
@@ -139,9 +140,9 @@ def _decode(data: bytes) -> _Document:
             # NCCL 2.28.9 leaves out a comma between the keys of a missing rank.
             document = msgspec.json.decode(_LOST_COMMA.sub(rb"\1,\2", data), type=_Document)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise UsageError(f"a torn or unknown status of RAS: {error}") from None
+        raise UsageError(f"{DAMAGED} RAS report, or an unknown format ({error})") from None
     if document.communicators is None and document.event is None:
-        raise UsageError("a torn or unknown status of RAS: it has no `communicators`")
+        raise UsageError(f"{DAMAGED} RAS report, or an unknown format (no `communicators`)")
     return document
 
 

@@ -16,16 +16,32 @@ def judge_statuses(by_status: dict[str, RankGroup]) -> tuple[Kind, str, tuple[st
         if are_most_active:
             return Kind.FAILED, ABORTED, ("ABORT",)
         # The watchdog aborts on the ranks that wait, and so not on the one that they wait for.
-        return Kind.SILENT, "did not abort, unlike the others", ("INIT", "RUNNING")
+        return (
+            Kind.SILENT,
+            "did not abort the communicator, although the other ranks did",
+            ("INIT", "RUNNING"),
+        )
     if "INIT" in by_status:
         if "NOCOMM" in by_status:
-            return Kind.BEHIND, "does not have the communicator that others initialize", ("NOCOMM",)
-        return Kind.BEHIND, "still initializing", ("INIT",)
+            return (
+                Kind.BEHIND,
+                "did not have the communicator that the other ranks are initializing",
+                ("NOCOMM",),
+            )
+        return Kind.BEHIND, "had not finished initializing the communicator", ("INIT",)
     if are_most_active:
-        return Kind.BEHIND, "has left a communicator that others use", ("FINALIZE", "NOCOMM")
+        return (
+            Kind.BEHIND,
+            "left a communicator that the other ranks still use",
+            ("FINALIZE", "NOCOMM"),
+        )
     if active:
-        return Kind.BEHIND, "has not finalized its communicator, unlike the others", ("RUNNING",)
-    return Kind.BEHIND, "still finalizing the communicator", ("FINALIZE",)
+        return (
+            Kind.BEHIND,
+            "did not finalize the communicator, although the other ranks did",
+            ("RUNNING",),
+        )
+    return Kind.BEHIND, "had not finished finalizing the communicator", ("FINALIZE",)
 
 
 def counts_ahead(comm: Communicator) -> set[_Counts]:
@@ -52,9 +68,9 @@ def diverged_counts(comm: Communicator) -> dict[_Counts, _Counts]:
 
 
 def contrast_counts(comm: Communicator, own: _Counts, others: _Counts) -> str:
-    """Return the counts that differ, as in `AllReduce: 89 against 90`."""
+    """Return the counts that differ, as in `89 instead of 90 AllReduce calls`."""
     return ", ".join(
-        f"{function}: {count} against {other}"
+        f"{count} instead of {other} {function} calls"
         for function, count, other in zip(comm.functions, own, others, strict=True)
         if count != other
     )

@@ -10,10 +10,14 @@ from emucoll.harness.diagnosis.diagnose.findings import Finding
 from emucoll.harness.diagnosis.diagnose.ras.analysis import Analysis
 from emucoll.harness.diagnosis.diagnose.ras.json_format import PROTOCOL_LINE, split_documents
 from emucoll.harness.diagnosis.diagnose.ras.text import RasText, Reports
-from emucoll.harness.diagnosis.init_analysis.naming import format_ranks, join_words
+from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
+from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.spec.text_files import to_utf8
 
-_ASK_AGAIN = "ask RAS again in a minute, with ncclras -f json if it has that, and give both answers"
+_ASK_AGAIN = (
+    "Query RAS again in a minute, and pass both reports. Use `ncclras -f json` if your release "
+    "supports it."
+)
 _MAX_DATE_LENGTH = 40
 
 
@@ -48,8 +52,8 @@ class RasStatus:
             number += rest.count(b"\n")
         if foreign_lines:
             raise UsageError(
-                f"RAS's JSON was read, but not {foreign_lines:,} other lines after it: "
-                "give them in a file of their own"
+                f"RAS's JSON was read, but {pluralize(foreign_lines, 'other line')} after it "
+                "could not be. Put other text in a separate file"
             )
         return count
 
@@ -113,38 +117,66 @@ class RasStatus:
         answers = history.current
         problems = sorted({problem for answer in answers for problem in answer.problems})
         statuses = {status for answer in answers for status in answer.statuses}
-        says = f"RAS says {join_words(problems)}"
+        says = f"RAS reports {join_words(problems)}"
         if torn := self._reports.torn_files:
-            return f"I can't tell: RAS's JSON in {min(torn)} is torn", "give the whole output"
+            return (
+                f"The JSON report of RAS in {min(torn)} is truncated or corrupt.",
+                "Pass the complete output.",
+            )
         if not answers:
-            return "I can't tell: RAS's monitor shows no dead process", "ask with ncclras -v too"
+            return (
+                "RAS's monitor shows no dead process, which does not rule out a hang.",
+                "Also pass the output of `ncclras -v`.",
+            )
         if any(answer.is_cut for answer in answers):
-            summary = f"I can't tell: {says}, and the lines with ranks are missing"
-            return summary, "give the whole output of ncclras -v"
+            summary = f"{says}, but the lines that name the ranks are missing."
+            return summary, "Pass the complete output of `ncclras -v`."
         if "ERROR" in problems:
             lost = (event.rank for event in self.events() if event.kind is EventKind.LOST_PEER)
             ranks = [rank for rank in lost if rank is not None]
-            who = f"{format_ranks(ranks)} only lost a peer" if ranks else "no rank failed by itself"
-            summary = f"I can't tell which rank it is: {says}, but {who}"
-            return summary, "give NCCL's logs and stderr too: their warnings name the peer"
+            who = (
+                f"{format_ranks(ranks)} only lost a peer"
+                if ranks
+                else "no rank has an error of its own"
+            )
+            summary = f"It is unclear which rank is at fault. {says}, but {who}."
+            return summary, "Also pass NCCL's logs and stderr, whose warnings name the peer."
         if history.has_advanced:
-            summary = "I can't tell of any hang: the job advanced between two answers of RAS"
-            return summary, "if it has stopped since, ask RAS twice more, a minute apart"
+            summary = (
+                "There is no sign of a hang, because the job advanced between two RAS reports."
+            )
+            return (
+                summary,
+                "If the job has stopped since then, query RAS twice more, a minute apart.",
+            )
         if history.stands_still:
             summary = (
-                "I can't tell which rank it is: no collective was launched between two answers of "
-                "RAS, but no rank is behind"
+                "It is unclear which rank is at fault. No collective was launched between two RAS "
+                "reports, but no rank is behind."
             )
-            return summary, f"RAS does not count sends, receives or completions; {collect_advice}"
+            return (
+                summary,
+                f"RAS does not count sends, receives or completed calls. {collect_advice}",
+            )
         if problems:
-            return f"I can't tell: {says}, but singles out no rank", _ASK_AGAIN
+            return f"{says}, but no rank stands out.", _ASK_AGAIN
         if not statuses:
-            summary = "I can't tell: this output of RAS shows no communicator"
-            return summary, f"RAS knows none before its bootstrap has ended; {collect_advice}"
+            summary = "This RAS report shows no communicator."
+            return (
+                summary,
+                f"RAS learns of a communicator only after its bootstrap. {collect_advice}",
+            )
         if unusual := sorted(statuses - {"RUNNING"}):
-            summary = f"I can't tell: all ranks of a communicator are in {join_words(unusual)}"
+            summary = (
+                "No rank stands out. All ranks of a communicator have the status "
+                f"{join_words(unusual)}."
+            )
             return summary, collect_advice
-        return "I can't tell: RAS names no rank, but it also says OK while all wait", collect_advice
+        return (
+            "RAS reports no problem. That does not rule out a hang, because it also says OK while "
+            "all ranks wait.",
+            collect_advice,
+        )
 
     @cached_property
     def _analysis(self) -> Analysis:

@@ -4,8 +4,10 @@ from dataclasses import dataclass, field
 
 from emucoll.harness.diagnosis.diagnose.findings import Finding, Kind
 from emucoll.harness.diagnosis.diagnose.ras.answer import Process
+from emucoll.harness.diagnosis.diagnose.ras.mismatches import ABORTED
 from emucoll.harness.diagnosis.diagnose.schema import SourceLine
-from emucoll.harness.diagnosis.init_analysis.naming import format_hosts, format_ranks, join_words
+from emucoll.harness.diagnosis.init_analysis.naming import format_hosts, format_ranks
+from emucoll.harness.formatting import join_words
 
 MAX_LINES = 3
 
@@ -41,23 +43,24 @@ class Suspects:
         else:
             processes = join_words([str(process) for process in self.processes])
         subject = processes or self.unnamed
-        who = subject
+        who = subject or "some ranks"
         if self.ranks:
             who = format_ranks(self.ranks) + (f" ({processes})" if processes else "")
-        evidence = f"RAS: {who}: {self.cause or self.kind.text}"
-        evidence += f", in {self.phase}" if self.phase else ""
-        evidence += f" ({self.detail})" if self.detail else ""
         if self.is_list_cut and not (self.ranks or self.processes):
-            advice = "ask with ncclras -v or -f json, which list more ranks"
-        return Finding(
+            advice = "Query RAS with `ncclras -v` or `ncclras -f json`, which list more ranks."
+        finding = Finding(
             self.kind,
             frozenset(self.ranks),
             self.phase or "the job",
-            evidence,
+            evidence="",
             certain=self.certain,
             advice=advice,
             cause=self.cause,
+            cause_is_error=self.kind is Kind.FAILED and self.cause != ABORTED,
             lines=tuple(self.lines),
             hosts=hosts,
             subject=None if self.ranks else subject,
         )
+        details = ", ".join(filter(None, (self.phase, self.detail)))
+        evidence = f"RAS report: {finding.describe(who)}" + (f" ({details})" if details else "")
+        return finding._replace(evidence=evidence)

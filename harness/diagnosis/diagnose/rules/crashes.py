@@ -83,7 +83,7 @@ def _blame_first(failures: list[Event], evidence: Evidence) -> Iterator[Finding]
     yield finding._replace(certain=is_proven and not is_in_doubt)
     for events in others[:2]:
         order = "at about the same time" if events in rivals else "later"
-        text = f"{describe_writers(events)} failed too, {order} ({events[0].what})"
+        text = f"{describe_writers(events)} also failed {order} ({events[0].what})"
         yield Finding(Kind.TIMED_OUT, frozenset(), "", text, is_remark=True)
     if more := ranks_of(event for events in others[2:] for event in events):
         text = f"{pluralize(len(more), 'further rank')} failed with other errors"
@@ -194,9 +194,12 @@ def find_unexplained_exit(evidence: Evidence) -> Iterator[Finding]:
     if (first := earliest([event for event in exits if event.is_first_of_host] or exits)) is None:
         return
     same = [event for event in exits if event.line == first.line]  # srun lists tasks together
-    text = f"the launcher: {describe_writers(same)} ended first, without an error message"
+    text = (
+        f"The launcher reports that {describe_writers(same)} exited first, without an error message"
+    )
     advice = (
-        "read the last lines of its own log; PYTHONFAULTHANDLER=1 and torchrun's @record show more"
+        "Read the last lines of the rank's own log. PYTHONFAULTHANDLER=1 and torchrun's @record "
+        "make it show more."
     )
     yield finding_from(Kind.DIED, same, text)._replace(advice=advice)
 
@@ -236,7 +239,9 @@ def _blame_common_peer(kind: Kind, events: list[Event], evidence: Evidence) -> F
     }
     counts = Counter(peer for _, peer in sorted(complaints, key=str)).most_common(2)
     if not counts or (len(counts) == 2 and counts[0][1] == counts[1][1]):
-        peers = f", naming {' and '.join(peer for peer, _ in counts)}" if counts else ""
+        peers = (
+            f". The errors point to {' and '.join(peer for peer, _ in counts)}" if counts else ""
+        )
         text = f"{describe_writers(events)} reported: {events[0].what}{peers}"
         finding = finding_from(kind, events, text)
         if kind is Kind.NETWORK and not counts:  # the fault is somewhere near those who noticed it
@@ -250,7 +255,7 @@ def _blame_common_peer(kind: Kind, events: list[Event], evidence: Evidence) -> F
         rank for rank, host in evidence.host_by_rank.items() if short_host(host) == short_host(peer)
     )
     is_one_path = kind is Kind.NETWORK and counts[0][1] == 1
-    return finding_from(kind, naming, f"the errors of {witnesses} name {peer}")._replace(
+    return finding_from(kind, naming, f"the errors of {witnesses} point to {peer}")._replace(
         ranks=frozenset() if is_one_path else frozenset(on_peer) - evidence.waiting_ranks,
         subject=f"the path from {witnesses} to {peer}" if is_one_path else f"host {peer}",
         hosts=(peer,),

@@ -47,7 +47,7 @@ def find_reported_mismatch(evidence: Evidence) -> Iterator[Finding]:
         yield finding._replace(ranks=in_all, evidence=text, subject=None, hosts=())
     else:
         peer = f" on {evidence.host_name(first.peer)}" if first.peer else ""
-        yield finding._replace(evidence=f"{text}; the mistake may be its peer's{peer} instead")
+        yield finding._replace(evidence=f"{text}. The mistake may instead be in its peer{peer}")
 
 
 def collectives_by_group(evidence: Evidence) -> dict[str, Calls]:
@@ -94,16 +94,21 @@ def find_different_numbers(evidence: Evidence) -> Iterator[Finding]:
         if lowest is not sides[0] or len(lowest) == len(sides[1]):
             finding = _blame_minority(Kind.NEVER_RETURNED, sides, "PyTorch's watchdogs")
             if len({work.operation for _, work in calls} - {""}) > 1:
-                advice = f"{Kind.OTHER_COLLECTIVE.advice}; if equal, {finding.kind.advice}"
+                advice = (
+                    f"{Kind.OTHER_COLLECTIVE.advice} If they are the same, suspect the hardware. "
+                    f"{finding.kind.advice}"
+                )
                 finding = finding._replace(advice=advice)
             yield finding._replace(
                 ranks=ranks_of(event for event, _ in lowest),
                 subject=None,
-                cause="still waits in a collective that the others have completed",
+                cause="got stuck in a collective that the other ranks have completed",
             )
         else:
             finding = _blame_minority(Kind.OTHER_ORDER, sides, "PyTorch's watchdogs")
-            yield finding._replace(cause="went on from a collective in which the others still wait")
+            yield finding._replace(
+                cause="moved on from a collective in which the other ranks still wait"
+            )
 
 
 def find_different_call_sites(evidence: Evidence) -> Iterator[Finding]:
@@ -119,7 +124,9 @@ def find_different_call_sites(evidence: Evidence) -> Iterator[Finding]:
     has_minority = len(sides) == 2 and len(sides[0]) > len(sides[1])
     if has_minority and not any(_POINT_TO_POINT.search(side[0][1].operation) for side in sides):
         finding = _blame_minority(Kind.OTHER_COLLECTIVE, sides, "the tracebacks")
-        yield finding._replace(cause="called another collective than the others, or skipped one")
+        yield finding._replace(
+            cause="called a different collective than the other ranks, or skipped one"
+        )
 
 
 def _sides(calls: Calls, key: Callable[[Work], Hashable]) -> list[Calls]:
@@ -134,19 +141,20 @@ def _blame_minority(kind: Kind, sides: list[Calls], source: str) -> Finding:
     """Return a finding against all but the largest side, or against no rank if there is a tie."""
     events = [[event for event, _ in side] for side in sides]
     calls = [
-        f"{describe_writers(side)} in {_describe_call(side[0])}" for side in events[:MAX_SIDES]
+        f"{describe_writers(side)} waited in {_describe_call(side[0])}"
+        for side in events[:MAX_SIDES]
     ]
     is_tie = len(sides[0]) == len(sides[1])
-    tied = " against ".join(describe_writers(side) for side in events[:MAX_SIDES])
+    tied = " versus ".join(describe_writers(side) for side in events[:MAX_SIDES])
     return Finding(
         kind,
         frozenset() if is_tie else ranks_of(event for side in events[1:] for event in side),
         events[0][0].what,
-        f"{source}: {'; '.join(calls)}",
+        f"According to {source}, {'; '.join(calls)}",
         since=since([event for side in events for event in side]),
         lines=lines_of(side[0] for side in reversed(events[:MAX_SIDES])),
-        subject=tied if is_tie else None,
-        cause="their calls do not match" if is_tie else None,
+        subject=f"{len(sides)} sets of ranks ({tied})" if is_tie else None,
+        cause="made calls that do not match" if is_tie else None,
     )
 
 

@@ -66,7 +66,7 @@ def weigh(findings: Iterable[Finding], evidence: Evidence) -> list[Finding]:
         if finding.kind is Kind.FAILED and finding.ranks and finding.ranks <= gave_up - failed:
             continue  # NCCL's warning was only about a peer
         if finding.kind is Kind.NO_TRACE and finding.ranks and finding.ranks <= in_collectives:
-            cause = "left no dump, so its call may differ from those of the others"
+            cause = "left no dump, and may have made a different call than the other ranks"
             finding = finding._replace(kind=Kind.TIMED_OUT, cause=cause, certain=False, advice=None)
         elif finding.kind in ABSENCES and finding.ranks & gave_up:
             excused = gave_up - still_absent if finding.kind is Kind.NEVER_CAME else gave_up

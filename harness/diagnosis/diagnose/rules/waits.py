@@ -20,12 +20,13 @@ from emucoll.harness.diagnosis.diagnose.stderr.file_events import USUAL_RANKS_PE
 from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
 
 _STORE_ADVICE = (
-    "see whether they have started, and can reach MASTER_ADDR and MASTER_PORT through all firewalls"
+    "Check that these ranks have started, and that no firewall keeps them from reaching "
+    "MASTER_ADDR and MASTER_PORT."
 )
-_ALL_ENTERED_ADVICE = "look at GPUs and links: Xid in dmesg, and the NICs' error counters"
 _FIRST_COLLECTIVE_ADVICE = (
-    "no rank is to blame for a first collective that never ends: test the GPUs' links and the "
-    "network with nccl-tests, and try NCCL_P2P_DISABLE=1 (ACS or the IOMMU) and NCCL_IB_DISABLE=1"
+    "If the very first collective never ends, the cause is usually not in a single rank. Test the "
+    "GPUs' links and the network with nccl-tests. Also try NCCL_P2P_DISABLE=1, which avoids "
+    "problems with ACS or the IOMMU, and NCCL_IB_DISABLE=1."
 )
 
 
@@ -34,15 +35,18 @@ def find_missing_by_count(evidence: Evidence) -> Iterator[Finding]:
     for wait, events in _waits_with_headcount(evidence).items():
         arrived = max(event.headcount.arrived for event in events if event.headcount)
         expected = max(event.headcount.expected for event in events if event.headcount)
-        text = f"PyTorch, {wait}: {arrived} of {expected} ranks had come"
+        text = f"PyTorch reports that {arrived} of {expected} ranks arrived at {wait}"
         finding = _finding_about_waits(Kind.NEVER_CAME, frozenset(), events, text)
         reporters = ranks_of(events)
         if arrived > expected:
-            text += ": the job was started twice, or the store is an earlier attempt's"
+            text += (
+                ". Either the job was started twice, or the store is left over from an earlier "
+                "attempt"
+            )
             yield finding._replace(kind=Kind.RANK_TWICE, evidence=text)
         elif "barrier" in wait and 0 < len(reporters) == arrived < expected > max(reporters):
             missing = frozenset(range(expected)) - reporters
-            text += ", and each says so"
+            text += ". Each of them logged this"
             has_timed_out = all(event.is_confirmed for event in events)
             yield finding._replace(ranks=missing, evidence=text, certain=has_timed_out)
         elif "barrier" not in wait and arrived == 1:  # only the store's own rank has reached it
@@ -73,7 +77,7 @@ def find_missing_by_name(evidence: Evidence) -> Iterator[Finding]:
     """Blame the ranks that a message names as missing, such as monitored_barrier's."""
     events = [event for event in evidence.of_kind(EventKind.TIMED_OUT) if event.missing]
     if named := frozenset(rank for event in events for rank in event.missing):
-        text = f"PyTorch: {format_ranks(named)} did not come to {events[0].what}"
+        text = f"PyTorch reports that {format_ranks(named)} did not arrive at {events[0].what}"
         finding = _finding_about_waits(Kind.NEVER_CAME, named, events, text)
         known = events[0].recognized
         yield finding._replace(advice=events[0].advice, signature=known and known.signature.name)
@@ -100,7 +104,9 @@ def find_idle_ranks(evidence: Evidence) -> Iterator[Finding]:
         if not behind:
             yield from _only_idle_ranks(idle, evidence)
             continue
-        text = f"PyTorch's watchdogs: {describe_writers(behind)} {behind[0].what}; "
+        text = (
+            f"According to PyTorch's watchdogs, {describe_writers(behind)} {behind[0].what}, while "
+        )
         text += _describe_waits(waits)
         finding = _finding_about_waits(Kind.NEVER_CAME, ranks, waits, text)
         finding = finding._replace(lines=lines_of(behind[:2]) + lines_of(waits[:1]))
@@ -111,7 +117,7 @@ def find_idle_ranks(evidence: Evidence) -> Iterator[Finding]:
         else:
             # Of several idle ranks, some may wait for another in a group that printed nothing.
             certain = is_whole_job and evidence.is_size_stated and len(ranks) == 1
-            yield finding._replace(certain=certain, cause=f"never came to {waits[0].what}")
+            yield finding._replace(certain=certain, cause=f"never entered {waits[0].what}")
 
 
 def _only_idle_ranks(idle: list[Event], evidence: Evidence) -> Iterator[Finding]:
@@ -119,7 +125,8 @@ def _only_idle_ranks(idle: list[Event], evidence: Evidence) -> Iterator[Finding]
     if (ranks := ranks_of(idle)) and 2 * len(evidence.waiting_ranks) > evidence.nranks:
         waits = _reported_waits(evidence)
         text = (
-            f"PyTorch's watchdogs: {format_ranks(ranks)} {idle[0].what}; {_describe_waits(waits)}"
+            f"According to PyTorch's watchdogs, {format_ranks(ranks)} {idle[0].what}, while "
+            f"{_describe_waits(waits)}"
         )
         finding = _finding_about_waits(Kind.SILENT, ranks, waits, text)
         yield finding._replace(lines=lines_of(idle[:2]) + lines_of(waits[:1]))
@@ -151,7 +158,8 @@ def find_silent_members(evidence: Evidence) -> Iterator[Finding]:
     if silent := frozenset[int]().union(*gaps.values()):
         waits = [event for call, events in by_call.items() if gaps[call] for event in events]
         text = (
-            f"PyTorch's watchdogs: {_describe_waits(waits)}; their numbers in the group have a gap"
+            f"According to PyTorch's watchdogs, {_describe_waits(waits)}. Their ranks within the "
+            "group have a gap"
         )
         yield _finding_about_waits(Kind.SILENT, silent, waits, text)
 
@@ -182,16 +190,20 @@ def find_silent_ranks(evidence: Evidence) -> Iterator[Finding]:
         reporters |= ranks_of(_answered_signal(evidence))
     silent, assumption = _silent_minority(reporters, evidence)
     if not (silent or has_timeout) and _lost_a_further_rank(waits, reporters, evidence):
-        silent, assumption = frozenset([len(reporters)]), "; so the job has at least one more rank"
+        silent, assumption = (
+            frozenset([len(reporters)]),
+            ". So the job must have at least one more rank",
+        )
     if silent:
-        text = f"PyTorch's timeouts and errors: {_describe_waits(waits)}{assumption}"
+        text = f"According to PyTorch's timeouts and errors, {_describe_waits(waits)}{assumption}"
         finding = _finding_about_waits(Kind.SILENT, silent, waits, text)
         if has_timeout:
             yield finding
         else:
-            cause = "ended without an error, while the others still needed it"
+            cause = "exited without an error before the other ranks were done"
             advice = (
-                "see why it left early: fewer batches than the others, or a return or sys.exit(0)"
+                "Find out why the rank exited early. It may have had fewer batches than the "
+                "others, or reached a return or sys.exit(0)."
             )
             yield finding._replace(kind=Kind.PEER_LOST, cause=cause, advice=advice)
 
@@ -225,12 +237,14 @@ def _silent_minority(reporters: frozenset[int], evidence: Evidence) -> tuple[fro
     counts = Counter(rank // per_host for rank in reporters)
     last_host = (size - 1) // per_host
     if not evidence.is_size_stated and counts[last_host] == size % per_host == per_host - 1:
-        return frozenset([size]), f"; this assumes {per_host} ranks on each host"
+        return frozenset([size]), f". This assumes {per_host} ranks per host"
     first_ranks = (host * per_host for host, count in counts.items() if count > per_host // 2)
     neighbours = (
         rank for first in first_ranks for rank in range(first, min(size, first + per_host))
     )
-    return frozenset(neighbours) - cleared, "; the logs of other hosts are not among these files"
+    return frozenset(
+        neighbours
+    ) - cleared, ". The logs of the other hosts are not among these files"
 
 
 def _signal_origins(evidence: Evidence) -> Iterator[Event]:
@@ -247,12 +261,12 @@ def find_common_wait(evidence: Evidence) -> Iterator[Finding]:
     text = _describe_waits(waits + hearsay)
     if idle := list(_answered_signal(evidence)):
         group = (idle[0].work or Work()).group or "the group"
-        text += f"; {describe_writers(idle)} had no open call in {group}"
+        text += f", while {describe_writers(idle)} had no open call in {group}"
     finding = _finding_about_waits(Kind.TIMED_OUT, frozenset(), waits or hearsay, text)
     usual = next((event for event in timeouts if event.what == finding.phase), timeouts[0])
     numbers = {event.work and event.work.number for event in waits if event.rank is not None}
     finding = finding._replace(
-        cause=f"a timeout in {finding.phase}",
+        cause=f"timed out in {finding.phase}",
         advice=_FIRST_COLLECTIVE_ADVICE if numbers == {1} else usual.advice,
         signature=usual.recognized and usual.recognized.signature.name,
     )
@@ -261,11 +275,14 @@ def find_common_wait(evidence: Evidence) -> Iterator[Finding]:
         yield finding
     elif evidence.is_size_stated:
         subject = f"all {evidence.nranks:,} ranks"
-        cause = f"entered {finding.phase}, and none returned"
+        cause = f"entered {finding.phase}, and none of them returned"
         yield finding._replace(kind=Kind.NOBODY_RETURNED, subject=subject, cause=cause)
     else:
-        advice = f"if the job has further ranks, give their logs; if not, {_ALL_ENTERED_ADVICE}"
-        text += "; if the job has no further ranks, all entered it"
+        advice = (
+            "If the job has more ranks, pass their logs too. If not, suspect the hardware. "
+            f"{Kind.NOBODY_RETURNED.advice}"
+        )
+        text += ". Unless the job has more ranks, all ranks entered this call"
         yield finding._replace(evidence=text, advice=finding.advice or advice)
 
 
@@ -294,7 +311,9 @@ def _describe_waits(waits: Iterable[Event]) -> str:
     for event in waits:
         place = "lost a peer" if event.kind is EventKind.LOST_PEER else f"waited in {event.what}"
         if event.headcount is not None:
-            place += f", to which {event.headcount.arrived} of {event.headcount.expected} had come"
+            place += (
+                f", which {event.headcount.arrived} of {event.headcount.expected} ranks had reached"
+            )
         by_place[place].append(event)
     largest = sorted(by_place.items(), key=lambda item: -len(item[1]))[:MAX_SIDES]
     return "; ".join(f"{describe_writers(events)} {place}" for place, events in largest)

@@ -69,6 +69,7 @@ def finding_from(kind: Kind, events: Sequence[Event], evidence: str) -> Finding:
         since=since(events),
         advice=first.advice,
         cause=first.what,
+        cause_is_error=True,
         lines=lines_of(events),
         hosts=tuple(dict.fromkeys(event.host for event in events if event.host)),
         subject=None if ranks else describe_writers(events),

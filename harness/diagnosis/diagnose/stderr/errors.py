@@ -203,7 +203,7 @@ class ErrorReader:
         writer, text = message.writer, _INTERLEAVED_NAMES.sub(r"\1: ", exception[0])
         traceback = self._tracebacks.pop(writer, None)
         event = message.event(EventKind.FAILED, text[:_MAX_CAUSE_CHARACTERS])
-        event.advice = "read its traceback"
+        event.advice = "Read the rank's traceback."
         if known := self._signatures.recognize(text, "NCCL" in text):
             if known.signature.role == "harmless":
                 return True
@@ -223,7 +223,7 @@ class ErrorReader:
             if event.kind is EventKind.TIMED_OUT and traceback.operation and not event.missing:
                 event.what = f"{traceback.operation} at {traceback.call_site}"
             elif known is None:
-                event.advice = f"see {traceback.call_site} and the rest of its traceback"
+                event.advice = f"Look at {traceback.call_site} and at the rest of the traceback."
         if event.may_be_handled and known is not None and not prefix:
             self._last_doubtful = message.number, event
         if (earlier := self._chained.pop(writer, None)) is not None:

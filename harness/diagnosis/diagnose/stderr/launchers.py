@@ -67,23 +67,24 @@ _FAILURE_NOTICE = re.compile(
 )
 _SPAWNED_ERROR = re.compile(r"-- Process (?P<local_rank>\d{1,3}) terminated with the following")
 _CRASH_ADVICE = (
-    "run with PYTHONFAULTHANDLER=1 or keep a core dump, to see which native code crashed"
+    "Run with PYTHONFAULTHANDLER=1 or save a core dump, to see which native code crashed."
 )
 _CRASHES = {
     signal.SIGSEGV: ("segmentation fault (SIGSEGV)", _CRASH_ADVICE),
     signal.SIGILL: (
         "illegal instruction (SIGILL)",
-        "see whether a library was built for another CPU",
+        "Check whether a library was built for a different CPU.",
     ),
     signal.SIGFPE: ("arithmetic error in native code (SIGFPE)", _CRASH_ADVICE),
     signal.SIGBUS: (
         "bus error (SIGBUS)",
-        "see whether /dev/shm is full, or a memory-mapped file has changed or become unreachable",
+        "Check whether /dev/shm is full, or whether a memory-mapped file has changed or become "
+        "unreachable.",
     ),
 }
 _SIGKILL_ADVICE = (
-    "look for `Out of memory` in dmesg on that host and in the scheduler's accounting: SIGKILL "
-    "mostly comes from the OOM killer"
+    "SIGKILL usually comes from the OOM killer. Look for `Out of memory` in dmesg on that host, "
+    "and in the scheduler's accounting."
 )
 
 
@@ -205,7 +206,7 @@ class LauncherReader:
             if not fields.keys() & {"code", "signal", "signal_name", "signal_symbol"}:
                 event.what = "exited with an error"
             elif fields.get("signal_name") == "Out Of Memory":
-                event.what = "killed by the OOM killer: the job's cgroup ran out of memory"
+                event.what = "killed by the OOM killer, because the job's cgroup ran out of memory"
             self._events.add(writer._replace(task=task), event)
             if "exitcode" in message.text and writer.pid is not None:
                 self._events.has_agents = event.is_first_of_host = True

@@ -47,7 +47,7 @@ class StoreReader:
             event.missing = _owner_of_id(wait_for_id, writer.rank)
             if not event.missing:
                 owner = wait_for_id["owner"]
-                event.what += f" from [{owner}], which is a rank's number in its process group"
+                event.what += f" from rank {owner} of a process group (not a global rank)"
         else:
             return False
         self._events.add(writer, event)

@@ -133,7 +133,7 @@ class WatchdogReader:
             # The line does not say since when the rank has waited.
             event.time_s = event.time_s if failed else None
         else:
-            what = f"has completed all {completed} calls that it enqueued in {group or 'its group'}"
+            what = f"had completed all {completed} enqueued calls in {group or 'its group'}"
             event = message.event(EventKind.PROGRESS, what)
         event.work = work
         self._events.add(writer, event)
@@ -155,7 +155,7 @@ class WatchdogReader:
             return False
         if (rank := int(origin["rank"])) not in self._signal_origins:
             self._signal_origins.add(rank)
-            event = message.event(EventKind.TIMED_OUT, "a collective, and raised the dump signal")
+            event = message.event(EventKind.TIMED_OUT, "a collective (and raised the dump signal)")
             event.is_hearsay = True
             self._events.add(Writer(rank=rank), event)
         return True
@@ -180,7 +180,10 @@ class WatchdogReader:
             event = message.event(EventKind.TIMED_OUT, describe_work(work))
             event.missing, event.is_hearsay = ranks, True
             if not ranks:
-                event.what += f", which lacked [{report['ranks']}] by the subgroup's own numbers"
+                event.what += (
+                    f", which the subgroup's ranks [{report['ranks']}] did not join (these are "
+                    "not global ranks)"
+                )
             self._events.add(Writer(), event)
             return True
         for rank in ranks:

@@ -80,8 +80,8 @@ def _observed_limit(point: Point) -> BreakingPoint:
     """
     assert point.limit is not None
     text = point.error or (
-        f"a heartbeat was answered after {point.heartbeat_s:.1f} s, and a manager that sends none "
-        f"for {DEAD_AFTER_S:g} s counts as dead"
+        f"The lighthouse answered a heartbeat only after {point.heartbeat_s:.1f} s. A manager that "
+        f"sends no heartbeat for {DEAD_AFTER_S:g} s counts as dead."
     )
     replicas, ranks = point.replicas, point.ranks
     return BreakingPoint(what=point.limit, replicas=replicas, ranks=ranks, seen=True, text=text)
@@ -99,7 +99,7 @@ def _calculated_limit(point: Point) -> BreakingPoint | None:
     if ranks < 1:
         return None
     text = (
-        f"a view has {bytes_per_rank:.0f} bytes for each rank, and managers take "
-        f"{format_size(LARGEST_REPLY_BYTES)}: about {ranks * replicas} ranks are too many"
+        f"A view has {bytes_per_rank:.0f} bytes per rank, and managers accept at most "
+        f"{format_size(LARGEST_REPLY_BYTES)}. About {ranks * replicas:,} ranks exceed that."
     )
     return BreakingPoint(what="view", replicas=replicas, ranks=ranks, seen=False, text=text)

@@ -218,7 +218,7 @@ def _start_processes(
         lighthouse = stack.enter_context(run_torchft_server(spec.torchft, settings))
         managers = []
         for replica in range(size.managers):
-            on_progress(f"{replica} of {size.managers} managers")
+            on_progress(f"started {replica} of {size.managers} managers")
             replica_id, store = fake_replica_id(replica), fake_store_address(replica)
             manager = Manager(replica_id, lighthouse.address, store, size.ranks)
             # The log is searched later for the reason why a manager got no view.
@@ -247,7 +247,7 @@ def _start_processes(
             while not helper.has_output_within(_POLL_S):
                 on_progress("connecting")
                 if time.monotonic() > deadline_s:
-                    raise OutOfTime("not all were connected in time")
+                    raise OutOfTime("not all clients connected in time")
             if error := helper.receive(_REPLY_TIMEOUT_S):
                 raise HarnessError(error)
         heartbeat_sender, *clients = helpers

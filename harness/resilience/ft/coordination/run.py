@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode, HarnessError
 from emucoll.harness.exit_codes import OK, WRONG
+from emucoll.harness.formatting import as_sentence, pluralize
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ft.coordination.findings import (
     DEAD_AFTER_S,
@@ -29,8 +30,8 @@ from emucoll.harness.resilience.ft.coordination.spec import (
     all_sizes,
     check,
     check_resources,
-    describe_size,
 )
+from emucoll.harness.resilience.ft.spec import describe_size
 from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunWarning
@@ -81,8 +82,8 @@ def measure_coordination(
 
 
 def _report_progress(progress: Progress, size: Size, share_done: float, activity: str) -> None:
-    detail = f"{size.replicas} x {size.ranks} ranks: {activity}"
-    progress.step("asking torchft", share_done, detail, time_left_s=None)
+    detail = f"{describe_size(size.replicas, size.ranks)}: {activity}"
+    progress.step("measuring torchft", share_done, detail, time_left_s=None)
 
 
 def _measure_point(
@@ -104,7 +105,7 @@ def _measure_point(
         is_smaller = point.replicas <= size.replicas and point.ranks <= size.ranks
         if is_smaller and point.limit == "time":
             smaller = describe_size(point.replicas, point.ranks)
-            message = f"not tried: {smaller} had no view in time already"
+            message = f"This size was skipped, because {smaller} already got no view in time."
             return replace(unmeasured, limit="time", error=message)
     try:
         return _with_measurements(unmeasured, measure_size(spec, size, report))
@@ -112,14 +113,14 @@ def _measure_point(
         return replace(
             unmeasured,
             limit="time",
-            error=f"no view within {format_time(spec.deadline_s)}",
-            cause="the managers' logs report no error: this machine may be too slow for so many; "
-            "a longer --deadline gives them more time",
+            error=f"No view arrived within {format_time(spec.deadline_s)}.",
+            cause="The managers' logs report no error, so this machine may be too slow for this "
+            "size. Raise --deadline to give it more time.",
         )
     except NoView as error:
         return _with_failure(unmeasured, error)
     except HarnessError as error:
-        return replace(unmeasured, limit="process", error=f"no view: {error}")
+        return replace(unmeasured, limit="process", error=as_sentence(f"No view arrived: {error}"))
 
 
 def _with_failure(point: Point, error: NoView) -> Point:
@@ -132,14 +133,15 @@ def _with_failure(point: Point, error: NoView) -> Point:
         reply_bytes, limit_bytes = logged.found_bytes, logged.limit_bytes or limit_bytes
         quote = f": {logged.reason!r}"
     if reply_bytes <= limit_bytes:
-        return replace(point, limit="process", error=f"no view: {error}")
+        return replace(point, limit="process", error=as_sentence(f"No view arrived: {error}"))
     return replace(
         point,
         limit="view",
-        error=f"no view: the lighthouse answers with {reply_bytes} bytes, and managers take "
-        f"{limit_bytes}",
-        cause=f"the answer tells every manager of all {point.replicas * point.ranks} ranks; one "
-        f"that refuses it says so in its log alone{quote}. Its ranks wait until they time out",
+        error=f"No view arrived. The lighthouse answers with {reply_bytes} bytes, but managers "
+        f"accept at most {limit_bytes} bytes.",
+        cause=f"The answer to each manager lists all {point.replicas * point.ranks:,} ranks. A "
+        f"manager that rejects it reports this only in its log{quote}. Its ranks wait until they "
+        "time out.",
     )
 
 
@@ -170,8 +172,8 @@ def _summarize_failures(failed: Sequence[Point], size_count: int) -> RunError:
     first = failed[0]
     return RunError(
         code=ErrorCode.RUNS_FAILED,
-        what=f"{len(failed)} of {size_count} sizes had no view; the first: {first.replicas} "
-        f"replicas of {first.ranks} ranks",
+        what=f"no view arrived at {len(failed)} of {pluralize(size_count, 'size')}, first at "
+        f"{describe_size(first.replicas, first.ranks)}",
         evidence=first.error,
         cause=first.cause,
     )
@@ -182,7 +184,7 @@ def _load_warnings(load_of_others: float) -> list[RunWarning]:
     if load_of_others <= MAX_LOAD_OF_OTHERS:
         return []
     text = (
-        f"other processes took {load_of_others:.0%} of the cores' time: this made rounds and "
-        "heartbeats slower, and CPU times somewhat higher"
+        f"Other processes used {load_of_others:.0%} of this machine's CPU time. This made rounds "
+        "and heartbeats slower, and CPU times somewhat higher."
     )
     return [RunWarning(code="busy", text=text)]

@@ -77,7 +77,7 @@ class MetricGrowth(Law, frozen=True, kw_only=True):
     """The exponent of the growth between the two largest sizes. It is None if the metric is 0 at
     either size.
 
-    It is available even if no law fits.
+    It is available even if no growth curve fits.
     """
 
 

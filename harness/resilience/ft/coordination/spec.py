@@ -9,9 +9,9 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.formatting import format_size, pluralize
+from emucoll.harness.formatting import format_size
 from emucoll.harness.resilience.ft.coordination.members import LARGEST_REPLY_BYTES, view_bytes
-from emucoll.harness.resilience.ft.spec import check_range
+from emucoll.harness.resilience.ft.spec import check_range, describe_size
 
 MAX_REPLICAS, MAX_RANKS, MAX_ROUNDS = 20_000, 2**20, 1000
 """The largest accepted numbers of replicas, ranks and rounds."""
@@ -76,7 +76,7 @@ def parse_managers(text: str) -> int | None:
         return 0
     # The limit on the digits keeps absurdly long numbers from `int`.
     if not (text.isascii() and text.isdecimal() and len(text) < 9):
-        raise UsageError(f"{text!r}: expected none, all, or how many real managers there are")
+        raise UsageError(f"{text!r}: expected none, all, or the number of real managers")
     return int(text)
 
 
@@ -101,7 +101,7 @@ def check(spec: CoordinationSpec) -> None:
     if not 0 < spec.deadline_s <= MAX_DEADLINE_S:
         raise UsageError(f"--deadline is {spec.deadline_s:g} s: expected more than 0 s, at most 1d")
     if (ranks := max(spec.replicas) * max(spec.ranks_per_replica)) > MAX_RANKS:
-        raise UsageError(f"these are {ranks} ranks: expected {MAX_RANKS} at most")
+        raise UsageError(f"the largest size has {ranks} ranks: expected at most {MAX_RANKS}")
 
 
 def check_resources(spec: CoordinationSpec, resources: MachineResources, has_handles: bool) -> None:
@@ -118,16 +118,17 @@ def check_resources(spec: CoordinationSpec, resources: MachineResources, has_han
 def _check_descriptors(size: Size, limit: int) -> None:
     """Raise UsageError if a server would need more than `limit` open files."""
     max_connections = max(0, limit - RESERVED_DESCRIPTORS)
+    description = describe_size(size.replicas, size.ranks)
     if size.managers and size.ranks > max_connections:  # only real managers have ranks
         raise UsageError(
-            f"{describe_size(size.replicas, size.ranks)}: a manager holds a connection for each of "
-            f"its ranks, and a process may open {limit} files here: --ranks-per-replica can be "
-            f"{max_connections} at most, or more with --managers none"
+            f"{description} need too many open files. A manager has a connection for each of its "
+            f"ranks, and a process may open {limit} files on this machine. --ranks-per-replica can "
+            f"be {max_connections} at most, unless you use --managers none"
         )
     if size.replicas > max_connections:
         raise UsageError(
-            f"{describe_size(size.replicas, size.ranks)}: the lighthouse holds a connection for "
-            f"each replica, and a process may open {limit} files here: --replicas can be "
+            f"{description} need too many open files. The lighthouse has a connection for each "
+            f"replica, and a process may open {limit} files on this machine. --replicas can be "
             f"{max_connections} at most"
         )
 
@@ -148,14 +149,9 @@ def _check_memory(size: Size, free_bytes: int, has_handles: bool) -> None:
         suggestion = f"--managers none --replicas {replicas}"
     raise UsageError(
         f"{describe_size(size.replicas, size.ranks)}, {size.managers} of them with real managers, "
-        f"take about {format_size(memory_bytes(size, has_handles))} of memory, and "
-        f"{format_size(free_bytes)} are free: {suggestion} would fit"
+        f"need about {format_size(memory_bytes(size, has_handles))} of memory, but only "
+        f"{format_size(free_bytes)} is free. {suggestion} would fit"
     )
-
-
-def describe_size(replicas: int, ranks: int) -> str:
-    """Return a size in words, such as `12 replicas of 256 ranks`."""
-    return f"{pluralize(replicas, 'replica')} of {pluralize(ranks, 'rank')}"
 
 
 def memory_bytes(size: Size, has_handles: bool) -> int:

@@ -18,14 +18,17 @@ from emucoll.harness.spec.profiles.loader import bundled_names
 from emucoll.harness.spec.text_files import is_file, read_toml
 
 _FIRST_LINE = "# Written by emucoll calibrate --from-logs. Values that are not here are the base's."
+"""Marks a file that may be replaced. Files of earlier releases have it too, so it cannot change."""
 _SECTION_COMMENTS = {
-    "nccl": "project takes its plan from the version, and --channels overrides the channels.",
-    "start": "When ranks start, in the form of --start-skew. A larger job gets the same "
-    "distribution. The factor stretches it.",
-    "latency": "Of a message on the network that NCCL's bootstrap uses.",
-    "first_init": "What each rank's first communicator takes beyond the plan, by NCCL's timers. "
-    "It stays the same at any size. low and high are the fastest and the slowest rank.",
-    "later_init": "The same for each later communicator, which process groups pay.",
+    "nccl": "`emucoll project` takes its default plan from the version. --channels overrides the "
+    "channels.",
+    "start": "When the ranks start, written as for --start-skew. A larger job gets the same "
+    "distribution. All its times are multiplied by skew_factor.",
+    "latency": "The latency of a message on the network that NCCL's bootstrap uses.",
+    "first_init": "The time that each rank's first communicator takes in addition to the plan, for "
+    "each of NCCL's timers. It is the same at every size. low and high are the times of the "
+    "fastest and the slowest rank.",
+    "later_init": "The same for each later communicator, such as that of a process group.",
     "split_init": "The same for each communicator from ncclCommSplit.",
 }
 
@@ -43,7 +46,7 @@ def name_of_base(base: str, out: str) -> str:
     while name not in shipped:  # the chain has been read before, so it ends
         if os.path.realpath(file) == os.path.realpath(out):
             raise UsageError(
-                f"--out {out} would replace a file of --extends: write to another place"
+                f"--out {out} would replace a file that --extends needs. Choose another path."
             )
         if (name := read_toml(str(file), name).get("extends", "")) == "":
             break
@@ -65,8 +68,8 @@ def protect_files(out: str, files: Sequence[FileRead]) -> None:
     refuse_to_overwrite(out, files)
     if beginning:
         raise UsageError(
-            f"--out {out} would replace a file that calibrate has not written: write to another "
-            "place, and name your own cluster file with --extends to keep its values"
+            f"--out {out} would replace a file that `emucoll calibrate` did not write. Choose "
+            "another path. To keep the values of your own cluster file, give it to --extends."
         )
 
 
@@ -84,9 +87,9 @@ def render_cluster_file(findings: Findings, base: str, text: str) -> str:
             for value in values
         )
     if findings.unresolved:
-        lines += ["", "# Not resolved by these logs:"]
+        lines += ["", "# The logs do not show these values:"]
     for entry in findings.unresolved:
-        lines += _comment(f"- {entry.name}: {entry.why}.")
+        lines += _comment(f"- {entry.name}: {entry.why}")
     return "\n".join(lines) + "\n"
 
 

@@ -39,7 +39,7 @@ class Findings:
         )
 
     def give_up(self, key: str, why: str) -> None:
-        """Note that the logs do not resolve a value."""
+        """Note that the logs do not show a value. `why` consists of whole sentences."""
         self.unresolved.append(Unresolved(name=key, why=why))
 
 

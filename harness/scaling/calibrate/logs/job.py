@@ -11,15 +11,15 @@ from emucoll.harness.diagnosis.diagnose.schema import FileRead
 from emucoll.harness.diagnosis.diagnose.verdict import diagnose_files
 from emucoll.harness.diagnosis.init_analysis.collector import Logs
 from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, Member
-from emucoll.harness.formatting import pluralize
+from emucoll.harness.formatting import as_sentence, pluralize
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.spec.profiles.job_keys import InitKind
 from emucoll.harness.spec.releases import parse_release
 
 HOW_TO_LOG = (
-    "run the job with NCCL_DEBUG=INFO NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV "
-    "NCCL_DEBUG_FILE=nccl.%h.%p"
+    "Run the job with NCCL_DEBUG=INFO NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV "
+    "NCCL_DEBUG_FILE=nccl.%h.%p set."
 )
 
 
@@ -89,18 +89,22 @@ def read_job(paths: Sequence[str], progress: Callable[[float], None]) -> LoggedJ
         command = f"emucoll diagnose {shlex.join(paths)}"
         members = (member for comm in logs.matched for member in comm.members.values())
         if not logs.matched or any(member.is_pending for member in members):
+            summary = as_sentence(diagnosis.summary) if diagnosis.summary else ""
             raise UsageError(
-                f"the job {what} before it had initialized, so its times are not those of a "
-                f"start-up: {diagnosis.summary}\ncalibrate with a job that came up; {command} "
-                "explains this one"
+                f"the job {what} before it had initialized, so its logs cannot be used. "
+                f"{summary}\nCalibrate with a job that started "
+                f"successfully. To find out what went wrong with this one, run `{command}`."
             )
-        text = f"the job {what} after the initializations that were used: see {command}"
+        text = f"The job {what} after it had initialized. To find out why, run `{command}`."
         warnings.append(RunWarning(code="job-failed", text=text))
     if not inits:
         raise UsageError(_why_no_timings(logs))
     if unread := [file for file in files.files_read if file.unread]:
-        text = f"{pluralize(len(unread), 'file')} could not be read whole, first {unread[0].file}"
-        warnings.append(RunWarning(code="unread", text=f"{text}: {unread[0].why or 'torn lines'}"))
+        text = (
+            f"{pluralize(len(unread), 'file')} could not be read completely. The first is "
+            f"{unread[0].file}. {as_sentence(unread[0].why or 'Some of its lines are garbled')}"
+        )
+        warnings.append(RunWarning(code="unread", text=text))
     inits.sort(key=lambda init: (-init.nranks, init.kind == "split_init", -len(init.timers)))
     return LoggedJob(inits, version, files.files_read, warnings)
 
@@ -114,8 +118,8 @@ def _only_release(logs: Logs) -> str | None:
     if len(processes) > 1:
         listed = ", ".join(f"{name} ({count}×)" for name, count in processes.most_common())
         raise UsageError(
-            f"the logs are of several releases of NCCL: {listed}\ngive the logs of one job, or "
-            "make a cluster file for each release"
+            f"the logs come from several releases of NCCL: {listed}.\nGive the logs of one job, or "
+            "make a cluster file for each release."
         )
     return next(iter(processes), None)
 
@@ -150,11 +154,12 @@ def _why_no_timings(logs: Logs) -> str:
         for member in comm.members.values()
     ):
         return (
-            "the logs are of a job of one rank, which meets no other and searches no graphs\n"
-            "calibrate with a job of two hosts or more"
+            "the logs come from a job of one rank, which neither waits for other ranks nor "
+            "searches graphs.\nCalibrate with a job on at least two hosts."
         )
     lines = sum(file.nccl_lines for file in logs.files)
     return (
-        f"no whole `Init timings` line is among {pluralize(lines, 'line')} of NCCL in "
-        f"{pluralize(len(logs.files), 'file')}\n{HOW_TO_LOG}; NCCL prints it from 2.22 on"
+        f"the logs have no complete `Init timings` line. emucoll read {pluralize(lines, 'line')} "
+        f"from NCCL in {pluralize(len(logs.files), 'file')}.\nThat line needs NCCL 2.22 or later. "
+        f"{HOW_TO_LOG}"
     )

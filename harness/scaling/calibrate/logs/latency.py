@@ -43,41 +43,42 @@ def add_latency(findings: Findings, init: LoggedInit, plan: str | None, base: Cl
     ring = _Ring(init, plan, base, logged_s=min(rings_s))
     ranks = describe_ranks(lines, init.nranks)
     how = (
-        f"fitted to the shortest ring in the Bootstrap timings of {ranks}"
-        f", {format_seconds(ring.logged_s)}; the range is from that of cpu.write and cpu.read"
+        f"fitted to the shortest ring time ({format_seconds(ring.logged_s)}) in the Bootstrap "
+        f"timings of {ranks}; the range follows from the ranges of cpu.write and cpu.read"
     )
     fits = [ring.fit(end) for end in ("value", "low", "high")]
     if not fits[0]:
-        why = f"the ring took {format_seconds(ring.logged_s)}, which no latency explains"
-        findings.give_up("latency", f"{why} with the CPU costs of {base.profile.name}")
+        why = f"No latency explains the ring's time of {format_seconds(ring.logged_s)}"
+        findings.give_up("latency", f"{why}, given the CPU costs of {base.profile.name}.")
         return
     for key, latency_s in fits[0].items():
         findings.add(key, latency_s, "s", how, spread=[fit[key] for fit in fits if key in fit])
     if BETWEEN not in fits[0]:
-        findings.give_up(BETWEEN, "the job ran on one host")
+        findings.give_up(BETWEEN, "The job ran on one host.")
     elif WITHIN not in fits[0]:
-        findings.give_up(WITHIN, "the ring shows only the sum of its hops, which went to the other")
+        why = f"The logs show only the total time of the ring, which was used to fit {BETWEEN}."
+        findings.give_up(WITHIN, why)
 
 
 def _why_unresolved(init: LoggedInit, plan: str | None, rings_s: list[float]) -> str | None:
     if not rings_s:
         return (
-            "Init timings have 10 ms, and the logs have no Bootstrap timings (NCCL 2.23 and "
-            f"later): {HOW_TO_LOG}"
+            "`Init timings` lines are rounded to 10 ms, which is too coarse. The logs have no "
+            f"`Bootstrap timings` lines, which need NCCL 2.23 or later. {HOW_TO_LOG}"
         )
     if len(rings_s) < init.nranks:
         return (
-            f"only the last rank to come shows it, and the logs have the Bootstrap timings of "
-            f"{len(rings_s)} of {init.nranks} ranks"
+            "Only the last rank to arrive shows the latency. It may be missing, because only "
+            f"{len(rings_s)} of {init.nranks} ranks have a `Bootstrap timings` line."
         )
     if plan is None:
-        return "the logs name no release, so the ring's algorithm is unknown: give --plan"
+        return "The logs name no release, so the ring's algorithm is unknown. Give --plan."
     if init.hosts is None:
-        return "the logs do not show which ranks share a host"
+        return "The logs do not show which ranks share a host."
     if (hop_s := min(rings_s) / init.nranks) > MAX_HOP_S:
         return (
-            f"the ring took {format_seconds(hop_s)} for each rank, which is a wait for CPUs or "
-            "lost packets rather than a latency"
+            f"The ring took {format_seconds(hop_s)} per rank, which is too long for a latency. The "
+            "ranks must have waited for CPUs or for lost packets."
         )
     return None
 

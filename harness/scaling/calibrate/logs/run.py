@@ -62,7 +62,7 @@ def calibrate_from_logs(
         add_skew(findings, clearest)
         warnings += _hidden_skew_warnings(clearest)
     else:
-        findings.give_up(SKEW, "only the first communicator of a process shows it")
+        findings.give_up(SKEW, "The logs have no timings of a process's first communicator.")
     add_latency(findings, largest, plan, base)
     setting = base.setting(sequential_hosts(1, 1))
     add_timers(findings, job.inits, load_plan(plan or _PLAN_WITHOUT_RELEASE), setting)
@@ -103,9 +103,9 @@ def _add_hosts(findings: Findings, init: LoggedInit, base: Cluster, hosts: int |
     elif (init.hosts or 0) > base.hosts:
         findings.add("hosts", init.hosts or 0, "count", "the hosts of the job")
     if init.hosts is None:
-        findings.give_up("gpus_per_host", "the logs do not show which ranks share a host")
+        findings.give_up("gpus_per_host", "The logs do not show which ranks share a host.")
     elif init.hosts == 1 and init.nranks < base.gpus_per_host:
-        findings.give_up("gpus_per_host", "the job ran on one host, which it may not have filled")
+        findings.give_up("gpus_per_host", "The job ran on one host, and may not have filled it.")
     else:
         how = f"{init.nranks} ranks on {pluralize(init.hosts, 'host')}"
         findings.add("gpus_per_host", init.ranks_per_host, "count", how)
@@ -116,9 +116,9 @@ def _host_size_warnings(findings: Findings, base: Cluster, base_name: str) -> li
     return [
         RunWarning(
             code="other-hosts",
-            text=f"the job had {value.value:g} ranks on a host, and {base_name} has "
-            f"{base.gpus_per_host}: if your large job fills its hosts differently, correct "
-            "gpus_per_host in the file",
+            text=f"The logged job had {value.value:g} ranks per host, but {base_name} has "
+            f"{base.gpus_per_host}. If your large job does not have {value.value:g}, correct "
+            "gpus_per_host in the new file.",
         )
         for value in findings.values
         if value.name == "gpus_per_host" and value.value != base.gpus_per_host
@@ -131,16 +131,19 @@ def _add_library(findings: Findings, job: LoggedJob, own_release: str | None) ->
     if own_release is not None and own_release != job.version:
         findings.add_text(VERSION, own_release, f"--plan; the logs name {job.version or 'none'}")
     elif job.version is not None:
-        findings.add_text(VERSION, job.version, "the lines `NCCL version`")
+        findings.add_text(VERSION, job.version, "the `NCCL version` lines")
     else:
-        findings.give_up(VERSION, "the logs have no line `NCCL version`, so project needs --plan")
+        findings.give_up(
+            VERSION, "The logs have no `NCCL version` line, so `project` needs --plan."
+        )
     if init.channels is None or init.channels > MAX_CHANNELS:
-        findings.give_up(CHANNELS, "the logs have no line `N coll channels`")
+        findings.give_up(CHANNELS, "The logs have no `N coll channels` line.")
     elif init.hosts == 1:
-        findings.give_up(CHANNELS, f"the {init.channels} of one host are not those of several")
+        why = f"The job had {init.channels} channels on one host, but a job on several may differ."
+        findings.give_up(CHANNELS, why)
     else:
         ranks = [member.rank for member in init.communicator.members.values() if member.channels]
-        how = f"the lines `coll channels` of {describe_ranks(ranks, init.nranks)}"
+        how = f"the `coll channels` lines of {describe_ranks(ranks, init.nranks)}"
         findings.add(CHANNELS, init.channels, "count", how)
     findings.add(LOGGED_RANKS, init.nranks, "count", "the largest communicator")
 
@@ -150,9 +153,9 @@ def _hidden_skew_warnings(init: LoggedInit) -> list[RunWarning]:
     if (held_back := count_held_back(init)) <= max(1, init.nranks // 2) or init.hosts == 1:
         return []
     text = (
-        f"{held_back} of {init.nranks} ranks came with rank 0. If they waited for its unique id, "
-        "as under PyTorch, the start skew may be far larger than these logs show: give the logs "
-        "of several launches together"
+        f"{held_back} of {init.nranks} ranks arrived at the same time as rank 0. If they were "
+        "waiting for its unique id, as they do under PyTorch, the start skew may be far larger "
+        "than these logs show. Give the logs of several launches together."
     )
     return [RunWarning(code="skew-hidden", text=text)]
 
@@ -162,14 +165,14 @@ def _coverage_warnings(job: LoggedJob) -> list[RunWarning]:
     init, warnings = job.inits[0], []
     if len(init.timers) < init.nranks:
         text = (
-            f"the logs have the timings of {describe_ranks(init.timers, init.nranks)}: other ranks "
-            "may have been later or slower"
+            f"The logs have timings only for {describe_ranks(init.timers, init.nranks)}. The other "
+            "ranks may have been later or slower."
         )
         warnings.append(RunWarning(code="some-ranks", text=text))
     if init.hosts == 1:
         text = (
-            "the job ran on one host, so it shows neither the skew and latency between hosts nor "
-            "the set-up of their network: calibrate with two hosts or more"
+            "The job ran on one host. Its logs cannot show the skew or the latency between hosts, "
+            "or the time to set up their network. Calibrate with a job on at least two hosts."
         )
         warnings.append(RunWarning(code="one-host", text=text))
     return warnings

@@ -87,15 +87,15 @@ def add_skew(findings: Findings, init: LoggedInit) -> None:
     ranks = describe_ranks(seconds, init.nranks)
     if len(seconds) < MIN_RANKS:
         findings.give_up(
-            SKEW, f"it takes the times of {MIN_RANKS} ranks, and the logs have {ranks}"
+            SKEW, f"This needs the times of at least {MIN_RANKS} ranks, but the logs have {ranks}."
         )
         return
     if not arrivals:
         spread = format_seconds(max(seconds.values()) - min(seconds.values()))
-        findings.give_up(SKEW, f"none was seen: the ranks' bootstraps differ by only {spread}")
+        findings.give_up(SKEW, f"No skew is visible. The bootstrap times differ by only {spread}.")
         return
     last_s = max(arrivals.values())
-    how = f"the arrivals at the bootstrap, within {format_seconds(last_s)}, of {ranks}"
+    how = f"the arrival times of {ranks}, which span {format_seconds(last_s)}"
     if np.quantile(list(arrivals.values()), 0.75, method="lower") < _STRAGGLER_SHARE * last_s:
         late_s = {
             rank: _rounded(at_s)
@@ -105,16 +105,14 @@ def add_skew(findings: Findings, init: LoggedInit) -> None:
         findings.add_text(
             SKEW, format_skew(LateRanks(late_s=late_s)), f"the stragglers among {how}"
         )
-        findings.give_up(
-            SKEW_FACTOR,
-            "a few late ranks do not show how late those of a larger job are",
-        )
+        why = "A few stragglers do not show how late the stragglers of a larger job would be."
+        findings.give_up(SKEW_FACTOR, why)
         return
     fit = _fit_distribution(arrivals)
-    findings.add_text(SKEW, format_skew(fit.skew), f"the likelier of uniform and normal for {how}")
+    findings.add_text(SKEW, format_skew(fit.skew), f"the distribution that best fits {how}")
     margin = math.exp(_Z_90 * fit.relative_error)
     findings.add(
-        SKEW_FACTOR, 1.0, "factor", "90 % interval of the fitted width", (1 / margin, margin)
+        SKEW_FACTOR, 1.0, "factor", "90% interval of the fitted width", (1 / margin, margin)
     )
 
 

@@ -14,10 +14,10 @@ from emucoll.plans.local import Extent
 from emucoll.plans.steps import REST, Plan
 
 _IF_ABSENT = {
-    "first_init": "the logs have no first communicator of a process with timings",
-    "later_init": "the logs have no later communicator, so process groups pay the times of the "
-    "first without kernels",
-    "split_init": "the logs have no split, so splits pay the times of other later communicators",
+    "first_init": "The logs have no timings of a process's first communicator.",
+    "later_init": "The logs have no later communicator. Process groups therefore get the times of "
+    "the first one, except for loading kernels.",
+    "split_init": "The logs have no split, so splits get the times of other later communicators.",
 }
 _ROUNDED_TO = 3
 """The decimals of seconds that are kept. The logs have two, and a mean is a little more exact."""
@@ -39,7 +39,7 @@ def add_timers(
                 for seconds in _logged_seconds(init, timer)
             ]
             if not logged:
-                findings.give_up(f"{kind}.{timer}", "this release's Init timings lack that timer")
+                findings.give_up(f"{kind}.{timer}", "This release of NCCL does not log that timer.")
                 continue
             beyond = [
                 round(max(0.0, seconds - charged), _ROUNDED_TO) for seconds, charged in logged
@@ -47,7 +47,7 @@ def add_timers(
             logged_s, charged_s = (fmean(column) for column in zip(*logged, strict=True))
             how = f"{_describe_statistic(timer, kind)}, {_describe_inits(of_kind)}"
             if charged_s >= 0.5 * 10**-_ROUNDED_TO:
-                how += f", less {format_seconds(charged_s)} that {plan.name} has"
+                how += f", minus {format_seconds(charged_s)} that {plan.name} already includes"
             mean_s = round(max(0.0, logged_s - charged_s), _ROUNDED_TO)
             findings.add(f"{kind}.{timer}", mean_s, "s", how, spread=beyond)
 
@@ -89,9 +89,9 @@ def _logged_seconds(init: LoggedInit, timer: str) -> list[float]:
 def _describe_statistic(timer: str, kind: str) -> str:
     if timer == "allgathers":
         return "mean wait for the slowest rank's topo and graphs"
-    return (
-        "shortest rest of each split" if (timer, kind) == (REST, "split_init") else f"mean {timer}"
-    )
+    if (timer, kind) == (REST, "split_init"):
+        return "lowest value of the timer rest in each split"
+    return f"mean of the timer {timer}"
 
 
 def _describe_inits(inits: Sequence[LoggedInit]) -> str:

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.formatting import short_seconds
-from emucoll.harness.results.analysis.growth import CONSTANT, Extrapolation, fit_growth
+from emucoll.harness.results.analysis.growth import Extrapolation, fit_growth
 from emucoll.harness.results.analysis.growth_terms import LINEAR, QUADRATIC, TermFit, fit_terms
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.scaling.profile.findings import MIN_FINDING_SHARE, exponent_fields
+from emucoll.harness.scaling.profile.findings import exponent_fields, remedy_fields
+from emucoll.harness.scaling.profile.known_bottlenecks import RING_CHECK
 from emucoll.harness.scaling.profile.library.measure import Runs
 from emucoll.harness.scaling.profile.library.prediction import (
     OTHER_FUNCTIONS,
@@ -26,11 +26,16 @@ from emucoll.harness.scaling.profile.library.prediction import (
     timer_series,
 )
 from emucoll.harness.scaling.profile.library.stacks import NO_CALLER, NO_SYMBOL, main_caller
+from emucoll.harness.scaling.profile.library.verdict import LibraryWording
+from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE
 from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, ProfileResult
+from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.library_plan import MAX_REACH
 
 _NO_FUNCTIONS = (OTHER_FUNCTIONS, UNSAMPLED_KERNEL, NO_CALLER, NO_SYMBOL)
 """How the parts of the samples begin that are not one function with a name."""
+_KNOWN_BOTTLENECKS = {("ncclBuildRings", QUADRATIC): RING_CHECK}
+"""The known bottlenecks by function and growth."""
 _SIZES_FOR_MEMORY = 3
 """Memory is fitted to this many of the largest sizes. In small jobs its peak is at another moment
 of the initialization, and GPU memory comes in steps.
@@ -41,9 +46,9 @@ _BEYOND_LINEAR_EXPONENT = 1.2
 _MIN_SAMPLED_SHARE = 0.8
 
 
-def analyse(result: ProfileResult, runs: Runs, target: int) -> None:
-    """Fill `result` with all that the runs show about `target` ranks."""
-    largest = max(runs)
+def analyse(result: ProfileResult, runs: Runs, spec: ProfileSpec) -> None:
+    """Fill `result` with all that the runs show about the target."""
+    largest, target = max(runs), spec.target
     result.kind, result.library = "measured", runs[largest][-1].library
     result.prediction, result.held_out = predict(runs, target), predict_held_out(runs)
     result.whole_at_target_s = result.prediction.cpu_s
@@ -54,7 +59,7 @@ def analyse(result: ProfileResult, runs: Runs, target: int) -> None:
     timers = [_cpu_figure(name, series, target) for name, series in timer_series(runs).items()]
     result.figures = [*functions, *timers, *_other_figures(runs, target)]
 
-    of_functions, of_timers = _findings(functions, runs, target), _findings(timers, runs, target)
+    of_functions, of_timers = _findings(functions, runs), _findings(timers, runs)
     named = [finding for finding in of_functions if _is_function(finding.function)]
     # If the largest part of the samples has no name, a smaller one must not pass for the verdict.
     is_named = bool(named) and named[0] is of_functions[0]
@@ -65,12 +70,13 @@ def analyse(result: ProfileResult, runs: Runs, target: int) -> None:
         *_sample_warnings(runs, of_functions),
         *_extrapolation_warnings(runs, target, result.findings),
     ]
+    LibraryWording(result, spec).fill_in_texts()
     result.ok = result.verdict is not None
     if not result.ok:
         result.error = RunError(
             code=ErrorCode.NO_BOTTLENECK,
             what="the library logs no timers, and no function could be named",
-            next="the warnings say what is missing",
+            next="see the warnings for what is missing",
         )
 
 
@@ -119,7 +125,7 @@ def _figure(
     )
 
 
-def _findings(parts: list[GrowthFigure], runs: Runs, target: int) -> list[Finding]:
+def _findings(parts: list[GrowthFigure], runs: Runs) -> list[Finding]:
     """Return a finding for each notable one of the parts of a rank's CPU. They are ranked by their
     lower bound at the target, so that noise does not come first.
     """
@@ -147,24 +153,14 @@ def _findings(parts: list[GrowthFigure], runs: Runs, target: int) -> list[Findin
             at_target=part.at_target,
             at_target_low=part.at_target_low,
             at_target_high=part.at_target_high,
+            largest_size=part.sizes[-1],
+            at_largest_size=part.values[-1],
+            caller=part.function and main_caller(stacks, part.function),
+            **remedy_fields(_KNOWN_BOTTLENECKS.get((part.function or "", part.law))),
             text="",
         )
-        subject = part.function or f"NCCL's timer {part.phase}"
-        if part.function is not None and (caller := main_caller(stacks, part.function)):
-            subject += f", called by {caller},"
-        findings.append(replace(finding, text=f"{subject} {_describe(finding, part, target)}"))
+        findings.append(finding)
     return findings
-
-
-def _describe(finding: Finding, part: GrowthFigure, target: int) -> str:
-    growth = "does not grow" if finding.law == CONSTANT else f"grows as {finding.law}"
-    if others := finding.laws[1:]:
-        growth += f" ({' or '.join(others)} fits too)"
-    return (
-        f"{growth}: {short_seconds(part.values[-1])} at {part.sizes[-1]:,} ranks "
-        f"({finding.share:.0%} of a rank's CPU), and a predicted "
-        f"{short_seconds(finding.at_target)} at {target:,} ({finding.share_at_target:.0%})"
-    )
 
 
 def _sample_warnings(runs: Runs, of_functions: list[Finding]) -> list[RunWarning]:
@@ -175,20 +171,20 @@ def _sample_warnings(runs: Runs, of_functions: list[Finding]) -> list[RunWarning
     names = [finding.function or "" for finding in of_functions]
     if not is_kernel_sampled(runs):
         texts["user-space-only"] = (
-            "perf may sample user space only, so system calls and page faults are charged to no "
-            "function: `sysctl kernel.perf_event_paranoid=1` allows it"
+            "perf is only allowed to sample user space, so no function includes its system calls "
+            "and page faults. To allow more, run `sysctl kernel.perf_event_paranoid=1`."
         )
     elif (share := _sampled_share(runs)) < _MIN_SAMPLED_SHARE:
         texts["samples-lost"] = (
-            f"perf has kept the samples of only {share:.0%} of the CPU time, so the functions' "
-            "shares may be wrong: try again on a quieter machine"
+            f"perf lost samples, and covers only {share:.0%} of the CPU time. The shares of the "
+            "functions may therefore be wrong. Try again on a less busy machine."
         )
     if any(name.startswith(NO_SYMBOL) for name in names):
-        texts["no-symbols"] = "some functions have no name: use a library that is not stripped"
+        texts["no-symbols"] = "Some functions have no name. Use a library that is not stripped."
     if NO_CALLER in names:
         texts["no-callers"] = (
-            "perf could not follow some stacks back into the library: it needs libunwind or libdw "
-            "(see `perf version --build-options`)"
+            "perf could not follow some stacks back into the library. It needs libunwind or libdw "
+            "for that (see `perf version --build-options`)."
         )
     return _as_warnings(texts)
 
@@ -204,28 +200,29 @@ def _extrapolation_warnings(runs: Runs, target: int, findings: list[Finding]) ->
     largest = max(runs)
     if target > MAX_REACH * largest:
         texts["far-target"] = (
-            f"the target is {target / largest:,.0f} times the largest size, at which a loop that "
-            f"dominates there may not show yet: add sizes up to {target // MAX_REACH:,} or more"
+            f"The target is {target / largest:,.0f} times the largest size. A loop that dominates "
+            f"at the target may not show yet. Add sizes up to at least {target // MAX_REACH:,}."
         )
     if verdict is not None and verdict.law == QUADRATIC and (verdict.low or 0.0) > _STEEP_EXPONENT:
         texts["steeper"] = (
-            f"{verdict.function or verdict.phase} grows as n^{verdict.exponent:.2f} at these "
-            "sizes, as a loop over pairs does whose data outgrows a cache: the prediction by n² "
-            "is probably too low"
+            f"The time of {verdict.function or verdict.phase} grows as n^{verdict.exponent:.2f} at "
+            "these sizes. That is typical of a loop over pairs whose data outgrows a cache. The "
+            "prediction assumes n², and is probably too low."
         )
     for finding in findings:
         if finding.law == LINEAR and (finding.low or 0.0) > _BEYOND_LINEAR_EXPONENT:
             texts.setdefault(
                 "steeper",
-                f"{finding.function or finding.phase} is extrapolated as n, but grows as "
-                f"n^{finding.exponent:.2f} at these sizes. A faster term may be too small to be "
-                "sure of, and its prediction and range far too low: add larger sizes or repeats",
+                f"The time of {finding.function or finding.phase} is extrapolated as n, but grows "
+                f"as n^{finding.exponent:.2f} at these sizes. It may have a faster term that is "
+                "still too small to fit. Its prediction and range would then be far too low. Add "
+                "larger sizes or more repeats.",
             )
     behaviour = {n: (run.library.channels, run.library.allgathers) for n, (run, *_) in runs.items()}
     if differing := [f"{n:,}" for n in runs if behaviour[n] != behaviour[largest]]:
         texts["below-threshold"] = (
-            f"at {', '.join(differing)} ranks the library has other channels or AllGathers than at "
-            f"{largest:,}, which distorts the growth: use larger sizes"
+            f"At {', '.join(differing)} ranks, the library uses different channels or AllGathers "
+            f"than at {largest:,}. This distorts the fitted growth. Use larger sizes."
         )
     return _as_warnings(texts)
 

@@ -56,7 +56,7 @@ def measure(spec: ProfileSpec, build: Build, progress: Progress) -> tuple[Runs, 
         runs[n].append(rank_run)
         warnings |= {warning.text: warning for warning in result.warnings}
     if recorder is not None and recorder.failure is not None:
-        text = f"functions were not seen, only NCCL's timers: {recorder.failure}"
+        text = f"No functions were sampled, so there are only NCCL's timers. {recorder.failure}"
         warnings[text] = RunWarning(code="not-sampled", text=text)
     return runs, list(warnings.values())
 
@@ -73,7 +73,7 @@ def _run(spec: Spec, build: Build, recorder: Recorder | None) -> tuple[RunResult
         result.error = replace(result.error, what=f"at {spec.nranks:,} ranks: {result.error.what}")
         raise RunFailed(result)
     if result.library.digest != build.digest:
-        raise UsageError(f"--library {spec.library} has changed during the profile: start it again")
+        raise UsageError(f"--library {spec.library} changed during the profile. Start it again.")
     # The kernel, and so perf, knows a file by its real name.
     file = os.path.basename(os.path.realpath(build.library))
     stacks = simplify(recorder.stacks if recorder else {}, file)

@@ -13,8 +13,8 @@ def library_plan(runs: Runs, ranks_per_host: int, cpu_model: str | None) -> Libr
     library, timers = runs[max(runs)][-1].library, timer_series(runs)
     if not timers or library.channels is None:
         raise UsageError(
-            "--save-plan needs the lines `Init timings` and `coll channels` in the library's log, "
-            "which NCCL has since 2.22"
+            "--save-plan needs the lines `Init timings` and `coll channels` in the library's log. "
+            "NCCL writes them from version 2.22 on."
         )
     return describe_library(
         version=library.version,

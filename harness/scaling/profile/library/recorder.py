@@ -126,7 +126,7 @@ class Recorder:
             try:
                 recording = _Recording(self._perf, command, cleanup)
             except OSError as error:
-                self.failure = f"perf cannot be started: {error.strerror}"
+                self.failure = f"perf cannot be started ({error.strerror})."
                 break
             if recording.has_begun():
                 return recording
@@ -160,10 +160,13 @@ def _explain(text: str) -> str:
         with suppress(OSError):
             level = f" (kernel.perf_event_paranoid is {_PARANOID.read_text().strip()})"
         return (
-            f"perf may not sample here{level}: `sysctl kernel.perf_event_paranoid=1` allows it, "
-            "and a container needs --cap-add PERFMON"
+            f"perf is not allowed to sample{level}. To allow it, run `sysctl "
+            "kernel.perf_event_paranoid=1`. A container also needs --cap-add PERFMON."
         )
     lines = (line.strip() for line in text.splitlines() if not line.startswith("Events "))
     reasons = [line for line in lines if line not in ("", "Error:")]
     reason = printable(reasons[0]) if reasons else "it gives no reason"
-    return f"perf has no samples ({reason}): it must be version 5.10 or newer, and fit the kernel"
+    return (
+        f"perf recorded no samples ({reason}). It must be version 5.10 or newer, and match the "
+        "kernel."
+    )

@@ -33,17 +33,16 @@ def profile_library(spec: ProfileSpec, progress: Progress, result: ProfileResult
     """Fill `result` with the profile of `spec.library`. After a failed run it has that run's error,
     and no figure. Raises UsageError, HarnessError, RunFailed.
     """
-    assert spec.library is not None
     check_library_profile(spec)
     require_room(run_spec(spec, max(spec.n)), read_machine(), max(spec.n), "this machine")
     if spec.save_plan is not None:
-        _check_plan_file(spec.save_plan, spec.library)
+        _check_plan_file(spec.save_plan, spec.label)
     # A file that is no usable NCCL is rejected here, before an earlier result is removed.
-    build = prepare(spec.library, lambda doing: progress(doing, 0.0))
+    build = prepare(spec.label, lambda doing: progress(doing, 0.0))
     with lock_directory(spec.out), keep_result(result, spec.out):
         result.environment = environment = read_environment("asyncio")
         runs, result.warnings = measure(spec, build, progress)
-        analyse(result, runs, spec.target)
+        analyse(result, runs, spec)
         if (out := spec.out) is not None and is_sampled(runs):
             try_save(result, lambda: save_samples(_samples(runs), out))
         if (file := spec.save_plan) is not None:
@@ -53,10 +52,10 @@ def profile_library(spec: ProfileSpec, progress: Progress, result: ProfileResult
 
 def _check_plan_file(file: str, library: str) -> None:
     if os.path.realpath(file) == os.path.realpath(library):
-        raise UsageError(f"--save-plan {file} would overwrite the library: name another file")
+        raise UsageError(f"--save-plan {file} would overwrite the library. Name another file.")
     check_file_writable(file, "--save-plan")
     if os.path.exists(file) and not os.access(file, os.W_OK):
-        raise UsageError(f"cannot write {file!r}: it is read-only; name another with --save-plan")
+        raise UsageError(f"--save-plan {file} is read-only. Name another file.")
 
 
 def _samples(runs: Runs) -> Samples:

@@ -1,43 +1,31 @@
 """Checks the input of `emucoll profile --library`, and makes the specs of its runs."""
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
-from emucoll.harness.scaling.profile.spec import MAX_SIZES, ProfileSpec, check_common_options
-from emucoll.harness.spec.library import FORMATION, INSTEAD, check_library
+from emucoll.harness.scaling.profile.spec import (
+    MAX_SIZES,
+    ProfileSpec,
+    check_common_options,
+    refuse_options_of_other_workloads,
+)
 from emucoll.harness.spec.options.option import field_defaults
-from emucoll.harness.spec.run import Spec, check
+from emucoll.harness.spec.options.run import complete_spec
+from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.topology import users_topology
 
-_SUPPORTED_FIELDS = frozenset(
-    {
-        *("n", "target", "library", "real", "ranks_per_host", "save_plan"),
-        *("repeat", "sample", "deadline_s", "seed", "out"),
-    }
-)
-_INSTEAD = {
-    "channels": INSTEAD["channels"],
-    "cluster": "no network is simulated; use --save-plan FILE, then `emucoll project --plan FILE`",
-    "launch": "one real rank is profiled on this machine; leave --launcher out",
-    "steps": "the library runs its AllGathers whole",
-    **dict.fromkeys(("root", "roots", "store"), "the root is impersonated, and there is no store"),
+_NO_SIMULATION = "Nothing is simulated. Use --save-plan FILE, and give that file to --plan."
+_REFUSALS = {
+    "launch": "It runs one real rank on this machine.",
+    "sample_controller": "Only the real rank is sampled.",
+    **dict.fromkeys(("cluster", "start_skew", "inject", "groups"), _NO_SIMULATION),
 }
-"""Why an option has no effect on a library's profile, and what to use instead."""
+"""Why options that a run with a library may have do not apply to its profile."""
 
 
 def run_spec(spec: ProfileSpec, n: int) -> Spec:
     """Return the spec of one real rank among `n`. Raises UsageError."""
-    return Spec(
-        nranks=n,
-        library=spec.library,
-        real="one",
-        formation=FORMATION,
-        allgather=None,
-        record_bytes=None,
-        ranks_per_host=gpus_per_host(spec),
-        deadline_s=spec.deadline_s,
-        seed=spec.seed,
-        record=False,
-    )
+    return complete_spec(spec.run_options() | {"nranks": n, "real": "one", "record": False})
 
 
 def gpus_per_host(spec: ProfileSpec) -> int:
@@ -51,20 +39,25 @@ def gpus_per_host(spec: ProfileSpec) -> int:
 
 def check_library_profile(spec: ProfileSpec) -> None:
     """Raise UsageError for options that make no sense with a library, and for impossible sizes."""
-    for name, default in field_defaults(ProfileSpec).items():
-        if name not in _SUPPORTED_FIELDS and getattr(spec, name) != default:
+    for name, reason in _REFUSALS.items():
+        if getattr(spec, name) != field_defaults(ProfileSpec)[name]:
             flag = "--launcher" if name == "launch" else f"--{name.replace('_', '-')}"
-            reason = _INSTEAD.get(name, "it is for emulated ranks; leave one of the two out")
-            raise UsageError(f"--library and {flag}: {reason}")
+            raise UsageError(
+                f"{flag} does not apply to the profile of a real library. {reason}",
+                error_code=ErrorCode.UNSUPPORTED_OPTION,
+            )
+    refuse_options_of_other_workloads(spec)
     if spec.real == "all":
         raise UsageError(
-            "--real all: too few real ranks fit on a machine to show how a function grows, and "
-            "their timers include waiting for its cores. Leave it out, or use `emucoll sweep`"
+            "--real all does not apply to a profile. Too few real ranks fit on a machine to show "
+            "how a function grows, and their timers include waiting for a CPU. Leave it out, or "
+            "use `emucoll sweep`.",
+            error_code=ErrorCode.UNSUPPORTED_OPTION,
         )
     if not MIN_SIZES <= len(spec.n) <= MAX_SIZES:
         raise UsageError(
-            f"-np: with --library it takes {MIN_SIZES} to {MAX_SIZES} sizes to tell n from n², as "
-            f"in -np 1024..16384, and there are {len(spec.n)}"
+            f"-np has {pluralize(len(spec.n), 'size')}, but the profile of a library needs "
+            f"{MIN_SIZES} to {MAX_SIZES} sizes to tell n from n², as in -np 1024..16384"
         )
     check_common_options(spec)
     if spec.save_plan == "":
@@ -72,5 +65,4 @@ def check_library_profile(spec: ProfileSpec) -> None:
     if min(spec.n) < (two_hosts := 2 * gpus_per_host(spec)):
         raise UsageError(f"-np {min(spec.n)}: expected at least two hosts, or {two_hosts} ranks")
     for n in spec.n:
-        check(run := run_spec(spec, n))
-        check_library(run)
+        run_spec(spec, n)

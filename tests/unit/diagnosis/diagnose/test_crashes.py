@@ -77,7 +77,7 @@ def test_root_causes_of_several_hosts_are_ordered_by_time(reverse: bool, tmp_pat
     ]
     result = diagnose_lines(tmp_path, hosts[::-1] if reverse else hosts)
     assert (blamed(result), result.culprits[0].hosts) == (("crash", [6]), ["n2"])
-    assert any("rank 0 failed too, later" in sentence for sentence in result.evidence)
+    assert any("Rank 0 also failed later" in sentence for sentence in result.evidence)
 
 
 def test_errors_around_new_year(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_an_error_after_a_ranks_own_timeout_is_no_cause(tmp_path: Path) -> None:
 def test_the_first_to_exit_after_a_dump_signal_is_a_bystander(tmp_path: Path) -> None:
     signals = (dump_signal(rank, 7, 7, origin=3) for rank in range(3))
     result = diagnose_lines(tmp_path, signals, root_cause(1, 1))
-    assert (blamed(result), "rank 3" in result.summary) == (("hang", []), True)
+    assert (blamed(result), "Rank 3" in result.summary) == (("hang", []), True)
 
 
 def test_a_traceback_without_a_rank_gets_that_of_the_exit(tmp_path: Path) -> None:

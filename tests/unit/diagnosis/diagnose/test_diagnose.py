@@ -112,7 +112,7 @@ def test_a_count_of_the_store_makes_a_missing_log_certain(tmp_path: Path) -> Non
     message = "Timed out after 901 seconds waiting for clients. 31/32 clients joined.\n"
     (tmp_path / "err").write_text(message, encoding="utf-16")
     assert blamed(tmp_path) == [("never-came", [9], True)]
-    assert "can't tell which rank" in diagnose_paths(tmp_path / "err").summary
+    assert "unclear which rank" in diagnose_paths(tmp_path / "err").summary
     min((tmp_path / "logs").iterdir()).unlink()
     shutil.rmtree(tmp_path / "dumps")
     assert blamed(tmp_path) == [("no-trace", [0, 9], False)]
@@ -168,7 +168,7 @@ def test_sources_of_different_jobs(tmp_path: Path) -> None:
     small = job(tmp_path / "small", "died", 3, [9])
     write_files(tmp_path / "large", render_files(sample_job("healthy", 0, 64)[0]))
     assert (
-        "dumps have 32 ranks, logs 64"
+        "dumps show 32 ranks, but the logs show 64"
         in diagnose_paths(small / "dumps", tmp_path / "large/logs").summary
     )
     assert blamed(small / "ras.json", tmp_path / "large/dumps") == [("died", [9], False)]
@@ -184,7 +184,7 @@ def test_dumps_that_are_counted_from_one(tmp_path: Path) -> None:
         (folder / f"{DUMP_PREFIX}{rank}").rename(folder / f"{DUMP_PREFIX}{rank + 1}")
     result = diagnose_paths(folder)
     assert (result.verdict, result.culprits) == ("unknown", [])
-    assert "rank 32, in a job of 32 ranks" in result.summary
+    assert "rank 32, but the job has only 32 ranks" in result.summary
 
 
 def test_all_have_entered_and_are_not_alike(tmp_path: Path) -> None:
@@ -227,9 +227,9 @@ AWAITS_ID = "is setting up NCCL communicator and retrieving ncclUniqueId from [0
 @pytest.mark.parametrize(
     ("line", "ranks", "expected"),
     [
-        (f"[rank5]: [5] {AWAITS_ID} '0'", [0], "never came"),
-        (f"[rank5]: [1] {AWAITS_ID} '0'", [], "number in its process group"),
-        (f"[rank3]: [1] {AWAITS_ID} '2:3'", [2], "never came"),
+        (f"[rank5]: [5] {AWAITS_ID} '0'", [0], "never made the call"),
+        (f"[rank5]: [1] {AWAITS_ID} '0'", [], "not a global rank"),
+        (f"[rank3]: [1] {AWAITS_ID} '2:3'", [2], "never made the call"),
         (
             "The client socket has timed out after 9ms while trying to connect to (a, 1).",
             [],

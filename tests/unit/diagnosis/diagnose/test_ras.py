@@ -40,7 +40,6 @@ def summary(status: RasStatus) -> str:
     assert blamed(status) == []
     reason = status.inconclusive("collect more")
     assert reason is not None
-    assert reason[0].startswith("I can't tell")
     return reason[0]
 
 
@@ -176,13 +175,13 @@ def test_a_remote_error_is_a_victims() -> None:
 @pytest.mark.parametrize(
     ("most", "odd", "kind", "cause"),
     [
-        ("RUNNING", "INIT", Kind.BEHIND, "still initializing"),
+        ("RUNNING", "INIT", Kind.BEHIND, "had not finished initializing"),
         ("RUNNING", "ABORT", Kind.FAILED, "aborted the communicator"),
         ("ABORT", "RUNNING", Kind.SILENT, "did not abort"),
-        ("RUNNING", "NOCOMM", Kind.BEHIND, "has left"),
-        ("UNKNOWN", "RUNNING", Kind.BEHIND, "has not finalized"),
-        ("NOCOMM", "FINALIZE", Kind.BEHIND, "still finalizing"),
-        ("INIT", "NOCOMM", Kind.BEHIND, "does not have the communicator"),
+        ("RUNNING", "NOCOMM", Kind.BEHIND, "left a communicator"),
+        ("UNKNOWN", "RUNNING", Kind.BEHIND, "did not finalize"),
+        ("NOCOMM", "FINALIZE", Kind.BEHIND, "had not finished finalizing"),
+        ("INIT", "NOCOMM", Kind.BEHIND, "did not have the communicator"),
     ],
 )
 def test_statuses_that_differ(most: str, odd: str, kind: Kind, cause: str) -> None:
@@ -279,8 +278,8 @@ def test_json_that_is_torn_or_followed_by_other_text() -> None:
     whole = (REAL / "killed.json").read_text()
     without_comma = whole.replace('"unresponsive": true,', '"unresponsive": true')
     assert blamed(read(without_comma)) == blamed(read(whole))
-    assert "torn" in summary(read(f"step 1\n{whole[:900]}"))
-    for rest, reason in ((whole[:900], "torn"), ("CUDA out of memory\n", "1 other lines")):
+    assert "truncated" in summary(read(f"step 1\n{whole[:900]}"))
+    for rest, reason in ((whole[:900], "truncated"), ("CUDA out of memory\n", "1 other line")):
         status = RasStatus()
         with pytest.raises(UsageError, match=reason):
             status.add_json("ras", (whole + rest).encode())

@@ -8,6 +8,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.diagnosis.diagnose.evidence import Evidence
+from emucoll.harness.diagnosis.diagnose.findings import Kind
 from emucoll.harness.diagnosis.diagnose.loader import JobFiles
 from emucoll.harness.diagnosis.diagnose.verdict import diagnose
 from tests.unit.diagnosis.diagnose.stderr_lines import completed_inits
@@ -95,6 +96,14 @@ def test_every_signature_has_a_message_here(repository: Path) -> None:
     assert [row["name"] for row in table["signature"] if row["role"] != "harmless"] == [*MESSAGES]
 
 
+def test_all_shipped_advice_is_in_sentences(repository: Path) -> None:
+    """Advice from several sources is joined with spaces."""
+    table = tomllib.loads((repository / "harness/diagnosis/signatures.toml").read_text())
+    advice = [row["next"] for row in table["signature"] if "next" in row]
+    advice += [kind.advice for kind in Kind]
+    assert [text for text in advice if not (text[0].isupper() and text.endswith("."))] == []
+
+
 @pytest.mark.parametrize("name", MESSAGES)
 def test_a_message_reaches_its_signature(name: str, tmp_path: Path) -> None:
     (event,) = evidence_of(MESSAGES[name], tmp_path).events
@@ -111,19 +120,19 @@ def test_a_users_signatures(repository: Path, tmp_path: Path) -> None:
     result = diagnose([str(log)], signature_files=table)
     (culprit,) = result.culprits
     assert (culprit.ranks, culprit.cause) == ([1], "lost the storage server oss7")
-    assert result.next.startswith("ask the storage team")
+    assert result.next.lower().startswith("ask the storage team")
 
 
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
-        ("patterns = '('", "no regular expression"),
+        ("patterns = '('", "not a valid regular expression"),
         ("patterns = 'x*'", "matches an empty line"),
         ("patterns = []", "length >= 1"),
         ("pattern = 'x'", "unknown field `pattern`"),
         ("patterns = 'x'\nrole = 'bad'", "lost-peer"),
         ("patterns = 'x'\ncause = '{y}'", "no pattern has"),
-        ("patterns = ", "no TOML"),
+        ("patterns = ", "not valid TOML"),
     ],
 )
 def test_mistakes_in_a_users_table(fields: str, expected: str, tmp_path: Path) -> None:

@@ -83,7 +83,7 @@ def test_a_minority_in_another_call(
 def test_a_tie_between_calls_blames_nobody(tmp_path: Path) -> None:
     lines = (timeout(rank, operation=("REDUCE", "GATHER")[rank % 2]) for rank in range(4))
     result = diagnose_lines(tmp_path, lines)
-    assert (blamed(result), "compare the code" in result.next) == (("hang", []), True)
+    assert (blamed(result), "Compare the code" in result.next) == (("hang", []), True)
 
 
 def test_all_in_the_first_collective(tmp_path: Path) -> None:

@@ -61,7 +61,10 @@ def test_archives_are_read_to_the_stated_depth(tmp_path: Path, packs: tuple[Pack
         data = packs[level % 2]({"a": data})
     assert read(tmp_path, data) == {"x:a:a:a:a": (2, None)}
     assert read(tmp_path, tar({"a": data, "b": b"one"})) == {
-        "x:a:a:a:a": (0, "an archive within 4 others: unpack it, and give the folder"),
+        "x:a:a:a:a": (
+            0,
+            "this archive is nested in 4 others: unpack it yourself, and pass the directory",
+        ),
         "x:b": (1, None),
     }
 
@@ -117,7 +120,7 @@ def test_limits_are_for_all_members_together(
     monkeypatch.setattr(archives, limit, value)
     found = read(tmp_path, tar({str(number): tgz({"log": LOG}) for number in range(6)}))
     assert found["x:1:log"][1] is None
-    assert "holds more than" in str(found["x"][1])
+    assert "contains more than" in str(found["x"][1])
     assert not any(name.startswith("x:3") for name in found)
 
 
@@ -148,8 +151,8 @@ def test_what_a_folder_has_besides_logs(tmp_path: Path) -> None:
         "core": (0, "binary"),
         ".git": (0, "hidden"),
         "broken": (0, "a broken link"),
-        "outside": (0, "a link to a folder, which is read only if it is named"),
-        "pipe": (0, "no regular file"),
+        "outside": (0, "a link to a directory, which is read only if you pass it as an argument"),
+        "pipe": (0, "not a regular file"),
     }
 
 

@@ -51,10 +51,10 @@ def test_the_late_rank_is_the_one_that_the_last_seen_rank_waited_for() -> None:
     share = phase(communicator, "bootstrap")
     assert share.share_min == pytest.approx(0.70, abs=0.0005)
     assert share.share_max == pytest.approx(0.7132, abs=0.0005)
-    assert has_finding(communicator, "largest phase of Init", "bootstrap")
-    assert has_finding(communicator, "rank 6", "do not show", "rank 5 waited 0.951 s")
+    assert has_finding(communicator, "largest phase is bootstrap")
+    assert has_finding(communicator, "Rank 6", "do not show", "Rank 5 waited 0.951 s")
     assert has_finding(
-        communicator, "18 of 24 ranks are unseen (6-23)", "does not say that they failed"
+        communicator, "no line from 18 of 24 ranks (6-23)", "does not mean that those ranks failed"
     )
     assert communicator.nodes == 3
     assert communicator.slowest_rank == 5
@@ -84,8 +84,8 @@ def test_time_that_no_part_explains_is_shown_as_such() -> None:
     assert sum(part.share or 0 for part in parts) == pytest.approx(1)
     assert all((part.share or 0) >= 0 for part in communicator.phases)
     assert phase(communicator, "bootstrap.recv").share == pytest.approx(1.2044 / 7.4423)
-    assert has_finding(communicator, "no timer covers 5.907 s")
-    assert has_finding(communicator, "whose rank no line tells")
+    assert has_finding(communicator, "no timer for 5.907 s")
+    assert has_finding(communicator, "rank of 1 Bootstrap line is unknown")
 
 
 def two_machines() -> str:
@@ -111,10 +111,12 @@ def test_kernels_and_alloc_dominate_and_hosts_are_out_of_order() -> None:
     communicator = only_communicator(two_machines())
     assert communicator.unseen == 0
     # 0.70/1.52 = 46.1 %, 0.60/1.52 = 39.5 %, together 85.5 %
-    assert has_finding(communicator, "kernels 0.700 s, 46%", "alloc 0.600 s, 39%", "together 86%")
+    assert has_finding(
+        communicator, "kernels (0.700 s, 46%", "alloc (0.600 s, 39%", "together take 86%"
+    )
     assert phase(communicator, "alloc").share == pytest.approx(0.6 / 1.52)
-    assert has_finding(communicator, "cudaDev and nvmlDev differ at 2 ranks (0, 2)")
-    assert has_finding(communicator, "rank order is not the order of host names")
+    assert has_finding(communicator, "cudaDev and nvmlDev differ on 2 ranks (0, 2)")
+    assert has_finding(communicator, "differs from the order of the host names")
     # rank 3: 0.058002 - 0.001750 = 0.056252 that no timer covers
     gap = phase(communicator, "bootstrap.unexplained")
     assert (gap.max_rank, gap.max_s) == (3, pytest.approx(0.056252))
@@ -138,11 +140,13 @@ def test_one_host_name_on_two_nodes_and_a_misuse_afterwards() -> None:
     assert [(late.rank, late.seen) for late in found.late] == [(1, True)]
     assert found.late[0].late_s == pytest.approx(2.60386)
     assert (found.nodes, found.host_names) == (2, 1)
-    assert has_finding(found, "NCCL counts 2 nodes, the lines name 1 host", "share a host name")
+    assert has_finding(
+        found, "NCCL counts 2 nodes, but the logs name only 1 host", "share a host name"
+    )
     log.finish()
     (said,) = format_warnings(log.warnings)
     assert "misuse of the API" in said
-    assert "after Init COMPLETE, so not a failure of initialization" in said
+    assert "after Init COMPLETE, so the initialization did not fail" in said
 
 
 def test_without_a_topology_line_nothing_is_said_of_nodes() -> None:
@@ -164,7 +168,9 @@ def test_the_form_of_2_22_between_lines_of_other_programs() -> None:
     assert "alloc" not in names
     assert all(timer.ranks == 8 for timer in communicator.phases)
     # 0.37/0.83 = 44.6 %, with topo 0.21/0.83 = 25.3 %: together 69.9 %
-    assert has_finding(communicator, "kernels 0.370 s, 45%", "topo 0.210 s, 25%", "together 70%")
+    assert has_finding(
+        communicator, "kernels (0.370 s, 45%", "topo (0.210 s, 25%", "together take 70%"
+    )
     assert log_of(text).versions() == {"NCCL 2.22.3+cuda12.5": 1}
 
 
@@ -174,7 +180,9 @@ def test_one_init_line_alone() -> None:
     assert (communicator.nranks, communicator.seen, communicator.named) == (32, 1, False)
     assert communicator.unseen_ranks == [[0, 11], [13, 31]]
     # 1.08/2.40 = 45 %, the largest; with alloc 0.52/2.40 = 21.7 %
-    assert has_finding(communicator, "bootstrap 1.080 s, 45%", "alloc 0.520 s, 22%", "together 67%")
+    assert has_finding(
+        communicator, "bootstrap (1.080 s, 45%", "alloc (0.520 s, 22%", "together take 67%"
+    )
     assert (
         max(
             (timer for timer in communicator.phases if timer.share is not None),
@@ -182,7 +190,7 @@ def test_one_init_line_alone() -> None:
         ).name
         == "bootstrap"
     )
-    assert has_finding(communicator, "no Init START or COMPLETE line")
+    assert has_finding(communicator, "No Init START or COMPLETE line")
 
 
 def test_a_bootstrap_of_less_than_a_millisecond_has_no_late_rank() -> None:
@@ -210,7 +218,9 @@ def test_a_slow_root_makes_nobody_late() -> None:
     communicator = only_communicator(text)
     assert communicator.late == []
     assert has_finding(
-        communicator, "recv is long at 6 of 6 ranks", "the root, or the way to it, is slow"
+        communicator,
+        "6 of 6 ranks waited long in recv",
+        "the root or the network path to it is slow",
     )
 
 
@@ -222,4 +232,4 @@ def test_a_late_rank_that_nobody_seen_waited_for_has_no_number() -> None:
         text += bootstrap(p, "4.001000", "0.000050 0.000110 0.000900 3.999000 0.000000")
     communicator = only_communicator(text)
     assert communicator.late == []
-    assert has_finding(communicator, "waited 3.999 s in ring", "may have come late")
+    assert has_finding(communicator, "waited 3.999 s in ring", "may have arrived late")

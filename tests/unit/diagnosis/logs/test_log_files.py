@@ -110,7 +110,7 @@ def test_the_unpacked_size_is_limited(tmp_path: Path, monkeypatch: pytest.Monkey
     path = tmp_path / "log"
     path.write_bytes(gzip.compress(b"0\n" * 10**6))
     for content in unpack_file(path):
-        with pytest.raises(UsageError, match=r"holds more than 976\.6 KiB"):
+        with pytest.raises(UsageError, match=r"contains more than 976\.6 KiB"):
             content.read(limit=10**7)
 
 

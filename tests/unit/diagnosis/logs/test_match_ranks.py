@@ -131,7 +131,7 @@ def test_splits_are_kept_apart_by_parent_count_and_color() -> None:
     ]
     for child in children:
         assert (child.parent, child.seen, child.unseen) == (0, 2, 0)
-        assert any("rest is 93%" in finding for finding in child.findings)
+        assert any("rest takes much of this split (93%" in finding for finding in child.findings)
 
 
 def test_splits_of_2_23_are_counted_by_their_order() -> None:
@@ -161,7 +161,7 @@ def test_times_alone_belong_to_the_only_communicator_that_lacks_them() -> None:
     text = whole("n1:1:1 [0]", 0, 2, "0xc") + init("n1:2:2 [1]", 1, 2, "2.50", f"2.00 {PARTS[5:]}")
     (communicator,) = described(text)
     assert communicator.unseen == 0
-    assert any("lines that name no communicator" in finding for finding in communicator.findings)
+    assert any("name no communicator" in finding for finding in communicator.findings)
 
 
 def test_times_alone_that_could_belong_to_two_communicators_stay_apart() -> None:
@@ -203,7 +203,9 @@ def test_who_hangs_in_the_bootstrap_may_wait_for_the_unseen() -> None:
     text = "".join(start(f"n{rank}:1:1 [0]", rank, 4, "0xc") for rank in (0, 1, 3))
     (communicator,) = described(text)
     assert communicator.incomplete_ranks == [[0, 1], [3, 3]]
-    assert any("they may wait for the unseen ones" in finding for finding in communicator.findings)
+    assert any(
+        "waiting for the ranks that are not in" in finding for finding in communicator.findings
+    )
 
 
 def test_warnings_are_bounded() -> None:

@@ -43,12 +43,11 @@ def test_a_scraper_at_a_socket_is_told_from_the_warning() -> None:
     text = f"n7:12:13 [0] misc/socket.cc:9 NCCL WARN wrong magic {magic} != 51e0f3a1b2c3d4e5\n"
     (found,) = troubles(text)
     assert found.kind == "stranger"
-    assert found.what.startswith(
-        'process n7:12: an HTTP request ("GET /met…") reached the socket: a scraper of metrics'
-    )
+    assert found.what.startswith('Process n7:12: an HTTP request ("GET /met…") reached')
+    assert "a metrics scraper" in found.what
     log = log_of(text)
     log.finish()
-    assert "a scraper of metrics" in format_warnings(log.warnings)[0]
+    assert "a metrics scraper" in format_warnings(log.warnings)[0]
 
 
 def test_the_cause_is_said_before_what_follows_from_it() -> None:
@@ -73,6 +72,6 @@ def test_levels_of_later_releases() -> None:
     log.add(0, fatal)
     log.finish()
     assert format_warnings(log.warnings) == [
-        "DIAG of n7:12: [ERROR] link 3 is down",
-        "FATAL of n7:12 (2 times): something that nobody knows",
+        "DIAG from n7:12: [ERROR] link 3 is down.",
+        "FATAL from n7:12 (2 times): something that nobody knows.",
     ]

@@ -9,7 +9,8 @@ from emucoll.harness.diagnosis.init_analysis.match_ranks import RankMatcher
 from emucoll.harness.diagnosis.init_analysis.problems import summarize_troubles
 from emucoll.harness.diagnosis.init_analysis.unfinished import find_stuck_ranks
 from emucoll.harness.diagnosis.nccl_logs.records import InitLine, Origin, StepReached
-from emucoll.harness.scaling.compare.logs_report import render_compare
+from emucoll.harness.report.text import render_full
+from emucoll.harness.scaling.compare.report import build_report
 from emucoll.harness.scaling.compare.schema import CompareResult
 from tests.unit.diagnosis.logs.logs import (
     bootstrap,
@@ -55,11 +56,11 @@ def test_a_process_that_was_there_before_and_never_began() -> None:
     assert (found.kind, found.communicator, found.ranks) == ("hang", 1, [[4, 4]])
     assert found.processes == ["gpu0:404"]
     assert found.what == (
-        "communicator 1 (0xe2): rank 4 is missing: process gpu0:404 never began this "
-        "initialization; ranks 0 to 3 and 5 wait for it"
+        "Communicator 1 (0xe2): Rank 4 is missing. Process gpu0:404 never began this "
+        "initialization. Ranks 0 to 3 and 5 wait for it."
     )
     assert "py-spy dump --pid 404` on gpu0" in found.next
-    assert not has_finding(described(text)[1], "give their files too")
+    assert not has_finding(described(text)[1], "Pass their logs too")
 
 
 def test_a_missing_rank_of_a_group_is_told_by_the_steps_between_the_others() -> None:
@@ -69,15 +70,15 @@ def test_a_missing_rank_of_a_group_is_told_by_the_steps_between_the_others() -> 
         if rank % 4 in (1, 2) and rank not in (5, 14):
             text += start(process(rank), rank // 4, 4, f"0xe2{rank % 4}", f"0xb{rank}")
     first, second = troubles(text)
-    assert "rank 1 is missing: process gpu0:405 never began" in first.what
-    assert "rank 3 is missing: process gpu1:414 never began" in second.what
+    assert "Rank 1 is missing. Process gpu0:405 never began" in first.what
+    assert "Rank 3 is missing. Process gpu1:414 never began" in second.what
 
 
 def test_the_only_process_without_a_communicator_is_the_missing_rank() -> None:
     text = "".join(version(process(rank)) for rank in range(5))
     text += "".join(start(process(rank), rank, 5, "0xe1") for rank in (0, 1, 2, 4))
     (found,) = troubles(text)
-    assert "process gpu0:403 never began this initialization" in found.what
+    assert "Process gpu0:403 never began this initialization" in found.what
 
 
 def test_two_processes_that_could_both_be_the_missing_rank_are_not_named() -> None:
@@ -85,14 +86,14 @@ def test_two_processes_that_could_both_be_the_missing_rank_are_not_named() -> No
     text += "".join(start(process(rank), rank, 5, "0xe1") for rank in range(4))
     (found,) = troubles(text)
     assert (found.ranks, found.processes) == ([[4, 4]], [])
-    assert found.what.startswith("rank 4 is not in these logs")
+    assert found.what.startswith("Rank 4 is not in these logs")
 
 
 def test_a_whole_host_that_never_came() -> None:
     text = "".join(whole(rank, 24, "0xe1") for rank in range(24))
     text += "".join(start(process(r), r, 24, "0xe2", f"0xb{r}") for r in range(24) if r // 8 != 1)
     (found,) = troubles(text)
-    assert "ranks 8 to 15 are missing: 8 processes on host gpu1 never began" in found.what
+    assert "Ranks 8 to 15 are missing. 8 processes on host gpu1 never began" in found.what
 
 
 def test_who_waits_for_a_process_that_is_stuck_itself_comes_after_it() -> None:
@@ -102,15 +103,15 @@ def test_who_waits_for_a_process_that_is_stuck_itself_comes_after_it() -> None:
     text += start(process(1), 0, 2, "0xe3", "0xb1")
     first, second = troubles(text)
     assert (first.communicator, second.communicator) == (2, 1)
-    assert "process gpu0:402 never began" in first.what
-    assert "processes gpu0:401 and gpu0:402 never began" in second.what
+    assert "Process gpu0:402 never began" in first.what
+    assert "Processes gpu0:401 and gpu0:402 never began" in second.what
 
 
 def test_processes_that_make_their_communicators_in_different_orders() -> None:
     text = "".join(whole(rank, 2, "0xe1") for rank in range(2))
     text += start(process(0), 0, 2, "0xe2", "0xb0") + start(process(1), 1, 2, "0xe3", "0xb1")
     found = troubles(text)
-    assert ["being stuck in another one" in trouble.what for trouble in found] == [True, True]
+    assert ["it is stuck in another one" in trouble.what for trouble in found] == [True, True]
     assert "in the same order" in found[0].next
 
 
@@ -130,24 +131,24 @@ def past_bootstrap(rank: int, nranks: int) -> str:
 def test_ranks_that_are_stuck_behind_the_bootstrap() -> None:
     (found,) = troubles("".join(past_bootstrap(rank, 3) for rank in range(3)))
     assert found.kind == "hang"
-    assert found.what == (
-        "ranks 0 to 2 are past the bootstrap, and stuck while exchanging the topology"
-    )
+    assert found.what == ("Ranks 0 to 2 are stuck in the topology exchange, after the bootstrap.")
 
 
 def test_ranks_that_are_stuck_while_they_connect() -> None:
     """Rank 2's own topology line is lost; but rank 0 could not have completed without it."""
     text = whole(0, 3, "0xe1") + past_bootstrap(1, 3) + topology(process(1), 1, 3)
     (found,) = troubles(text + past_bootstrap(2, 3))
-    assert found.what == "ranks 1 and 2 are past the bootstrap, and stuck while connecting"
+    assert found.what == "Ranks 1 and 2 are stuck while connecting, after the bootstrap."
     assert "NCCL_P2P_DISABLE=1" in found.next
-    assert found.next.endswith("; or its log is cut")
+    assert found.next.endswith("the log is only truncated.")
 
 
 def test_nobody_is_past_the_bootstrap_and_all_are_there() -> None:
     text = "".join(version(p) + start(p, r, 9, "0xe1") for r in range(9) for p in [process(r)])
     (found,) = troubles(text)
-    assert found.what == "all 9 ranks began, and none is past the bootstrap"
+    assert (
+        found.what == "All 9 ranks began the initialization, but none has finished the bootstrap."
+    )
     assert "NCCL_SOCKET_IFNAME" in found.next
 
 
@@ -183,12 +184,12 @@ def test_several_processes_are_one_rank() -> None:
     (found,) = troubles(text)
     assert (found.kind, found.ranks) == ("rank-twice", [[0, 0]])
     assert found.what == (
-        "processes gpu0:400, gpu0:401 and gpu0:402 say that they are rank 0, and none is ranks 1 "
-        "and 2"
+        "Processes gpu0:400, gpu0:401 and gpu0:402 claim to be rank 0, and no process claims "
+        "ranks 1 and 2."
     )
     (communicator,) = described(text)
     assert (communicator.generation, communicator.seen) == (0, 1)
-    assert not has_finding(communicator, "give their files too")
+    assert not has_finding(communicator, "Pass their logs too")
 
 
 def test_a_job_that_was_launched_twice() -> None:
@@ -199,7 +200,7 @@ def test_a_job_that_was_launched_twice() -> None:
         for job in range(2)
     )
     (found,) = troubles(text)
-    assert found.what == "ranks 0 and 1 are each claimed by several processes"
+    assert found.what == "Ranks 0 and 1 are each claimed by several processes."
     assert "launched twice" in found.next
 
 
@@ -218,7 +219,7 @@ def test_processes_that_disagree_on_the_number_of_ranks() -> None:
     text += start(process(9), 2, 3, "0xe1")
     (found,) = troubles(text)
     assert found.kind == "sizes-differ"
-    assert "processes gpu0:400 and gpu0:401 say 4 and process gpu1:409 says 3" in found.what
+    assert "processes gpu0:400 and gpu0:401 passed 4 and process gpu1:409 passed 3" in found.what
 
 
 # -- who failed
@@ -231,8 +232,8 @@ def test_a_process_that_says_why_it_failed_comes_before_those_that_wait() -> Non
     text += f"{process(3)} init.cc:9 NCCL WARN Cuda failure 'out of memory'\n"
     (found,) = troubles(text)
     assert found.what == (
-        "rank 3 (process gpu0:403) failed: Cuda failure 'out of memory' [the GPU's memory is full]"
-        "; ranks 0 to 2 wait for it"
+        "Rank 3 (process gpu0:403) failed: Cuda failure 'out of memory' [the GPU's memory is "
+        "full]. Ranks 0 to 2 wait for it."
     )
     assert "nvidia-smi" in found.next
 
@@ -250,11 +251,12 @@ def test_the_one_that_hangs_is_shown_first_of_many() -> None:
     found = troubles(text)
     summary = summarize_troubles(found, communicators)
     result = CompareResult(ok=True, communicators=communicators, troubles=found, summary=summary)
-    lines = render_compare(result).splitlines()
-    assert lines[0].startswith("# communicator 12 (0xe99): rank 1 is past the bootstrap")
-    assert lines[1].startswith("#   next: ")
-    heads = [line for line in lines[2:] if line.startswith("# communicator ")]
-    assert "0xe99" in heads[0]
+    report = build_report(result)
+    problem, advice = report.verdict
+    assert problem.text.startswith("Communicator 12 (0xe99): Rank 1 is stuck while connecting")
+    assert advice.label == "next"
+    lines = render_full(report).splitlines()
+    assert next(line for line in lines if line.startswith("# Communicator")).endswith(" 12")
     assert max(map(len, lines)) <= 100
 
 
@@ -262,7 +264,7 @@ def test_a_job_without_fault_is_said_to_be_one() -> None:
     text = "".join(whole(rank, 3, "0xe1") for rank in range(3))
     assert troubles(text) == []
     assert summarize_troubles([], described(text)) == (
-        "nothing is wrong: all 3 ranks completed their initialization"
+        "All 3 ranks completed their initialization."
     )
     assert summarize_troubles([], described(start(process(0), 0, 2, "0xe1"))) is None
 
@@ -284,7 +286,7 @@ def test_logs_with_lost_lines_can_always_be_analysed(seed: int) -> None:
     communicators = described(*files)
     found = troubles(*files)
     result = CompareResult(ok=True, communicators=communicators, troubles=found)
-    assert render_compare(result)
+    assert render_full(build_report(result))
     for trouble in found:
         assert trouble.communicator is None or trouble.communicator < len(communicators)
         if (

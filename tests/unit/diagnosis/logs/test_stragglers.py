@@ -42,7 +42,8 @@ def test_most_ranks_came_late_together() -> None:
     assert group.ranks == [[4, 11]]
     assert sorted(straggler.rank for straggler in communicator.late) == list(range(4, 12))
     assert group.text == (
-        "ranks 4 to 11 (all of hosts host1 and host2) came late together, by about 7.000 to 7.020 s"
+        "Ranks 4 to 11 (all of hosts host1 and host2) arrived together, about 7.000 to 7.020 s "
+        "late."
     )
     (found,) = troubles(text)
     assert (found.kind, found.what) == ("late", group.text)
@@ -57,7 +58,7 @@ def test_ranks_that_came_at_different_times_are_different_groups() -> None:
 
 def test_ranks_that_came_one_after_another_did_not_come_together() -> None:
     communicator = only_communicator(job([0.1 * rank for rank in range(40)]))
-    assert any("came late one after another" in group.text for group in communicator.late_groups)
+    assert any("arrived one after another" in group.text for group in communicator.late_groups)
 
 
 def test_one_rank_that_took_long_by_itself_makes_nobody_late() -> None:
@@ -74,7 +75,7 @@ def test_the_phase_that_made_ranks_late_is_named() -> None:
     text = job([0.0, 1.5, 0.0, 0.0, 0.0, 0.0], [0.4, 1.9, 0.4, 0.4, 0.41, 0.4])
     communicator = only_communicator(text)
     assert has_finding(
-        communicator, "rank 1 came late by about 1.5", "since its kernels phase took 1.50 s"
+        communicator, "Rank 1 arrived about 1.5", "because its kernels phase took 1.50 s"
     )
     (found,) = troubles(text)
     assert "a cold file system" in found.next

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from emucoll.harness.cli.html_report.build import write_report
 from emucoll.harness.report.progress import Silent
-from emucoll.harness.resilience.ft.html_report import format_members
+from emucoll.harness.resilience.ft.charts import format_members
 from emucoll.harness.resilience.ft.run import run_job
 from emucoll.harness.resilience.ft.schema import FtResult, ReplicaFailure, StallParts, ViewMembers
 from emucoll.harness.resilience.ft.spec import FtSpec, parse_fault
 from emucoll.harness.results.codec import to_json
-from emucoll.harness.results.schema import failure_result
+from emucoll.harness.results.failures import failure_result
 from tests.unit.report.html.test_page import NASTY, read
 
 SECTIONS = ["verdict", "time", "replicas", "views", "counts", "environment"]
@@ -46,8 +46,8 @@ def test_a_job_that_survived(tmp_path: Path) -> None:
     assert (report.of, report.sections, report.missing) == ("emucoll.ft/1", SECTIONS, [])
     assert report.bytes is not None and report.bytes < 6_000_000
     text = words(tmp_path)
-    assert "The job survived the loss of a replica. It ran 20 of 20 steps in " in text
-    assert " s (simulated). The effective training time was " in text
+    assert "The job completed 20 steps despite 1 failure." in text
+    assert " s (simulated). Its effective training time was " in text
     assert "is lost" in text
     figure = read(tmp_path).figures["replicas"]
     lost = next(trace for trace in figure["data"] if trace["name"] == "is lost")
@@ -64,7 +64,7 @@ def test_a_job_that_lost_all_its_replicas(tmp_path: Path) -> None:
     assert not job_in(tmp_path, *faults, min_replicas=1).ok
     assert write_report(str(tmp_path)).sections == SECTIONS
     text = words(tmp_path)
-    assert "The job did not finish. It ran " in text
+    assert re.search(r"The job ended after \d+ of 20 steps", text)
     assert "FAILED: all replicas are lost" in text
 
 

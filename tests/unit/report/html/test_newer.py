@@ -38,7 +38,7 @@ def test_a_run_of_something_that_is_not_known(
     assert result.sections == ["verdict", "time", "ranks", "servers", "counts", "environment"]
     [path] = [note for note in result.missing if note.what == "path"]
     assert unknown in path.why
-    assert "emucoll 0.1.0, which wrote it" in path.next
+    assert "emucoll 0.1.0, which wrote the result" in path.next
     assert unknown in text
 
 

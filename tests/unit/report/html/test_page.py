@@ -14,13 +14,16 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.html_report.build import write_report
+from emucoll.harness.report.html.sections import verdict_section
 from emucoll.harness.report.model import Text
 from emucoll.harness.results.codec import to_json
+from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.recording import pack_recording
-from emucoll.harness.results.schema import BringUp, RunResult, RunWarning, failure_result
+from emucoll.harness.results.schema import BringUp, RunResult, RunWarning
 from emucoll.harness.results.spans import Recording
 from emucoll.harness.results.storage import RECORDING_FILE, save
-from emucoll.harness.runtime.html_report import verdict_section
+from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
+from emucoll.harness.runtime.report.build import build_report
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, PathSegment, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
@@ -274,21 +277,22 @@ def test_emucolls_own_barrier_is_no_verdict(tmp_path: Path) -> None:
     told = msgspec.structs.replace(whole_run(), phases=phases, mean_total_s=9.0)
     write_report(str(run_in(tmp_path, told, recorded=False)))
     text = " ".join(read(tmp_path).words)
-    assert "longest phase was bootstrap.ring. The average rank spent 3 s in it, or 33%" in text
-    assert "also waited 6 s in bootstrap.barrier, which a real job does not have" in text
+    assert "longest phase was bootstrap.ring, with 3 s or 33% of a rank's time" in text
+    assert "Only emucoll has bootstrap.barrier" in text
 
 
 @pytest.mark.parametrize(
     ("steps", "says"),
     [
         ([98303], None),
-        ([4], "Only 4 of the 98,303 steps of the AllGather ran. A whole initialization would"),
-        ([98303, 4, 4], "steps of gather-1 ran, and --steps also shortened 1 other AllGather."),
+        ([4], "ran only 4 of the AllGather's 98,303 steps"),
+        ([98303, 4, 4], "ran only 4 of the longest AllGather's 98,303 steps"),
     ],
 )
 def test_the_verdict_says_when_only_some_steps_ran(steps: list[int], says: str | None) -> None:
     gathers = [gather("ring", count, 1.0, phase=f"gather-{i}") for i, count in enumerate(steps)]
-    lead = verdict_section(msgspec.structs.replace(whole_run(), allgathers=gathers)).blocks[0]
+    report = build_report(msgspec.structs.replace(whole_run(), allgathers=gathers))
+    lead = verdict_section(report).blocks[0]
     assert isinstance(lead, Text) and lead.look == "lead"
     assert "steps" not in lead.text if says is None else says in lead.text
 
@@ -298,7 +302,16 @@ def test_work_of_several_bring_ups_says_whose_it_is(tmp_path: Path) -> None:
     one = BringUp(total_s=1.0, formation_s=0.5, mean_total_s=1.0, connections=2, retries=0, wrong=0)
     told = msgspec.structs.replace(whole_run(), restarts=[one] * 3)
     write_report(str(run_in(tmp_path, told, recorded=False)))
-    assert "ranks in the last start, and of servers in all 3" in " ".join(read(tmp_path).words)
+    text = " ".join(read(tmp_path).words)
+    assert "describe the last start, except that the servers' work" in text
+
+
+def test_a_full_accept_queue_is_part_of_the_verdict(tmp_path: Path) -> None:
+    full = RunWarning(code=QUEUE_WARNING, text="The queue of the store was full.")
+    result = msgspec.structs.replace(whole_run(), warnings=[full])
+    assert write_report(str(run_in(tmp_path, result, recorded=False))).warnings == [full]
+    text = " ".join(read(tmp_path).words)
+    assert text.index(full.text) < text.index("mean total")
 
 
 def test_rates_and_sums_are_those_of_the_samples(tmp_path: Path) -> None:
@@ -382,15 +395,15 @@ def test_an_extrapolated_target_gets_no_marker(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "why", "next"),
     [
-        ({}, "no stack was sampled", "emucoll profile … --out"),
+        ({}, "No stacks were sampled", "emucoll profile … --out"),
         (
             {"warnings": [RunWarning(code="not-sampled", text="may not look: run as root")]},
             "may not look: run as root",
-            "again after that",
+            "Fix that, and then run",
         ),
         (
             {"spec": ProfileSpec(n=(16, 32, 64, 128, 256), target=2048, sample=False)},
-            "it was told not to sample",
+            "Sampling was turned off",
             "without --no-sample",
         ),
     ],
@@ -407,17 +420,17 @@ def test_why_there_are_no_flames(
 @pytest.mark.parametrize(
     ("files", "says"),
     [
-        (None, "is not there: emucoll run"),
-        ({}, "has no result.json (it is empty): emucoll run"),
-        ({"ranks.npz": b""}, "has no result.json (it holds ranks.npz): emucoll run"),
-        ({"result.json": b"{"}, "is cut or is no result of emucoll"),
-        ({"result.json": b"[1]"}, "is cut or is no result of emucoll"),
-        ({"result.json": b"\xff"}, "is cut or is no result of emucoll"),
-        ({"result.json": b'{"schema": "emucoll.run/0"}'}, "holds emucoll.run/0: expected"),
-        ({"result.json": b'{"schema": "x\\u001b"}'}, "holds x\\x1b: expected emucoll.run/1 or"),
-        ({"result.json": b'{"schema": "emucoll.run/1"}'}, "lacks what this version of emucoll"),
-        ({"result.json": b'{"schema": "emucoll.ett/1"}'}, "lacks what this version of emucoll"),
-        ({"result.json": b'{"schema": "emucoll.doctor/1"}'}, "holds emucoll.doctor/1: expected"),
+        (None, "does not exist. To save a result there, add `--out DIR`"),
+        ({}, "has no result.json (it is empty). To save a result"),
+        ({"ranks.npz": b""}, "has no result.json (it holds ranks.npz). To save a result"),
+        ({"result.json": b"{"}, "is truncated, or is not a result of emucoll"),
+        ({"result.json": b"[1]"}, "is truncated, or is not a result of emucoll"),
+        ({"result.json": b"\xff"}, "is truncated, or is not a result of emucoll"),
+        ({"result.json": b'{"schema": "emucoll.run/0"}'}, "type emucoll.run/0, for which"),
+        ({"result.json": b'{"schema": "x\\u001b"}'}, "type x\\x1b, for which"),
+        ({"result.json": b'{"schema": "emucoll.run/1"}'}, "does not have the fields that"),
+        ({"result.json": b'{"schema": "emucoll.ett/1"}'}, "does not have the fields that"),
+        ({"result.json": b'{"schema": "emucoll.doctor/1"}'}, "has reports for emucoll.run/1, "),
     ],
 )
 def test_directories_without_a_result_are_usage_errors(
@@ -436,7 +449,7 @@ def test_directories_without_a_result_are_usage_errors(
 
 def test_a_file_is_no_directory(tmp_path: Path) -> None:
     (tmp_path / "f").touch()
-    with pytest.raises(UsageError, match="is no directory"):
+    with pytest.raises(UsageError, match="is not a directory"):
         write_report(str(tmp_path / "f"))
 
 

@@ -17,6 +17,7 @@ from emucoll.harness.results.schema import (
     WorkByRole,
     bandwidth,
 )
+from emucoll.harness.runtime.result.warnings import MERGED_BLOCKS_NOTE
 from emucoll.harness.spec.faults import RankFault
 from emucoll.harness.spec.run import Spec
 
@@ -86,8 +87,7 @@ def whole_run() -> RunResult:
                 reads=2700000,
                 writes=2600000,
                 blocks_per_read=3579.1,
-                note="cut-through is emucoll's own, not NCCL's: it coalesces blocks and does not "
-                "exercise a per-step cost.",
+                note=MERGED_BLOCKS_NOTE,
             )
         ],
         wrong=0,
@@ -118,8 +118,8 @@ def whole_run() -> RunResult:
         warnings=[
             RunWarning(
                 code="start-window",
-                text="a start window of 512 ranks per worker was needed, so the connect storm of a "
-                "real start was not emulated",
+                text="Only 512 ranks per worker joined the ring at any one time, so the run does "
+                "not show what happens when all 98,304 ranks connect at once.",
             )
         ],
     )

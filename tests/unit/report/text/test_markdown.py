@@ -8,7 +8,8 @@ from markdown_it import MarkdownIt
 
 from emucoll.harness.formatting import printable
 from emucoll.harness.report import markdown
-from emucoll.harness.report.model import Notes, Table
+from emucoll.harness.report.model import Block, Notes, Report, Section, Statement, Table
+from emucoll.harness.results.schema import RunResult
 
 NASTY = st.one_of(
     st.text(),
@@ -36,6 +37,17 @@ class Cells(HTMLParser):
             self.texts[-1] += data
 
 
+def markdown_of(block: Block) -> str:
+    """Return what follows the verdict in a report that has only this block."""
+    report = Report(
+        result=RunResult(ok=True, exit_code=0),
+        title="title",
+        verdict=[Statement("OK", "Fine.")],
+        sections=[Section("only", "Only", [block])],
+    )
+    return markdown.render_markdown(report).partition("\n\n")[2]
+
+
 def one_line(text: str) -> str:
     return printable(" ".join(text.split()))
 
@@ -44,7 +56,7 @@ def one_line(text: str) -> str:
 @given(st.lists(st.tuples(NASTY, NASTY), min_size=1, max_size=3))
 @example([("a|b\\|c", "<img src=x>"), ("`one", "two`"), ("# x\r\ny", "1. @somebody _all_")])
 def test_a_table_holds_what_was_put_into_it(rows: list[tuple[str, str]]) -> None:
-    read = Cells(markdown.render_blocks(Table(("one", "two"), rows)))
+    read = Cells(markdown_of(Table(("one", "two"), rows)))
     assert [shown.strip() for shown in read.texts] == [
         one_line(cell) for row in rows for cell in row
     ]
@@ -55,7 +67,7 @@ def test_a_table_holds_what_was_put_into_it(rows: list[tuple[str, str]]) -> None
 @given(NASTY, NASTY)
 @example("- # 1. name", "| a |\n|---|\n&lt;")
 def test_an_item_holds_what_was_put_into_it(name: str, text: str) -> None:
-    read = Cells(markdown.render_blocks(Notes([(name, text)])))
+    read = Cells(markdown_of(Notes([(name, text)])))
     assert [shown.strip() for shown in read.texts] == [
         f"{one_line(name)}: {one_line(text)}".strip()
     ]

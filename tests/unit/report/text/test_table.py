@@ -6,6 +6,8 @@ import pytest
 
 from emucoll.harness.report.failure import render_failure
 from emucoll.harness.report.terminal import align
+from emucoll.harness.report.text import render_full
+from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import (
     Formation,
     RunError,
@@ -13,13 +15,20 @@ from emucoll.harness.results.schema import (
     RunWarning,
     Waiting,
     WrongBlock,
-    failure_result,
 )
-from emucoll.harness.runtime.report import render_run
+from emucoll.harness.runtime.report.build import build_report
 from emucoll.harness.spec.run import Spec
 from tests.unit.report.text.results import failed_run, gather, phase, whole_run
 
 GOLDEN = Path(__file__).parent / "golden"
+
+
+def render_run(result: RunResult) -> str:
+    return render_full(build_report(result))
+
+
+def words_of(result: RunResult) -> str:
+    return " ".join(render_run(result).replace("#", " ").split())
 
 
 @pytest.mark.parametrize(
@@ -36,9 +45,10 @@ def rows(text: str) -> list[list[str]]:
 def test_rows_parse_as_nccl_tests_output() -> None:
     text = render_run(whole_run())
     [row] = rows(text)
-    assert row[:9] == [
+    assert row == [
         *("2752512", "28", "uint8", "none", "-1"),
         *("38800000", "7.09e-05", "7.09e-05", "0"),
+        *("ring-pipelined", "98303"),
     ]
     assert re.search(
         r"^# +size +count +type +redop +root +time +algbw +busbw +#wrong", text, re.MULTILINE
@@ -52,14 +62,15 @@ def test_a_part_of_the_steps_is_marked_in_its_row_and_in_words() -> None:
     [row] = rows(text)
     assert row[0] == str(257 * 28)
     assert row[-4:] == ["ring", "256", "of", "98303"]
-    assert "only the first 256 of 98303 steps ran; nothing is extrapolated" in text
+    assert "ran only 256 of the AllGather's 98,303 steps" in words_of(result)
 
 
 def test_all_of_the_steps_are_not_marked() -> None:
     assert " of 98303" not in render_run(whole_run())
     steps_unknown = gather("ring", 256, 0.5, of_steps=None)
-    text = render_run(msgspec.structs.replace(whole_run(), allgathers=[steps_unknown]))
-    assert "extrapolated" not in text
+    assert "--steps" not in render_run(
+        msgspec.structs.replace(whole_run(), allgathers=[steps_unknown])
+    )
 
 
 @pytest.mark.parametrize(
@@ -83,9 +94,10 @@ def test_wrong_blocks_fail_the_table_and_are_named() -> None:
     text = render_run(result)
     assert rows(text)[0][8] == "3"
     assert "# Out of bounds values : 3 FAILED" in text
-    assert "# WRONG rank 8, block 7: byte 0 is 0x7f, expected 0x80" in text
+    assert "# WRONG block 7 at rank 8: byte 0 is 0x7f, expected 0x80" in text
     assert "# and 2 more wrong blocks" in text
     assert "\n# FAILED\n" in text
+    assert "\n# OK " not in text
 
 
 def test_what_was_not_verified_is_not_called_right() -> None:
@@ -99,14 +111,14 @@ def test_what_was_not_verified_is_not_called_right() -> None:
 def test_phases_lie_beneath_what_they_are_within_and_admission_outside_the_sum() -> None:
     lines = render_run(whole_run()).splitlines()
     start = next(number for number, line in enumerate(lines) if line.startswith("# phase"))
-    names = [line[2:25].rstrip() for line in lines[start + 2 : start + 8]]
+    names = [line[2:22].rstrip() for line in lines[start + 2 : start + 8]]
     assert names == [
         "bootstrap",
         "  bootstrap.ring",
         "allgathers",
         "rest",
         "mean total",
-        "outside it: admission",
+        "(outside) admission",
     ]
 
 
@@ -148,8 +160,8 @@ def test_a_failure_alone_is_for_stderr() -> None:
     assert render_failure(whole_run()) == ""
 
 
-def test_an_empty_failure_is_a_table_too() -> None:
-    assert render_run(failure_result("nothing ran")) == "# FAILED: nothing ran\n"
+def test_a_failure_without_a_spec_has_nothing_but_its_error() -> None:
+    assert render_run(failure_result("nothing ran")) == "FAILED: nothing ran\n"
 
 
 @pytest.mark.parametrize("result", [whole_run(), failed_run()])
@@ -162,19 +174,19 @@ def test_every_line_but_the_data_is_a_comment_of_100_columns(result: RunResult) 
         assert line == line.rstrip()
 
 
-def test_the_last_line_names_the_result_files() -> None:
-    assert render_run(whole_run()).splitlines()[-1] == (
-        "# Result: out/demo/result.json, every rank's times: out/demo/ranks.npz"
-    )
-    assert "not kept" in render_run(failed_run()).splitlines()[-1]
+def test_the_report_says_where_the_result_is() -> None:
+    assert "saved in out/demo. For an HTML report" in words_of(whole_run())
+    assert "Add --out DIR to save the result" in words_of(failed_run())
+    in_history = build_report(failed_run(), history_id="1234abcd").saved or ""
+    assert "`emucoll show 1234abcd`" in in_history and "`emucoll report 1234abcd`" in in_history
 
 
-def test_the_loopback_caveat_is_printed() -> None:
-    text = " ".join(render_run(whole_run()).replace("#", " ").split())
-    assert "wall time on 2 cores is the sum of all ranks' work, not a cluster's time" in text
-    assert "This run was saturated" in text
-    quiet = render_run(msgspec.structs.replace(whole_run(), saturated=False))
-    assert "saturated" not in quiet
+def test_measured_times_are_not_passed_off_as_a_clusters() -> None:
+    caveat = "a cluster would have the same counts but different times"
+    assert caveat in words_of(whole_run())
+    assert "kept all CPUs busy" in words_of(whole_run())
+    quiet = words_of(msgspec.structs.replace(whole_run(), saturated=False))
+    assert caveat in quiet and "kept all CPUs busy" not in quiet
 
 
 def test_columns_are_as_wide_as_their_cells() -> None:

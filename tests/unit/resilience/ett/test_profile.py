@@ -80,7 +80,7 @@ def test_a_file_of_ones_own(written: WRITE) -> None:
         ('"10min"', "600", "recovery.restart.value is 600: the unit is missing: expected a time"),
         ('"10min"', '"600"', "recovery.restart.value is '600': the unit is missing"),
         ('"10min"', '"-10min"', "recovery.restart.value: '-10min' is negative: expected a time"),
-        ('"10min"', '"10GB"', "recovery.restart.value: '10GB': no unit 'GB'"),
+        ('"10min"', '"10GB"', "recovery.restart.value: '10GB': unknown unit 'GB'"),
         ('"10min"', '"20min"', "expected low ≤ value ≤ high"),
         ("6.5", "-6.5", "failures.per_1000_node_days.value is -6.5: expected a number, 0 or more"),
         ("6.5", "inf", "failures.per_1000_node_days.value is inf: expected a number, 0 or more"),
@@ -89,13 +89,13 @@ def test_a_file_of_ones_own(written: WRITE) -> None:
         ("6.5", '"six"', "failures.per_1000_node_days.value is 'six': expected a number"),
         ("1024", "0", "n.value is 0: expected a whole number, 1 or more"),
         ("1024", "10.5", "n.value is 10.5: expected a whole number, 1 or more"),
-        (', source = "a paper" }', "}", "expected its origin: either source or assumption"),
-        ('assumption = "a guess"', 'assumption = ""', "either source or assumption, in words"),
+        (', source = "a paper" }', "}", "n: say where the value comes from"),
+        ('assumption = "a guess"', 'assumption = ""', "restart: say where the value comes from"),
         ("assumption =", "guess =", "recovery.restart: unknown part 'guess'"),
         ('"GPU" = 3', '"GPU" = 0', "failures.causes.value.'GPU' is 0: expected a whole number"),
         ('"GPU" = 3', "", "failures.causes: expected value, a table of whole numbers"),
         ("text =", "text = 3 #", "text is 3: expected words"),
-        ("n =", "n = =", "it is no TOML"),
+        ("n =", "n = =", "it is not valid TOML"),
         (
             "[recovery]",
             '[isolation]\nconfined_share = { value = 1.5, source = "a" }\n[recovery]',
@@ -110,7 +110,7 @@ def test_a_file_of_ones_own(written: WRITE) -> None:
         (
             "[recovery]",
             '[checkpoint]\nsize = { value = "5GB", source = "a" }\n[recovery]',
-            "checkpoint.size: expected storage.sustained beside it",
+            "checkpoint.size also needs storage.sustained",
         ),
         (
             "[recovery]",
@@ -142,7 +142,7 @@ def test_size_and_write_exclude_each_other(written: WRITE) -> None:
         size = {{ value = "1TB", {reason} }}
         write = {{ value = "1s", {reason} }}
     """
-    with pytest.raises(UsageError, match=r"checkpoint\.write: it follows from checkpoint\.size"):
+    with pytest.raises(UsageError, match=r"checkpoint\.write follows from checkpoint\.size"):
         load_profile(written(text))
 
 
@@ -154,7 +154,7 @@ def test_names_and_files_that_are_not_there(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="directory"):
         load_profile(f"{tmp_path}/")
     (tmp_path / "bytes.toml").write_bytes(b"n = \xfc")
-    with pytest.raises(UsageError, match="it is no text in UTF-8: byte 4 is 0xfc"):
+    with pytest.raises(UsageError, match="it is not UTF-8 text: byte 4 is 0xfc"):
         load_profile(str(tmp_path / "bytes.toml"))
 
 

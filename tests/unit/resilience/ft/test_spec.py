@@ -1,5 +1,7 @@
 """What a job can be asked for, and what is refused before anything starts."""
 
+import re
+
 import pytest
 from msgspec.structs import replace
 
@@ -47,12 +49,12 @@ def test_malformed_faults_are_usage_errors(text: str) -> None:
     [
         ({"replicas": 0}, "--replicas is 0: expected 1 to"),
         ({"steps": 0}, "--steps is 0"),
-        ({"min_replicas": 6}, "--min-replicas is 6, and there are 5 replicas"),
+        ({"min_replicas": 6}, "--min-replicas is 6, but --replicas is only 5"),
         ({"step_time_s": -1.0}, "--step-time is -1 s"),
         ({"join_timeout_s": 0.0}, "--join-timeout is 0 s"),
         (
             {"heartbeat_timeout_s": 60.0, "collective_timeout_s": 10.0},
-            "--heartbeat-timeout is 60s and --collective-timeout 10s: the first must be shorter",
+            "--heartbeat-timeout (60s) must be shorter than --collective-timeout (10s)",
         ),
         ({"inject": (parse_fault("replica=5:kill@1s"),)}, "there is no replica 5, only 0 to 4"),
         ({"start_skew": LateRanks(late_s={9: 1.0})}, "--start-skew names replica 9"),
@@ -62,7 +64,7 @@ def test_malformed_faults_are_usage_errors(text: str) -> None:
 )
 def test_invalid_jobs_are_usage_errors(change: dict[str, object], says: str) -> None:
     check(JOB)
-    with pytest.raises(UsageError, match=says.replace("?", r"\?")):
+    with pytest.raises(UsageError, match=re.escape(says)):
         check(replace(JOB, **change))
 
 

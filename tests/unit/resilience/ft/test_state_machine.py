@@ -73,7 +73,12 @@ def test_a_paused_replica_goes_on_as_it_was() -> None:
 @pytest.mark.parametrize(
     ("required", "lost", "failure"),
     [
-        (2, (0, 1), "1 of 2 required replicas are left, and none comes back"),
+        (
+            2,
+            (0, 1),
+            "the job needs 2 replicas (--min-replicas), but it has only 1 left, and too few will "
+            "return",
+        ),
         (1, (0, 1, 2), "all replicas are lost, and there is no checkpoint to go back to"),
     ],
 )

@@ -110,8 +110,8 @@ def test_a_path_without_a_usable_extension_is_a_usage_error(tmp_path: Path) -> N
     text.write_text("notes")
     for path, why in {
         tmp_path / "absent": "no such file or folder",
-        tmp_path: "where torchft's lighthouse is",
-        text: "where torchft's lighthouse is",
+        tmp_path: "contains torchft's lighthouse",
+        text: "contains torchft's lighthouse",
         torn: "can't be read as a wheel",
         other: "is for another Python",
         other / "torchft" / "_torchft.cpython-27-x86_64-linux-gnu.so": "is for another Python",

@@ -28,8 +28,9 @@ def test_a_simulated_server_with_a_short_queue(formation: str, who: str) -> None
     assert result.ok
     assert result.full_queues == [FullQueue(who=who, backlog=8, dropped_syns=21 + 12 + 3)]
     told = {warning.code: warning.text for warning in result.warnings}["accept-queue-full"]
-    assert f"{who} is 8 long (net.core.somaxconn) and was full: 36 SYNs" in told
-    assert told.endswith("sysctl -w net.core.somaxconn=30")
+    assert f"{who} was full, so 36 SYNs" in told
+    assert "limited to 8 by net.core.somaxconn" in told
+    assert told.endswith("`sysctl -w net.core.somaxconn=30`.")
 
 
 def test_a_queue_that_is_long_enough_is_not_mentioned() -> None:
@@ -50,8 +51,9 @@ def test_a_rank_that_gives_up_at_a_full_queue() -> None:
     )
     assert result.error is not None
     assert result.error.cause is not None
-    assert "the accept queue of the store is 1 long" in result.error.cause
-    assert result.error.next == "on its host: sysctl -w net.core.somaxconn=30"
+    assert "The accept queue of the store was full" in result.error.cause
+    assert "limited to 1 by" in result.error.cause
+    assert result.error.next == "On the server's host, run `sysctl -w net.core.somaxconn=30`."
 
 
 def test_no_sysctl_lengthens_a_queue_beyond_what_its_program_asks_for() -> None:

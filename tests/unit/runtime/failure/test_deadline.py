@@ -15,11 +15,14 @@ def warning(deadline_s: float) -> str | None:
 
 
 def test_it_takes_longer_at_best() -> None:
-    assert warning(100) == "this takes 562 s or more, and --deadline is 100 s"
+    assert warning(100) == "The run is expected to take at least 562 s, but --deadline is 100 s."
 
 
 def test_it_is_expected_to_take_longer() -> None:
-    assert warning(600) == "this takes about 802 s (562 to 3210 s), and --deadline is 600 s"
+    assert (
+        warning(600)
+        == "The run is expected to take about 802 s (562 to 3210 s), but --deadline is 600 s."
+    )
 
 
 def test_it_is_expected_to_end_in_time() -> None:

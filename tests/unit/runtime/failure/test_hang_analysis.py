@@ -55,7 +55,7 @@ def explained(
     return explain_by_waits(Hang(spec, outcome))
 
 
-CIRCLE = [(WAITS, PEER_ALL), (RECEIVES, 2), (ACCEPTS, 1), (WAITS, PEER_ALL)]
+CYCLE = [(WAITS, PEER_ALL), (RECEIVES, 2), (ACCEPTS, 1), (WAITS, PEER_ALL)]
 """The root has not read what rank 1 said."""
 
 
@@ -69,20 +69,20 @@ def held_up(
 
 def test_a_root_that_reads_a_silent_peer_is_held_up_and_no_rank_is_to_blame() -> None:
     spec = Spec(nranks=4, formation="nccl-root", deadline_s=18.0)
-    error = explained(spec, CIRCLE, held_up(6.5, 10.0, 9))
-    assert error.what.endswith(": the root is held up by a peer that says nothing")
+    error = explained(spec, CYCLE, held_up(6.5, 10.0, 9))
+    assert error.what.endswith("because a silent client blocked the root")
     assert (error.rank, error.peer) == (None, "root")
-    assert "127.0.0.1:9 has said nothing for 6.5 s" in (error.evidence or "")
-    assert "9 connections wait behind it" in (error.evidence or "")
+    assert "127.0.0.1:9 has sent nothing for 6.5 s" in (error.evidence or "")
+    assert "9 connections queued behind it" in (error.evidence or "")
     assert len(error.waiting) == 4
-    stopped = explained(spec, CIRCLE, held_up(6.5, 0.0, 1, "worker 1 at 127.9.8.7:6"))
-    assert stopped.cause == "that worker is stopped, or gets no CPU"
+    stopped = explained(spec, CYCLE, held_up(6.5, 0.0, 1, "worker 1 at 127.9.8.7:6"))
+    assert stopped.cause == "That worker is stopped, or gets no CPU time."
 
 
 def test_a_root_that_is_not_held_up_leaves_the_blame_with_ranks() -> None:
     spec = Spec(nranks=4, formation="nccl-root", deadline_s=18.0)
     for harmless in (held_up(0.01, 0.0, 9), held_up(5.0, 0.0, 0), held_up(0.0, 1.0, 0)):
-        assert explained(spec, CIRCLE, harmless).what.endswith("rank 1 holds it up")
+        assert explained(spec, CYCLE, harmless).what.endswith("rank 1 held up the other ranks")
     absent = [(WAITS, PEER_ALL), (RECEIVES, 2), (NEVER, NO_PEER), (ACCEPTS, 2)]
     assert explained(spec, absent, held_up(6.5, 9.0, 9)).rank == 2
 
@@ -91,18 +91,21 @@ def test_a_rank_that_has_formed_does_not_hold_up_who_still_accepts_it() -> None:
     waits = [(WAITS, PEER_ALL)] * 8
     waits[5] = (ACCEPTS, 4)
     error = explained(Spec(nranks=8), waits)
-    assert error.what.endswith("rank 5 holds it up")
-    assert "rank 5 is in phase bootstrap.accept and waits for rank 4" in (error.evidence or "")
+    assert error.what.endswith("rank 5 held up the other ranks")
+    assert "Rank 5 is in phase bootstrap.accept, waiting for rank 4" in (error.evidence or "")
 
 
 def test_nobody_holds_up_a_ring_that_only_needs_more_time() -> None:
     """There each rank waits for the one before it, all the time."""
     waits = [("bootstrap.ring", (rank - 1) % 8) for rank in range(8)]
     error = explained(Spec(nranks=8, deadline_s=5.0), waits, share=0.14)
-    assert error.what == "the deadline of 5 s passed while the AllGather was running: 14% was done"
-    assert (error.rank, error.cause) == (None, "too little time")
+    assert (
+        error.what
+        == "the deadline of 5 s passed while the AllGather was running, with 14% of it done"
+    )
+    assert (error.rank, error.cause) == (None, "The run needs more time.")
     slow = Spec(nranks=8, inject=(RankSlow(rank=3, factor=9.0),))
-    assert explained(slow, waits, share=0.14).cause != "too little time"
+    assert explained(slow, waits, share=0.14).cause != "The run needs more time."
     assert explained(Spec(nranks=8), waits, share=0.0).rank == 0  # nothing moved at all
 
 
@@ -112,10 +115,13 @@ def test_all_that_are_missing_are_named() -> None:
     waits[2:10] = [(NEVER, NO_PEER)] * 8
     faults = tuple(RankNeverStart(rank=rank) for rank in range(2, 10))
     error = explained(Spec(nranks=24, inject=faults), waits)
-    assert error.what.endswith(": ranks 2 to 9 never came")
+    assert error.what.endswith("because ranks 2 to 9 never started")
     assert (error.rank, error.ranks) == (2, list(range(2, 10)))
-    assert "ranks 1, 10 wait for them" in (error.evidence or "")
-    assert error.cause == "injected: --inject rank=2:never-start and 7 more"
+    assert "Ranks 1 and 10 are waiting for them" in (error.evidence or "")
+    assert error.cause == (
+        "The faults were injected with --inject rank=2:never-start, --inject rank=3:never-start, "
+        "--inject rank=4:never-start and 5 more."
+    )
 
 
 def test_a_host_whose_ranks_are_all_late_is_named_beside_others_that_never_came() -> None:
@@ -124,20 +130,23 @@ def test_a_host_whose_ranks_are_all_late_is_named_beside_others_that_never_came(
     skew = LateRanks(late_s=dict.fromkeys(range(8, 16), 900.0))
     spec = Spec(nranks=24, start_skew=skew, inject=(RankNeverStart(rank=20),))
     error = explained(spec, waits)
-    assert "host 1 (ranks 8 to 15) had not started yet, and rank 20 never came" in error.what
-    assert error.cause == "injected: --inject rank=20:never-start; --start-skew makes ranks late"
+    assert "host 1 (ranks 8 to 15) had not started yet, and rank 20 never started" in error.what
+    assert error.cause == (
+        "The fault was injected with --inject rank=20:never-start. --start-skew delays the start "
+        "of some ranks."
+    )
 
 
 def test_a_worker_that_does_not_answer_is_named_with_its_ranks() -> None:
     spec = Spec(nranks=16)
     error = explained(spec, [(WAITS, PEER_ALL)] * 8, pids={"worker 0": 1, "worker 1": 2})
-    assert error.what.endswith(": worker 1 does not answer: host 1 (ranks 8 to 15)")
+    assert error.what.endswith("worker 1, which runs host 1 (ranks 8 to 15), did not answer")
     assert (error.rank, error.worker) == (8, 1)
 
 
 @pytest.mark.ci
-def test_a_circle_of_100_000_ranks_is_explained_in_linear_time() -> None:
-    """Following the circle once took quadratic time: minutes, after the deadline had passed."""
+def test_a_cycle_of_100_000_ranks_is_explained_in_linear_time() -> None:
+    """Following the cycle once took quadratic time: minutes, after the deadline had passed."""
     n = 100_000
     error = explained(Spec(nranks=n), [("bootstrap.ring", (rank - 1) % n) for rank in range(n)])
-    assert f"{n} ranks wait in a circle: 0 → 99999 → " in (error.evidence or "")
+    assert f"{n:,} ranks wait for each other in a cycle: 0 → 99999 → " in (error.evidence or "")

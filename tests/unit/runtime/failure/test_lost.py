@@ -11,7 +11,7 @@ def test_the_process_that_forks_the_others_is_no_store() -> None:
     outcome = Outcome(stage=Stage.FORMING, trouble=ProcessLoss(FORK_SERVER_NAME, -9, ""))
     outcome.pids.update({"store": 11, FORK_SERVER_NAME: 10})
     error, exit_code = explain_failure(Spec(nranks=4), outcome)
-    assert (error.what, exit_code) == ("the forking process was lost", 3)
+    assert (error.what, exit_code) == ("the fork server was lost", 3)
     assert (error.peer, error.worker) == (None, None)
     assert error.evidence is not None
-    assert "its process 10 was ended by SIGKILL" in error.evidence
+    assert "Its process 10 was ended by SIGKILL" in error.evidence

@@ -68,7 +68,7 @@ def test_a_host_may_be_named_like_a_column(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        ("a\n\nb:8 $(c)\n", "line 3: .* is no name of a host"),
+        ("a\n\nb:8 $(c)\n", "line 3: .* is not a host name"),
         ("rack,host\nr1,a\nr2,\n", "line 3: column 2"),
         ("hostname\n# none yet\n", "names no host"),
         ("a[1-600]\nb[1-600]\n", "more than 1000 hosts"),

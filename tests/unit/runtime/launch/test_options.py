@@ -37,16 +37,16 @@ def test_lists_and_files_of_hosts(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"hosts": "a,b"}, "give --launcher"),
+        ({"hosts": "a,b"}, "needs --launcher"),
         ({"launcher": "ssh"}, "expected slurm, ray"),
-        ({"launcher": SSH}, "--hosts is missing"),
+        ({"launcher": SSH}, "needs --hosts"),
         ({"launcher": f"{SSH} '", "hosts": "a"}, "No closing quotation"),
         ({"launcher": SSH, "hosts": "a,a"}, "named twice"),
-        ({"launcher": SSH, "hosts": "a,-oOption"}, "no name of a host"),
-        ({"launcher": SSH, "hosts": "a,$(b)"}, "no name of a host"),
+        ({"launcher": SSH, "hosts": "a,-oOption"}, "not a host name"),
+        ({"launcher": SSH, "hosts": "a,$(b)"}, "not a host name"),
         ({"launcher": SSH, "hosts": "./none"}, "No such file"),
         ({"launcher": SSH, "hosts": "n[1-999][1-999][1-999]"}, "more than 1000"),
-        ({"launcher": "Slurm", "network": "eth0"}, "expected one such as"),
+        ({"launcher": "Slurm", "network": "eth0"}, "expected a network such as"),
         ({"launcher": "slurm", "network": "fd00::/8"}, "give --ip 6"),
         ({"launcher": "attach:3"}, "--control-port"),
         ({"launcher": "ray", "world": "virtual"}, "real processes"),
@@ -60,9 +60,9 @@ def test_what_is_refused(options: dict[str, str], says: str) -> None:
 @pytest.mark.parametrize(
     ("nodes", "says"),
     [
-        ("", "no Slurm allocation"),
+        ("", "needs a Slurm allocation"),
         ("n7", "one node, n7"),
-        ("n[0001-1001]", "has 1001 nodes.*name fewer with --hosts"),
+        ("n[0001-1001]", "has 1001 nodes.*Select fewer with --hosts"),
     ],
 )
 def test_allocations_that_are_refused(

@@ -38,7 +38,7 @@ def test_every_rank_has_one_place_with_a_port(addresses: list[int], load: float)
 
 
 def test_restarts_need_ports_of_their_own() -> None:
-    with pytest.raises(PreflightRefused, match="holds 7,008, by its ports"):
+    with pytest.raises(PreflightRefused, match="room for 7,008, limited by ports"):
         share_out(Spec(nranks=14_000, restarts=1), [assumed_host(0)])
 
 
@@ -55,7 +55,7 @@ def test_workers_are_counted_over_all_hosts() -> None:
 
 def test_the_manuals_million(repository: Path) -> None:
     million, page = Spec(nranks=1_000_000), (repository / "docs/topics/hosts.md").read_text()
-    with pytest.raises(PreflightRefused, match="holds 32,156, by its ports"):
+    with pytest.raises(PreflightRefused, match="room for 32,156, limited by ports"):
         share_out(million, [assumed_host(number, ALL_PORTS) for number in range(16)])
     assert share_out(million, [assumed_host(number, ALL_PORTS) for number in range(32)])
     distribution = share_out(million, [assumed_host(number, ALL_PORTS, 2) for number in range(16)])

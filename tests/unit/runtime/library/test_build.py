@@ -39,7 +39,7 @@ def test_the_stand_in_compiles_without_warnings() -> None:
         (b"", "neither a static archive nor a shared library"),
         (b"!<arch>\ndebian-binary   1720", "it is a Debian package"),
         (b"\x7fELF and no more", "its symbols cannot be read"),
-        (b"!<arch>\n", "it is no NCCL"),
+        (b"!<arch>\n", "it is not NCCL"),
         (b"!<thin>\n", "it is a thin archive"),
     ],
 )
@@ -53,7 +53,7 @@ def test_a_file_that_is_no_library(content: bytes | None, reason: str, tmp_path:
 @pytest.mark.parametrize(
     ("source", "reason"),
     [
-        ("int other(void) { return 0; }", "it is no NCCL"),
+        ("int other(void) { return 0; }", "it is not NCCL"),
         ("void ncclGetUniqueId(void) {} void ncclCommInitRank(void) {}", "closed CUDA runtime"),
         ("void hipSetDevice(void); void ncclCommInitRank(void) { hipSetDevice(); }", "it is RCCL"),
         (

@@ -36,5 +36,5 @@ def test_the_refusal_names_the_most_that_fit(machine: Machine) -> None:
 
 def test_one_real_rank_needs_memory_for_every_peer() -> None:
     require(98_304, "one", Machine(memory_available_bytes=4 << 30))
-    with pytest.raises(PreflightRefused, match=r"at most -np \d+ fits"):
+    with pytest.raises(PreflightRefused, match=r"At most -np \d+ fits"):
         require(1 << 20, "one", Machine(memory_available_bytes=4 << 30))

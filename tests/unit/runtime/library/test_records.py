@@ -69,9 +69,15 @@ def test_a_field_with_the_jobs_size_has_what_each_rank_was_told() -> None:
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (lambda rank: struct.pack("<ii", rank, rank // GPUS % 2), "byte 4 of its 8 is 0, 1 and 0"),
+        (
+            lambda rank: struct.pack("<ii", rank, rank // GPUS % 2),
+            "byte 4 of the 8-byte .* is 0, 1 and 0",
+        ),
         (lambda rank: struct.pack("<i", rank == 0), "is 1, 0 and 0 for GPU 0"),
-        (lambda rank: bytes(512 if rank == MEASURED else 8), "has 512 bytes, and that of a rank"),
+        (
+            lambda rank: bytes(512 if rank == MEASURED else 8),
+            "has 512 bytes, but .* the record has 8",
+        ),
     ],
 )
 def test_records_that_cannot_be_extrapolated(make: Callable[[int], bytes], reason: str) -> None:

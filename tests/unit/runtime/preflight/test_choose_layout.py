@@ -166,15 +166,15 @@ def test_a_refusal_says_why_what_to_do_and_what_would_fit() -> None:
     text = explain_blocking_limits(choose_layout(tcpstore(98_304, workers=8), TWO_CORES))
     assert text == (
         "98,304 ranks don't fit this machine.\n"
-        "  descriptors: 12,288 ranks × 3 + 3 in formation × 1 more + 64 of the worker's own"
-        " = 36,931; have 20,000 (hard limit of open files of a worker)\n"
-        "    remedy: --workers 15, or ulimit -Hn 36931 as root"
-        " (systemd: LimitNOFILE=36931, docker: --ulimit nofile=36931)\n"
-        "With the same flags -np 53152 is the most that fits."
+        "descriptors: A worker needs 36,931 open files, but its hard limit is 20,000. The "
+        "calculation is 12,288 ranks × 3 + 3 joining the ring × 1 more + 64 for the worker itself "
+        "= 36,931. Use --workers 15, or run `ulimit -Hn 36931` as root (systemd: "
+        "LimitNOFILE=36931, Docker: --ulimit nofile=36931).\n"
+        "With the same options, -np 53152 is the most that fits."
     )
     assert choose_layout(tcpstore(53_152, workers=8), TWO_CORES).fits
     none = choose_layout(tcpstore(1), replace(TWO_CORES, nofile_hard=60))
-    assert explain_blocking_limits(none).endswith("With these flags not even one rank fits.")
+    assert explain_blocking_limits(none).endswith("With these options, not even one rank fits.")
 
 
 def test_estimates_of_the_demo_are_of_the_right_magnitude() -> None:

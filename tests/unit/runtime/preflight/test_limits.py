@@ -5,6 +5,7 @@ import pytest
 
 from emucoll.harness.formatting import format_size
 from emucoll.harness.runtime.preflight.choose_layout import choose_layout
+from emucoll.harness.runtime.preflight.limits import WIDEN_PORT_RANGE
 from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Demand
 from tests.unit.runtime.preflight.builders import (
@@ -22,7 +23,15 @@ from tests.unit.runtime.preflight.builders import (
     ("name", "demand", "changes", "have", "need", "severity", "remedy"),
     [
         ("descriptors", tcpstore(1), {"nofile_hard": 67}, 67, 68, "refuse", "ulimit -Hn 68"),
-        ("descriptors_soft", tcpstore(4000), {"nofile_soft": 1024}, 1024, 8064, "info", "none"),
+        (
+            "descriptors_soft",
+            tcpstore(4000),
+            {"nofile_soft": 1024},
+            1024,
+            8064,
+            "info",
+            "No action",
+        ),
         (
             "open_files",
             tcpstore(1000),
@@ -75,7 +84,7 @@ from tests.unit.runtime.preflight.builders import (
             1599,
             768 * 2 + 64,
             "refuse",
-            "fewer --roots, or ulimit -Hn 1600",
+            "fewer --roots, or run `ulimit -Hn 1600`",
         ),
         (
             "root_ports",
@@ -84,7 +93,7 @@ from tests.unit.runtime.preflight.builders import (
             14_116,
             15_000,
             "refuse",
-            "fewer --roots, or sysctl -w net.ipv4.ip_local_port_range",
+            "fewer --roots, or run `sysctl -w net.ipv4.ip_local_port_range",
         ),
         (
             "threads",
@@ -150,7 +159,7 @@ from tests.unit.runtime.preflight.builders import (
             "sysctl -w net.ipv4.tcp_mem='8371 11162 16742'",
         ),
         ("cpu_affinity", tcpstore(5), {"cores_online": 64}, 2, 64, "warn", "taskset -c 0-63"),
-        ("cpu_quota", tcpstore(5), {"cgroup_cores": 0.5}, 0.5, 2, "warn", "no quota"),
+        ("cpu_quota", tcpstore(5), {"cgroup_cores": 0.5}, 0.5, 2, "warn", "Remove the quota"),
         (
             "cgroup_pids",
             tcpstore(5),
@@ -158,7 +167,7 @@ from tests.unit.runtime.preflight.builders import (
             11,
             12,
             "refuse",
-            "the cgroup's pids.max at 18",
+            "the cgroup's pids.max to 18",
         ),
         (
             "threads",
@@ -204,9 +213,10 @@ def test_an_exceeded_limit_has_its_amounts_and_remedy(
     found = limit(plan, name)
     assert (found.have, found.need, found.ok, found.severity) == (have, need, False, severity)
     assert found.remedy is not None
-    assert found.remedy.startswith(remedy)
-    assert f"{found.need:,}" in found.because
-    assert f"have {found.have:,}" in found.because
+    assert remedy in found.remedy
+    needs, _, allows = found.summary.partition(", but ")
+    assert f" {found.need:,}" in needs
+    assert f"{found.have:,}" in allows
     assert found.blocks_run == (severity == "refuse")
     assert plan.fits == (severity != "refuse")
 
@@ -222,9 +232,10 @@ def test_memory_counts_workers_ranks_servers_and_kernel() -> None:
     assert found.need == workers + servers + kernel
     assert found.unit == "bytes"
     assert found.because == (
-        "15 workers × (37 MiB + table of 2.6 MiB) + 98,304 ranks × 7 KiB + 342 MiB of servers and "
-        "controller + kernel: 334,784 sockets × 4 KiB and 196,608 pages of buffers × 4 KiB = "
-        "3.6 GiB; have 3 GiB (MemAvailable)"
+        "The run needs 3.6 GiB of memory, but 3 GiB is available (MemAvailable). The calculation "
+        "is 15 workers × (37 MiB + 2.6 MiB of records) + 98,304 ranks × 7 KiB + 342 MiB for the "
+        "servers and the controller + 334,784 sockets × 4 KiB + 196,608 pages of TCP buffers × "
+        "4 KiB = 3.6 GiB."
     )
 
 
@@ -237,18 +248,28 @@ def test_a_cgroup_binds_like_memory_and_says_what_to_raise_it_to() -> None:
     assert refused_by(plan) == ["cgroup_memory"]
     assert found.have == 100 << 20
     assert found.remedy is not None
-    assert f"memory.max at {int(found.need) + (200 << 20)}" in found.remedy
+    assert f"memory.max to {int(found.need) + (200 << 20)}" in found.remedy
 
 
 @pytest.mark.parametrize(("swap_bytes", "warned"), [(0, False), (GIB, True), (None, False)])
 def test_swap_is_no_way_out(swap_bytes: int | None, warned: bool) -> None:
     machine = replace(TWO_CORES, memory_available_bytes=1 << 20, swap_bytes=swap_bytes)
-    assert ("swapping" in limit(choose_layout(tcpstore(5), machine), "memory").because) is warned
+    assert ("Swapping" in limit(choose_layout(tcpstore(5), machine), "memory").because) is warned
 
 
-def test_the_backlog_warning_tells_what_the_kernel_will_do() -> None:
+def test_a_warning_has_the_comparison_and_the_remedy_without_the_details() -> None:
+    warning = limit(choose_layout(tcpstore(5000), TWO_CORES), "backlog_store").as_warning()
+    assert warning.code == "backlog_store"
+    assert warning.text == (
+        "Up to 5,000 ranks can connect to the store at once, but its accept queue holds 4,096. The "
+        "others may have to retry. Run `sysctl -w net.core.somaxconn=5000 "
+        "net.ipv4.tcp_max_syn_backlog=5000` to make room."
+    )
+
+
+def test_the_backlog_details_say_what_the_kernel_will_do() -> None:
     retries = limit(choose_layout(tcpstore(5000), TWO_CORES), "backlog_store").because
-    assert "SYN again after 1, 2, 3, 4, 5, 7, 11 s" in retries
+    assert "resend their SYN after 1, 2, 3, 4, 5, 7, 11 s" in retries
     assert "tcp_max_syn_backlog is 2,048" in retries
     assert "reset" not in retries
 
@@ -257,14 +278,14 @@ def test_a_syn_is_sent_again_whatever_tcp_abort_on_overflow_says() -> None:
     """That setting resets those alone whose handshake was under way."""
     aborts = choose_layout(tcpstore(5000), replace(TWO_CORES, tcp_abort_on_overflow=1))
     told = limit(aborts, "backlog_store").because
-    assert "the others send their SYN again after 1, 2, 3, 4, 5, 7, 11 s" in told
+    assert "resend their SYN after 1, 2, 3, 4, 5, 7, 11 s" in told
     assert "connections whose handshake was under way when the queue filled up are reset" in told
 
 
 def test_a_window_of_two_is_refused_with_the_reason() -> None:
     found = limit(choose_layout(tcpstore(100, window=2), TWO_CORES), "start_window")
     assert (found.have, found.need) == (2, 3)
-    assert "rank r waits for rank r + 1" in found.because
+    assert "Rank r waits for rank r + 1" in found.because
 
 
 def test_what_must_fit_at_once_says_so() -> None:
@@ -286,7 +307,7 @@ def test_an_external_servers_limits_are_not_ours() -> None:
     for name in ("store_descriptors", "backlog_store", "backlog_root"):
         found = limit(plan, name)
         assert (found.have, found.ok, found.remedy) == (None, True, None)
-        assert "wherever it runs: none known here" in found.because
+        assert "The limit is unknown" in found.because
 
 
 # Checked in a network namespace with a range of 200 ports (kernel 6.18): 130 listeners on each of 3
@@ -304,9 +325,9 @@ def test_listeners_beyond_half_the_range_take_ports_from_connections(
     ("demand", "remedy"),
     [
         # 2 x 20,000 would fit 64,512 ports, 2 x 40,000 would not.
-        (tcpstore(20_000, ipv6=True), "sysctl -w net.ipv4.ip_local_port_range='1024 65535', or IP"),
-        (tcpstore(40_000, ipv6=True), "IPv4, where every worker has an address of its own"),
-        (nccl_root(60_000, workers=1), "more --workers"),
+        (tcpstore(20_000, ipv6=True), f"Run {WIDEN_PORT_RANGE}, or use IPv4"),
+        (tcpstore(40_000, ipv6=True), "Use IPv4, where each worker has its own address"),
+        (nccl_root(60_000, workers=1), "Use more --workers"),
     ],
 )
 def test_a_wider_range_is_advised_only_where_it_helps(demand: Demand, remedy: str) -> None:
@@ -319,7 +340,7 @@ def test_a_wider_range_is_advised_only_where_it_helps(demand: Demand, remedy: st
 def test_reserved_ports_are_not_there() -> None:
     found = limit(choose_layout(tcpstore(5), replace(TWO_CORES, ports_reserved=232)), "ports")
     assert found.have == 28_000
-    assert "less 232 in ip_local_reserved_ports" in found.because
+    assert "without the 232 in ip_local_reserved_ports" in found.because
 
 
 @pytest.mark.parametrize("machine", [TWO_CORES, Machine()])
@@ -327,9 +348,9 @@ def test_a_limit_that_is_kept_has_no_remedy_and_an_unknown_one_says_so(machine: 
     for found in choose_layout(tcpstore(98_304), machine).limits:
         assert (found.remedy is None) == found.ok
         if found.have is None:
-            assert found.because.endswith("none known here, so not checked")
+            assert found.summary.endswith("The limit is unknown, so it was not checked.")
         else:
-            assert "have " in found.because
+            assert (", and " if found.ok else ", but ") in found.summary
     names = [found.name for found in choose_layout(tcpstore(98_304), machine).limits]
     assert len(names) == len(set(names))
 

@@ -46,7 +46,7 @@ async def end(launcher: Launcher, processes: Iterable[Process]) -> None:
     ("python", "message"),
     [
         ("/no/python", "the processes of the run could not be started: No such file"),
-        ("/bin/false", "store could not be started: the process that forks it exited with code 1"),
+        ("/bin/false", "store could not be started: the fork server exited with code 1"),
     ],
 )
 def test_a_failed_start_gives_the_reason(
@@ -116,7 +116,7 @@ async def lost() -> tuple[int, list[psutil.Process]]:
 
 
 def test_start_fails_after_the_fork_server_is_lost() -> None:
-    with pytest.raises(HarnessError, match="the process that forks it was ended by SIGKILL"):
+    with pytest.raises(HarnessError, match="the fork server was ended by SIGKILL"):
         asyncio.run(one_more_when_it_has_gone())
 
 

@@ -43,7 +43,7 @@ def test_values_are_exchanged_as_lines(modules: Path) -> None:
             helper.send(value)
             helper.receive(60.0)
         helper.close_stdin()
-        with pytest.raises(HarnessError, match="helper_that_echo ended early: no word why"):
+        with pytest.raises(HarnessError, match="helper_that_echo ended early: it printed no error"):
             helper.receive(60.0)
     assert has_ended(helper)
 
@@ -82,7 +82,7 @@ def test_a_kill_is_reported(modules: Path) -> None:
 
 def test_receive_times_out(modules: Path) -> None:
     with (
-        pytest.raises(HarnessError, match=r"helper_that_silent said nothing for 0.2 s"),
+        pytest.raises(HarnessError, match=r"helper_that_silent did not answer within 0.2 s"),
         Helper("helper_that_silent") as helper,
     ):
         helper.receive(0.2)

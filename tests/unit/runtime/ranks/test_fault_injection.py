@@ -68,8 +68,8 @@ def test_the_last_of_the_first_steps(schedule: Ring) -> None:
     ("broken", "where", "text"),
     [
         (spec(RING_PIPELINED), "header", "without a header"),
-        (spec(RING, n=1), "first", "1 rank sends no block"),
-        (spec(RING, n=1), "header", "1 rank sends no block"),
+        (spec(RING, n=1), "first", "a single rank sends no block"),
+        (spec(RING, n=1), "header", "a single rank sends no block"),
         (spec(RING, record_bytes=0), "first", "0 bytes have no byte"),
         (spec(RING, n=2), "forwarded", "no block is forwarded in 1 step"),
         (spec(RING, steps=1), "forwarded", "no block is forwarded in 1 step"),

@@ -33,7 +33,7 @@ def test_formation_and_rounds_are_reported(monkeypatch: pytest.MonkeyPatch) -> N
     assert len(shares) > 5 and shares == sorted(shares)
     assert f"{N} ranks: " in lines[0]
     assert "about" in lines[len(lines) // 2]
-    assert "] gathering 100%" in lines[-1]
+    assert "] gathering blocks: 100% done" in lines[-1]
 
 
 def test_an_allgather_by_events_is_reported_by_its_bytes() -> None:

@@ -35,12 +35,12 @@ def test_a_root_that_goes_with_its_formation(
 def test_an_older_root_than_the_formations() -> None:
     text = warning("nccl-root", 64, "2.22.3")
     assert text is not None
-    assert text.startswith("the root is NCCL 2.22.3, which answers nobody before everybody has")
-    assert text.endswith("formation nccl-root-2.22 goes with this root")
+    assert text.startswith("The root is NCCL 2.22.3, which answers only after all ranks have")
+    assert text.endswith("matches this root is nccl-root-2.22.")
 
 
 def test_a_newer_root_than_the_formations() -> None:
     text = warning("nccl-root-2.22", 172, "2.28.9")
     assert text is not None
-    assert text.startswith("the root is NCCL 2.28.9, which answers eagerly, while")
-    assert text.endswith("formation nccl-root goes with this root")
+    assert text.startswith("The root is NCCL 2.28.9, which answers as soon as it can.")
+    assert text.endswith("matches this root is nccl-root.")

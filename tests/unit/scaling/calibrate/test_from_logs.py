@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.calibrate.logs.report import render_cluster_calibration
+from emucoll.harness.report.text import render_full
+from emucoll.harness.scaling.calibrate.logs.report import build_report
 from emucoll.harness.scaling.calibrate.schema import CalibrateResult
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.skew import LateRanks, NormalSkew, UniformSkew
@@ -102,8 +103,10 @@ def test_known_costs_come_back_for_each_kind_of_communicator(tmp_path: Path) -> 
     assert (values["gpus_per_host"], values["hosts"]) == (4, 2048)
     assert all(value.source.startswith(str(tmp_path / "logs")) for value in result.values)
     assert "start.skew" in unresolved(result)
-    assert "# - start.skew: none was seen" in (tmp_path / "mine.toml").read_text()
-    assert "not resolved, start.skew" in render_cluster_calibration(result)
+    assert "# - start.skew: No skew is visible" in (tmp_path / "mine.toml").read_text()
+    text = render_full(build_report(result))
+    assert "start.skew: No skew is visible" in text.partition("the logs do not show")[2]
+    assert text.endswith(f"--cluster {tmp_path / 'mine.toml'}\n")
 
 
 @pytest.mark.parametrize("between_s", [30e-6, 400e-6])
@@ -211,7 +214,7 @@ def test_a_crash_without_logs_of_nccl_is_not_said_to_be_early(tmp_path: Path) ->
     (log := tmp_path / "stderr").write_text(
         "[rank3]: torch.OutOfMemoryError: CUDA out of memory.\n"
     )
-    with pytest.raises(UsageError, match="no whole `Init timings` line"):
+    with pytest.raises(UsageError, match="no complete `Init timings` line"):
         calibrate(log, tmp_path / "mine.toml")
 
 
@@ -233,7 +236,7 @@ def test_no_file_of_the_user_is_replaced(tmp_path: Path) -> None:
     outs = (logs / "nccl.2", base, middle, own)
     for source, out in ((archive, archive), *((logs, out) for out in outs)):
         before = out.read_bytes()
-        with pytest.raises(UsageError, match="write to another place"):
+        with pytest.raises(UsageError, match=r"would (replace|be overwritten)"):
             calibrate(source, out, extends=str(middle))
         assert out.read_bytes() == before
     for source in (archive, logs, logs):  # an earlier calibration among the logs is no input

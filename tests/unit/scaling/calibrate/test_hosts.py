@@ -77,14 +77,14 @@ def test_a_file_anywhere_by_its_path(folder: Path, tmp_path: Path) -> None:
     ("name", "says"),
     [
         (None, "this machine is not calibrated: there is no profiles/hosts/local.toml"),
-        (None, "`emucoll calibrate` measures it"),
-        ("local", "`emucoll calibrate` makes one"),
+        (None, "Run `emucoll calibrate` to create it"),
+        ("local", "`emucoll calibrate` to create it"),
         ("lokal", "did you mean 'local-2'?"),
-        ("mine", "`emucoll calibrate --name mine` makes one"),
-        ("there/mine.toml", "`emucoll calibrate --out there/mine.toml` makes one"),
-        ("mi\0ne", "there is no host"),
-        ("", "there is no host"),
-        ("profiles", "there is no host"),
+        ("mine", "`emucoll calibrate --name mine` to create it"),
+        ("there/mine.toml", "`emucoll calibrate --out there/mine.toml` to create it"),
+        ("mi\0ne", "there is no calibration"),
+        ("", "there is no calibration"),
+        ("profiles", "there is no calibration"),
     ],
 )
 def test_what_is_missing_names_the_command_that_makes_it(
@@ -108,7 +108,7 @@ def test_a_real_root_may_be_missing(folder: Path) -> None:
     host = find_host(None)
     assert host.machine.cpu_model is None
     assert "root.check_in_libnccl" not in host.measured
-    with pytest.raises(UsageError, match=r"root.check_in_libnccl was not measured; `emucoll cal"):
+    with pytest.raises(UsageError, match=r"root.check_in_libnccl was not measured. Run `emucoll"):
         host.seconds("root.check_in_libnccl")
 
 
@@ -117,11 +117,11 @@ def test_a_real_root_may_be_missing(folder: Path) -> None:
     [
         ({}, None),
         ({"python": "3.13.0", "version": "9", "memory_bytes": 1, "load_average": 5.0}, None),
-        ({"cpu_model": "B CPU"}, "another machine: CPU A CPU there, B CPU here"),
-        ({"cpu_model": None}, "CPU A CPU there, unknown here"),
-        ({"cores": 64}, "cores 2 there, 64 here"),
-        ({"kernel": "Linux 5.4"}, "kernel Linux 6.1 there, Linux 5.4 here"),
-        ({"loop": "asyncio", "cores": 1}, "cores 2 there, 1 here; event loop uvloop there, asyn"),
+        ({"cpu_model": "B CPU"}, "another machine. The CPU was A CPU, and is now B CPU."),
+        ({"cpu_model": None}, "CPU was A CPU, and is now unknown"),
+        ({"cores": 64}, "cores was 2, and is now 64"),
+        ({"kernel": "Linux 5.4"}, "kernel was Linux 6.1, and is now Linux 5.4"),
+        ({"loop": "asyncio", "cores": 1}, "now 1. The event loop was uvloop, and is now asyncio"),
     ],
 )
 def test_another_machine(folder: Path, change: dict[str, object], says: str | None) -> None:
@@ -144,7 +144,7 @@ def test_another_machine(folder: Path, change: dict[str, object], says: str | No
         ('value = "uvloop"', 'value = "uvloop", low = "a"', "machine.loop: expected value, words"),
         ('"uvloop", source = ', '"uvloop", sauce = ', "machine.loop: unknown part 'sauce'"),
         ("[store]", "[shop]", "unknown key 'shop.request'"),
-        ("[store]", "[store", "it is no TOML"),
+        ("[store]", "[store", "it is not valid TOML"),
     ],
 )
 def test_what_is_wrong_names_file_and_key(folder: Path, old: str, new: str, says: str) -> None:

@@ -20,11 +20,11 @@ EXACT = '[[gates]]\nexact = "messages"\n'
     ("text", "says"),
     [
         (f'[[runs]]\nnp = 2\nbuild = "make"\n{EXACT}', "build needs library"),
-        (f'{RUNS}build = ["make"]\n{EXACT}', "expected a text"),
+        (f'{RUNS}build = ["make"]\n{EXACT}', "expected a string"),
         (f'{RUNS}build = " "\n{EXACT}', "expected a shell command"),
         (f'{RUNS}[[gates]]\nexact = "library.chanels"', "did you mean 'library.channels'"),
         (f'{RUNS}[[gates]]\ntime = "library.timers.bootsrap"', "'library.timers.bootstrap'"),
-        (f'{RUNS}[[gates]]\nexact = "library.timers.rest"', "put it in a time gate"),
+        (f'{RUNS}[[gates]]\nexact = "library.timers.rest"', "Put it in a time gate"),
         ('[[runs]]\nnp = 2\n[[gates]]\ntime = "library.cpu_s"', "needs runs with a library"),
         (f'{RUNS}[[gates]]\nlaw = "library.cpu_s"\nat-most = "n"', 'real = "one"'),
     ],

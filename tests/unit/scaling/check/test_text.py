@@ -9,16 +9,14 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from emucoll.harness.formatting import printable
+from emucoll.harness.report.markdown import render_markdown
+from emucoll.harness.report.text import render_full
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.scaling.check.answer import render_short_check
-from emucoll.harness.scaling.check.report import (
-    render_annotations,
-    render_check,
-    render_check_markdown,
-    render_junit,
-)
+from emucoll.harness.scaling.check.ci_formats import render_annotations, render_junit
+from emucoll.harness.scaling.check.report import build_report
 from emucoll.harness.scaling.check.schema import CheckResult, CheckVerdict, GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec, GateKind
+from emucoll.harness.scaling.check.verdict import explain_verdict
 
 VERDICTS: list[CheckVerdict] = ["pass", "fail", "inconclusive"]
 
@@ -84,7 +82,7 @@ def test_an_error_is_text_too() -> None:
 
 
 def test_names_are_names_in_markdown() -> None:
-    text = render_check_markdown(checked("a.toml", gate("<b>own:ring|</b> `x`\n| y")))
+    text = render_markdown(build_report(checked("a.toml", gate("<b>own:ring|</b> `x`\n| y"))))
     assert "<b>" not in text
     rows = [line for line in text.splitlines() if line.startswith("|")]
     assert {line.count("|") for line in rows} == {9}
@@ -92,24 +90,52 @@ def test_names_are_names_in_markdown() -> None:
 
 def test_no_control_character_reaches_a_terminal() -> None:
     result = checked("a.toml", gate("\x1b[31mred\n::error::x"))
-    for text in (render_check(result), render_annotations(result)):
+    for text in (render_full(build_report(result)), render_annotations(result)):
         assert "\x1b" not in text
         assert not [line for line in text.splitlines() if line.startswith("::error::")]
 
 
 @pytest.mark.parametrize(
-    ("verdict", "sentence", "advice"),
+    ("verdicts", "label", "sentence", "advice"),
     [
-        ("pass", "PASSED The change passes all 2 gates.", None),
-        ("fail", "FAILED The change fails 1 of 2 gates.", "a new baseline with --update."),
-        ("inconclusive", "too noisy to decide 1 of 2 gates.", "--inconclusive fail."),
+        (["pass", "pass"], "PASSED", "All 2 gates passed.", ""),
+        (["fail", "pass"], "FAILED", "1 of 2 gates failed.", "a new baseline with --update."),
+        (
+            ["fail", "fail", "inconclusive", "pass", "pass"],
+            "FAILED",
+            "2 of 5 gates failed. One more was too noisy to decide.",
+            "a new baseline with --update.",
+        ),
+        (
+            ["inconclusive", "pass"],
+            "UNCLEAR",
+            "No gate failed, but 1 of 2 gates was too noisy to decide.",
+            "--inconclusive fail.",
+        ),
     ],
 )
-def test_a_terminal_gets_the_verdict_as_a_sentence(
-    verdict: CheckVerdict, sentence: str, advice: str | None
+def test_every_output_has_the_same_verdict(
+    verdicts: list[CheckVerdict], label: str, sentence: str, advice: str
 ) -> None:
-    result = checked("a.toml", gate("a", verdict), gate("b", "pass"))
-    result.ok, result.verdict = verdict == "pass", verdict
-    words = " ".join(render_short_check(result, show_passed=False, has_baseline=True).split())
-    assert sentence in words
-    assert " next " not in words if advice is None else words.endswith(advice)
+    result = checked("a.toml", *(gate(f"runs {i}", verdict) for i, verdict in enumerate(verdicts)))
+    result.verdict = verdicts[0]
+    if result.verdict != "pass":
+        result.ok, result.error = False, explain_verdict(result, has_baseline=True)
+        assert result.error.what == sentence
+        assert result.error.evidence is not None
+        assert result.error.evidence in render_annotations(result)
+        assert result.error.evidence in render_junit(result).decode()
+    report = build_report(result)
+    piped = render_full(report)
+    assert all(line.startswith("#") for line in piped.splitlines())
+    words = " ".join(piped.replace("#", "").split())
+    assert f"{label} {sentence}" in words
+    assert words.endswith(advice) if advice else " next " not in words
+    assert f"**{label}**: {sentence}\n" in render_markdown(report)
+
+
+def test_a_check_that_could_not_be_made_does_not_look_like_a_failed_gate() -> None:
+    error = RunError(what="main does not build", evidence="init.cc:7: error")
+    text = render_markdown(build_report(CheckResult(ok=False, error=error)))
+    assert text.startswith("❔") and "FAILED" not in text
+    assert "main does not build" in text and "init.cc:7: error" in text

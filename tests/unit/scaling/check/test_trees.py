@@ -136,7 +136,7 @@ def test_outside_a_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     here = working_tree()
     assert (here.revision, count_changed_files(here)) == (None, 0)
     with (
-        pytest.raises(UsageError, match="is in no git repository"),
+        pytest.raises(UsageError, match="is not in a git repository"),
         temporary_worktree(here, "HEAD"),
     ):
         pass

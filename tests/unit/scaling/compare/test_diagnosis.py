@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.diagnosis.diagnose.report import render_diagnosis
+from emucoll.harness.diagnosis.diagnose.report import finding_statements
 from emucoll.harness.diagnosis.diagnose.verdict import diagnose
 from emucoll.harness.diagnosis.lab.cases import HANGS, sample_job
 from emucoll.harness.runtime.artifacts.folder import render_files, write_files
 from emucoll.harness.scaling.compare.logs import compare_logs
-from emucoll.harness.scaling.compare.logs_report import render_compare
 from emucoll.harness.scaling.compare.operands import LogOperands
+from emucoll.harness.scaling.compare.report import build_report
 from emucoll.harness.scaling.compare.schema import CompareResult
 
 
@@ -30,14 +30,15 @@ def test_a_hang_has_the_same_finding(tmp_path: Path, kind: str) -> None:
     assert expected.culprits
     assert result.diagnosis is not None
     assert (result.summary, result.diagnosis.culprits) == (expected.summary, expected.culprits)
-    assert render_compare(result).split()[1:5] == render_diagnosis(expected).split()[:4]
+    assert build_report(result).verdict[0] == finding_statements(expected)[0]
 
 
 def test_a_healthy_job_keeps_its_sentence_until_stderr_has_an_error(tmp_path: Path) -> None:
-    assert render_compare(compare(write_job(tmp_path, "healthy"))).startswith("# nothing is wrong")
+    (healthy,) = build_report(compare(write_job(tmp_path, "healthy"))).verdict
+    assert healthy.label == "HEALTHY" and "completed" in healthy.text
     shutil.rmtree(tmp_path / "dumps")
     (tmp_path / "err").write_text("wait timeout after 5ms, keys: /default_pg/0\n")
-    assert "nothing is wrong" not in render_compare(compare(tmp_path))
+    assert build_report(compare(tmp_path)).verdict[0].label == "HANG"
 
 
 def test_files_without_a_line_of_nccl_have_a_finding(tmp_path: Path) -> None:

@@ -47,19 +47,19 @@ def test_a_healthy_job_without_times_is_no_failure(tmp_path: Path) -> None:
     text = version(p, "2.20.5+cuda12.4") + start(p, 0, 1, "0xd1") + complete(p, 0, 1, "0xd1")
     result = description(tmp_path, text)
     assert result.error is None
-    assert result.summary == "nothing is wrong: the only rank completed its initialization"
+    assert result.summary == "The only rank completed its initialization."
     (said,) = [warning.text for warning in result.warnings if warning.code == "no-timings"]
-    assert "run the job with NCCL 2.23 or later" in said
+    assert "Run the job with NCCL 2.23 or later" in said
     result = description(tmp_path, text.replace("NCCL version", "RCCL version"))
     (said,) = [warning.text for warning in result.warnings if warning.code == "no-timings"]
-    assert "run the job with RCCL 2.23 or later" in said
+    assert "Run the job with RCCL 2.23 or later" in said
 
 
 def test_only_old_releases_are_told_to_be_newer(tmp_path: Path) -> None:
-    """What has no times since it was cut is not mended by another release."""
+    """Another release does not help if the timings are missing because the log was cut."""
     p = "n1:4:5 [0]"
     old = error_of(tmp_path, version(p, "2.20.5+cuda12.4"))
-    assert "NCCL prints them since 2.22, and this is NCCL 2.20.5" in (old.cause or "")
+    assert "only since release 2.22, and this job used NCCL 2.20.5" in (old.cause or "")
     assert "with NCCL 2.23 or later" in (old.next or "")
     new = error_of(tmp_path, version(p, "2.27.3+cuda12.9"))
     assert "NCCL_DEBUG_SUBSYS" in (new.cause or "")
@@ -70,7 +70,7 @@ def test_a_hang_is_why_there_are_no_times(tmp_path: Path) -> None:
     text = "".join(version(f"n1:{pid}:{pid} [0]") for pid in range(4, 7))
     text += "".join(start(f"n1:{pid}:{pid} [0]", pid - 4, 3, "0xd1") for pid in (4, 6))
     error = error_of(tmp_path, text)
-    assert error.what.startswith("rank 1 is missing: process n1:5 never began")
+    assert error.what.startswith("Rank 1 is missing. Process n1:5 never began")
     assert "no timings line" in (error.evidence or "")
     assert "NCCL" not in (error.next or "")
 

@@ -3,11 +3,17 @@
 from pathlib import Path
 
 from emucoll.harness.diagnosis.init_analysis.schema import LateRank, LogCommunicator, LogPhase
+from emucoll.harness.report.text import render_full
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.scaling.compare.logs_report import MAX_COMMUNICATORS, render_compare
+from emucoll.harness.scaling.compare.log_sections import MAX_COMMUNICATORS
+from emucoll.harness.scaling.compare.report import build_report
 from emucoll.harness.scaling.compare.schema import CompareResult, Operand, Row
 
 GOLDEN = Path(__file__).parent / "golden"
+
+
+def render_compare(result: CompareResult) -> str:
+    return render_full(build_report(result))
 
 
 def a_phase(name: str, mean: float, within: str | None = None) -> LogPhase:
@@ -44,7 +50,7 @@ def a_communicator(index: int = 0) -> LogCommunicator:
         ],
         slowest_rank=2,
         late=[LateRank(rank=3, seen=False, late_s=0.2, text="rank 2 waited")],
-        findings=["rank 3, which these logs do not show, came late by about 0.200 s"],
+        findings=["Rank 3, which these logs do not show, arrived about 0.200 s late."],
     )
 
 
@@ -53,8 +59,8 @@ def a_comparison() -> CompareResult:
         ok=True,
         kind="measured",
         operands=[
-            Operand(role="base", kind="run", names=["out/mine"], text="nranks 4, measured"),
-            Operand(role="candidate", kind="nccl-log", names=["a.log"], text="1 file, 9 lines"),
+            Operand(role="base", kind="run", names=["out/mine"], text="a measured run of 4 ranks"),
+            Operand(role="candidate", kind="nccl-log", names=["a.log"], text="1 file with 9 lines"),
         ],
         rows=[
             Row(metric="kernels", candidate=0.5, candidate_share=0.25, communicator=0),
@@ -71,7 +77,7 @@ def a_comparison() -> CompareResult:
         ],
         versions={"NCCL 2.27.3": 3},
         communicators=[a_communicator()],
-        findings=["WARN of n1:7: no route"],
+        findings=["WARN from n1:7: no route."],
         warnings=[RunWarning(code="loopback-time", text="compare shares first")],
     )
 
@@ -82,7 +88,7 @@ def test_the_whole_text() -> None:
 
 def test_what_could_not_be_decided_ends_it() -> None:
     result = CompareResult(ok=False, error=RunError(what="another n", next="run again"))
-    assert render_compare(result) == "# FAILED: another n\n#   next: run again\n"
+    assert render_compare(result).endswith("# FAILED: another n\n#   next: run again\n")
 
 
 def test_many_communicators_are_counted_and_the_compared_ones_come_first() -> None:
@@ -90,8 +96,8 @@ def test_many_communicators_are_counted_and_the_compared_ones_come_first() -> No
     result.communicators = [a_communicator(index) for index in range(MAX_COMMUNICATORS + 3)]
     result.rows = [Row(metric="kernels", candidate=0.5, communicator=MAX_COMMUNICATORS + 2)]
     text = render_compare(result)
-    assert text.index(f"communicator {MAX_COMMUNICATORS + 2}:") < text.index("communicator 0:")
-    assert "# and 3 more communicators (--json lists them all)" in text
+    assert text.index(f"Communicator {MAX_COMMUNICATORS + 2}") < text.index("Communicator 0")
+    assert "# --json lists 3 more communicators." in text
 
 
 def test_what_a_log_says_reaches_no_terminal_as_a_command() -> None:

@@ -7,24 +7,26 @@ import numpy as np
 import pytest
 
 from emucoll.harness.results.schema import HotKey
+from emucoll.harness.scaling.profile import known_bottlenecks as known
 from emucoll.harness.scaling.profile.findings import (
     Evidence,
     PhaseTimes,
     estimate_exponent,
-    fastest_growing,
     fit_complexity,
     ranked_findings,
 )
 from emucoll.harness.scaling.profile.known_bottlenecks import (
-    MERGED_GATHERS,
     BottleneckQuery,
     find_bottleneck,
     ring_bottleneck,
 )
 from emucoll.harness.scaling.profile.measure import Metric, Series
-from emucoll.harness.scaling.profile.schema import Finding, PathSegment
+from emucoll.harness.scaling.profile.phases import GROUPS, MERGED_GATHERS
+from emucoll.harness.scaling.profile.ranking import fastest_growing
+from emucoll.harness.scaling.profile.schema import Finding, PathSegment, ProfileResult
 from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.wording import Wording
 from emucoll.loading import find_plan
 from emucoll.sim.path import What
 
@@ -53,8 +55,15 @@ def measured(values: dict[int, list[float]], *metric: str) -> Series:
     return {Metric(metric[0], metric[1], metric[2]): values}  # type: ignore[arg-type]
 
 
+def with_texts(found: Evidence) -> list[Finding]:
+    findings = ranked_findings(found)
+    result = ProfileResult(ok=True, findings=findings, verdict=findings[0])
+    Wording(result, found.spec).fill_in_texts()
+    return result.findings
+
+
 def first(series: Series) -> Finding:
-    return ranked_findings(evidence(series))[0]
+    return with_texts(evidence(series))[0]
 
 
 def test_a_simulated_phase_is_reported_with_its_source_location() -> None:
@@ -62,7 +71,7 @@ def test_a_simulated_phase_is_reported_with_its_source_location() -> None:
     assert (finding.entity, finding.phase, finding.law) == ("rank", "bootstrap.ring", "n")
     assert finding.share_at_target == 1.0
     assert finding.location == "rings.py:7 in Ring.exchanges"
-    assert "See rings.py:7" in finding.text
+    assert "The code is at rings.py:7" in finding.text
 
 
 @pytest.mark.parametrize(("seen", "law"), [(0.75, "n"), (0.3, "none fits"), (1.5, "none fits")])
@@ -80,45 +89,44 @@ def test_an_extrapolated_size_is_not_fitted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("plan", "fix"),
-    [
-        (
-            "nccl-2.22.3",
-            "both ways round (NCCL 2.28.7 and later), fewer of them, without the sizes",
-        ),
-        ("nccl-2.30.7", "fewer of them, without the sizes"),
-    ],
+    ("plan", "advises_both_ways"), [("nccl-2.22.3", True), ("nccl-2.30.7", False)]
 )
-def test_allgather_remedies_in_use_are_not_advised(plan: str, fix: str) -> None:
-    assert ring_bottleneck(find_plan(plan).gathers, 64).fix == fix
+def test_allgather_remedies_in_use_are_not_advised(plan: str, advises_both_ways: bool) -> None:
+    fix = ring_bottleneck(find_plan(plan).gathers, 64).fix
+    assert ("both directions" in fix) is advises_both_ways
+    assert "fewer AllGathers" in fix and "each block's size" in fix
 
 
 @pytest.mark.parametrize(
-    ("plan", "nroots", "asked", "fix"),
+    ("plan", "nroots", "asked", "bottleneck"),
     [
         (
             "nccl-2.22.3",
             1,
             BottleneckQuery("rank", "bootstrap.delay", "wait", "sleep"),
-            "a stagger by rate",
+            known.STAGGER,
         ),
         (
             "nccl-2.27.7",
             1,
             BottleneckQuery("rank", "bootstrap.delay", "wait", "sleep"),
-            "a higher NCCL_UID",
+            known.STAGGER_BY_RATE,
         ),
-        ("nccl-2.27.7", 1, BottleneckQuery("root", "serve", "cpu"), "several roots"),
-        ("pytorch", 768, BottleneckQuery("root", "serve", "cpu"), "fewer ranks a root"),
-        ("nccl-2.27.7", 1, BottleneckQuery("rank", "allgathers.ring_check", "cpu"), "a bitmap"),
+        ("nccl-2.27.7", 1, BottleneckQuery("root", "serve", "cpu"), known.ONE_ROOT),
+        ("pytorch", 768, BottleneckQuery("root", "serve", "cpu"), known.SEVERAL_ROOTS),
+        (
+            "nccl-2.27.7",
+            1,
+            BottleneckQuery("rank", "allgathers.ring_check", "cpu"),
+            known.RING_CHECK,
+        ),
         ("nccl-2.28.9", 1, BottleneckQuery("rank", "allgathers.ring_check", "cpu"), None),
     ],
 )
 def test_other_remedies_in_use_are_not_advised(
-    plan: str, nroots: int, asked: BottleneckQuery, fix: str | None
+    plan: str, nroots: int, asked: BottleneckQuery, bottleneck: known.Bottleneck | None
 ) -> None:
-    found = find_bottleneck(asked, find_plan(plan), nroots)
-    assert (None if found is None else found.fix[: len(fix or "")]) == fix
+    assert find_bottleneck(asked, find_plan(plan), nroots) == bottleneck
 
 
 def test_the_slowest_allgather_gives_location_and_advice() -> None:
@@ -134,7 +142,7 @@ def test_the_slowest_allgather_gives_location_and_advice() -> None:
     )
     [finding] = ranked_findings(found)
     assert finding.location == "rings.py:7 in Ring"
-    assert (finding.known_fix or "").startswith("both ways round")
+    assert (finding.known_fix or "").startswith("Send in both directions")
 
 
 def test_noisy_cpu_does_not_outrank_simulated_time() -> None:
@@ -186,24 +194,24 @@ def test_each_fitting_complexity_has_its_share() -> None:
     assert len(finding.laws) > 1
     assert list(finding.shares_by_law) == finding.laws
     for law, share in finding.shares_by_law.items():
-        assert f"{share:.0%} (as {law})" in finding.text
+        assert f"{share:.0%} for {law}" in finding.text
     assert finding.per_rank_at_target == finding.at_target
     assert finding.in_total_at_target == TARGET * finding.at_target
-    assert "It is emucoll's own, in Python: --store torch" in finding.text
+    assert "written in Python. Add --store torch" in finding.text
 
 
 @pytest.mark.parametrize(
     ("seconds", "says"),
     [
-        ({128: 1.0, 256: 2.0, TARGET: 900.0}, "too few sizes tell how it grows"),
-        ({128: 0.0, 256: 0.0, 512: 0.0, 1024: 2.0, TARGET: 200.0}, "begins above most sizes"),
+        ({128: 1.0, 256: 2.0, TARGET: 900.0}, "too few sizes to be sure"),
+        ({128: 0.0, 256: 0.0, 512: 0.0, 1024: 2.0, TARGET: 200.0}, "begins only above most"),
     ],
 )
 def test_the_text_explains_a_missing_complexity(seconds: dict[int, float], says: str) -> None:
     found = evidence({}, ring_s=seconds[TARGET])
     spec = msgspec.structs.replace(found.spec, n=tuple(sorted(seconds))[:-1])
     timed = PhaseTimes(*RING, seconds, {"steps": seconds[TARGET]})
-    assert says in ranked_findings(replace(found, spec=spec, phase_times=[timed]))[0].text
+    assert says in with_texts(replace(found, spec=spec, phase_times=[timed]))[0].text
 
 
 def test_nearly_flat_cpu_is_reported_as_constant_first() -> None:
@@ -212,7 +220,7 @@ def test_nearly_flat_cpu_is_reported_as_constant_first() -> None:
     finding = first(measured(flat, "rank", "bootstrap.check", "cpu"))
     assert len(finding.laws) > 1
     assert finding.laws[0] == "constant"
-    assert ", does not grow, or as log n" in finding.text
+    assert "grows roughly as n^0.0" in finding.text  # every curve fits, so none is named
 
 
 def test_uncertain_excess_cpu_is_a_finding_and_shares_add_up() -> None:
@@ -224,6 +232,11 @@ def test_uncertain_excess_cpu_is_a_finding_and_shares_add_up() -> None:
     assert sum(each.share_at_target or 0.0 for each in findings) == pytest.approx(1.0)
 
 
+def test_the_measured_cpu_of_groups_is_not_added_to_their_projected_time() -> None:
+    busy = {n: [1e-3 * n] * 3 for n in SIZES}
+    assert evidence(measured(busy, "rank", GROUPS, "cpu")).whole_s == 1.0
+
+
 def test_a_cheap_server_is_no_finding() -> None:
     cheap = {n: [1e-7 * n] * 3 for n in SIZES}
     assert {
@@ -232,16 +245,16 @@ def test_a_cheap_server_is_no_finding() -> None:
 
 
 @pytest.mark.parametrize(
-    ("requests", "name"),
+    ("requests", "bottleneck"),
     [
-        ([2], "one store serves everybody"),
-        ([256], "one key of the store is read by all"),
-        ([256, 255, 3], "one key of the store is read by all"),
-        ([256, 255, 255], "many keys of the store are read by all"),
-        ([9000, 255, 255], "one key of the store is asked for again and again"),
+        ([2], known.STORE),
+        ([256], known.HOT_KEY),
+        ([256, 255, 3], known.HOT_KEY),
+        ([256, 255, 255], known.MANY_KEYS),
+        ([9000, 255, 255], known.POLLED_KEY),
     ],
 )
-def test_a_key_that_all_ask_for_is_named(requests: list[int], name: str) -> None:
+def test_a_key_that_all_ask_for_is_named(requests: list[int], bottleneck: known.Bottleneck) -> None:
     busy = {n: [1e-3 * n] * 3 for n in SIZES}
     found = replace(
         evidence(measured(busy, "store", "serve", "cpu")),
@@ -250,12 +263,11 @@ def test_a_key_that_all_ask_for_is_named(requests: list[int], name: str) -> None
             for key, times in zip(("topology", "a", "b"), requests, strict=False)
         ],
     )
-    finding = ranked_findings(found)[0]
-    assert finding.text.startswith(f"{name} (serve)")
-    assert (f"'topology' was asked for {requests[0]} times at 256" in finding.text) is (
-        requests != [2]
-    )
-    assert "topology" not in ranked_findings(found)[1].text
+    finding, second = with_texts(found)
+    assert (finding.phase, finding.known_fix) == ("serve", bottleneck.fix)
+    count = f"At 256 ranks, 'topology' was requested {requests[0]:,} times."
+    assert bottleneck.cause in finding.text and (count in finding.text) is (requests != [2])
+    assert "topology" not in second.text
 
 
 def test_memory_counts_by_what_a_rank_may_have() -> None:
@@ -269,10 +281,10 @@ def test_memory_counts_by_what_a_rank_may_have() -> None:
 
 
 def test_one_rank_is_named_where_it_is_the_same_at_every_size() -> None:
-    finding = ranked_findings(evidence({}, alone="rank 7"))[0]
+    finding = with_texts(evidence({}, alone="rank 7"))[0]
     assert finding.entity == "rank 7"
-    assert "of rank 7 alone" in finding.text
-    assert finding.text.startswith("one rank is late (bootstrap.ring)")
+    assert "the time that rank 7 waits in the phase bootstrap.ring" in finding.text
+    assert finding.cause == known.LATE_RANK.cause
 
 
 def test_what_overtakes_the_verdict_is_named_too() -> None:

@@ -17,6 +17,7 @@ from emucoll.harness.scaling.profile.measure import (
     record_largest_run,
 )
 from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.spec.groups import make_grid
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 
@@ -103,7 +104,7 @@ def test_a_profile_goes_on_without_a_recording(tmp_path: Path) -> None:
     spec = ProfileSpec(n=(2, 4), target=8, formation="tcpstore")
     (warning,) = record_largest_run(spec, str(tmp_path / "file"))
     assert warning.code == "not-recorded"
-    assert "cannot write results to" in warning.text
+    assert "Cannot write results to" in warning.text
 
 
 def test_cpu_is_that_of_one_root() -> None:
@@ -112,6 +113,10 @@ def test_cpu_is_that_of_one_root() -> None:
     root = Work(messages=1, bytes=1, connections=1, cpu_s=2.0)
     result = RunResult(ok=True, exit_code=0, work=WorkByRole(root=root))
     assert extract_metrics(spec, result)[ROOT] == 0.5
+    # Each of the four groups has a root, too.
+    groups = make_grid({"tp": 128, "dp": 4})[:1]
+    with_groups = msgspec.structs.replace(spec, groups=groups, group_init="new")
+    assert extract_metrics(with_groups, result)[ROOT] == 0.25
 
 
 @pytest.mark.parametrize(

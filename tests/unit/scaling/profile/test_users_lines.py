@@ -57,7 +57,9 @@ def test_a_target_out_of_reach_is_extrapolated_from_the_counts(
     spec = ProfileSpec(n=(4, 8, 12, 16), target=98_304, program=f"{PROGRAMS}:all_read_all")
     breakdowns = simulated_evidence(spec, CLUSTER).breakdowns
     assert [n for n in breakdowns if breakdowns[n].is_simulated] == [4, 8, 12, 16]
-    assert findings_of(spec)[0].at_target == 2 * 98_304**2  # a get is a WAIT and a GET
+    worst = findings_of(spec)[0]
+    assert worst.at_target == 2 * 98_304**2  # a get is a WAIT and a GET
+    assert worst.text.endswith(f" in all_read_all: {source_at(worst.location).strip()}")
 
 
 def test_a_programs_own_cpu_adds_to_the_simulated_time() -> None:

@@ -95,8 +95,8 @@ def test_an_invalid_rank_order_is_a_usage_error(racked: Cluster) -> None:
     ("spec", "says"),
     [
         ({"n": (0,)}, "-np is 0"),
-        ({"n": (8, 8)}, "-np names one twice"),
-        ({"plan": ("ncclx", "ncclx")}, "--plan names one twice"),
+        ({"n": (8, 8)}, "-np lists the same value twice"),
+        ({"plan": ("ncclx", "ncclx")}, "--plan lists the same value twice"),
         ({"channels": 65}, "--channels is 65: expected 1 to 64"),
         ({"draws": -1}, "--draws is -1"),
         ({"seed": -1}, "--seed is -1"),

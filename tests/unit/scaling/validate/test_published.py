@@ -3,6 +3,7 @@
 import pytest
 
 from emucoll.harness.report.progress import Silent
+from emucoll.harness.report.text import render_full
 from emucoll.harness.scaling.project.published import published_values
 from emucoll.harness.scaling.project.simulate import Simulators, Task, Times
 from emucoll.harness.scaling.validate import published as comparison
@@ -15,7 +16,7 @@ from emucoll.harness.scaling.validate.published import (
     fit_constant,
     scaled_total_s,
 )
-from emucoll.harness.scaling.validate.report import render_validate
+from emucoll.harness.scaling.validate.report import build_report
 from emucoll.harness.scaling.validate.run import (
     _cancellation_warnings,
     _out_of_range_warnings,
@@ -66,7 +67,7 @@ def test_a_total_above_the_line_between_its_neighbours_is_reported() -> None:
     )
     assert [excess_over_trend_s(rows, row) for row in rows] == pytest.approx([0.0, 5.424, 0.0])
     (warning,) = _out_of_range_warnings(rows)
-    assert "nccl at 32768 lies 5.4 s above the line between its neighbours" in warning.text
+    assert "nccl at 32,768 ranks lies 5.4 s above the straight line" in warning.text
 
 
 def test_the_ratio_of_two_systems_is_surer_than_either() -> None:
@@ -118,7 +119,7 @@ def test_every_figure_says_what_it_is_based_on(compared: ValidateResult) -> None
     assert [ratio.basis for ratio in compared.published_ratios] == ["reconstructed"] * 2
     predicted = [row.phase for row in compared.published_phases if row.basis == "predicted"]
     assert predicted == ["bootstrap"]  # the inputs of the others changed while the line was known
-    lines = render_validate(compared).splitlines()
+    lines = render_full(build_report(compared)).splitlines()
     assert max(map(len, lines)) <= 100
     assert [line.split()[-1] for line in lines if not line.startswith("#")] == ["reconstructed"] * 6
     words = " ".join(line.lstrip("# ") for line in lines)
@@ -138,6 +139,15 @@ def test_the_scoreboard_has_metas_figures_without_the_constant(compared: Validat
     )
     assert [job.figures[0].real_s for job in totals] == [14.5, 55.7, 265, 3.97, 11.89, 24]
     assert [figure.verdict for figure in timing_line.figures] == ["miss", "miss", "miss", "ok"]
+
+
+def test_the_verdict_counts_the_times_that_the_model_comes_close_to(
+    compared: ValidateResult,
+) -> None:
+    verdicts = [figure.verdict for job in compared.scoreboard for figure in job.figures]
+    (statement,) = build_report(compared).verdict
+    assert f"for {verdicts.count('ok')} of 10 published times" in statement.text
+    assert statement.text.endswith("for 0 of 1."), "only the timing line's bootstrap is predicted"
 
 
 def test_the_timing_line_is_compared_phase_by_phase(compared: ValidateResult) -> None:

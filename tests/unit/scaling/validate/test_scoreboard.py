@@ -16,7 +16,7 @@ from emucoll.harness.scaling.validate.scoreboard import (
     score_story,
     summarize,
 )
-from emucoll.harness.scaling.validate.scoreboard_report import scoreboard_parts
+from emucoll.harness.scaling.validate.scoreboard_report import scoreboard_section
 from emucoll.harness.scaling.validate_schema import ScoredJob
 
 FIGURES = read_real_figures()
@@ -126,7 +126,7 @@ def test_the_summary_and_the_text(jobs: list[ScoredJob]) -> None:
     assert (row.lowest, row.median, row.highest) == (ratios[0], ratios[2], ratios[4])
     kernels = by_phase["small jobs", "kernels"]
     assert (kernels.median, kernels.predicted, kernels.left_out) == (None, 0, kernels.figures)
-    lines = render_text(*scoreboard_parts(jobs, summaries)).splitlines()
+    lines = render_text(*scoreboard_section(jobs, summaries).blocks).splitlines()
     assert max(map(len, lines)) <= 100
     marked = [line for line in lines if " MISS " in line]
     assert len(marked) == sum(row.misses for row in summaries) > 0

@@ -12,10 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from emucoll.errors import UsageError
+from emucoll.harness.report.text import render_full
 from emucoll.harness.resilience.ett.job_profile import load_profile
 from emucoll.harness.results.codec import from_json, to_json
-from emucoll.harness.results.schema import failure_result
-from emucoll.harness.runtime.report import render_run
+from emucoll.harness.results.failures import failure_result
+from emucoll.harness.runtime.report.build import build_report
 from emucoll.harness.scaling.check.loader import read_check
 from emucoll.harness.spec.faults import RankFault, parse_injection
 from emucoll.harness.spec.groups import check_groups, parse_groups
@@ -164,4 +165,4 @@ def test_damaged_files_give_short_usage_errors(file: Path, kind: str, data: st.D
 def test_damaged_results_give_usage_errors(data: st.DataObject) -> None:
     text = to_json(RESULT).decode()
     given = data.draw(damaged(text)).encode(errors="surrogateescape")
-    usage_error(lambda stored: render_run(from_json(stored)), given)
+    usage_error(lambda stored: render_full(build_report(from_json(stored))), given)

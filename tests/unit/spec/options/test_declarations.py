@@ -49,7 +49,7 @@ def test_options_of_real_sockets_are_rejected_in_virtual_time(
 
 
 def test_an_option_of_virtual_time_is_rejected_over_real_sockets() -> None:
-    with pytest.raises(UsageError, match=r"^--cluster ethernet-64: it needs --world virtual"):
+    with pytest.raises(UsageError, match=r"^--cluster ethernet-64 needs --world virtual"):
         expand_options({"np": 8, "cluster": "ethernet-64"})
 
 

@@ -35,5 +35,5 @@ def test_shapes_differ_in_their_tails() -> None:
 
 def test_zero_jitter_is_false_and_an_unknown_shape_is_an_error() -> None:
     assert not Jitter()
-    with pytest.raises(UsageError, match="no jitter 'normal'"):
+    with pytest.raises(UsageError, match="no jitter distribution 'normal'"):
         Jitter(MEAN_S, "normal")

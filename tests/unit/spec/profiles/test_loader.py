@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.schema import error_from_exception
+from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.spec.profiles.cluster_template import make_template
 from emucoll.harness.spec.profiles.clusters import find_cluster, list_keys
 from emucoll.harness.spec.profiles.loader import MAX_EXTENDS, Value, bundled_names
@@ -99,10 +99,10 @@ def test_a_misspelled_key_is_not_also_missing() -> None:
         ('extends = "gone.toml"', "there is no file 'gone.toml'"),
         ('extends = ["ethernet-64"]', "expected one name or path"),
         ('extend = "ethernet-64"', "did you mean 'extends'?"),
-        ("hosts = 4", 'a first line extends = "NAME"'),
+        ("hosts = 4", 'begin the file with extends = "NAME"'),
         (f"{BASE}between_hosts = 50us", "units need quotes"),
         (f"{BASE}release = 6", "kernel.release is 6: expected words in quotes"),
-        (f"{BASE}hosts = {{}}", "hosts: expected its origin"),
+        (f"{BASE}hosts = {{}}", "hosts: say where the value comes from"),
         (f"{BASE}somaxconn = 1\nkernel.somaxconn = 2", "kernel.somaxconn is given twice"),
     ],
 )

@@ -42,7 +42,7 @@ def test_managers_are_parsed_from_words_or_numbers() -> None:
         ({"ranks_per_replica": (4, 0)}, "--ranks-per-replica is 0: expected 1 to"),
         ({"rounds": 0}, "--rounds is 0"),
         ({"deadline_s": 0.0}, "--deadline is 0 s"),
-        ({"replicas": (20_000,)}, "81920000 ranks: expected 1048576 at most"),
+        ({"replicas": (20_000,)}, "81920000 ranks: expected at most 1048576"),
     ],
 )
 def test_invalid_sizes_are_usage_errors(changed: dict[str, object], says: str) -> None:

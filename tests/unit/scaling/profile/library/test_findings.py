@@ -15,16 +15,14 @@ import pytest
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
+from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.schema import Library
-from emucoll.harness.scaling.profile.library.answer import render_short_library_profile
 from emucoll.harness.scaling.profile.library.findings import analyse
 from emucoll.harness.scaling.profile.library.measure import RankRun, Runs
 from emucoll.harness.scaling.profile.library.plan import library_plan
 from emucoll.harness.scaling.profile.library.prediction import function_series, predict
-from emucoll.harness.scaling.profile.library.report import (
-    render_library_profile,
-)
 from emucoll.harness.scaling.profile.library.stacks import KERNEL, NO_CALLER, Stack
+from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 
@@ -67,7 +65,7 @@ def without_timers(run: RankRun) -> RankRun:
 
 def profile_of(runs: Runs) -> ProfileResult:
     spec = ProfileSpec(n=tuple(runs), target=TARGET, library="my nccl.a")
-    analyse(result := ProfileResult(ok=False, spec=spec), runs, TARGET)
+    analyse(result := ProfileResult(ok=False, spec=spec), runs, spec)
     return result
 
 
@@ -106,21 +104,24 @@ def test_the_held_out_size_has_no_part_in_its_prediction() -> None:
     assert usual is not None and other == replace(usual, measured_s=50.0)
 
 
-def test_the_text_begins_with_the_verdict_and_names_what_it_cannot_see() -> None:
+def test_the_text_has_the_verdict_and_names_what_it_cannot_see() -> None:
     result = profile_of(five_sizes())
-    text = render_library_profile(result)
-    assert text.startswith("# VERDICT ncclBuildRings, called by ncclTopoPostset, grows as n²")
+    text = render_full(build_report(result))
+    assert "# verdict  At 98,304 ranks, the bottleneck is the function ncclBuildRings" in text
     rows = [line.split()[:2] for line in text.splitlines() if not line.startswith("#")]
     assert rows[0] == ["ncclBuildRings", "n²"] and ["allgathers", "n²"] in rows
-    for shown in (text.replace("#", ""), render_short_library_profile(result)):
+    for shown in (text.replace("#", ""), render_summary(build_report(result))):
         words = " ".join(shown.split())
         assert "left the cache" in words and "run -np 98304 --library 'my nccl.a'" in words
 
 
 def test_the_short_answer_names_the_function_its_caller_and_the_remedy() -> None:
-    words = " ".join(render_short_library_profile(profile_of(five_sizes())).split())
+    result = profile_of(five_sizes())
+    words = " ".join(render_summary(build_report(result)).split())
     assert "is the function ncclBuildRings, which ncclTopoPostset calls" in words
     assert "grows as n²" in words and "remedy Use a bitmap" in words
+    assert result.verdict is not None and result.verdict.caller == "ncclTopoPostset"
+    assert "which ncclTopoPostset calls. Its CPU time grows as n²" in result.verdict.text
 
 
 def test_without_samples_the_verdict_is_a_timer() -> None:
@@ -154,7 +155,7 @@ def test_without_samples_and_timers_there_is_no_verdict_and_no_plan() -> None:
     runs = changed(with_stacks(five_sizes(), lambda _: None), without_timers)
     result = profile_of(runs)
     assert not result.ok and result.verdict is None
-    assert render_library_profile(result).startswith("# no verdict")
+    assert "No bottleneck was identified." in render_full(build_report(result))
     with pytest.raises(UsageError, match="Init timings"):
         library_plan(runs, 8, None)
 

@@ -19,7 +19,7 @@ Consider adjusting /proc/sys/kernel/perf_event_paranoid setting to open"""
         (REFUSAL, "sysctl kernel.perf_event_paranoid=1", 2),
         (
             "  Error: unknown option control",
-            "(Error: unknown option control): it must be version",
+            "(Error: unknown option control). It must be version",
             1,
         ),
         ("Permission error mapping pages.", "error mapping pages", 3),
@@ -46,4 +46,4 @@ def test_a_perf_that_gives_up_is_explained_and_not_started_again(
 def test_a_missing_perf_names_its_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert Perf.find() is None
-    assert "install linux-perf (Debian)" in (Recorder().failure or "")
+    assert "On Debian, install linux-perf" in (Recorder().failure or "")

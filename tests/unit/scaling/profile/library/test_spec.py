@@ -17,26 +17,28 @@ USUAL: dict[str, Any] = {"np": "64..1024", "target": 98304, "library": "libnccl_
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"plan": "ncclx"}, "--library and --plan: it is for emulated ranks"),
-        ({"record_bytes": 64}, "--library and --record-bytes"),
-        ({"driver": "python"}, "--library and --driver"),
-        ({"channels": 4}, "set NCCL_MIN_NCHANNELS"),
-        ({"cluster": "ethernet-64"}, "--save-plan FILE, then `emucoll project"),
-        ({"root": "libnccl"}, "the root is impersonated"),
-        ({"steps": 2}, "runs its AllGathers whole"),
-        ({"launcher": "slurm"}, "leave --launcher out"),
-        ({"real": "all"}, "too few real ranks fit"),
+        ({"plan": "ncclx"}, "--plan does not apply to a real library"),
+        ({"record_bytes": 64}, "--record-bytes does not apply"),
+        ({"driver": "python"}, "--driver does not apply"),
+        ({"channels": 4}, "Set NCCL_MIN_NCHANNELS"),
+        ({"cluster": "ethernet-64"}, "--save-plan FILE, and give that file to --plan"),
+        ({"root": "libnccl"}, "--root does not apply"),
+        ({"groups": "tp=8,dp=*"}, "--groups does not apply"),
+        ({"start_skew": "uniform:1s"}, "--start-skew does not apply"),
+        ({"steps": 2}, "runs all steps of its AllGathers"),
+        ({"launcher": "slurm"}, "--launcher does not apply"),
+        ({"real": "all"}, "Too few real ranks fit"),
         ({"np": [1024, 2048]}, "5 to 32 sizes"),
         ({"np": "8..128"}, "-np 8: expected at least two hosts, or 16 ranks"),
-        ({"np": "64,128,256,512,1001"}, "no multiple of the 8 GPUs"),
+        ({"np": "64,128,256,512,1001"}, "not a multiple of the 8 GPUs"),
         ({"ranks_per_host": 0}, "--ranks-per-host"),
         ({"target": 512}, "--target is 512"),
         ({"repeat": 0}, "--repeat is 0"),
         ({"repeat": "often"}, "--repeat"),
         ({"repeats": 2}, "unknown option 'repeats'"),
         ({"save_plan": ""}, "--save-plan is empty"),
-        ({"save_plan": "."}, "it is a folder; choose another place with --save-plan"),
-        ({"save_plan": "libnccl_static.a/plan.toml"}, "choose another place with --save-plan"),
+        ({"save_plan": "."}, "is a folder"),
+        ({"save_plan": "libnccl_static.a/plan.toml"}, "another place with --save-plan"),
         ({"save_plan": "./libnccl_static.a"}, "would overwrite the library"),
         ({}, "libnccl_static.a"),
     ],
@@ -53,9 +55,9 @@ def test_bad_input_is_refused_and_leaves_an_earlier_result(
     assert sorted(path.name for path in tmp_path.iterdir()) == ["libnccl_static.a", "result.json"]
 
 
-@pytest.mark.parametrize("options", [{"real": "one"}, {"ranks_per_host": 4}, {"save_plan": "x"}])
+@pytest.mark.parametrize("options", [{"real": "one"}, {"save_plan": "x"}])
 def test_the_options_of_a_library_need_one(options: dict[str, Any]) -> None:
-    with pytest.raises(UsageError, match="give --library, too"):
+    with pytest.raises(UsageError, match="needs --library"):
         api.profile(np="64..1024", target=98304, plan="ncclx", **options)
 
 

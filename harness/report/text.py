@@ -1,0 +1,117 @@
+"""Writes a report as text: its verdict for a terminal, or all of it for a pipe and for `-v`."""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from emucoll.harness.formatting import as_sentence, pluralize, printable
+from emucoll.harness.reflow import DEFAULT_COLUMNS, Reflowable, fit_command
+from emucoll.harness.report.common import warning_notes
+from emucoll.harness.report.failure import failure_lines, render_stacks
+from emucoll.harness.report.model import (
+    Block,
+    Indented,
+    Line,
+    Report,
+    Section,
+    Statement,
+    labelled,
+)
+from emucoll.harness.report.terminal import WIDTH, render_text, table_lines, text_lines
+
+MIN_LABEL_COLUMNS = 9
+
+
+def render_summary(report: Report) -> Reflowable:
+    """Return the verdict for a terminal, with the warnings that matter and how to see more."""
+    notes, warnings, routine_count = [], [], 0
+    for code, text in warning_notes(report.result).entries:
+        if code in report.routine_warnings:
+            routine_count += 1
+        elif code in report.mild_warnings:
+            notes.append(text)
+        else:
+            warnings.append(Statement("WARNING", f"{text} [{code}]"))
+    routine = f" and {pluralize(routine_count, 'routine warning')}" if routine_count else ""
+    more = Statement("more", f"Add -v to see all tables{routine}. {report.saved or ''}".rstrip())
+    continues_notes = bool(report.verdict) and _last_label(report.verdict) == "note"
+    statements = [*report.verdict, *labelled("" if continues_notes else "note", notes), *warnings]
+    return Reflowable(
+        lambda width: _lay_out_verdict(report, [*statements, more], width or DEFAULT_COLUMNS)
+    )
+
+
+def _last_label(statements: Sequence[Statement]) -> str:
+    return next((statement.label for statement in reversed(statements) if statement.label), "")
+
+
+def render_full(report: Report) -> Reflowable:
+    """Return the whole report. It ends with the verdict, since logs are read from their end."""
+    statements = [statement._replace(table=None) for statement in report.verdict]
+    blocks = [
+        block
+        for section in report.sections
+        if isinstance(section, Section)
+        for block in _titled_blocks(section)
+    ]
+    if not blocks and report.setup is None:  # there are no tables to tell the verdict apart from
+        warnings = [
+            Statement("WARNING", f"{text} [{code}]")
+            for code, text in warning_notes(report.result).entries
+        ]
+        return Reflowable(lambda width: _lay_out_verdict(report, [*statements, *warnings], width))
+    tables = render_text(
+        [Line(report.title), report.setup],
+        *blocks,
+        None if report.limits is None else f"Limits of this result: {report.limits}",
+        warning_notes(report.result),
+        None if report.saved is None else Line(report.saved),
+    )
+
+    def lay_out_verdict(width: int | None) -> str:
+        # In a pipe, a line without `#` would be taken for a row of data.
+        prefix = "# " if width is None else ""
+        text = _lay_out_verdict(report, statements, width, prefix)
+        return f"{prefix.rstrip()}\n{text}" if text else ""
+
+    return tables + Reflowable(lay_out_verdict)
+
+
+def _titled_blocks(section: Section) -> list[Block]:
+    """Return the blocks of a section that text can show, the first of them after the title."""
+    shown = [block for block in section.blocks if text_lines(block)]
+    return [[Line(section.title), shown[0]], *shown[1:]] if shown else []
+
+
+def _lay_out_verdict(
+    report: Report, statements: Sequence[Statement], width: int | None, prefix: str = ""
+) -> str:
+    """Return the details of the report's failure, if it has one, and then the statements."""
+    failure, lines = report.result.error, []
+    if not report.explains_error and not report.result.ok:
+        lines = _failure_details(report, width, prefix)
+        # Long details may push their first line off the screen, so the verdict follows them.
+        if failure is not None and (failure.traceback or failure.stacks or failure.waiting):
+            statements = [Statement("FAILED", as_sentence(failure.what)), *statements]
+        lines += [prefix.rstrip()] if statements else []
+    columns = max([MIN_LABEL_COLUMNS, *(len(statement.label) + 1 for statement in statements)])
+    for statement in statements:
+        label, margin = prefix + statement.label.ljust(columns), prefix + " " * columns
+        if statement.is_command and width is not None:
+            lines += fit_command(printable(statement.text), width, label)
+        elif statement.text:
+            pipe_width = None if statement.is_command or statement.has_path else WIDTH
+            lines += text_lines(Indented(statement.text, label, margin, pipe_width), width)
+        if statement.table is not None:
+            lines += table_lines(statement.table, width, prefix=margin)
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _failure_details(report: Report, width: int | None, prefix: str) -> list[str]:
+    result = report.result
+    stacks = None if result.error is None else result.error.stacks
+    if result.error is not None and stacks is not None:
+        # The stacks show the waiting ranks in fewer lines.
+        result = replace(result, error=replace(result.error, waiting=[]))
+    stack_lines = [Line(line, prefix) for line in render_stacks(stacks, indent="  ").splitlines()]
+    return text_lines([failure_lines(result, prefix), stack_lines], width)

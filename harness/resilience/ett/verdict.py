@@ -1,0 +1,169 @@
+"""Answers in a few sentences whether fault tolerance is worth it, and what that rests on."""
+
+from emucoll.harness.formatting import (
+    as_sentence,
+    format_duration,
+    format_or_dash,
+    join_words,
+    pluralize,
+)
+from emucoll.harness.report.model import Statement, Table
+from emucoll.harness.resilience.ett.schema import EttPoint, EttResult
+from emucoll.harness.resilience.ett.spec import DEFAULT_PROFILE, EttSpec
+from emucoll.harness.scaling.project.schema import FAILS_WARNING
+from emucoll.harness.spec.profiles.inputs import Input
+
+MIN_GAIN_WORTHWHILE = 0.01
+"""The least gain in effective training time for which fault tolerance is called worth it."""
+MAX_SIZES_SHOWN = 12
+"""The most sizes whose breakdown and possible gains are shown. The JSON has them for all sizes."""
+_MIN_GAIN_ADVISED = 0.001
+
+
+def build_verdict(result: EttResult, spec: EttSpec) -> list[Statement]:
+    """Return the answer, which is about `main_point`."""
+    if not result.points:
+        return []
+    point = main_point(result)
+    statements = [
+        Statement("FAILS", as_sentence(warning.text), is_failure=True)
+        for warning in result.warnings
+        if warning.code == FAILS_WARNING
+    ]
+    statements.append(Statement("verdict", _describe_verdict(point), table=_comparison(result)))
+    if point.mtbf_s is None:
+        return statements
+    inputs = {entry.name: entry for entry in result.inputs}
+    sources = {entry.name: _describe_source(entry, spec, result.assumed) for entry in result.inputs}
+    statements.append(Statement("restart", _describe_restart(point, spec, inputs, sources)))
+    statements.append(Statement("assumes", _describe_assumptions(point, inputs, sources)))
+    # No time can be removed altogether, and isolation is the subject of the verdict.
+    changes = [
+        gain
+        for gain in point.worth
+        if gain.change.endswith("-half") or gain.change == "interval-best"
+    ]
+    if changes and changes[0].ett - point.ett >= _MIN_GAIN_ADVISED:
+        text = (
+            f"{as_sentence(changes[0].text)} For the job {describe_case(point)}, this helps most. "
+            f"It raises effective training time to {changes[0].ett:.1%}."
+        )
+        statements.append(Statement("advice", text))
+    return statements
+
+
+def describe_job(point: EttPoint) -> str:
+    """Return the size and the plan, such as `16,384 GPUs with ncclx`."""
+    return pluralize(point.n, "GPU") + ("" if point.plan is None else f" with {point.plan}")
+
+
+def describe_case(point: EttPoint) -> str:
+    """Return whether the job, as the user specified it, has fault tolerance."""
+    return f"{'without' if point.isolation is None else 'with'} fault tolerance"
+
+
+def main_point(result: EttResult) -> EttPoint:
+    """Return the first plan at the largest size, which the verdict is about."""
+    return max(result.points, key=lambda point: point.n)
+
+
+def without_and_with(point: EttPoint) -> tuple[float, float | None]:
+    """Return the effective training time without and with isolation of failures. The second is
+    None if the job never fails, or cannot be divided into replicas.
+    """
+    if point.without_isolation is not None:
+        return point.without_isolation.ett, point.ett
+    return point.ett, next((gain.ett for gain in point.worth if gain.change == "isolation"), None)
+
+
+def _describe_verdict(point: EttPoint) -> str:
+    without, isolated = without_and_with(point)
+    size = describe_job(point)
+    if point.mtbf_s is None:
+        return (
+            f"Without failures, effective training time at {size} is {point.ett:.1%} (projected). "
+            "To learn whether fault tolerance is worth it, give --failures-per-1000-node-days, or "
+            f"--profile {DEFAULT_PROFILE} for published failures and restart times."
+        )
+    if isolated is None:
+        return (
+            f"Effective training time at {size} is {without:.1%} (projected). Fault tolerance "
+            "cannot help, because the job is too small to be divided into replicas."
+        )
+    verdict = "is worth it" if isolated - without >= MIN_GAIN_WORTHWHILE else "gains little"
+    if isolated <= without:
+        verdict = "is not worth it"
+    text = (
+        f"Fault tolerance {verdict} at {size}: effective training time is {isolated:.1%} with it "
+        f"and {without:.1%} without (projected)"
+    )
+    gains = [gain.gpu_hours_saved for gain in point.worth if gain.change == "isolation"]
+    if gains and gains[0] >= 1:
+        days = f"{point.job_length_s / 86_400:.3g}"
+        text += f", which saves {float(f'{gains[0]:.3g}'):,.0f} GPU-hours in {days} days"
+    return f"{text}."
+
+
+def _describe_restart(
+    point: EttPoint, spec: EttSpec, inputs: dict[str, Input], sources: dict[str, str]
+) -> str:
+    """Say how long a failure stops the whole job, and where each part of that time comes from."""
+    times = {"detection": "to detect it", "restart": "to restart", "init": "to initialize"}
+    parts, total_s = [], 0.0
+    for name, purpose in times.items():
+        entry = inputs.get(f"recovery.{name}")
+        # A restart that takes no time is named, too: the verdict rests on it.
+        if entry is not None and (entry.value or name == "restart"):
+            parts.append(f"{format_duration(entry.value)} {purpose} ({sources[entry.name]})")
+            total_s += entry.value
+    if point.plan is not None:
+        groups = " with its groups" if spec.groups else ""
+        parts.append(
+            f"{format_duration(point.init_s)} to initialize{groups} (projected on {spec.cluster})"
+        )
+        total_s += point.init_s
+    return f"A failure stops the job for {format_duration(total_s)}: {join_words(parts)}."
+
+
+def _describe_assumptions(
+    point: EttPoint, inputs: dict[str, Input], sources: dict[str, str]
+) -> str:
+    """Say how often the job fails, and what fault tolerance is taken to do."""
+    assert point.mtbf_s is not None, "a job without failures needs no assumptions about them"
+    rate = sources["failures.per_1000_node_days"]
+    text = f"The job fails every {format_duration(point.mtbf_s)} ({rate})."
+    if without_and_with(point)[1] is None:
+        return text
+    replicas, stall = inputs["replicas"], inputs["isolation.stall"]
+    source = "from --groups" if replicas.origin == "calculated" else sources[replicas.name]
+    return (
+        f"{text} With fault tolerance, 1 of {point.replicas or int(replicas.value):,} replicas "
+        f"({source}) restarts, and the others wait {format_duration(stall.value)} "
+        f"({sources[stall.name]})."
+    )
+
+
+def _describe_source(entry: Input, spec: EttSpec, assumed: list[str]) -> str:
+    """Return in a few words where an input comes from."""
+    match entry.origin:
+        case "flag":
+            return entry.because
+        case "default":
+            return "the default"
+        case "measured":
+            return f"from the job in {spec.recovery}"
+        case _:
+            return f"{'assumed in ' if entry.name in assumed else ''}profile {spec.profile}"
+
+
+def _comparison(result: EttResult) -> Table | None:
+    """Return both effective training times at each size and plan, if there are several."""
+    if len(result.points) < 2:
+        return None
+    rows = [
+        (describe_job(point), *(format_or_dash(ett, ".1%") for ett in without_and_with(point)))
+        for point in result.points[:MAX_SIZES_SHOWN]
+    ]
+    if omitted := len(result.points[MAX_SIZES_SHOWN:]):
+        rows.append((f"{omitted:,} more in --json", "", ""))
+    return Table(("job", "without fault tolerance", "with it"), rows)

@@ -1,0 +1,1 @@
+"""The report of a run, for each kind of workload, and the charts that its page adds."""

@@ -1,0 +1,43 @@
+"""Builds the report of a run, whatever its ranks ran."""
+
+import shlex
+
+from msgspec.structs import replace
+
+from emucoll.harness.report.model import Report
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.report.emulated import RunReporter
+from emucoll.harness.runtime.report.library import LibraryReporter
+from emucoll.harness.runtime.report.program import ProgramReporter
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
+
+_REPORTERS = {"program": ProgramReporter, "library": LibraryReporter}
+
+
+def reporter_for(result: RunResult) -> RunReporter:
+    """Return the builder of the result's report."""
+    spec = result.spec or Spec(nranks=result.nranks or 0)
+    return _REPORTERS.get(workload_of(spec).kind, RunReporter)(result, spec)
+
+
+def build_report(
+    result: RunResult,
+    kept_as: str | None = None,
+    command: str = "emucoll run …",
+    history_id: str | None = None,
+) -> Report:
+    """Return the report. `kept_as` is the name by which `emucoll report` finds a run that has no
+    `--out`, and `command` is how to repeat the run. A run that has just ended has its `history_id`
+    instead of `kept_as`.
+    """
+    reporter = reporter_for(result)
+    report = reporter.build(command)
+    if result.spec is None:  # the command line was not understood, so nothing is known to have run
+        return replace(report, title="emucoll", verdict=(), setup=None, saved=None)
+    if (name := kept_as or history_id) is None or result.spec.out is not None:
+        return report
+    saved = f"For an HTML report, run `emucoll report {shlex.quote(name)}`."
+    if history_id is not None:
+        saved = f"To see this result again, run `emucoll show {history_id}`. {saved}"
+    return replace(report, saved=reporter.describe_saving(saved))

@@ -1,0 +1,82 @@
+"""Writes the gates of a check for CI servers: as JUnit XML, and as GitHub annotations."""
+
+from collections import Counter
+from collections.abc import Sequence
+from xml.etree import ElementTree
+
+from emucoll.harness.formatting import one_line, printable, printable_lines
+from emucoll.harness.scaling.check.schema import CheckResult, GateResult
+from emucoll.harness.scaling.check.verdict import describe_gate
+
+
+def render_junit(result: CheckResult) -> bytes:
+    """Return the result as JUnit XML, with a test case for each gate. Inconclusive gates are
+    skipped test cases. If nothing could be checked, there is a single test case with an error.
+    """
+    error = None if result.gates else result.error  # why nothing could be checked
+    verdicts = Counter(gate.verdict for gate in result.gates)
+    suite = ElementTree.Element(
+        "testsuite",
+        name=printable(f"emucoll check {result.spec.file if result.spec else ''}".strip()),
+        tests=str(len(result.gates)) if error is None else "1",
+        failures=str(verdicts["fail"]),
+        skipped=str(verdicts["inconclusive"]),
+        errors="0" if error is None else "1",
+    )
+    if result.seconds is not None:
+        suite.set("time", f"{result.seconds:.3f}")
+    for gate, name in zip(result.gates, _unique_names(result.gates), strict=True):
+        classname = f"emucoll.{gate.kind}"
+        case = ElementTree.SubElement(suite, "testcase", classname=classname, name=name)
+        if gate.verdict != "pass":
+            tag = "failure" if gate.verdict == "fail" else "skipped"
+            _add_message(case, tag, describe_gate(gate), gate.output)
+    if error is not None:
+        case = ElementTree.SubElement(suite, "testcase", classname="emucoll", name="the check runs")
+        _add_message(case, "error", one_line(error.what), error.evidence)
+    ElementTree.indent(suite)
+    document: bytes = ElementTree.tostring(suite, encoding="utf-8", xml_declaration=True)
+    return document + b"\n"
+
+
+def _add_message(case: ElementTree.Element, tag: str, message: str, details: str | None) -> None:
+    """Add a JUnit element `tag` (failure, skipped or error) with this message to a test case."""
+    # Jenkins shows the attribute `message`, and GitLab shows the element's text.
+    text = message if details is None else f"{message}\n{printable_lines(details)}"
+    ElementTree.SubElement(case, tag, message=message).text = text
+
+
+def _unique_names(gates: Sequence[GateResult]) -> list[str]:
+    """Return a name for each gate's test case that is unique within the gate's kind, because CI
+    servers treat equal names as a single test.
+
+    Duplicates are numbered in the order of their bounds, so that each keeps its name whatever the
+    verdicts are.
+    """
+    names = [one_line(gate.name) for gate in gates]
+    taken: set[tuple[str, str]] = set()
+    for index in sorted(range(len(gates)), key=lambda index: _bound_key(gates[index])):
+        kind, base_name, number = gates[index].kind, names[index], 1
+        while (kind, names[index]) in taken:
+            number += 1
+            names[index] = f"{base_name} ({number})"
+        taken.add((kind, names[index]))
+    return names
+
+
+def _bound_key(gate: GateResult) -> tuple[float, str]:
+    """Return a key that sorts gates by their bound, whether that is a number, a text or None."""
+    return (0.0, str(gate.bound)) if isinstance(gate.bound, str | None) else (gate.bound, "")
+
+
+def render_annotations(result: CheckResult) -> str:
+    """Return GitHub workflow commands: an error for each failed gate, and a warning for each
+    inconclusive one.
+    """
+    lines = []
+    for gate in result.gates:
+        if gate.verdict != "pass":
+            level = "error" if gate.verdict == "fail" else "warning"
+            message = describe_gate(gate).replace("%", "%25")  # workflow commands escape with %
+            lines.append(f"::{level} title=emucoll check::{message}\n")
+    return "".join(lines)

@@ -1,0 +1,111 @@
+"""Says whether a change passes its gates, and what to do if it does not. The report, the error in
+JSON, JUnit and the annotations all use these sentences.
+"""
+
+from collections.abc import Sequence
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.formatting import (
+    as_sentence,
+    format_quantity,
+    join_words,
+    one_line,
+    pluralize,
+)
+from emucoll.harness.report.model import Statement, labelled
+from emucoll.harness.results.schema import RunError
+from emucoll.harness.scaling.check.schema import COMPARISON_GATE, CheckResult, GateResult
+
+_OUTCOMES = {"pass": "passed", "fail": "failed", "inconclusive": "could not be decided"}
+
+
+def build_verdict(result: CheckResult, listed_gates: Sequence[GateResult]) -> list[Statement]:
+    """Return the verdict, the notes of the gates that the report lists, and the advice."""
+    # An inconclusive check is ok if the user lets it pass.
+    label = "FAILED" if result.verdict == "fail" else "PASSED" if result.ok else "UNCLEAR"
+    notes = (f"{gate.name}: {gate.note}" for gate in listed_gates if gate.note)
+    statements = [
+        Statement(label, _describe_outcome(result), is_failure=label != "PASSED"),
+        *labelled("detail", notes),
+    ]
+    if result.error is not None and result.error.next is not None:
+        statements.append(Statement("next", result.error.next))
+    return statements
+
+
+def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
+    """Return the error of a check that failed or was inconclusive, with what to do next."""
+    worst_gate = result.gates[0]  # gates are sorted by their verdict
+    if worst_gate.output is not None:
+        return RunError(
+            code=ErrorCode.BUILD_FAILED,
+            what=f"The candidate does not build. {worst_gate.note}",
+            evidence=worst_gate.output,
+            next="Fix the build. No run was started.",
+        )
+    if result.verdict == "fail":
+        code = ErrorCode.GATE_FAILED
+        update = ", and save a new baseline with --update" if has_baseline else ""
+        advice = f"Fix the regression. If it is intended, explain it to your reviewers{update}."
+    elif _has_compared_nothing(result):
+        code = ErrorCode.NOTHING_TO_COMPARE
+        advice = (
+            "The warnings name what the base lacks. If your change only adds or renames that code, "
+            "add --inconclusive pass."
+        )
+    else:
+        code = ErrorCode.TOO_NOISY
+        advice = (
+            "Run the check again on a quieter machine. To count an unclear result as passed or "
+            "failed, add --inconclusive pass or --inconclusive fail."
+        )
+    return RunError(
+        code=code, what=_describe_outcome(result), evidence=describe_gate(worst_gate), next=advice
+    )
+
+
+def _describe_outcome(result: CheckResult) -> str:
+    total = len(result.gates)
+    gates = pluralize(total, "gate")
+    verdicts = [gate.verdict for gate in result.gates if gate.name != COMPARISON_GATE]
+    failed, noisy = verdicts.count("fail"), verdicts.count("inconclusive")
+    sentences = [f"{failed:,} of {gates} failed."] if failed else []
+    if noisy:
+        more = "One more" if noisy == 1 else f"{noisy:,} more"
+        subject = more if failed else f"No gate failed, but {noisy:,} of {gates}"
+        sentences.append(f"{subject} {'was' if noisy == 1 else 'were'} too noisy to decide.")
+    if _has_compared_nothing(result):
+        sentences.append("Nothing could be compared with the base.")
+    if not sentences:
+        sentences.append("The only gate passed." if total == 1 else f"All {gates} passed.")
+    if result.left_out:
+        skipped = pluralize(result.left_out, "comparison")
+        sentences.append(f"emucoll skipped {skipped} for which the base has no value.")
+    return " ".join(sentences)
+
+
+def _has_compared_nothing(result: CheckResult) -> bool:
+    return any(gate.name == COMPARISON_GATE for gate in result.gates)
+
+
+def describe_gate(gate: GateResult) -> str:
+    """Return a gate's result as sentences on one line, for readers who do not see the table."""
+    outcome = f"The gate '{gate.name}' {_OUTCOMES[gate.verdict]}"
+    if gate.nranks is None:  # emucoll's own gates have no size, and their notes say everything
+        return one_line(f"{outcome}. {gate.note or ''}")
+    limit = "the fastest allowed growth is" if gate.kind == "law" else "the limit is"
+    values = {"the base has": gate.base, "the candidate has": gate.candidate, limit: gate.bound}
+    clauses = [
+        f"{words} {format_value(gate, value)}"
+        for words, value in values.items()
+        if value is not None
+    ]
+    ranks = pluralize(gate.nranks, "rank")
+    return one_line(f"{outcome} at {ranks}. {as_sentence(join_words(clauses))} {gate.note or ''}")
+
+
+def format_value(gate: GateResult, value: float | str | None) -> str:
+    """Format a number in the gate's unit. Text, such as a bound on growth, stays as it is."""
+    if isinstance(value, str):
+        return value
+    return format_quantity(value, gate.unit, digits=5, exact=True)

@@ -1,0 +1,85 @@
+"""The verdict of a profile: what will dominate at the target, and how long the job takes."""
+
+from emucoll.harness.formatting import format_duration, pluralize
+from emucoll.harness.report.model import Statement
+from emucoll.harness.scaling.profile.phases import parse_group_phase
+from emucoll.harness.scaling.profile.schema import TARGET_NOT_SIMULATED, ProfileResult
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.wording import Wording, describe_group_phase, has_warning
+
+
+def profile_verdict(result: ProfileResult, spec: ProfileSpec) -> list[Statement]:
+    """Return the verdict about a plan or a program."""
+    verb = "ran" if result.error is None else "tried to run"
+    where = "on this machine" if spec.launch is None else "on several hosts"
+    return [
+        *Wording(result, spec).bottleneck_statements(),
+        *_group_statements(result),
+        Statement("time", _describe_total(result, spec)),
+        Statement("ran", f"emucoll {verb} {spec.label} {where} at {describe_sizes(spec)}."),
+    ]
+
+
+def describe_sizes(spec: ProfileSpec) -> str:
+    """Return the sizes that were run, as in `5 sizes from 64 to 1,024 ranks, 3 times each`."""
+    times = "once" if spec.repeat == 1 else f"{spec.repeat} times"
+    if len(spec.n) == 1:
+        return f"{pluralize(spec.n[0], 'rank')}, {times}"
+    return f"{len(spec.n)} sizes from {min(spec.n):,} to {max(spec.n):,} ranks, {times} each"
+
+
+def _group_statements(result: ProfileResult) -> list[Statement]:
+    """Return what the process groups take together, and their largest cost.
+
+    Their time is spread over many findings, so it can be most of the total although none of them
+    is the bottleneck.
+    """
+    phase_s = {
+        phase: figure.at_target
+        for figure in result.figures
+        if figure.at_target and (phase := parse_group_phase(figure.phase))
+    }
+    if not phase_s or not (whole_s := result.whole_at_target_s):
+        return []
+
+    def amount(seconds: float) -> str:
+        return f"{format_duration(seconds)} ({seconds / whole_s:.0%})"
+
+    groups_s, largest = sum(phase_s.values()), max(phase_s, key=phase_s.__getitem__)
+    text = (
+        f"The process groups take {format_duration(groups_s)}, which is {groups_s / whole_s:.0%} "
+        f"of the total time. Their largest cost is {describe_group_phase(largest)}, with "
+        f"{amount(phase_s[largest])}."
+    )
+    part_s = sum(seconds for phase, seconds in phase_s.items() if phase.part == largest.part)
+    if amount(part_s) != amount(phase_s[largest]):
+        text += f" Over all kinds of groups, this activity takes {amount(part_s)}."
+    statements = [
+        Statement("groups", f"{text} These times are from the model of `emucoll project`.")
+    ]
+    # The first finding is the bottleneck, whose cause and remedy have been given already.
+    for finding in result.findings[1:]:
+        if finding.phase == largest.name and finding.known_fix is not None:
+            statements.append(Statement("", f"{finding.cause} {finding.known_fix}"))
+    return statements
+
+
+def _describe_total(result: ProfileResult, spec: ProfileSpec) -> str:
+    if (simulated_s := result.total_at_target_s) is None:
+        return "The total time at the target is not known, because it could not be simulated."
+    whole_s = result.whole_at_target_s or simulated_s
+    is_projected = (
+        whole_s > simulated_s
+        or spec.groups is not None
+        or has_warning(result, TARGET_NOT_SIMULATED)
+    )
+    text = (
+        f"The total time for {spec.target:,} ranks on {spec.cluster} is {format_duration(whole_s)} "
+        f"({'projected' if is_projected else 'simulated'})."
+    )
+    if whole_s > simulated_s:
+        text += (
+            f" It includes {format_duration(whole_s - simulated_s)} of CPU time that the "
+            "simulation lacks, and that was extrapolated from the measurements."
+        )
+    return text

@@ -1,0 +1,134 @@
+"""Answers in a few sentences how long a job takes to start, what to change, and where it breaks."""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from emucoll.harness.formatting import format_duration, join_words, pluralize
+from emucoll.harness.report.model import Statement, Table, labelled
+from emucoll.harness.scaling.project.command_lines import ett_command
+from emucoll.harness.scaling.project.schema import Advice, Failure, ProjectedPlan, ProjectResult
+
+_MAX_ADVICE = 2
+_MAX_SETTING_CHARACTERS = 100
+"""A longer setting is left to the section with all advice."""
+
+
+def verdict(result: ProjectResult) -> list[Statement]:
+    """Return the verdict, which is about the first plan at the largest size."""
+    if not result.plans:
+        return []
+    plan, statements = main_plan(result), []
+    reached = [failure for failure in result.fails if failure.from_n <= plan.n]
+    if reached:
+        text = f"The job is projected to fail at {pluralize(plan.n, 'rank')}."
+        statements.append(
+            Statement("FAILS", f"{text} {describe_failure(reached[0])}", is_failure=True)
+        )
+    time = _describe_time(result, plan, fails=bool(reached))
+    statements.append(Statement("time", time, table=_comparison(result)))
+    best = result.advice[:_MAX_ADVICE]
+    statements += labelled("advice", (_describe_advice(advice, plan) for advice in best))
+    if result.fails and not reached:
+        statements.append(Statement("limit", describe_failure(result.fails[0])))
+    statements += _describe_coverage(result)
+    return statements if reached else statements + _next_question(result, plan)
+
+
+def main_plan(result: ProjectResult) -> ProjectedPlan:
+    """Return the first plan at the largest size, which advice and limits are about."""
+    first = result.plans[0].name
+    return max((plan for plan in result.plans if plan.name == first), key=lambda plan: plan.n)
+
+
+def _describe_time(result: ProjectResult, plan: ProjectedPlan, fails: bool) -> str:
+    verb = "would otherwise start" if fails else "starts"
+    text = f"{plan.name} {verb} {pluralize(plan.n, 'rank')} in {format_duration(plan.total_s)}"
+    if plan.low_s is None or plan.high_s is None:
+        text += " (projected)"
+    else:
+        low, high = format_duration(plan.low_s), format_duration(plan.high_s)
+        text += f" (projected; 90% interval {low} to {high})"
+    outer = (phase for phase in plan.phases if phase.within is None)
+    if (longest := max(outer, key=lambda phase: phase.seconds, default=None)) and plan.total_s:
+        share = longest.seconds / plan.total_s
+        text += f", and spends {share:.0%} of that time in the phase {longest.name}"
+    text += "."
+    rivals = [other for other in result.plans if other.n == plan.n and other is not plan]
+    if rivals and plan.total_s:
+        best = min(rivals, key=lambda other: other.total_s)
+        which = "" if len(rivals) == 1 else ", the fastest of the others,"
+        text += f" {best.name}{which} takes {best.total_s / plan.total_s:.3g} times as long."
+    return text
+
+
+def _comparison(result: ProjectResult) -> Table | None:
+    """Return a table of the totals, with the more numerous of plans and sizes as its rows."""
+    if len(result.plans) == 1:
+        return None
+    totals = {(plan.name, plan.n): format_duration(plan.total_s) for plan in result.plans}
+    names = list(dict.fromkeys(plan.name for plan in result.plans))
+    sizes = sorted({plan.n for plan in result.plans})
+    rows: Sequence[Sequence[str]] = [
+        ["ranks", *(f"{n:,}" for n in sizes)],
+        *([name, *(totals[name, n] for n in sizes)] for name in names),
+    ]
+    if len(sizes) > max(5, len(names)):
+        rows = list(zip(*rows, strict=True))
+    return Table(rows[0], rows[1:])
+
+
+def format_saving(advice: Advice, plan: ProjectedPlan) -> str:
+    """Return the time that a change saves, with its share of the total."""
+    return f"{format_duration(advice.saves_s)} ({advice.saves_s / plan.total_s:.0%})"
+
+
+def _describe_advice(advice: Advice, plan: ProjectedPlan) -> str:
+    is_brief = len(advice.setting) <= _MAX_SETTING_CHARACTERS
+    how = f": {advice.setting}" if is_brief else " (the full report explains how)"
+    return f"To save {format_saving(advice, plan)}, {advice.change}{how}."
+
+
+def describe_failure(failure: Failure) -> str:
+    """Say from which size the job fails and how to avoid that. An estimated size is rounded."""
+    size = f"{failure.from_n:,}"
+    if not failure.exact:
+        size = f"about {float(f'{failure.from_n:.3g}'):,.0f}"
+    return f"From {size} ranks on, {failure.what}. To avoid that, raise {failure.setting}."
+
+
+def _describe_coverage(result: ProjectResult) -> list[Statement]:
+    """Say which phases were carried over from logs, and which are left out."""
+    statements = []
+    if result.carried:
+        timed = [phase for phase in result.carried if phase.measured_s] or result.carried
+        names = name_phases(list(dict.fromkeys(phase.name for phase in timed)))
+        logged_n = result.carried[0].measured_n
+        source = f"logs of {pluralize(logged_n, 'rank')}" if logged_n else "the cluster file"
+        text = f"The time includes the {names}, taken from {source}."
+        statements.append(Statement("carried", text))
+    if result.left_out:
+        text = (
+            f"The time does not include NCCL's {name_phases(result.left_out)}. Use `emucoll "
+            "calibrate --from-logs` to add what a real job has logged."
+        )
+        statements.append(Statement("left out", text))
+    return statements
+
+
+def name_phases(names: Sequence[str]) -> str:
+    """Return `phase a` or `phases a and b`."""
+    return f"{'phase' if len(names) == 1 else 'phases'} {join_words(names)}"
+
+
+def _next_question(result: ProjectResult, plan: ProjectedPlan) -> list[Statement]:
+    """Return the command of `ett` for the same job. There is none for a job without groups, because
+    the question was then about a library, and not about a training job.
+    """
+    spec = result.spec
+    if spec is None or not spec.groups:
+        return []
+    if (command := ett_command(replace(spec, plan=(plan.name,), n=(plan.n,)))) is None:
+        return []
+    question = "To see whether fault tolerance is worth it for this job, run:"
+    return [Statement("next", question), Statement("", command, is_command=True)]

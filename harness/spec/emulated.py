@@ -1,0 +1,99 @@
+"""The workloads in which emucoll's own ranks emulate an initialization."""
+
+from collections.abc import Collection
+from typing import Any
+
+from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.spec.names import check_known_name
+from emucoll.harness.spec.plan_file import build_plan, content_of, load_plan
+from emucoll.harness.spec.run import NO_ALLGATHER, Spec
+from emucoll.harness.spec.workload import Metrics, Workload
+from emucoll.loading import find_allgather, find_formation
+from emucoll.plans.revisions import CURRENT_REVISION, FIRST_REVISION, first_revision
+from emucoll.plans.steps import Plan, one_allgather, without_nvls
+
+_ALGORITHM_FIELDS = ("formation", "allgather", "record_bytes")
+_METRICS = Metrics(
+    main="total_s",
+    main_subject="The time",
+    fitted=(
+        *("total_s", "formation_s", "ranks.cpu_s", "root.cpu_s", "store.cpu_s"),
+        *("ranks.messages", "ranks.bytes", "ranks.connections", "store.requests", "store.bytes"),
+        *("rss_bytes_per_rank", "peak_rss_bytes"),
+    ),
+)
+
+
+class FormationWorkload(Workload):
+    """The ranks form a ring, and run one AllGather."""
+
+    kind, noun, metrics = "formation", "a formation with an AllGather", _METRICS
+
+    @classmethod
+    def fill_in(cls, fields: dict[str, Any]) -> None:
+        defaults = Spec(nranks=1)
+        for name in _ALGORITHM_FIELDS:
+            if fields[name] is None:
+                fields[name] = getattr(defaults, name)
+        check_known_name("formation", fields["formation"])
+        if fields["allgather"] != NO_ALLGATHER:
+            check_known_name("AllGather", fields["allgather"])
+
+    def load_plan(self) -> Plan:
+        spec = self.spec
+        assert spec.allgather is not None and spec.record_bytes is not None, "`fill_in` sets them"
+        if spec.allgather == NO_ALLGATHER:
+            formation = find_formation(spec.formation)
+            return Plan(name=spec.label, text=spec.label, formation=formation, steps=())
+        schedule, formation = find_allgather(spec.allgather), find_formation(spec.formation)
+        return one_allgather(formation, schedule, spec.record_bytes, spec.nranks)
+
+    def describe(self) -> str:
+        if self.spec.allgather == NO_ALLGATHER:
+            return f"only the formation {self.spec.formation}"
+        return f"the formation {self.spec.formation} and the AllGather {self.spec.allgather}"
+
+
+class PlanWorkload(Workload):
+    """The ranks run the whole initialization of a release."""
+
+    kind, noun, metrics = "plan", "a plan", _METRICS
+    _refusals = dict.fromkeys(_ALGORITHM_FIELDS, "A plan has its own formation and AllGathers.")
+
+    @classmethod
+    def fill_in(cls, fields: dict[str, Any]) -> None:
+        check_known_name("plan", fields["plan"])
+        fields["plan_file"] = content_of(fields["plan"])
+        fields["formation"] = load_plan(fields["plan"]).formation.name
+
+    def load_plan(self) -> Plan:
+        spec, content = self.spec, self.spec.plan_file
+        plan = load_plan(spec.label) if content is None else build_plan(content, spec.label)
+        if spec.plan_revision == FIRST_REVISION:
+            plan = first_revision(plan)
+        elif spec.plan_revision not in (None, CURRENT_REVISION):
+            raise UsageError(
+                f"--plan-revision is {spec.plan_revision}: this emucoll has the revisions "
+                f"{FIRST_REVISION} to {CURRENT_REVISION}"
+            )
+        # NVLink multicast (NVLS) needs several ranks on a host.
+        return plan if spec.nvls and spec.host_map.most > 1 else without_nvls(plan)
+
+    def check(self) -> None:
+        if self.spec.plan_revision is not None and not self.spec.has_revised_plan:
+            raise UsageError(
+                "--plan-revision does not apply to a plan that is read from a file.",
+                error_code=ErrorCode.UNSUPPORTED_OPTION,
+            )
+        super().check()
+
+    def describe(self) -> str:
+        return f"the plan {self.spec.plan}"
+
+    def identity(self, others: Collection[Spec]) -> str:
+        """A plan file that has changed between runs gets the fingerprint of its content."""
+        spec = self.spec
+        contents = {other.plan_file for other in others if other.plan == spec.plan}
+        if spec.plan_file is None or len(contents) == 1:
+            return spec.label
+        return f"{spec.label} (content {spec.plan_file.fingerprint})"

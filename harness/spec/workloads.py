@@ -1,0 +1,28 @@
+"""Finds the kind of workload that a spec, or a command line, asks for."""
+
+from collections.abc import Mapping
+
+from emucoll.harness.spec.emulated import FormationWorkload, PlanWorkload
+from emucoll.harness.spec.library import LibraryWorkload
+from emucoll.harness.spec.program import ProgramWorkload
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workload import Workload
+
+WORKLOADS: tuple[type[Workload], ...] = (
+    ProgramWorkload,
+    LibraryWorkload,
+    PlanWorkload,
+    FormationWorkload,
+)
+"""All kinds. If options ask for several, the first one is taken, and refuses the others."""
+
+
+def workload_type(options: Mapping[str, object]) -> type[Workload]:
+    """Return the kind of workload that options ask for, by the names of a spec's fields."""
+    chosen = (workload for workload in WORKLOADS if options.get(workload.kind) is not None)
+    return next(chosen, FormationWorkload)
+
+
+def workload_of(spec: Spec) -> Workload:
+    """Return what the ranks of `spec` run."""
+    return workload_type({kind.kind: getattr(spec, kind.kind) for kind in WORKLOADS})(spec)
