@@ -124,7 +124,7 @@ _MEGASCALE = Story(
 _ELASTIC = Story(
     StoryResult(
         name="elastic",
-        title="torchrun's agents: n requests for n²",
+        title="torchrun's agents: n requests instead of n²",
         source="pytorch/pytorch #124982",
         mechanism="Every agent read every other agent's key, once to assign ranks and again "
         "before it exited. Now one agent assigns the ranks, and the exit barrier is a counter.",
@@ -142,7 +142,7 @@ _ELASTIC = Story(
 _LIBUV = Story(
     StoryResult(
         name="libuv",
-        title="TCPStore: an event loop for a scan of all clients",
+        title="TCPStore: an event loop instead of polling all clients",
         source="PyTorch's tutorial on the libuv back end",
         mechanism="The old store polled all its connections before it accepted another one, so "
         "the time for n clients grew as n². With libuv, the store looks only at sockets that are "
@@ -200,7 +200,7 @@ _OPEN_MPI = Story(
 _RING_CHECK = Story(
     StoryResult(
         name="ring-check",
-        title="NCCL's ring check: a bitmap for a search",
+        title="NCCL's ring check: a bitmap instead of a search",
         source="NVIDIA/nccl #1789",
         mechanism="Every rank searched each ring for each rank, which takes n²/2 comparisons per "
         "ring. Since NCCL 2.28.7, it walks the ring once and marks the ranks in a bitmap.",
