@@ -20,6 +20,7 @@ from emucoll.harness.report.model import (
 from emucoll.harness.report.terminal import WIDTH, render_text, table_lines, text_lines
 
 MIN_LABEL_COLUMNS = 9
+_WARNINGS_WITH_PATHS = ("unread", "empty")
 
 
 def render_summary(report: Report) -> Reflowable:
@@ -56,7 +57,7 @@ def render_full(report: Report) -> Reflowable:
     ]
     if not blocks and report.setup is None:  # there are no tables to tell the verdict apart from
         warnings = [
-            Statement("WARNING", f"{text} [{code}]")
+            Statement("WARNING", f"{text} [{code}]", has_path=code in _WARNINGS_WITH_PATHS)
             for code, text in warning_notes(report.result).entries
         ]
         return Reflowable(lambda width: _lay_out_verdict(report, [*statements, *warnings], width))
@@ -90,8 +91,10 @@ def _lay_out_verdict(
     failure, lines = report.result.error, []
     if not report.explains_error and not report.result.ok:
         lines = _failure_details(report, width, prefix)
-        # Long details may push their first line off the screen, so the verdict follows them.
-        if failure is not None and (failure.traceback or failure.stacks or failure.waiting):
+        # The end of a log must not look like a success, and on a terminal long details may push
+        # their first line off the screen. In both cases the verdict repeats the failure.
+        is_long = failure is not None and (failure.traceback or failure.stacks or failure.waiting)
+        if failure is not None and (is_long or (width is None and statements)):
             statements = [Statement("FAILED", as_sentence(failure.what)), *statements]
         lines += [prefix.rstrip()] if statements else []
     columns = max([MIN_LABEL_COLUMNS, *(len(statement.label) + 1 for statement in statements)])

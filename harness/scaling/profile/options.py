@@ -108,11 +108,17 @@ PROFILE_OPTIONS: OptionGroups = {
         replace(option, help=_DELAY_HELP[option.key]) for option in options_of_run(*_DELAY_HELP)
     ],
     "Measurement": [
-        Option("--repeat K", "Run each size K times. Default: 3.", COUNT),
+        Option(
+            "--repeat K",
+            "Run each size K times. Default: 3, or 1 with --groups.",
+            COUNT,
+            default=None,
+        ),
         Option(
             "--sample/--no-sample",
             "Whether a sampling profiler finds the functions that use the CPU. Sampling needs an "
-            "extra run of each size, except with --library. Default: yes.",
+            "extra run of each size, except with --library. Default: yes, or no with --groups.",
+            default=None,
         ),
         Option(
             "--sample-controller/--no-sample-controller",
@@ -170,7 +176,11 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
         check_groups(make_group_kinds(grouping, target), target)
     if fields.get("n") is None:
         fields["n"] = _default_sizes(workload_type(fields).profile_sizes, unit, target)
-    return ProfileSpec(**fields)
+    # A run with a framework's groups takes many times as long as one without.
+    defaults = {"repeat": 1, "sample": False} if grouping else {}
+    return ProfileSpec(
+        **defaults | {name: value for name, value in fields.items() if value is not None}
+    )
 
 
 def _default_target(grouping: Grouping, layout: Layout | None) -> int:
