@@ -177,7 +177,7 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
     if fields.get("n") is None:
         fields["n"] = _default_sizes(workload_type(fields).profile_sizes, unit, target)
     # A run with a framework's groups takes many times as long as one without.
-    defaults = {"repeat": 1, "sample": False} if grouping else {}
+    defaults: dict[str, Any] = {"repeat": 1, "sample": False} if grouping else {}
     return ProfileSpec(
         **defaults | {name: value for name, value in fields.items() if value is not None}
     )
