@@ -41,7 +41,7 @@ def failure_lines(result: Document, prefix: str = "# ") -> list[Block]:
     wrong_blocks = _wrong_block_lines(result) if isinstance(result, RunResult) else []
     lines: list[Block] = [Line(line, prefix) for line in wrong_blocks]
     if (error := result.error) is not None:
-        where = ", ".join(f"{name} {value}" for name, value in _location(error)) or None
+        where = _describe_location(error, has_workers=result.kind != "simulated") or None
         details = {"where": where, "evidence": error.evidence, "cause": error.cause}
         details["next"] = error.next  # advice on what to do
         lines += _labelled_lines(prefix, "FAILED: ", error.what)
@@ -53,6 +53,23 @@ def failure_lines(result: Document, prefix: str = "# ") -> list[Block]:
     elif not result.ok:
         lines.append(Line("FAILED", prefix))
     return lines
+
+
+def _describe_location(error: RunError, has_workers: bool) -> str:
+    """Return where the error happened, such as `rank 7, phase bootstrap.ring, peer 6`."""
+    parts = {name: f"{name} {value}" for name, value in _location(error)}
+    if not has_workers:
+        parts.pop("worker", None)
+    if error.rank is None:
+        # Without a rank, the peer is the server that failed, and the phase is that of the run.
+        if error.peer in ("root", "store"):
+            parts["peer"] = f"the {error.peer}"
+        if parts.pop("phase", None):
+            parts["stage"] = f"during the run's stage '{error.phase}'"
+    elif error.phase == "never-started":
+        parts["rank"] += " (never started)"
+        del parts["phase"]
+    return ", ".join(parts.values())
 
 
 def _location(error: RunError) -> list[tuple[str, int | str]]:

@@ -329,6 +329,8 @@ def _ranks_text(phase_counts: Mapping[str, int], nranks: int) -> str:
         for phase, count in phase_counts.items()
         if count
     )
+    if phases and (silent := nranks - sum(phase_counts.values())) > 0:
+        phases += f", {silent:,} not reported yet"
     return f"{pluralize(nranks, 'rank')}: {phases}" if phases else pluralize(nranks, "rank")
 
 

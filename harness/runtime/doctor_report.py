@@ -46,7 +46,7 @@ def machine_verdict(layout: Layout, estimate: Estimate) -> list[Statement]:
     cost = f"The run should need {format_bytes(estimate.memory_bytes)} of memory (projected)."
     if estimate.transfers is not None:
         blocks, size = pluralize(estimate.transfers, "block"), format_bytes(estimate.bytes)
-        cost += f" It would deliver {blocks}, with {size} in total."
+        cost += f" The ranks would send each other {size}, in {blocks}."
     return [
         Statement("OK", f"{describe_fit(layout)} {largest}".rstrip()),
         *labelled("cost", [cost, estimate.because or ""]),

@@ -50,8 +50,8 @@ class FormationWorkload(Workload):
 
     def describe(self) -> str:
         if self.spec.allgather == NO_ALLGATHER:
-            return f"only the formation {self.spec.formation}"
-        return f"the formation {self.spec.formation} and the AllGather {self.spec.allgather}"
+            return f"only the {self.spec.formation} formation"
+        return f"the {self.spec.formation} formation and the {self.spec.allgather} AllGather"
 
 
 class PlanWorkload(Workload):

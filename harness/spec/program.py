@@ -21,7 +21,7 @@ _REPLACED_FIELDS = (
 class ProgramWorkload(Workload):
     """Each rank calls the user's function."""
 
-    kind, noun = "program", "a program"
+    kind, noun = "program", "a run with --program"
     metrics = Metrics(
         main="total_s",
         main_subject="The time",
@@ -52,7 +52,8 @@ class ProgramWorkload(Workload):
         for fault in spec.inject:
             if isinstance(fault, RankCorrupt | WorkerKill):
                 raise UsageError(
-                    f"--inject {fault} does not apply to a program. This fault needs an AllGather.",
+                    f"--inject {fault} does not apply to {self.noun}. This fault needs an "
+                    "AllGather.",
                     error_code=ErrorCode.UNSUPPORTED_OPTION,
                 )
         is_async = find_program(name).is_async

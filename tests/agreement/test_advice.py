@@ -62,8 +62,8 @@ def test_commands_carry_all_options(tmp_path: Path) -> None:
         "--channels 3 --rank-order random --uid-stagger-rate 0.5 --out kept "
         "--start-skew normal:20us:5us"
     )
-    (advice,) = (advice for advice in project(spec).advice if "one group" in advice.change)
-    assert "a instead of b; the default group instead of c" in advice.setting
+    (advice,) = (advice for advice in project(spec).advice if "merge the" in advice.change)
+    assert "Use a instead of b.\nUse the default group instead of c." in advice.setting
     assert parse_project(advice.command) == msgspec.structs.replace(
         spec, plan=("pytorch-2.13",), used_groups=("a", "d"), out=None
     )

@@ -124,7 +124,7 @@ def test_size_layout_and_cluster_are_enough() -> None:
     answer = by_label(render_short_ett(result))
     assert "583 s to restart (assumed in profile llama3-16k)" in answer["restart"]
     assert "with its groups (projected on h100-roce-16k)" in answer["restart"]
-    assert "1 of 4 replicas (from --groups)" in answer["assumes"]
+    assert "4 replicas (from --groups). One restarts" in answer["assumes"]
 
 
 @pytest.mark.parametrize(("nofile", "first"), [(32, "FAILS"), (1000, "verdict")])

@@ -88,7 +88,8 @@ def test_the_report_explains_the_limits_of_loopback_times(run: Path) -> None:
     assert max(map(len, text.splitlines())) <= 100
     assert "WARNING loopback-time" in text
     assert "\n# LATE     Ranks 4 to 7" in text
-    assert "# problem  Ranks 4 to 7 (all of host gpu-02; these logs do not show ranks 4 and" in text
+    assert "# problem  Ranks 4 to 7 (all of host gpu-02) arrived together" in text
+    assert "logs do not show ranks 4 and 6" in text
     assert "no line from 2 of 8 ranks (4, 6)" in text
     assert " emulated " in text and " real " in text
 

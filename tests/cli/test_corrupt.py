@@ -129,3 +129,4 @@ def test_restarts_do_not_make_it_the_formations(emucoll: Commands) -> None:
     ended = emucoll("run", "-np", 4, *flags, "--json")
     assert ended.document["wrong"] == 12
     assert ended.error["cause"].startswith("Rank 1 sent wrong bytes")
+    assert "--inject rank=1:corrupt=first" in ended.error["cause"]

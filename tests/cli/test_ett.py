@@ -318,7 +318,7 @@ def test_a_seed_gives_the_same_again_and_a_size_does_not_hang_on_others() -> Non
 def test_warnings() -> None:
     result = asked("--profile", "h100-98k", "-n", "1024,98304")
     texts = {each.code: each.text for each in result.warnings}
-    assert "At 98,304 GPUs, a failure costs more than 30%" in texts["first-order"]
+    assert "At 98,304 GPUs, the time lost to one failure exceeds 30%" in texts["first-order"]
     assert "a job of 98,304 GPUs. At 1,024 GPUs" in texts["other-size"]
     assert texts["other-size"].endswith("includes the initialization time.")
     projected = ("--plan", "ncclx", "--cluster", "h100-roce-16k")

@@ -136,7 +136,7 @@ def test_a_replica_waits_for_a_view_as_long_as_torchft_does() -> None:
     """torchft's Manager has `quorum_timeout=timedelta(seconds=60)`."""
     failed = in_process(*VIRTUAL, *WAITS_200_S)
     assert failed.exit_code == 3
-    assert "No view reached replica 0 within --quorum-timeout (60 s)" in failed.error["cause"]
+    assert "No quorum reached replica 0 within --quorum-timeout (60 s)" in failed.error["cause"]
     lost_s = [failure["at_s"] for failure in failed.document["failures"]]
     assert lost_s == pytest.approx([1, 61], abs=0.3)
     assert in_process(*VIRTUAL, *WAITS_200_S, "--policy", "strict").exit_code == 0
@@ -155,7 +155,7 @@ def test_a_returning_replica_ends_if_a_step_outlasts_the_quorum_timeout() -> Non
     )
     survived = in_process(*VIRTUAL, *job)
     assert survived.exit_code == 0
-    assert "No view reached replica 1" in survived.warnings["quorum-timeout"]
+    assert "No quorum reached replica 1" in survived.warnings["quorum-timeout"]
     assert in_process(*VIRTUAL, *job, "--join-timeout", "60s,61s").document["best"] is None
 
 
@@ -167,7 +167,7 @@ def test_the_quorum_timeout_applies_over_sockets(emucoll: Commands) -> None:
     )
     failed = emucoll("ft", "run", *job)
     assert failed.exit_code == 3
-    assert "No view reached replica 0" in failed.error["cause"]
+    assert "No quorum reached replica 0" in failed.error["cause"]
 
 
 def test_two_incarnations_in_one_view_are_told_apart() -> None:

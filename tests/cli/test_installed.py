@@ -75,7 +75,7 @@ def test_a_formation_of_a_harness_of_ones_own(
     installed: Installed, variables: dict[str, str]
 ) -> None:
     words = ("run", "-np", "64", "--formation", "harness.bootstrap:Mine", "--quiet")
-    assert "With the formation harness.bootstrap:Mine," in installed("emucoll", *words, **variables)
+    assert "using the harness.bootstrap:Mine" in installed("emucoll", *words, **variables)
 
 
 def test_programs_may_import_the_interface_by_its_former_name(installed: Installed) -> None:
@@ -127,7 +127,7 @@ def test_a_formation_is_found_in_a_harness_without_init(
 ) -> None:
     write(tmp_path, {"harness/bootstrap.py": FORMATION})
     words = ("run", "-np", "4", "--formation", "harness.bootstrap:Mine", "--quiet")
-    assert "With the formation harness.bootstrap:Mine," in installed._replace(folder=tmp_path)(
+    assert "using the harness.bootstrap:Mine" in installed._replace(folder=tmp_path)(
         "emucoll", *words
     )
 

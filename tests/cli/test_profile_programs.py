@@ -39,8 +39,8 @@ def test_a_program_with_real_sockets_is_answered_from_sockets_alone(emucoll: Com
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
-        ((*program("stagger"), "--steps", 4), "--steps does not apply to a program"),
-        ((*program("stagger"), "--plan", "ncclx"), "--plan does not apply to a program"),
+        ((*program("stagger"), "--steps", 4), "--steps does not apply to a run with --program"),
+        ((*program("stagger"), "--plan", "ncclx"), "--plan does not apply to a run with --program"),
         (("--charge-cpu",), "It needs --program"),
     ],
 )

@@ -123,7 +123,7 @@ def test_a_function_that_workers_cannot_import_is_refused(program: object, cause
 @pytest.mark.parametrize(
     ("rest", "cause"),
     [
-        ('[[gates]]\nprojection = "formation_s"', "a program has no formation_s"),
+        ('[[gates]]\nprojection = "formation_s"', "a run with --program has no formation_s"),
         ('charge-cpu = true\n[[gates]]\nprojection = "total_s"', "Put them in a time gate"),
     ],
 )

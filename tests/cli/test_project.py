@@ -87,7 +87,7 @@ def test_a_pipe_gets_the_table_of_a_projection(emucoll: Commands) -> None:
     assert "takes" in text
     words = " ".join(line.lstrip("# ") for line in text.splitlines())
     assert LEFT_OUT in words
-    assert "take most of the time" in words
+    assert "spend most of their initialization" in words
     assert "ncclx starts 32 ranks in" in words.rpartition("WARNING")[2], "the verdict comes last"
 
 

@@ -85,6 +85,7 @@ def test_a_deadlock_is_reported_at_once_with_its_waits() -> None:
     assert error["what"].startswith("the run got stuck at ")
     assert error["what"].endswith("while the ring was forming, because rank 5 never started")
     assert error["cause"] == "The fault was injected with --inject rank=5:never-start."
+    assert error["next"] == "Run the command again without --inject."
     assert {"rank": 4, "phase": "bootstrap.recv", "for": 5} in error["waiting"]
 
 

@@ -30,7 +30,7 @@ JOBS = {
     "--groups tp=8,dp=*",
     "split the communicators": "--plan nccl-2.22.3 --cluster h100-roce-16k --groups tp=4,dp=* "
     "--group-init new",
-    "one group": "--plan pytorch-2.13 --cluster h100-roce-16k --groups megatron:tp=8,pp=16",
+    "merge the": "--plan pytorch-2.13 --cluster h100-roce-16k --groups megatron:tp=8,pp=16",
     "gloo": "--plan pytorch-2.13 --cluster h100-roce-16k --groups megatron-0.19:tp=8,pp=64 "
     "--used-groups tp",
 }

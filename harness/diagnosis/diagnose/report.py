@@ -21,7 +21,7 @@ def build_report(result: DiagnoseResult) -> Report:
     """Return the report. It has no sections, so a terminal and a pipe get the same text."""
     verdict = finding_statements(result)
     if result.read:
-        verdict.append(Statement("read", _count_files(result)))
+        verdict.append(Statement("input", _count_files(result)))
     return Report(result=result, title="Diagnosis of a job", verdict=verdict, limits=_LIMITS)
 
 

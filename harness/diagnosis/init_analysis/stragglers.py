@@ -262,32 +262,35 @@ def _describe_group(
     punctual = [rank for rank in members if rank not in all_late]
     cause = _slow_phases_text(members, ranks, punctual, max_late_s)
     since = "" if cause is None else f", because {cause}"
+    text = as_sentence(f"{_ranks_text(members, ranks, unseen)} {when}{since}")
+    if 0 < len(unseen) < len(ranks):
+        text += (
+            f" These logs do not show {format_ranks(unseen)}, whose delay is inferred from how "
+            "long other ranks waited."
+        )
     return LateGroup(
         ranks=rank_ranges(ranks),
         unseen_ranks=rank_ranges(unseen),
         late_s=max_late_s,
-        text=as_sentence(f"{_ranks_text(members, ranks, unseen)} {when}{since}"),
+        text=text,
         cause=cause,
         evidence=group[0].text if len(group) == 1 else _group_evidence(durations, group),
     )
 
 
 def _ranks_text(members: Mapping[int, Member], ranks: Sequence[int], unseen: Sequence[int]) -> str:
-    """Return late `ranks` as the subject of a sentence, with a note on those that are `unseen` in
-    the logs. Their hosts are added if the ranks are all that the logs show of these hosts.
+    """Return late `ranks` as the subject of a sentence, with a note if all are `unseen` in the
+    logs. Their hosts are added if the ranks are all that the logs show of these hosts.
     """
     if len(unseen) == len(ranks):
         return f"{format_ranks(ranks)}, which these logs do not show,"
     in_group = set(ranks)
     hosts = sorted({members[rank].host for rank in ranks if rank in members})
     other_hosts = {member.host for rank, member in members.items() if rank not in in_group}
-    notes = []
     are_whole_named_hosts = all(hosts) and other_hosts.isdisjoint(hosts)
     if len(ranks) > 1 and are_whole_named_hosts:
-        notes.append(f"all of {format_hosts(hosts)}")
-    if unseen:
-        notes.append(f"these logs do not show {format_ranks(unseen)}")
-    return format_ranks(ranks) + (f" ({'; '.join(notes)})" if notes else "")
+        return f"{format_ranks(ranks)} (all of {format_hosts(hosts)})"
+    return format_ranks(ranks)
 
 
 def _group_evidence(durations: Mapping[int, BootstrapTime], group: Iterable[LateRank]) -> str:
@@ -299,8 +302,8 @@ def _group_evidence(durations: Mapping[int, BootstrapTime], group: Iterable[Late
         return " ".join(late.text for late in list(group)[:2])
     low, high = f"{min(times):.3f}", f"{max(times):.3f}"
     return (
-        f"The bootstrap took {low if low == high else f'{low} to {high}'} s on these ranks, but "
-        f"{durations[longest].seconds:.3f} s on rank {longest}."
+        f"The bootstrap took {low if low == high else f'{low} to {high}'} s on the late ranks, "
+        f"but {durations[longest].seconds:.3f} s on rank {longest}, which had to wait for them."
     )
 
 

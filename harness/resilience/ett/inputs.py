@@ -145,7 +145,7 @@ class _InputSources:
         """
         value = self.profile_values[key]
         # A profile gives each value a published source, or else the reason for assuming it.
-        because = f"assumption: {value.why}" if value.source is None else value.why
+        because = f"(assumed) {value.why}" if value.source is None else value.why
         bounds = (value.low, value.high) if value.low < value.high else (None, None)
         number = self.pick(value)
         return self.record(key, number, unit, origin="profile", because=because, bounds=bounds)

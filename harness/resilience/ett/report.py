@@ -36,9 +36,9 @@ _ROUTINE_WARNINGS = (
 )
 _POINTS_LEGEND = (
     "ett is the effective training time by the exact formula. The first-order approximation and a "
-    "Monte Carlo simulation are cross-checks. Of all such jobs, 90% end between low and high, "
-    "because failures are random and some inputs are uncertain. MTBF is the mean time between "
-    "failures, and interval is the training time between checkpoints."
+    "Monte Carlo simulation are cross-checks. The columns low and high are the 90% interval of "
+    "ett, which varies because failures are random and some inputs are uncertain. MTBF is the "
+    "mean time between failures, and interval is the training time between checkpoints."
 )
 
 
@@ -78,9 +78,10 @@ def _describe_omitted(result: EttResult) -> str | None:
 
 def _gains_table(point: EttPoint, is_folded: bool) -> Table:
     caption = (
-        f"The effect of each change by itself at {describe_job(point)}, {describe_case(point)}. "
-        f"In {point.job_length_s / 86_400:.3g} days, the unchanged job has {point.failures:.4g} "
-        f"failures and an effective training time (ett) of {point.ett:.4f}."
+        f"The effect of each change by itself at {describe_job(point)}. The unchanged job runs "
+        f"{describe_case(point)} for {point.job_length_s / 86_400:.3g} days. It has "
+        f"{point.failures:.4g} failures and an effective training time (ett) of {point.ett:.4f}. "
+        "A change saves GPU-hours by finishing the same training sooner."
     )
     rows = [(gain.text, f"{gain.ett:.4f}", f"{gain.gpu_hours_saved:,.0f}") for gain in point.worth]
     return Table(("change", "ett", "GPU-hours saved"), rows, caption=caption, is_folded=is_folded)

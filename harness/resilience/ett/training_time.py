@@ -414,13 +414,13 @@ def _possible_changes(inputs: Inputs, case: Case) -> Iterator[tuple[str, str, Ca
             yield f"stall-{suffix}", text, replace(case, isolation=shorter)
     # Turn isolation off, or turn it on if the job can fail and has a GPU for each replica.
     if isolation is not None:
-        text = f"Drop isolation, so that a failure stops all {isolation.replicas} replicas."
+        text = f"Drop fault tolerance, so that a failure stops all {isolation.replicas} replicas."
         yield "no-isolation", text, replace(case, isolation=None)
     elif inputs.can_isolate(case.n) and math.isfinite(job.mtbf_s):
         replicas = inputs.replicas_at(case.n)
         text = (
-            f"Use isolation with {replicas} replicas ({inputs.stall_s:.3g} s stall, "
-            f"{100 * inputs.confined_share:.3g}% of failures confined)."
+            f"Use fault tolerance, so that {100 * inputs.confined_share:.3g}% of failures stop "
+            f"1 of {replicas} replicas."
         )
         yield "isolation", text, build_case(inputs, case.n, case.plan, replicas)
 
@@ -443,9 +443,10 @@ def _collect_warnings(inputs: Inputs, points: list[EttPoint]) -> list[RunWarning
         warnings.append(RunWarning(code="no-failures", text=text))
     if sizes := [point.n for point in points if _is_first_order_off(point, inputs)]:
         text = (
-            f"At {_format_sizes(sizes)} GPUs, a failure costs more than {MAX_FIRST_ORDER_LOSS:.0%} "
-            "of the time between failures. The first-order approximation is then off by more than "
-            "5%, but the effective training time (ett) is still exact."
+            f"At {_format_sizes(sizes)} GPUs, the time lost to one failure exceeds "
+            f"{MAX_FIRST_ORDER_LOSS:.0%} of the mean time between failures. The first-order "
+            "approximation is then off by more than 5%, but the effective training time (ett) is "
+            "still exact."
         )
         warnings.append(RunWarning(code="first-order", text=text))
     profile_size = inputs.profile_values.get("n")

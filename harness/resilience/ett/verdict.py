@@ -45,8 +45,9 @@ def build_verdict(result: EttResult, spec: EttSpec) -> list[Statement]:
     ]
     if changes and changes[0].ett - point.ett >= _MIN_GAIN_ADVISED:
         text = (
-            f"{as_sentence(changes[0].text)} For the job {describe_case(point)}, this helps most. "
-            f"It raises effective training time to {changes[0].ett:.1%}."
+            f"{as_sentence(changes[0].text)} For the job {describe_case(point)}, this raises "
+            f"effective training time to {changes[0].ett:.1%}. You cannot gain more by halving any "
+            "other time."
         )
         statements.append(Statement("advice", text))
     return statements
@@ -95,13 +96,14 @@ def _describe_verdict(point: EttPoint) -> str:
         verdict = "is not worth it"
     text = (
         f"Fault tolerance {verdict} at {size}: effective training time is {isolated:.1%} with it "
-        f"and {without:.1%} without (projected)"
+        f"and {without:.1%} without (projected)."
     )
     gains = [gain.gpu_hours_saved for gain in point.worth if gain.change == "isolation"]
     if gains and gains[0] >= 1:
         days = f"{point.job_length_s / 86_400:.3g}"
-        text += f", which saves {float(f'{gains[0]:.3g}'):,.0f} GPU-hours in {days} days"
-    return f"{text}."
+        saved = f"{float(f'{gains[0]:.3g}'):,.0f} GPU-hours"
+        text += f" It saves {saved} on training that would otherwise take {days} days."
+    return text
 
 
 def _describe_restart(
@@ -136,11 +138,11 @@ def _describe_assumptions(
         return text
     replicas, stall = inputs["replicas"], inputs["isolation.stall"]
     source = "from --groups" if replicas.origin == "calculated" else sources[replicas.name]
-    return (
-        f"{text} With fault tolerance, 1 of {point.replicas or int(replicas.value):,} replicas "
-        f"({source}) restarts, and the others wait {format_duration(stall.value)} "
-        f"({sources[stall.name]})."
-    )
+    count = f"{point.replicas or int(replicas.value):,} replicas"
+    wait = f"the others wait {format_duration(stall.value)} ({sources[stall.name]})"
+    if source == sources[stall.name]:
+        return f"{text} With fault tolerance, 1 of {count} restarts, and {wait}."
+    return f"{text} With fault tolerance, it has {count} ({source}). One restarts, and {wait}."
 
 
 def _describe_source(entry: Input, spec: EttSpec, assumed: list[str]) -> str:

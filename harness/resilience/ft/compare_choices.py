@@ -224,8 +224,8 @@ class _TimeoutBounds:
             TimeoutBound(
                 timeout="--join-timeout",
                 exceed_s=self._longest_join_s,
-                because="A healthy replica can be this late. With a shorter timeout, it is left "
-                "out and continues to train by itself.",
+                because="A healthy replica can ask for a quorum that much later than the others. "
+                "With a shorter timeout, it is left out and continues to train by itself.",
             ),
             TimeoutBound(
                 timeout="--heartbeat-timeout",
@@ -243,7 +243,8 @@ class _TimeoutBounds:
                 timeout="--quorum-timeout",
                 # Without a healthy job, all that is known is a timeout that was too short.
                 exceed_s=self._longest_view_wait_s or self._expired_quorum_timeout_s,
-                because="A replica can wait this long for a view. With a shorter timeout, it exits."
+                because="A replica may have to wait that long for a quorum. With a shorter "
+                "timeout, it exits."
                 if self._longest_view_wait_s
                 else "No job finished with that value, so a safe one is not known.",
             ),

@@ -7,7 +7,13 @@ from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import join_words
 from emucoll.harness.resilience.ft.invariants import describe_divergence
 from emucoll.harness.resilience.ft.schema import Divergence, Evictions, ReplicaFailure
-from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas, heal_s, quorum_timeout_s
+from emucoll.harness.resilience.ft.spec import (
+    FtSpec,
+    all_replicas,
+    heal_s,
+    min_view_size,
+    quorum_timeout_s,
+)
 from emucoll.harness.resilience.ft.tracker import History
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.spec.units import format_time
@@ -15,8 +21,8 @@ from emucoll.harness.spec.units import format_time
 _MAX_REPLICAS_NAMED = 8
 _SLOW_HEALING_REMEDY = "Raise --collective-timeout or --heal-bandwidth."
 _QUORUM_REMEDY = (
-    "Raise --quorum-timeout above the longest wait for a view. A replica may have to wait for the "
-    "others to finish a step, for a dead replica's --heartbeat-timeout, for a late replica's "
+    "Raise --quorum-timeout above the longest wait for a quorum. A replica may have to wait for "
+    "the others to finish a step, for a dead replica's --heartbeat-timeout, for a late replica's "
     "--join-timeout, or until --min-replicas replicas are present."
 )
 
@@ -42,7 +48,25 @@ def explain_failure(spec: FtSpec, history: History, failure: str) -> RunError:
             cause=_describe_no_view(spec, history),
             next=_QUORUM_REMEDY,
         )
-    return RunError(code=ErrorCode.JOB_FAILED, what=failure)
+    cause, remedy = _explain_lasting_kills(spec, history)
+    return RunError(code=ErrorCode.JOB_FAILED, what=failure, cause=cause, next=remedy)
+
+
+def _explain_lasting_kills(spec: FtSpec, history: History) -> tuple[str | None, str | None]:
+    """Return the cause and the remedy if injected kills have left too few replicas for good."""
+    lost = {event.replica for event in history.disturbances if event.is_loss}
+    lasting = (fault for fault in spec.inject if fault.what == "kill" and fault.back_s is None)
+    killed = sorted(lost & {fault.replica for fault in lasting})
+    survivors = len(all_replicas(spec)) - len(killed)
+    if not history.has_lost_too_many or survivors >= min_view_size(spec):
+        return None, None
+    cause = f"--inject killed {_format_replicas(killed)}. A kill without back= is permanent."
+    remedy = "To let a killed replica restart, add back=TIME to its fault."
+    if survivors:
+        remedy += f" To train with the remaining replicas, use --min-replicas {survivors}."
+    elif not spec.checkpoint_every:
+        remedy += " To survive the loss of all replicas at once, also use --checkpoint-every."
+    return cause, remedy
 
 
 def explain_divergence(divergence: Divergence) -> RunError:
@@ -56,13 +80,13 @@ def explain_divergence(divergence: Divergence) -> RunError:
             what=summary,
             cause="A replica committed a step that the others had to repeat without it. All "
             "replicas then had the same step count, so none of them copied another one's state.",
-            next="Use --policy strict, with which a replica that missed the last view has to copy "
-            "the state from a member of that view.",
+            next="Use --policy strict, with which a replica that missed the last quorum has to "
+            "copy the state from a member of that quorum.",
         )
     return RunError(
         code=ErrorCode.STATES_DIVERGED,
         what=summary,
-        evidence=f"View {divergence.disjoint_epoch} shares no member with the previous view.",
+        evidence=f"Quorum {divergence.disjoint_epoch} shares no member with the previous one.",
         cause="Replicas that were merely late were left out, and continued to train by themselves.",
         next="Make --join-timeout longer than a step, set --min-replicas to more than half of the "
         "replicas, or use --policy strict.",
@@ -137,8 +161,8 @@ def _describe_no_view(spec: FtSpec, history: History) -> str:
     """Name the replicas that ended because they had waited too long for a view."""
     replicas = _format_replicas([loss.replica for loss in history.quorum_timeouts])
     return (
-        f"No view reached {replicas} within --quorum-timeout ({quorum_timeout_s(spec):g} s). Such "
-        "a replica exits, because torchft's manager raises an exception."
+        f"No quorum reached {replicas} within --quorum-timeout ({quorum_timeout_s(spec):g} s). "
+        "Such a replica exits, because torchft's manager raises an exception."
     )
 
 

@@ -172,7 +172,7 @@ def describe_divergence(divergence: Divergence) -> str:
     """Say which replicas trained together from different states. Brackets group equal states."""
     groups = join_words(list(map(str, divergence.replicas)))
     return (
-        f"replicas {groups} trained together from different states in view {divergence.epoch}, "
+        f"replicas {groups} trained together from different states in quorum {divergence.epoch}, "
         f"after {pluralize(divergence.step, 'step')}"
     )
 

@@ -45,7 +45,7 @@ _MAX_ROWS = 100
 _MAX_UNFOLDED_ROWS = 24
 _LIMITS = {
     "loopback": "The replicas share this machine's few cores, so a step of many ranks takes longer "
-    "than on a cluster. The timeouts, the views and the healing would be the same on a cluster, "
+    "than on a cluster. The timeouts, the quorums and the healing would be the same on a cluster, "
     "but the times would not.",
     "virtual": "Time is simulated. The cost of each message comes from the model of the cluster, "
     "and each step computes for exactly --step-time.",
@@ -60,7 +60,7 @@ def build_report(result: FtResult, command: str = "emucoll ft run …") -> Repor
     """Return the report of one job, without charts. `command` is how to run the job again."""
     optional_sections = (
         ("time", _time_section(result), "The job ended before it committed a step."),
-        ("views", _views_section(result.views), "The coordinator issued no view."),
+        ("views", _views_section(result.views), "The coordinator issued no quorum."),
         ("counts", _counts_section(result), "The job ended before its work was counted."),
     )
     sections = [
@@ -149,7 +149,7 @@ def _views_section(views: Sequence[ViewMembers]) -> Section | None:
     lists = ("members", "joined", "left")
     table = Table(("epoch", "from (s)", *lists), rows, 0, caption, lists, is_folded=is_folded)
     has_restarts = any(any(view.incarnations) for view in shown)
-    title = "Views: which replicas trained together"
+    title = "Views (quorums): which replicas trained together"
     return Section("views", title, [[table, _INCARNATION_NOTE if has_restarts else None]])
 
 
@@ -186,14 +186,15 @@ def build_grid_report(result: GridResult) -> Report:
     assert spec is not None
     table = _choices_table(result.rows)
     legend = (
-        "The stall is the mean for one failure. The column `left out` counts how often a view left "
-        "out a healthy replica."
+        "The columns join, heartbeat and collective are timeouts. The stall is the mean for one "
+        "failure. The column `left out` counts how often a healthy replica was left out of a "
+        "quorum."
     )
     ranks = pluralize(spec.ranks_per_replica, "rank")
     is_on_disk = spec.out is not None and is_saved(result)
     return Report(
         result=result,
-        title=f"Fault-tolerant job: {len(result.rows):,} choices",
+        title=f"Fault-tolerant job: {len(result.rows):,} configurations compared",
         verdict=grid_verdict(result, spec, _numbered_choices(table)),
         setup=f"{_describe_steps(spec)} It has {ranks} per replica and the policy {spec.policy}.",
         sections=[Section("choices", "Replicas, timeouts and their cost", [[table, legend]])],

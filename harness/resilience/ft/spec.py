@@ -298,7 +298,7 @@ def _check_combinations(spec: FtSpec) -> None:
     if min_view_size(spec) > spec.replicas:
         raise UsageError(
             f"--min-replicas is {spec.min_replicas}, but --replicas is only {spec.replicas}, so no "
-            "view could ever have enough members"
+            "quorum could ever have enough members"
         )
     if spec.heartbeat_timeout_s >= spec.collective_timeout_s:
         raise UsageError(

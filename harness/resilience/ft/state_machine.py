@@ -227,7 +227,7 @@ class JobStateMachine:
         if len(self.living | self.awaiting_restart) < self.required:
             return self._end_job(
                 f"the job needs {self.required} replicas (--min-replicas), but it has only "
-                f"{len(self.living)} left, and too few will return"
+                f"{len(self.living)} left, and too few of the lost ones will restart"
             )
         return [*restart, *self._end_job_if_done()]
 

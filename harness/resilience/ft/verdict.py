@@ -2,6 +2,8 @@
 whether random faults broke a job.
 """
 
+from decimal import ROUND_CEILING, Context
+
 from msgspec.structs import asdict
 
 from emucoll.harness.formatting import as_sentence, format_duration, join_words, pluralize
@@ -88,7 +90,7 @@ def grid_verdict(result: GridResult, spec: FtSpec, table: Table) -> list[Stateme
         f"Row {number}: {row.error}" for number, row in enumerate(result.rows, 1) if row.error
     ]
     bounds = [
-        f"{bound.timeout} must exceed {format_time(bound.exceed_s)}. {bound.because}"
+        f"{bound.timeout} must exceed {_format_bound(bound.exceed_s)}. {bound.because}"
         for bound in result.musts
     ]
     return [
@@ -97,6 +99,13 @@ def grid_verdict(result: GridResult, spec: FtSpec, table: Table) -> list[Stateme
         *labelled("timeouts", bounds),
         Statement("assumes", assumptions),
     ]
+
+
+def _format_bound(seconds: float) -> str:
+    """Return a lower bound with three digits. It is rounded up, so that it remains safe."""
+    # The text with six digits drops the error of a float, which would turn 0.2 into 0.201.
+    rounded = Context(prec=3, rounding=ROUND_CEILING).create_decimal(f"{seconds:.6g}")
+    return format_time(float(rounded))
 
 
 def _describe_best(result: GridResult) -> Statement:

@@ -43,7 +43,7 @@ from emucoll.harness.runtime.state_machine import (
     Standstill,
     UsageMistake,
 )
-from emucoll.harness.spec.faults import Fault, RankRaise, ServerKill, WorkerKill
+from emucoll.harness.spec.faults import Fault, RankCorrupt, RankRaise, ServerKill, WorkerKill
 from emucoll.harness.spec.run import Spec
 
 
@@ -169,6 +169,9 @@ def explain_wrong_data(run: RunResult, placement: Placement) -> RunError:
             "each rank to rank - 1 and rank + 1 (mod n), or has swapped these two neighbours."
         )
         remedy = "Look at the Ring that the formation returns."
+    corruptions = [] if run.spec is None else run.spec.faults(RankCorrupt)
+    if injected := injected_cause(fault for fault in corruptions if fault.rank == first.peer):
+        cause, remedy = f"Rank {first.peer} sent wrong bytes. {injected}", REMOVE_FAULTS
     blocks = pluralize(run.wrong or 0, "block")
     return RunError(
         code=ErrorCode.WRONG_DATA,

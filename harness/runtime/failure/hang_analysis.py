@@ -195,6 +195,9 @@ def several_ranks_are_missing(hang: Hang) -> RunError | None:
         findings.append(describe_faults(faults))
     awaited = set(ranks)
     causes = [_injected_rank_cause(hang.spec, awaited)]
+    remedy = f"Look at {hang.name_ranks(ranks)}.{hang.deadline_hint}"
+    if causes[0] and NEVER_STARTED in ranks_by_phase:
+        remedy = REMOVE_FAULTS
     if START_SKEW in ranks_by_phase:
         causes.append("--start-skew delays the start of some ranks.")
     return RunError(
@@ -207,7 +210,7 @@ def several_ranks_are_missing(hang: Hang) -> RunError | None:
             hang.describe_stuck_keys(),
         ),
         cause=" ".join(filter(None, causes)),
-        next=f"Look at {hang.name_ranks(ranks)}.{hang.deadline_hint}",
+        next=remedy,
         rank=first.rank,
         phase=first.phase,
         worker=first.worker,
@@ -364,7 +367,8 @@ def one_rank_holds_it_up(hang: Hang) -> RunError | None:
         culprit = next((hang.waits[rank] for rank in faulty if rank in hang.waits), culprit)
     rank = culprit.rank
     cause, remedy = _injected_rank_cause(spec, [rank]), f"Look at rank {rank}.{hang.deadline_hint}"
-    if cause is None and (cause := cluster_faults_cause(spec)):
+    is_own_fault = cause is not None and culprit.phase != START_SKEW  # a skew needs more time
+    if is_own_fault or (cause is None and (cause := cluster_faults_cause(spec))):
         remedy = REMOVE_FAULTS
     finding = f"rank {rank} {_ABSENCE_TEXTS.get(culprit.phase, 'held up the other ranks')}"
     return RunError(

@@ -70,7 +70,10 @@ class LibraryController:
             # How much the one real rank has left to do is not known.
             return self._seen.doing, 0.0, f"{'after ' if is_between else ''}AllGather {begun}"
         done = len(self._answers) / max(1, len(self._answers) + len(self._awaited))
-        return self._seen.doing, done, f"waiting for {pluralize(len(self._awaited), 'process')}"
+        detail = f"waiting for {pluralize(len(self._awaited), 'process')}"
+        if helpers := len(self._awaited & self.layout.helpers):
+            detail += f", including {pluralize(helpers, 'helper')} of the real rank"
+        return self._seen.doing, done, detail
 
     def on_event(self, name: str, event: events.Event) -> None:
         """Take note of what a process reports."""

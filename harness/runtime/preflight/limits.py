@@ -101,14 +101,16 @@ def _make_limit(
     severity: Severity = "refuse",
     unit: Unit = "",
     calculation: str = "",
+    breakdown: str = "",
     consequence: str = "",
     background: str = "",
 ) -> Limit:
     """Compare `need` with what is left of a limit: `maximum` (None if unknown) less `used`.
 
     `needs` and `allows` are the two halves of a sentence, each with `{}` for its amount.
-    `calculation` is the arithmetic that gives `need`. `consequence` and `background` are sentences
-    that are only shown if the limit is exceeded, and only the first is part of a warning.
+    `calculation` is the arithmetic that gives `need`. If that is too long for one sentence,
+    `breakdown` has sentences instead. `consequence` and `background` are sentences that are only
+    shown if the limit is exceeded, and only the first is part of a warning.
     """
     have = None if maximum is None else maximum - (used or 0)
     ok, needed = have is None or need <= have, _format_amount(need, unit)
@@ -118,7 +120,7 @@ def _make_limit(
         allowed = allows.format(_format_amount(have, unit))
         in_use = f" ({_format_amount(used, unit)} already in use)" if used else ""
         summary = [f"{needs.format(needed)}, {'and' if ok else 'but'} {allowed}{in_use}."]
-    details = [f"The calculation is {calculation} = {needed}."] if calculation else []
+    details = [f"The calculation is {calculation} = {needed}." if calculation else breakdown]
     if not ok:
         summary.append(consequence)
         details.append(background)
@@ -226,7 +228,7 @@ def _check_store_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
         needs="The store needs {} open files",
         allows="its limit is {}",
         remedy=remedy,
-        calculation=f"{clients} × {per_rank} + {reserve} for the store itself",
+        calculation=f"{reserve} for the store itself + {per_rank} for each of {clients}",
     )
 
 
@@ -410,8 +412,9 @@ def _check_backlogs(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the accept queues of the root and the store."""
     machine = usage.machine
     background = (
-        "As on a cluster, they resend their SYN after 1, 2, 3, 4, 5, 7, 11 s (before Linux 6.5, "
-        "after 1, 3, 7 s), which shows in the times to connect."
+        "As on a cluster, each retry adds at least 1 s to a rank's time to connect. Linux resends "
+        "the SYN after 1, 2, 3, 4, 5, 7 and 11 s. Kernels older than 6.5 resend it after 1, 3 "
+        "and 7 s."
     )
     if machine.tcp_abort_on_overflow:
         background += (
@@ -452,7 +455,10 @@ def _check_connection_tables(usage: ResourceUsage) -> Iterator[Limit]:
     second_check_ins = f" + {usage.roots:,} second check-ins" if usage.roots > 1 else ""
     if_full = "A full table drops packets."
     if not tracked_now:
-        if_full += " The table is empty now, so loopback connections may not be tracked at all."
+        if_full += (
+            " The table is empty now, which suggests that loopback connections are not tracked. "
+            "In that case, this limit does not apply."
+        )
     yield _make_limit(
         "conntrack",
         need=need,
@@ -473,7 +479,7 @@ def _check_connection_tables(usage: ResourceUsage) -> Iterator[Limit]:
         allows="the kernel keeps at most {} in TIME_WAIT",
         remedy=f"Run `sysctl -w net.ipv4.tcp_max_tw_buckets={closed}`.",
         severity="warn",
-        calculation=f"{ranks} × {per_rank - 1}{second_check_ins}",
+        calculation=f"{ranks} × {pluralize(per_rank - 1, 'connection')}{second_check_ins}",
         consequence="The others skip TIME_WAIT, which the kernel logs. That is harmless on "
         "loopback.",
     )
@@ -485,7 +491,7 @@ def _check_connection_tables(usage: ResourceUsage) -> Iterator[Limit]:
 def _check_memory(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the memory of the machine and of the cgroup."""
     machine, need = usage.machine, usage.memory_bytes
-    calculation, used = _describe_memory_need(usage), machine.cgroup_memory_used_bytes
+    breakdown, used = _describe_memory_need(usage), machine.cgroup_memory_used_bytes
     needs = "The run needs {} of memory"
     yield _make_limit(
         "memory",
@@ -495,7 +501,7 @@ def _check_memory(usage: ResourceUsage) -> Iterator[Limit]:
         allows="{} is available (MemAvailable)",
         remedy="Use fewer ranks, smaller records, or a machine with more memory.",
         unit="bytes",
-        calculation=calculation,
+        breakdown=breakdown,
         consequence="Swapping would distort all measured times." if machine.swap_bytes else "",
     )
     yield _make_limit(
@@ -508,20 +514,25 @@ def _check_memory(usage: ResourceUsage) -> Iterator[Limit]:
         remedy=f"Raise the cgroup's memory.max to {need + (used or 0)} (Docker: --memory, systemd: "
         "MemoryMax), or use fewer ranks.",
         unit="bytes",
-        calculation=calculation,
+        breakdown=breakdown,
     )
 
 
 def _describe_memory_need(usage: ResourceUsage) -> str:
-    """Return how the needed memory was calculated."""
+    """Return a sentence for each part of the needed memory."""
+
+    def product(count: int, noun: str, each_bytes: float) -> str:
+        total = format_size(count * each_bytes)
+        return f"{total} ({pluralize(count, noun)} × {format_size(each_bytes)})"
+
     costs = usage.costs
     return (
-        f"{pluralize(usage.workers, 'worker')} × ({format_size(costs.worker_base_bytes)} + "
-        f"{format_size(usage.table_bytes)} of records) + {pluralize(usage.nranks, 'rank')} × "
-        f"{format_size(usage.bytes_per_rank)} + "
-        f"{format_size(usage.server_memory_bytes)} for the servers and the controller + "
-        f"{pluralize(usage.sockets, 'socket')} × {format_size(costs.kernel_bytes_per_socket)} + "
-        f"{pluralize(usage.ring_pages, 'page')} of TCP buffers × {format_size(usage.page_bytes)}"
+        f"The workers need {product(usage.workers, 'worker', costs.worker_base_bytes)}. "
+        f"Their records need {product(usage.workers, 'worker', usage.table_bytes)}. "
+        f"The ranks need {product(usage.nranks, 'rank', usage.bytes_per_rank)}. "
+        f"The servers and the controller need {format_size(usage.server_memory_bytes)}. "
+        f"The sockets need {product(usage.sockets, 'socket', costs.kernel_bytes_per_socket)}. "
+        f"The TCP buffers need {product(usage.ring_pages, 'page', usage.page_bytes)}."
     )
 
 

@@ -7,7 +7,7 @@ from emucoll.harness.formatting import format_bytes, format_duration, pluralize
 from emucoll.harness.report.common import describe_environment, describe_saving
 from emucoll.harness.report.model import Block, Missing, Report, Section, Statement, labelled
 from emucoll.harness.report.terminal import text_lines
-from emucoll.harness.results.phases import largest_phase
+from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES, largest_phase
 from emucoll.harness.results.program_lines import depends_on_timing
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.report.options import describe_options
@@ -58,7 +58,9 @@ class RunReporter:
         statements = [Statement("OK", self.describe_success())] if result.ok else []
         # Only a simulated run has a cluster.
         cluster = self.spec.cluster
-        where = f"in virtual time on {cluster}" if cluster else "over real sockets"
+        where = "over real sockets"
+        if cluster:
+            where = f"in virtual time, on a model of the cluster {cluster}"
         if result.hosts:
             where += f" on {pluralize(len(result.hosts), 'host')}"
         statements.append(Statement("ran", self.describe_work(where)))
@@ -79,8 +81,8 @@ class RunReporter:
             events, time = pluralize(cost.events, "event"), format_duration(cost.seconds)
             lines.append(
                 f"Simulating {events} took {time} and "
-                f"{format_bytes(cost.peak_rss_bytes)} of memory on this machine. The hash of the "
-                f"trace is {result.trace_hash}."
+                f"{format_bytes(cost.peak_rss_bytes)} of memory on this machine. The ranks' times "
+                f"and traffic have the hash {result.trace_hash}, which an identical run has too."
             )
         if result.environment is not None:
             lines.append(describe_environment(result.environment))
@@ -121,8 +123,9 @@ class RunReporter:
         """Say what the ranks ran. `where` names the world."""
         # After a failure, perhaps no rank has even started.
         has_run = self.result.error is None or self.result.total_s is not None
-        subject = "The ranks ran" if has_run else "emucoll tried to run"
-        return f"{subject} {self.workload.describe()} {where}."
+        done, tried = ("simulated", "simulate") if self.spec.cluster else ("ran", "run")
+        verb = done if has_run else f"tried to {tried}"
+        return f"emucoll {verb} {self.workload.describe()} {where}."
 
     def repeated_times(self) -> dict[str, list[float]]:
         """Return the times of the repeats by their names, beginning with the main metric."""
@@ -163,6 +166,9 @@ class RunReporter:
             )
         elif any(part.within == phase.name for part in result.phases):
             text += " That does not include the phases within it."
+        for other in result.phases:
+            if other.name in EMUCOLL_ONLY_PHASES and (other.mean_s or 0.0) > phase.mean_s:
+                text += f" {other.name} took longer, but is left out because only emucoll has it."
         return [Statement("longest", text)]
 
     def notes(self) -> Iterator[str]:
@@ -215,8 +221,8 @@ class RunReporter:
             return None
         roots = f" and {formation.roots:,} roots" if (formation.roots or 0) > 1 else ""
         return (
-            f"With the formation {formation.name}{roots}, {formation.ranks_per_s:,.0f} ranks per "
-            "second joined the ring."
+            f"The ring formed at a rate of {formation.ranks_per_s:,.0f} ranks per second, using "
+            f"the {formation.name} formation{roots}."
         )
 
     def allgather_tables(self) -> list[Block]:

@@ -110,9 +110,10 @@ def describe_variables(variables: Mapping[str, str]) -> str:
 def _describe_left_out(library: Library) -> str:
     if "root" in library.left_out:
         return (
-            "The times leave out the network, the root and the GPU. emucoll answers for the other "
-            "ranks at once, so NCCL's timers and the counts show only the real rank's work. The "
-            "time of the whole run includes emucoll's work for the other ranks."
+            "The times leave out the network, the root and the GPU. emucoll impersonates the "
+            "other ranks and replies without delay, so NCCL's timers and the counts show only the "
+            "real rank's work. The time of the whole run includes emucoll's work for the other "
+            "ranks."
         )
     left_out = "the network and the GPU" if "network" in library.left_out else "the GPU"
     return (

@@ -52,8 +52,9 @@ class ProgramReporter(RunReporter):
         head = ("operation", *counts, "mean wait\n(s)", "line", "code")
         cpu = format_duration(program.cpu_s / self.spec.nranks)
         note = (
-            "The counts are totals of all ranks. A retry is a call that came too early or lost a "
-            f"race. The program's own code used {cpu} of CPU time per rank (measured)."
+            "The counts are totals of all ranks. A retry is a call that achieved nothing, such as "
+            "a check for a key that was not set yet, or a compare_set that did not write. The "
+            f"program's own code used {cpu} of CPU time per rank (measured)."
         )
         table = Table(head, rows, extra_text_columns=("line", "code"))
         return Section("program", "Calls by source line", [[table, Text(note, look="quiet")]])

@@ -39,8 +39,10 @@ def servers_section(recording: Recording | None) -> Section | Missing:
     recorded, return a note that says so.
     """
     if recording is None or (not recording.series and recording.served is None):
-        why = "The servers and workers were not sampled over time."
-        advice = "That needs `emucoll run … --out DIR` over real sockets, without --no-record."
+        why = "The load of the servers and workers was not recorded over time."
+        advice = "To record it, use `emucoll run … --out DIR` over real sockets."
+        if recording is None:
+            advice += " The option --no-record turns the recording off."
         return Missing("servers", why, advice)
     counters: dict[str, dict[str, Counter]] = {}  # by their name, then by process
     until_s = 0.0

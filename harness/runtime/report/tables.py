@@ -26,7 +26,13 @@ from emucoll.harness.results.schema import AllGather, BringUp, Group, Host, Phas
 
 _OUTSIDE_NOTES = {
     "admission": " In admission, a rank waits for its turn to start.",
-    "loop": " The row loop is the CPU time of the workers' event loops.",
+    "loop": " The row `loop` shows the CPU time of the workers' event loops.",
+}
+_MODE_MEANINGS = {
+    "lockstep": "the ranks exchange blocks one step at a time",
+    "cut-through": "a rank forwards blocks as soon as they arrive",
+    "sized": "each block is preceded by its size",
+    "bare": "blocks have no header",
 }
 
 
@@ -87,14 +93,21 @@ def deliveries_table(gathers: Sequence[AllGather]) -> Block:
     head = ("AllGather", "steps", "blocks", "blocks/s", "reads", "writes", "blocks/read", "mode")
     rows, notes = [], []
     for gather, name in zip(gathers, _gather_names(gathers), strict=True):
-        # The mode is how blocks travelled (`lockstep`), and how they were framed (`sized`).
         mode = " ".join(filter(None, (gather.flow, gather.frames))) or None
         blocks = gather.transfers, format_significant(gather.transfers_per_s)
         calls = gather.reads, gather.writes, format_significant(gather.blocks_per_read)
         rows.append((name, _format_steps(gather) or None, *blocks, *calls, mode))
         if gather.note is not None:
             notes.append(f"{gather.name}: {as_sentence(gather.note)}")
-    return [Table(head, rows), *dict.fromkeys(notes)]  # each note only once
+    modes = {word for gather in gathers for word in (gather.flow, gather.frames)}
+    legend = " ".join(
+        f"With `{mode}`, {meaning}." for mode, meaning in _MODE_MEANINGS.items() if mode in modes
+    )
+    return [
+        Table(head, rows),
+        Text(legend, look="quiet") if legend else None,
+        *dict.fromkeys(notes),  # each note only once
+    ]
 
 
 def is_partial(gather: AllGather) -> bool:

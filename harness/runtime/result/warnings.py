@@ -21,7 +21,8 @@ from emucoll.wire.nccl import layout_of_size
 MAX_BUSY_SHARE = 0.5
 """The share of the cores' time above which the hop delay no longer decides how long a run takes."""
 MERGED_BLOCKS_NOTE = (
-    "The AllGather merged many blocks into each message, so it avoided NCCL's cost per step."
+    "This AllGather sends many ranks' blocks in one message, whereas NCCL sends one block per "
+    "step. Its time therefore leaves out NCCL's cost per step."
 )
 _Warnings = Iterator[tuple[str, str]]
 """The code and the text of each warning."""
@@ -167,8 +168,9 @@ def _step_warnings(resolved: Resolved) -> _Warnings:
         yield "steps-unused", f"--steps does not apply to a coroutine, so all of {whole[0]} ran."
     if resolved.has_host_barrier and not plan.has_addresses(resolved.extent, steps):
         text = (
-            "The barrier among the ranks of each host was skipped, because their addresses had "
-            f"not arrived after {pluralize(steps or 0, 'step')}."
+            "The barrier among the ranks of each host was skipped. It needs their addresses, but "
+            f"the AllGather was stopped after {pluralize(steps or 0, 'step')}, before these had "
+            "arrived."
         )
         yield "no-barrier", text
 

@@ -19,8 +19,12 @@ def build_report(result: CheckResult, show_passed: bool = False) -> Report:
         saved = Statement("OK", f"emucoll saved {result.candidate}.", has_path=True)
         setup = "With --update, emucoll makes the runs, but does not evaluate the gates."
         return Report(result=result, title=title, setup=setup, verdict=[saved])
-    base = "there is no base" if result.base is None else f"the base is {result.base}"
-    setup = f"The candidate is {result.candidate}, and {base}."
+    setup = f"The candidate is {result.candidate}, and the base is {result.base}."
+    if result.base is None:
+        setup = (
+            f"The candidate is {result.candidate}. No revision or baseline was given to compare "
+            "it with, so only the gates' fixed limits apply."
+        )
     if result.error is not None and result.error.code == ErrorCode.BUILD_FAILED:
         # The writers show the error, which has the output of the build.
         return Report(result=result, title=title, setup=setup, verdict=())

@@ -47,6 +47,9 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
         code = ErrorCode.GATE_FAILED
         update = ", and save a new baseline with --update" if has_baseline else ""
         advice = f"Fix the regression. If it is intended, explain it to your reviewers{update}."
+        if result.base is None:
+            file = "the check's file" if result.spec is None else result.spec.file
+            advice = f"Fix what made the gates fail. If a limit is too strict, raise it in {file}."
     elif _has_compared_nothing(result):
         code = ErrorCode.NOTHING_TO_COMPARE
         advice = (

@@ -281,7 +281,7 @@ def working_tree() -> Tree:
         top = Path(git(folder, "rev-parse", "--show-toplevel"))
         revision = git(folder, "rev-parse", "--verify", "HEAD^{commit}")
     except UsageError:
-        return Tree("this folder", folder, top=folder, revision=None)
+        return Tree("the current folder", folder, top=folder, revision=None)
     return Tree(f"the working tree at {revision[:10]}", folder, top, revision)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from emucoll.harness.diagnosis.init_analysis.naming import format_versions
 from emucoll.harness.formatting import format_or_dash, format_quantity
-from emucoll.harness.report.model import Report, Section, Table
+from emucoll.harness.report.model import Report, Section, Table, Text
 from emucoll.harness.results.program_lines import LineChange, name_line
 from emucoll.harness.scaling.compare.log_sections import log_sections
 from emucoll.harness.scaling.compare.schema import CompareResult, Row
@@ -23,6 +23,10 @@ _WHOLE_RUN_METRICS = (
 """Prefixes of the metrics that describe a whole run and not one of its phases."""
 _MAX_LINES_SHOWN, _MAX_NAMES = 4, 4
 _HEADINGS = ("", "metric", "what", "ranks", "base", "candidate", "ratio", "95 %", "verdict")
+_LEGEND = (
+    "In the first column, + means that the candidate is worse, - that it is better, and ~ that the "
+    "data is too noisy. The column 95 % has the ratio's confidence interval, if repeats give one."
+)
 
 
 def build_report(result: CompareResult) -> Report:
@@ -55,7 +59,9 @@ def _describe_operands(result: CompareResult) -> Iterator[str]:
 def _differences_section(rows: Sequence[Row]) -> Section:
     """Return the metrics in which runs differ. The phases of logs have sections of their own."""
     cells = [_cells(row) for row in rows if row.of is not None and _is_shown(row)]
-    return Section("differences", "Metrics that differ", [Table(_HEADINGS, cells, text_columns=3)])
+    table = Table(_HEADINGS, cells, text_columns=3)
+    legend = Text(_LEGEND, look="quiet") if cells else None
+    return Section("differences", "Metrics that differ", [[table, legend]])
 
 
 def _lines_section(result: CompareResult) -> Section:

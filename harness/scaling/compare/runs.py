@@ -292,8 +292,8 @@ def _no_common_runs_error(sides: Sequence[_Side]) -> RunError:
         what="the base and the candidate have no run in common",
         evidence=f"The base ran {base}. The candidate ran {candidate}.",
         next=(
-            "Run both sides with the same numbers of ranks, and with the same plan, program, or "
-            "formation and AllGather."
+            "Run both sides with the same number of ranks. If a side has several workloads, such "
+            "as the plans of a sweep, the other side must run at least one of them."
         ),
     )
 

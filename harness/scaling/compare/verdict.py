@@ -18,7 +18,8 @@ _MAX_PROBLEMS = 5
 
 def verdict_statements(result: CompareResult) -> list[Statement]:
     """Return the verdict. It is empty if nothing could be compared or read."""
-    return _log_statements(result) + ([_count_changes(result.rows)] if result.rows else [])
+    changes = [_count_changes(result.rows), *_name_sides(result)] if result.rows else []
+    return _log_statements(result) + changes
 
 
 def is_one_sided(row: Row) -> bool:
@@ -47,6 +48,14 @@ def _log_statements(result: CompareResult) -> list[Statement]:
     return statements
 
 
+def _name_sides(result: CompareResult) -> list[Statement]:
+    """Name the two results, since a terminal and Markdown do not show the report's setup."""
+    names = [name for operand in result.operands for name in operand.names]
+    if len(names) != 2:  # logs may be many files
+        return []
+    return [Statement("sides", f"The base is {names[0]}, and the candidate is {names[1]}.")]
+
+
 def _count_changes(rows: Sequence[Row]) -> Statement:
     """Return in how many metrics or phases the candidate is worse, better or the same."""
     counts = Counter("one-sided" if is_one_sided(row) else row.verdict for row in rows)
@@ -59,10 +68,11 @@ def _count_changes(rows: Sequence[Row]) -> Statement:
     else:
         label = "SAME" if counts["same"] and not counts["noise"] else "UNCLEAR"
         sentences = [f"The candidate is not clearly better or worse in any of {total}."]
+    of_all = f"of the {len(rows):,}"
     if counts["same"]:
         sentences.append(f"It is the same in {counts['same']:,}.")
     if counts["noise"]:
-        sentences.append(f"The data is too noisy to judge {counts['noise']:,} of them.")
+        sentences.append(f"The data is too noisy to judge {counts['noise']:,} {of_all}.")
     if counts["one-sided"]:
-        sentences.append(f"Only one side has a value for {counts['one-sided']:,} of them.")
+        sentences.append(f"Only one side has a value for {counts['one-sided']:,} {of_all}.")
     return Statement(label, " ".join([*sentences, "--json lists them all."]))

@@ -360,7 +360,8 @@ def _explain_few_sizes(evidence: Evidence, times: PhaseTimes) -> str:
     """Say why too few sizes show how a simulated phase grows."""
     takes_time = [times.seconds.get(n, 0.0) > 0 for n in evidence.spec.n]
     if takes_time.count(False) > takes_time.count(True):
-        return "It begins only above most of the sizes that were run."
+        which = "most" if any(takes_time) else "all"
+        return f"Its growth is uncertain, because it is 0 at {which} of the sizes that were run."
     return "There are too few sizes to be sure of its growth."
 
 

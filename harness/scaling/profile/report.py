@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from emucoll.harness.report.common import describe_saving
-from emucoll.harness.report.model import Block, Missing, Report, Section, Statement, Table
+from emucoll.harness.report.model import Block, Missing, Notes, Report, Section, Statement, Table
 from emucoll.harness.results.storage import REPORT_FILE
 from emucoll.harness.scaling.profile.library.tables import library_tables
 from emucoll.harness.scaling.profile.library.verdict import library_verdict
@@ -29,8 +29,19 @@ class _Contents(NamedTuple):
     tables: Callable[[ProfileResult, ProfileSpec], Sequence[Block]] = profile_tables
 
 
+_ACTIVITY_MEANINGS = {
+    "own": "the rank's own work, including its wait for a core",
+    "serve": "a server's work on requests",
+    "message": "a message is on its way, or in a queue",
+    "bytes": "sending data, limited by the bandwidth",
+    "syn-retry": "waiting to connect again, because an accept queue was full",
+    "steps": "the steps of an AllGather",
+    "short": "one or more brief segments, merged into one row",
+}
+"""The activities on a critical path whose names do not explain them."""
 _OF_EMULATED_RANKS = _Contents(
-    "No plan includes the work of the GPU, the topology search or the connections to peers. "
+    "The work of the GPU is not modelled. The built-in plans also leave out NCCL's topology search "
+    "and its connections to peers, so their phases topo and connections are incomplete. "
     "Measured values are extrapolated far beyond the sizes that were run. Simulated times depend "
     "on the values in the cluster file."
 )
@@ -53,7 +64,7 @@ def build_report(result: ProfileResult, command: str = "emucoll profile …") ->
     growth: Section | Missing = Missing.after_failure("time", why, command)
     if result.figures:
         growth = Section("time", "Growth with the number of ranks", contents.tables(result, spec))
-    path = critical_path_table(result.critical_path, "at the target")
+    path = critical_path_table(result.critical_path, f"at {spec.target:,} ranks")
     return Report(
         result=result,
         title=f"{spec.label}: profile for {spec.target:,} ranks",
@@ -82,12 +93,18 @@ def _describe_setup(result: ProfileResult, spec: ProfileSpec) -> Block:
     return lines
 
 
-def critical_path_table(path: Sequence[PathSegment], where: str) -> Table | None:
-    """Return a row for each segment. `where` completes the caption, as in "at the target"."""
+def critical_path_table(path: Sequence[PathSegment], where: str) -> Block:
+    """Return a row for each segment, and a legend; None without segments. `where` completes the
+    caption, as in "at the target".
+    """
+    if not path:
+        return None
     rows = [
         (step.who, step.phase, step.what, f"{step.from_s:.4g}", f"{step.until_s:.4g}")
         for step in path
     ]
     head = ("who", "phase", "activity", "from\n(s)", "until\n(s)")
     caption = f"This chain of ranks and servers determines the total time {where}:"
-    return Table(head, rows, text_columns=3, caption=caption).unless_empty()
+    activities = {step.what for step in path}
+    legend = [(name, text) for name, text in _ACTIVITY_MEANINGS.items() if name in activities]
+    return [Table(head, rows, text_columns=3, caption=caption), Notes(legend) if legend else None]

@@ -515,7 +515,10 @@ def _run_warnings(runs: RunsSummary) -> list[RunWarning]:
         )
         warnings.append(RunWarning(code="saturated", text=text))
     # A step that was left out is missing only from the measurements: the simulation runs them all.
-    note = "The measurements lack its CPU time and connections, but the simulations include it."
+    note = (
+        "The measured runs stop early to save time, so they lack the barrier's CPU time and "
+        "connections. The simulations include the barrier."
+    )
     for warning in runs.warnings:
         if warning.code == "no-barrier":  # the AllGathers were cut too short for one
             text = f"{as_sentence(warning.text)} {note}"

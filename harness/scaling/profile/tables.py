@@ -86,10 +86,12 @@ def _findings_table(findings: Sequence[Finding], target: int) -> Table:
         shares = shares or format_or_dash(finding.share_at_target, ".1%")
         rows.append((*subject, *growth, amount, _restate_amount(finding), shares, finding.kind))
     numbers = (f"at {target:,}", "equivalent to", "share", "kind")
-    caption = (
-        'Findings, starting with the worst at the target. "h of all" means hours summed over all '
-        'ranks, and "a rank" means per rank.'
-    )
+    caption = f"The findings at {target:,} ranks, starting with the worst."
+    units = {UNITS.get(finding.resource) for finding in findings if _restate_amount(finding)}
+    if "s" in units:
+        caption += " `h of all` is the time in hours, summed over all ranks."
+    if units - {"s"}:
+        caption += " `a rank` marks an amount per rank."
     head = ("who", "phase", "resource", *_GROWTH_HEADINGS, *numbers)
     return Table(head, rows, text_columns=5, caption=caption, is_data=True)
 

@@ -58,7 +58,7 @@ def advise(
         return Advice(
             change="; ".join(change.text for change in trial.changes),
             saves_s=times.total_s - trial.total_s,
-            setting="; ".join(change.setting for change in trial.changes),
+            setting="\n".join(change.setting for change in trial.changes),
             command=project_command(trial.job),
             check=run_command(trial.job, trial.task.spec, trial.total_s),
             plan=job.names[0],

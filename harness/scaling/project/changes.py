@@ -245,15 +245,15 @@ def _fewer_communicators(run: Resolved) -> Iterator[Change]:
             repeats.setdefault(first, []).append(kind.name)
     if not repeats:
         return
-    uses = "; ".join(f"{first} instead of {join_words(names)}" for first, names in repeats.items())
+    uses = [f"Use {first} instead of {join_words(names)}." for first, names in repeats.items()]
     if run.spec.group_init == "first_use":
-        how = "If your job never uses the replaced groups, it already saves this time"
+        how = "If your job never uses the replaced groups, it already saves this time."
     else:
-        how = "Do not create the replaced groups, because new_group initializes them at once"
+        how = "Do not create the replaced groups, because new_group initializes them at once."
     yield Change(
         "unused",
-        "use one group where several have the same ranks",
-        f"use {uses}. {how}",
+        "merge the process groups that have the same ranks",
+        "\n".join([*uses, how]),
         {"group_init": "first_use", "used_groups": tuple(kept)},
     )
 

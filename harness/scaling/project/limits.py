@@ -156,7 +156,7 @@ class _Job:
     def descriptors(self) -> Iterator[_Limit]:
         """Yield the limits of open files. A root has none: it holds one connection at a time."""
         nofile, key = self._limits.nofile or DEFAULT_NOFILE, "limits.nofile"
-        setting = f"`ulimit -n` before torchrun starts ({self._describe(key, f'{nofile:,}')})"
+        setting = f"`ulimit -n` ({self._describe(key, f'{nofile:,}')}) before torchrun starts"
         plan, groups = self._resolved.plan, self._resolved.groups
         # The clients of a ring that forms through the store leave while others still come.
         groups_keep_store = "store" in groups.servers and self._spec.group_init != "ncclx"
@@ -296,9 +296,9 @@ class _Job:
         skew_s = self._longest_s[self._largest].get(START_SKEW, 0.0)
         n = (timeout_s - skew_s) / RENDEZVOUS_S_PER_HOST * sum(per_host) / len(per_host)
         basis = (
-            "The rendezvous is not simulated. Its time is scaled from a published 10 s for 4,000 "
-            "hosts (pytorch #124982), and added to the start skew. This applies to the backend "
-            "`static`, and not to `c10d`."
+            "The rendezvous is not simulated. It is reported to take 10 s for 4,000 hosts (pytorch "
+            "#124982). The estimate scales that time with the number of hosts, and adds the delay "
+            "of the host that starts last. This applies to the backend `static`, and not to `c10d`."
         )
         setting = f"torchrun --rdzv-conf timeout=… ({self._describe(key, f'{timeout_s:g} s')})"
         size = _Size(self._round_up(n), False, basis)

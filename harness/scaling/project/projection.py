@@ -347,7 +347,8 @@ def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -
         text = (
             f"The model was checked against runs of at most {largest_validated:,} ranks, with "
             f"latencies of milliseconds. It was not checked for {max(spec.n):,} ranks or for "
-            "latencies of microseconds. Nor were barriers, loops and the framework's start-up."
+            "latencies of microseconds. Its times for barriers, for NCCL's loops over all ranks "
+            "and for the framework's start-up were not checked at all."
         )
         warnings.append(RunWarning(code="extrapolated", text=text))
     if 0 < spec.draws < _MIN_SAMPLES:

@@ -37,8 +37,8 @@ _MIN_SHARE_SHOWN = 0.001
 """The smallest share of the total with which a phase is shown. The JSON has all phases."""
 _ROUTINE_WARNINGS = ("extrapolated", "assumed", "group-of-one", FAILS_WARNING)
 _NOTE_ON_SMALL_JOBS = (
-    "In logs of real jobs with up to 32 ranks, loading kernels, allocating memory, detecting the "
-    "topology, searching graphs and connecting to peers take most of the time. The median is 84%."
+    "Real jobs with up to 32 ranks spend most of their initialization (a median of 84% in public "
+    "logs) in the phases kernels, alloc, topo, graphs and connections."
 )
 _LIMITS = (
     "GPU work, the topology search and connections to peers are included only if the cluster file "
@@ -99,13 +99,17 @@ def _advice_section(result: ProjectResult) -> Section | None:
         Text(f"The savings are for {describe_job(plan)}. They cannot be added up.", "quiet")
     ]
     for advice in filter(None, (*result.advice, result.advice_together)):
-        combine = "combine these changes: " if advice is result.advice_together else ""
+        is_combined = advice is result.advice_together
+        combine = "combine these changes: " if is_combined else ""
+        how = "Follow the instructions above for each of them." if is_combined else advice.setting
+        first_step, *other_steps = how.split("\n")
         blocks.append(
             [
                 Text(f"To save {format_saving(advice, plan)}, {combine}{advice.change}."),
-                _detail(f"How: {advice.setting}"),
-                _command("To project it", advice.command),
-                _command("To simulate it in full", advice.check),
+                _detail(f"How: {first_step}"),
+                *(Indented(step, "#        ", "#          ", WIDTH) for step in other_steps),
+                _command("To project the changed job", advice.command),
+                _command("To cross-check that with one simulated run", advice.check),
             ]
         )
     return Section("advice", "What to change", blocks)
@@ -208,7 +212,7 @@ def _describe_left_out_phases(result: ProjectResult) -> list[str]:
         for phases, names in names_by_phases.items()
     ]
     if sentences and any(plan.groups for plan in result.plans):
-        sentences.append("So do the times of the process groups.")
+        sentences.append("The same phases are missing from the times of the process groups.")
     present = {phase.name for plan in result.plans for phase in plan.phases}
     present -= {phase.name for phase in result.carried}  # real logs include that work
     if partial := [name for name in GPU_PHASES if name in present]:
@@ -321,7 +325,7 @@ def _sensitivity_table(result: ProjectResult) -> Table | None:
     )
     rows = [(effect.value, effect.plan, f"{effect.elasticity:+.2f} %") for effect in effects]
     ranks = pluralize(effects[0].n, "rank")
-    caption = f"How the total at {ranks} changes if a value of the cluster is 1% higher"
+    caption = f"How the total time at {ranks} changes if one parameter of the cluster rises by 1%"
     return Table(("key", "plan", "change"), rows, text_columns=2, caption=caption)
 
 

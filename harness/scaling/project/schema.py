@@ -153,7 +153,9 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
     saves_s: float
     """The time that is saved if nothing else changes."""
     setting: str
-    """How to make the change in the real job, such as `sysctl net.core.somaxconn=65535`."""
+    """How to make the change in the real job, such as `sysctl net.core.somaxconn=65535`. Several
+    instructions have a line each.
+    """
     command: str
     """The `emucoll project` command for the changed job."""
     check: str | None = None

@@ -84,8 +84,8 @@ def format_saving(advice: Advice, plan: ProjectedPlan) -> str:
 
 
 def _describe_advice(advice: Advice, plan: ProjectedPlan) -> str:
-    is_brief = len(advice.setting) <= _MAX_SETTING_CHARACTERS
-    how = f": {advice.setting}" if is_brief else " (the full report explains how)"
+    is_brief = len(advice.setting) <= _MAX_SETTING_CHARACTERS and "\n" not in advice.setting
+    how = f": {advice.setting}" if is_brief else ' (see "What to change"; on a terminal, add -v)'
     return f"To save {format_saving(advice, plan)}, {advice.change}{how}."
 
 

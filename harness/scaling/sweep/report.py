@@ -188,7 +188,8 @@ def _growth_table(fits: Sequence[Law], by_metric: bool) -> Table | None:
     head = ("workload", "metric", "growth", "exponent", *_END_HEADINGS)
     caption = (
         "How each metric grows with the number of ranks, n. The exponent of n is followed by its "
-        "95% confidence interval. The growth `none fits` means that no complexity class fits."
+        "95% confidence interval. `none fits` means that the values follow none of the usual "
+        "classes, such as n, n log n or n², so go by the exponent."
     )
     return Table(head, rows, text_columns=3, caption=caption)
 

@@ -10,9 +10,11 @@ from emucoll.harness.report.model import Statement
 from emucoll.harness.results.analysis.growth import CONSTANT, MIN_SIZES
 from emucoll.harness.results.metrics import extract_metrics
 from emucoll.harness.results.schema import RunError, RunResult
+from emucoll.harness.runtime.failure.injected_faults import REMOVE_FAULTS
 from emucoll.harness.scaling.sweep.growth import format_growth
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.scaling.sweep.spec import Point, SweepSpec
+from emucoll.harness.scaling.sweep.store import RUNS_FOLDER
 from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.workloads import workload_of
 
@@ -34,9 +36,10 @@ def build_verdict(
         ]
     # Not `result.error`, which an earlier release may have worded.
     if (error := explain_failures(spec, runs)) is not None:
+        causes = (as_sentence(text) for text in (error.evidence, error.cause) if text)
         return [
             Statement("FAILED", error.what, is_failure=True),
-            Statement("cause", as_sentence(error.evidence) if error.evidence else ""),
+            Statement("cause", " ".join(causes)),
             *growth,
             Statement("next", error.next or "", has_path=True),
         ]
@@ -53,13 +56,20 @@ def explain_failures(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> RunErr
         return None
     smallest = min(failed, key=lambda point: point.spec.nranks)  # the easiest to debug
     error = runs[smallest].error
+    remedy = (
+        f"To repeat a run, delete its folder in {spec.out.rstrip('/')}/{RUNS_FOLDER}, and run the "
+        "same sweep again with --resume."
+    )
+    if error is not None and error.next == REMOVE_FAULTS:
+        remedy = "To avoid the failure, run the sweep without --inject."
     return RunError(
         code=ErrorCode.RUNS_FAILED,
         what=f"{len(failed):,} of {pluralize(len(runs), 'run')} failed. The smallest failed run is "
         f"{smallest.spec.label} with {pluralize(smallest.spec.nranks, 'rank')}.",
         evidence=None if error is None else error.what,
-        next=f"For the details, run `emucoll show {smallest.id} --in {shlex.quote(spec.out)}`. To "
-        "repeat a run, remove its folder and add --resume.",
+        cause=None if error is None else error.cause,
+        next=f"For the details, run `emucoll show {smallest.id} --in {shlex.quote(spec.out)}`. "
+        + remedy,
     )
 
 

@@ -277,8 +277,11 @@ def test_a_rank_that_never_yields_is_stopped(function, texts, monkeypatch) -> No
         ({"program": "ARRIVED"}, "it is of type list"),
         ({"program": "barier"}, "did you mean 'barrier'"),
         ({"program": ""}, "expected package.module:function"),
-        ({"program": "barrier", "allgather": "ring"}, "--allgather does not apply to a program"),
-        ({"program": "barrier", "plan": "ncclx"}, "--plan does not apply to a program"),
+        (
+            {"program": "barrier", "allgather": "ring"},
+            "--allgather does not apply to a run with --program",
+        ),
+        ({"program": "barrier", "plan": "ncclx"}, "--plan does not apply to a run with --program"),
         ({"program": "barrier", "inject": "worker=0:kill"}, "needs an AllGather"),
         ({"program": "barrier", "charge_cpu": True}, "needs --world virtual"),
     ],

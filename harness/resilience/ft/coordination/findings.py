@@ -99,7 +99,7 @@ def _calculated_limit(point: Point) -> BreakingPoint | None:
     if ranks < 1:
         return None
     text = (
-        f"A view has {bytes_per_rank:.0f} bytes per rank, and managers accept at most "
+        f"A quorum has {bytes_per_rank:.0f} bytes per rank, and managers accept at most "
         f"{format_size(LARGEST_REPLY_BYTES)}. About {ranks * replicas:,} ranks exceed that."
     )
     return BreakingPoint(what="view", replicas=replicas, ranks=ranks, seen=False, text=text)

@@ -161,7 +161,7 @@ class _Processes:
             if quorum_error := self._find_quorum_error():
                 raise NoView(quorum_error.reason, quorum_error)
             if time.monotonic() > self.deadline_s:
-                raise OutOfTime("there was no view in time")
+                raise OutOfTime("there was no quorum in time")
         result = msgspec.convert(client.receive(_REPLY_TIMEOUT_S), RoundResult)
         if result.error is not None:
             raise NoView(result.error, self._await_quorum_error())

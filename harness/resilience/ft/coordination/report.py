@@ -38,8 +38,8 @@ def build_report(result: CoordinationResult) -> Report:
         result=result,
         title=f"The lighthouse and managers of {result.release or 'torchft'}",
         verdict=_verdict(result),
-        setup="In each round, emulated ranks ask for a view and then vote. The times are medians "
-        f"of up to {pluralize(result.spec.rounds, 'round')}.",
+        setup="In each round, emulated ranks ask for a quorum and then vote. The times are "
+        f"medians of up to {pluralize(result.spec.rounds, 'round')}.",
         sections=[
             Section("sizes", "Cost of a round at each size", [_points_table(result.points)]),
             Section("growth", "Growth", [growths]),
@@ -49,7 +49,7 @@ def build_report(result: CoordinationResult) -> Report:
 
 
 def _verdict(result: CoordinationResult) -> list[Statement]:
-    statements = [Statement("OK", "A view arrived at every size.")] if result.ok else []
+    statements = [Statement("OK", "A quorum arrived at every size.")] if result.ok else []
     if completed := [point for point in result.points if point.round_s is not None]:
         largest = max(completed, key=lambda point: point.replicas * point.ranks)
         size = describe_size(largest.replicas, largest.ranks)
@@ -61,7 +61,7 @@ def _verdict(result: CoordinationResult) -> list[Statement]:
 def _points_table(points: Sequence[Point]) -> Table:
     """Return what a quorum round costs at each size."""
     head = ["replicas", "ranks per\nreplica", "real\nmanagers", "round\n(s)"]
-    head += ["slowest\nheartbeat (s)", "lighthouse\nCPU (s)", "manager\nCPU (s)", "view\nsize"]
+    head += ["slowest\nheartbeat (s)", "lighthouse\nCPU (s)", "manager\nCPU (s)", "quorum\nsize"]
     rows: list[Row] = []
     for point in points:
         size = point.replicas, point.ranks, point.managers

@@ -105,7 +105,7 @@ def _measure_point(
         is_smaller = point.replicas <= size.replicas and point.ranks <= size.ranks
         if is_smaller and point.limit == "time":
             smaller = describe_size(point.replicas, point.ranks)
-            message = f"This size was skipped, because {smaller} already got no view in time."
+            message = f"This size was skipped, because {smaller} already got no quorum in time."
             return replace(unmeasured, limit="time", error=message)
     try:
         return _with_measurements(unmeasured, measure_size(spec, size, report))
@@ -113,14 +113,16 @@ def _measure_point(
         return replace(
             unmeasured,
             limit="time",
-            error=f"No view arrived within {format_time(spec.deadline_s)}.",
+            error=f"No quorum arrived within {format_time(spec.deadline_s)}.",
             cause="The managers' logs report no error, so this machine may be too slow for this "
             "size. Raise --deadline to give it more time.",
         )
     except NoView as error:
         return _with_failure(unmeasured, error)
     except HarnessError as error:
-        return replace(unmeasured, limit="process", error=as_sentence(f"No view arrived: {error}"))
+        return replace(
+            unmeasured, limit="process", error=as_sentence(f"No quorum arrived: {error}")
+        )
 
 
 def _with_failure(point: Point, error: NoView) -> Point:
@@ -133,11 +135,11 @@ def _with_failure(point: Point, error: NoView) -> Point:
         reply_bytes, limit_bytes = logged.found_bytes, logged.limit_bytes or limit_bytes
         quote = f": {logged.reason!r}"
     if reply_bytes <= limit_bytes:
-        return replace(point, limit="process", error=as_sentence(f"No view arrived: {error}"))
+        return replace(point, limit="process", error=as_sentence(f"No quorum arrived: {error}"))
     return replace(
         point,
         limit="view",
-        error=f"No view arrived. The lighthouse answers with {reply_bytes} bytes, but managers "
+        error=f"No quorum arrived. The lighthouse answers with {reply_bytes} bytes, but managers "
         f"accept at most {limit_bytes} bytes.",
         cause=f"The answer to each manager lists all {point.replicas * point.ranks:,} ranks. A "
         f"manager that rejects it reports this only in its log{quote}. Its ranks wait until they "
@@ -172,7 +174,7 @@ def _summarize_failures(failed: Sequence[Point], size_count: int) -> RunError:
     first = failed[0]
     return RunError(
         code=ErrorCode.RUNS_FAILED,
-        what=f"no view arrived at {len(failed)} of {pluralize(size_count, 'size')}, first at "
+        what=f"no quorum arrived at {len(failed)} of {pluralize(size_count, 'size')}, first at "
         f"{describe_size(first.replicas, first.ranks)}",
         evidence=first.error,
         cause=first.cause,

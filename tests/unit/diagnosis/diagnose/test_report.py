@@ -74,7 +74,7 @@ def test_no_row_is_empty_or_repeats_the_summary() -> None:
         "victims  ranks 0, 1 and 3",
         "line     job/err.log:41: [rank2]: CUDA out of memory",
         "next     lower the batch size",
-        "read     1 × pytorch-log; 1 not read",
+        "input    1 × pytorch-log; 1 not read",
     ]
     assert "\ncause    CUDA out" in render_diagnosis(replace(crash(), summary="rank 2 failed"))
 

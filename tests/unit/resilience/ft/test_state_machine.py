@@ -76,8 +76,8 @@ def test_a_paused_replica_goes_on_as_it_was() -> None:
         (
             2,
             (0, 1),
-            "the job needs 2 replicas (--min-replicas), but it has only 1 left, and too few will "
-            "return",
+            "the job needs 2 replicas (--min-replicas), but it has only 1 left, and too few of the "
+            "lost ones will restart",
         ),
         (1, (0, 1, 2), "all replicas are lost, and there is no checkpoint to go back to"),
     ],

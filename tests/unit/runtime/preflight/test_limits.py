@@ -232,10 +232,11 @@ def test_memory_counts_workers_ranks_servers_and_kernel() -> None:
     assert found.need == workers + servers + kernel
     assert found.unit == "bytes"
     assert found.because == (
-        "The run needs 3.6 GiB of memory, but 3 GiB is available (MemAvailable). The calculation "
-        "is 15 workers × (37 MiB + 2.6 MiB of records) + 98,304 ranks × 7 KiB + 342 MiB for the "
-        "servers and the controller + 334,784 sockets × 4 KiB + 196,608 pages of TCP buffers × "
-        "4 KiB = 3.6 GiB."
+        "The run needs 3.6 GiB of memory, but 3 GiB is available (MemAvailable). The workers "
+        "need 555 MiB (15 workers × 37 MiB). Their records need 39.4 MiB (15 workers × 2.6 MiB). "
+        "The ranks need 672 MiB (98,304 ranks × 7 KiB). The servers and the controller need "
+        "342 MiB. The sockets need 1.3 GiB (334,784 sockets × 4 KiB). The TCP buffers need "
+        "768 MiB (196,608 pages × 4 KiB)."
     )
 
 
@@ -269,7 +270,7 @@ def test_a_warning_has_the_comparison_and_the_remedy_without_the_details() -> No
 
 def test_the_backlog_details_say_what_the_kernel_will_do() -> None:
     retries = limit(choose_layout(tcpstore(5000), TWO_CORES), "backlog_store").because
-    assert "resend their SYN after 1, 2, 3, 4, 5, 7, 11 s" in retries
+    assert "resends the SYN after 1, 2, 3, 4, 5, 7 and 11 s" in retries
     assert "tcp_max_syn_backlog is 2,048" in retries
     assert "reset" not in retries
 
@@ -278,7 +279,7 @@ def test_a_syn_is_sent_again_whatever_tcp_abort_on_overflow_says() -> None:
     """That setting resets those alone whose handshake was under way."""
     aborts = choose_layout(tcpstore(5000), replace(TWO_CORES, tcp_abort_on_overflow=1))
     told = limit(aborts, "backlog_store").because
-    assert "resend their SYN after 1, 2, 3, 4, 5, 7, 11 s" in told
+    assert "resends the SYN after 1, 2, 3, 4, 5, 7 and 11 s" in told
     assert "connections whose handshake was under way when the queue filled up are reset" in told
 
 

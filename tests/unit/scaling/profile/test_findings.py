@@ -204,7 +204,7 @@ def test_each_fitting_complexity_has_its_share() -> None:
     ("seconds", "says"),
     [
         ({128: 1.0, 256: 2.0, TARGET: 900.0}, "too few sizes to be sure"),
-        ({128: 0.0, 256: 0.0, 512: 0.0, 1024: 2.0, TARGET: 200.0}, "begins only above most"),
+        ({128: 0.0, 256: 0.0, 512: 0.0, 1024: 2.0, TARGET: 200.0}, "is 0 at most of the sizes"),
     ],
 )
 def test_the_text_explains_a_missing_complexity(seconds: dict[int, float], says: str) -> None:
