@@ -28,6 +28,8 @@ _MARKUP = re.compile(
 """Characters that would act as markup in a table's cell or a list's item. An underscore within a
 word does not.
 """
+_COMMAND = re.compile(r"(?<!`)( ?`[a-z][\w-]* [\w ./=:,…-]+`(?!`) ?)")
+"""A command that a sentence advises, which is shown as code, with the spaces around it."""
 _MENTION = re.compile(r"@(?=\w)")
 """An `@` that would notify the user whose name follows."""
 
@@ -69,7 +71,10 @@ def _error_statements(error: RunError | None) -> list[Statement]:
 
 def _list_item(statement: Statement) -> str:
     label = f"**{escape_markdown(statement.label)}**: " if statement.label else ""
-    return f"- {label}{escape_markdown(statement.text)}"
+    # Splitting leaves the commands at the odd positions.
+    pieces = _COMMAND.split(one_line(statement.text))
+    escaped = [piece if at % 2 else escape_markdown(piece) for at, piece in enumerate(pieces)]
+    return f"- {label}{''.join(escaped)}"
 
 
 def _paragraphs(block: Block) -> list[str]:

@@ -135,10 +135,10 @@ def test_the_start_up_time_of_a_plan_is_projected(emucoll: Commands) -> None:
     assert 0 < inits[0] - local_s[0] < inits[1] - local_s[1]
 
 
-def test_without_ground_it_does_not_say(tmp_path: Path) -> None:
+def test_an_unvalidated_plan_is_undecided(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(OWN_PLAN)
     flags = ("--plan", "mine:PLAN", "--cluster", "ethernet-64")
-    ended = in_process("ett", "-n", 64, *flags, "--json", cwd=tmp_path)
+    ended = emucoll("ett", "-n", 64, *flags, "--json", cwd=tmp_path)
     assert (ended.exit_code, ended.document["ok"]) == (4, False)
     assert "was never checked against a run" in ended.document["error"]["what"]
 

@@ -61,10 +61,10 @@ def test_the_json_is_printed_and_saved(tmp_path: Path) -> None:
     assert "GPUs, NICs and drivers is missing from the phases topo and connections" in picture
 
 
-def test_what_is_left_out_depends_on_the_plan(tmp_path: Path) -> None:
+def test_what_is_left_out_depends_on_the_plan(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(OWN_PLAN)
     flags = ("--plan", "mine:PLAN,pytorch", "-np", 8, "--cluster", "ethernet-64", "--draws", 0)
-    document = in_process("project", *flags, "--json", cwd=tmp_path).document
+    document = emucoll("project", *flags, "--json", cwd=tmp_path).document
     assert [plan["left_out"] for plan in document["plans"]] == [
         ["kernels", "alloc", "allgathers", "graphs", "connections"],
         GPU_PHASES,

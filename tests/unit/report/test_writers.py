@@ -191,3 +191,9 @@ def test_hostile_text_stays_text(place: str, read: Callable[[Report], Document])
         # Markdown has no titles, and the writers escape white space in different ways.
         if "harmless" in harmless.text.lower() and "\r" not in text:
             assert one_line(text).lower() in one_line(document.text).lower()
+
+
+def test_markdown_shows_an_advised_command_as_code() -> None:
+    document = markdown_document(with_text("statement", "Run `emucoll show a_b --in out` *now*."))
+    assert "code" in document.elements
+    assert "Run emucoll show a_b --in out *now*." in document.text
