@@ -11,10 +11,10 @@ INTRODUCTION = """\
 
 <!-- Generated from the classes of the workloads by `make reference`. -->
 
-A workload is what the ranks run. This table shows what applies to each kind, in `run`, `doctor`, \
-`sweep`, `profile`, check files and `emucoll.api`. Options that are not listed apply to all four \
-kinds. If you give an option that does not apply, the command fails with the error code \
-`unsupported-option`, and says why."""
+A workload is what the ranks run. This table shows which options of `run` apply to each kind. \
+Options that are not listed apply to all four kinds. The same rules hold in every other command \
+that has the option, and in check files and `emucoll.api`. If you give an option that does not \
+apply, the command fails with the error code `unsupported-option`, and says why."""
 _KINDS = WORKLOADS[::-1]
 
 

@@ -30,6 +30,7 @@ from emucoll.harness.results.analysis.growth import (
     fit_growth,
 )
 from emucoll.harness.results.schema import HotKey
+from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.scaling.profile.hot_functions import hottest_function
 from emucoll.harness.scaling.profile.known_bottlenecks import (
     Bottleneck,
@@ -350,10 +351,16 @@ def _simulated_finding(evidence: Evidence, times: PhaseTimes, share_at_target: f
         share=times.seconds[largest] / whole_at_largest_s if whole_at_largest_s else None,
         largest_size=largest,
         at_largest_size=times.seconds[largest],
-        growth_note=_explain_few_sizes(evidence, times) if complexity == NOT_ENOUGH_SIZES else None,
+        growth_note=_qualify_growth(evidence, times, complexity),
         text="",
     )
     return _complete(evidence, finding, times.main_activity)
+
+
+def _qualify_growth(evidence: Evidence, times: PhaseTimes, complexity: str) -> str | None:
+    if times.phase == START_SKEW and complexity != CONSTANT:
+        return "This growth is not a trend, because --start-skew decides when the last rank starts."
+    return _explain_few_sizes(evidence, times) if complexity == NOT_ENOUGH_SIZES else None
 
 
 def _explain_few_sizes(evidence: Evidence, times: PhaseTimes) -> str:
@@ -420,6 +427,8 @@ def _slowest_gathers(evidence: Evidence) -> list[Gather]:
 def _find_location(evidence: Evidence, finding: Finding) -> str | None:
     """Return the source line where a phase of ranks begins, or a server's hottest function."""
     phase = finding.phase
+    if phase == START_SKEW:  # it passes before any code of the job runs
+        return None
     if phase == MERGED_GATHERS:  # all AllGathers together; point to the slowest one
         phase = _slowest_gathers(evidence)[0].phase
     if phase in evidence.locations:

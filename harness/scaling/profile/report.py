@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.common import describe_saving
 from emucoll.harness.report.model import Block, Missing, Notes, Report, Section, Statement, Table
 from emucoll.harness.results.storage import REPORT_FILE
@@ -16,6 +17,7 @@ from emucoll.harness.scaling.profile.schema import (
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.tables import profile_tables
 from emucoll.harness.scaling.profile.verdict import profile_verdict
+from emucoll.harness.spec.skew import format_skew
 
 PATH_TITLE = "The critical path"
 _ROUTINE_WARNINGS = ("projected", "saturated", "no-barrier", TARGET_NOT_SIMULATED, "plan-file")
@@ -82,6 +84,10 @@ def _describe_setup(result: ProfileResult, spec: ProfileSpec) -> Block:
     lines = [f"The sizes were {', '.join(map(str, spec.n))} ranks."]
     if spec.groups is not None:
         lines.append(f"The layout of the process groups was {spec.groups}.")
+    if spec.ranks_per_host is not None:
+        lines.append(f"Each host had {pluralize(spec.ranks_per_host, 'rank')}.")
+    if spec.start_skew is not None:
+        lines.append(f"The simulations had --start-skew {format_skew(spec.start_skew)}.")
     if spec.inject:
         lines.append(f"The simulations had --inject {' and '.join(map(str, spec.inject))}.")
     if result.total_at_target_s is not None:

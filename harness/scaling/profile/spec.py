@@ -281,6 +281,10 @@ def check_profile(spec: ProfileSpec) -> None:
     cluster.check_room(spec.target, spec.real_run_spec(spec.target).ranks_per_host)
     for n in spec.simulated_sizes:
         # Groups are projected, so the limits on the requests of a run do not apply to them.
-        check(simulated := spec.without_groups().virtual_run_spec(n))
+        simulated = spec.without_groups().virtual_run_spec(n)
+        try:
+            check(simulated)
+        except UsageError as error:
+            raise UsageError(f"at {n:,} ranks, {error}", error_code=error.error_code) from None
         workload_of(simulated).check()
         validate_run(resolve(simulated), with_dry_runs=False)

@@ -148,3 +148,9 @@ def test_groups_from_a_file_are_refused(tmp_path: Path) -> None:
     (file := tmp_path / "groups.json").write_text('{"tp": [[0, 1], [2, 3]]}')
     with pytest.raises(UsageError, match="rank by rank"):
         parse_profile_spec({"groups": str(file)})
+
+
+def test_a_late_rank_that_the_smallest_size_lacks_is_refused_with_that_size() -> None:
+    spec = parse_profile_spec({"np": "8,16", "target": 64, "start_skew": "ranks:12=1s"})
+    with pytest.raises(UsageError, match=r"^at 8 ranks, --start-skew"):
+        check_profile(spec)
