@@ -70,9 +70,9 @@ def page_blocks(block: Block) -> list[PageBlock]:
             return []
         case str():
             return [Text(block)]
-        case Line():
-            return [Text(block.text), *([Text(block.command, "code")] if block.command else [])]
-        case Indented():
+        case Line() if block.command:  # long commands would hide the sentences between them
+            return [Folded(block.text.rstrip(": ") or "Command", block.command)]
+        case Line() | Indented():
             return [Text(block.text)]
         case Notes():
             return [Text(f"{name}: {text}") for name, text in block.entries]

@@ -105,7 +105,9 @@ def _advice_section(result: ProjectResult) -> Section | None:
         first_step, *other_steps = how.split("\n")
         blocks.append(
             [
-                Text(f"To save {format_saving(advice, plan)}, {combine}{advice.change}."),
+                Text(
+                    f"To save {format_saving(advice, plan)}, {combine}{advice.change}.", "heading"
+                ),
                 _detail(f"How: {first_step}"),
                 *(Indented(step, "#        ", "#          ", WIDTH) for step in other_steps),
                 _command("To project the changed job", advice.command),
@@ -118,7 +120,7 @@ def _advice_section(result: ProjectResult) -> Section | None:
 def _failures_section(result: ProjectResult) -> Section | None:
     blocks: list[Block] = [
         [
-            Text(describe_failure(failure)),
+            Text(describe_failure(failure), "heading"),
             _detail(as_sentence(failure.basis)) if failure.basis else None,
             _command("To simulate it", failure.command),
         ]
