@@ -196,7 +196,7 @@ def test_what_several_roots_did_is_one_sum(emucoll: Commands, n: int, roots: int
     assert (root["connections"], root["retries"]) == (2 * n + count, 0)
     assert root["messages"] == 2 * n
     table = emucoll("run", *flags).out.decode()
-    assert f" and {count} roots, " in table
+    assert f" and {count} roots." in " ".join(table.replace("#", "").split())
 
 
 @pytest.mark.ci

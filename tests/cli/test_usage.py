@@ -164,6 +164,8 @@ def test_doctor_shows_every_limit_with_its_arithmetic() -> None:
         assert limit.keys() >= {"name", "have", "need", "because", "remedy", "fits"}
         if limit["name"] in counted_directly:
             assert f" {limit['need']:,}" in limit["because"]
+        elif limit["name"].endswith("memory"):  # each part of the sum has its own calculation
+            assert "(64 ranks × 7 KiB)" in limit["because"]
         else:
             assert " = " in limit["because"]
 

@@ -118,7 +118,7 @@ def test_every_output_has_the_same_verdict(
     verdicts: list[CheckVerdict], label: str, sentence: str, advice: str
 ) -> None:
     result = checked("a.toml", *(gate(f"runs {i}", verdict) for i, verdict in enumerate(verdicts)))
-    result.verdict = verdicts[0]
+    result.verdict, result.base = verdicts[0], "the baseline"
     if result.verdict != "pass":
         result.ok, result.error = False, explain_verdict(result, has_baseline=True)
         assert result.error.what == sentence
@@ -139,3 +139,10 @@ def test_a_check_that_could_not_be_made_does_not_look_like_a_failed_gate() -> No
     text = render_markdown(build_report(CheckResult(ok=False, error=error)))
     assert text.startswith("❔") and "FAILED" not in text
     assert "main does not build" in text and "init.cc:7: error" in text
+
+
+def test_a_failure_without_a_base_is_not_called_a_regression() -> None:
+    result = checked("a.toml", gate("runs"))
+    result.verdict = "fail"
+    advice = explain_verdict(result, has_baseline=False).next
+    assert advice == "Fix what made the gates fail. If a limit is too strict, raise it in a.toml."
