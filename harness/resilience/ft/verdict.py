@@ -49,7 +49,8 @@ def _describe_outcome(result: FtResult, spec: FtSpec) -> Statement:
     sums = "every sum of gradients was correct"
     if result.wrong:
         sums = f"the ranks computed {pluralize(result.wrong, 'wrong sum')} of gradients"
-    checks = f"The replicas' states {states}, and {sums}."
+    conjunction = "and" if bool(result.states_equal) == (not result.wrong) else "but"
+    checks = f"The replicas' states {states}, {conjunction} {sums}."
     steps = pluralize(spec.steps, "step")
     if result.error is None:
         failures = "without a failure"
