@@ -32,7 +32,7 @@ def render_summary(report: Report) -> Reflowable:
         elif code in report.mild_warnings:
             notes.append(text)
         else:
-            warnings.append(Statement("WARNING", f"{text} [{code}]"))
+            warnings.append(_warning_statement(code, text))
     routine = f" and {pluralize(routine_count, 'routine warning')}" if routine_count else ""
     more = Statement("more", f"Add -v to see all tables{routine}. {report.saved or ''}".rstrip())
     continues_notes = bool(report.verdict) and _last_label(report.verdict) == "note"
@@ -40,6 +40,10 @@ def render_summary(report: Report) -> Reflowable:
     return Reflowable(
         lambda width: _lay_out_verdict(report, [*statements, more], width or DEFAULT_COLUMNS)
     )
+
+
+def _warning_statement(code: str, text: str) -> Statement:
+    return Statement("WARNING", f"{text} [{code}]", has_path=code in _WARNINGS_WITH_PATHS)
 
 
 def _last_label(statements: Sequence[Statement]) -> str:
@@ -56,10 +60,7 @@ def render_full(report: Report) -> Reflowable:
         for block in _titled_blocks(section)
     ]
     if not blocks and report.setup is None:  # there are no tables to tell the verdict apart from
-        warnings = [
-            Statement("WARNING", f"{text} [{code}]", has_path=code in _WARNINGS_WITH_PATHS)
-            for code, text in warning_notes(report.result).entries
-        ]
+        warnings = [_warning_statement(*entry) for entry in warning_notes(report.result).entries]
         return Reflowable(lambda width: _lay_out_verdict(report, [*statements, *warnings], width))
     tables = render_text(
         [Line(report.title), report.setup],

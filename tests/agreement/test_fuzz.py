@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from emucoll.harness.resilience.ft.fuzz_case import (
-    fails_alike,
+    fails_the_same_way,
     first_violation,
     make_fuzz_job,
     shrink_faults,
@@ -54,11 +54,11 @@ def test_who_kept_a_step_apart_takes_the_state_of_the_others() -> None:
 
 
 def test_unfinished_jobs_are_of_one_kind_if_their_reasons_differ_only_in_numbers() -> None:
-    first, alike, other = (
+    first, same_kind, other = (
         find_violations(History(failure=reason), required=1)[0].kind
         for reason in ("KeyError(1)", "KeyError(23)", "ValueError(1)")
     )
-    assert first == alike != other
+    assert first == same_kind != other
 
 
 def found(first: int) -> FtSpec:
@@ -83,7 +83,7 @@ def test_a_planted_mistake_is_found(name: str, repository: Path) -> None:
         spec = found(FIRST.get(name, 0))
         original = first_violation(spec)
         assert original is not None
-        smallest = shrink_faults(spec, partial(fails_alike, like=original))
+        smallest = shrink_faults(spec, partial(fails_the_same_way, like=original))
         shrunk = first_violation(smallest)
     assert shrunk is not None and shrunk.kind == original.kind
     assert len(smallest.inject) <= 2

@@ -12,7 +12,7 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ft.fuzz_case import (
     Finding,
-    fails_alike,
+    fails_the_same_way,
     first_finding,
     first_violation,
     shrink_faults,
@@ -121,11 +121,11 @@ def _minimal_examples(job: FtSpec, findings: list[tuple[int, Finding]]) -> list[
     for seed, finding in findings:
         by_kind.setdefault(finding.broken.kind, []).append((seed, finding))
     violations = []
-    for alike in sorted(by_kind.values(), key=len, reverse=True):
-        seed, finding = alike[0]
+    for same_kind in sorted(by_kind.values(), key=len, reverse=True):
+        seed, finding = same_kind[0]
         smallest, broken = with_random_faults(job, seed), finding.broken
         if not finding.policy_hung:  # shrinking reruns the job, and each hang takes seconds
-            smallest = shrink_faults(smallest, partial(fails_alike, like=broken))
+            smallest = shrink_faults(smallest, partial(fails_the_same_way, like=broken))
             broken = first_violation(smallest) or broken  # its numbers may have changed
         faults, command = len(smallest.inject), format_command_line(smallest)
         violations.append(Violation(what=broken.what, seed=seed, faults=faults, command=command))

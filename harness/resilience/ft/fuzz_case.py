@@ -92,7 +92,7 @@ def first_violation(spec: FtSpec) -> BrokenRule | None:
     return None if finding is None else finding.broken
 
 
-def fails_alike(spec: FtSpec, like: BrokenRule) -> bool:
+def fails_the_same_way(spec: FtSpec, like: BrokenRule) -> bool:
     """Simulate the job and return whether its first violation is of the same kind as `like`."""
     broken = first_violation(spec)
     return broken is not None and broken.kind == like.kind
