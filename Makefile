@@ -64,12 +64,12 @@ demo-nccl: $(VENV)/.installed
 	library=$$($(FETCH_NCCL)) && $(VENV)/bin/emucoll run -np 98304 --library "$$library" --real one --out out/demo-nccl
 	$(VENV)/bin/emucoll report out/demo-nccl
 
-# $(call run_tests,PATHS,MARKERS) runs tests side by side, and then those that need the machine to themselves.
-# Four processes fill two cores, since many tests wait for a deadline.
+# $(call run_tests,PATHS,MARKERS) runs the tests that need the machine to themselves, and then the others side by side.
+# The former fail more often, so their result comes first. Four processes fill two cores, since many tests wait for a deadline.
 define run_tests
 @failed=0; \
-$(PYTEST) -n 4 --dist worksteal -m "($(2)) and not alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
 $(PYTEST) -m "($(2)) and alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
+$(PYTEST) -n 4 --dist worksteal -m "($(2)) and not alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
 exit $$failed
 endef
 

@@ -122,11 +122,17 @@ def _interrupt(sample: str, folder: Path) -> Figures:
     return {f"seconds to end, {world} {nranks}": took_s}
 
 
+def _hop_delay(sample: str, _: Path) -> Figures:
+    allgather, nranks = sample.split()
+    return {sample: test_scale.time_over_delays(allgather, int(nranks), hop_s=0.005, enough=1.1)}
+
+
 _LARGEST_JOBS: dict[str, Callable[[Path], None]] = {
     "allgather": lambda _: test_scale.assert_gathers_all_records("nccl-root", 120, FULL),
     "diagnose": partial(test_diagnose_scale.assert_reading_is_linear, FULL),
     "ft": lambda _: test_ft.assert_survives_a_failure(ranks_per_replica=FULL // 12),
 }
+_DELAYED_ALLGATHERS = [f"{name} {nranks}" for name in test_scale.HOPS for nranks in (8, 32, 128)]
 _ACCURATE = {"right": (0.95, 1.0), "false alarm": (0.0, 0.05)}
 ALL_STUDIES = {
     "planted-bottlenecks": Study(
@@ -193,6 +199,9 @@ ALL_STUDIES = {
         FORMATIONS,
         lambda name, _: {name: test_scale.cost_among_many(FEW, FULL, "--formation", name)},
         dict.fromkeys(FORMATIONS, (0.0, 1.3)),
+    ),
+    "hop-delay": Study(
+        _DELAYED_ALLGATHERS, _hop_delay, dict.fromkeys(_DELAYED_ALLGATHERS, (1.0, 1.1))
     ),
 }
 

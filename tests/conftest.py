@@ -32,6 +32,11 @@ collect_ignore = ["released"]
 """Tests of users are among what is there: `cli/test_released.py` runs them."""
 SLOW_DIRECTORIES = ("tests/scale/", "tests/interop/", "tests/cluster/", "tests/install/")
 """`make test` does not look into these."""
+LONGEST_TESTS = (
+    "tests/scale/test_planted.py",
+    "tests/scale/test_slow_examples.py",
+    "tests/install/",
+)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -57,7 +62,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if is_slow and not has_tier:
             raise pytest.UsageError(f"{item.nodeid} needs the marker `ci` or `full`")
     # The longest tests start first, or all other processes would wait for them at the end.
-    items.sort(key=lambda item: not item.nodeid.startswith("tests/scale/test_planted.py"))
+    items.sort(key=lambda item: not item.nodeid.startswith(LONGEST_TESTS))
 
 
 @pytest.fixture(scope="session")

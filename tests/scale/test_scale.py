@@ -340,27 +340,26 @@ HOPS = {
 }
 
 
-@pytest.mark.parametrize(
-    ("nranks", "hop_s", "most"),
-    [(8, 0.02, 1.5), *in_full_tier(*((nranks, 0.005, 1.1) for nranks in (8, 32, 128)))],
-)
-@pytest.mark.parametrize("allgather", HOPS)
-@pytest.mark.alone
-def test_late_messages_decide_how_long_it_takes(
-    allgather: str, nranks: int, hop_s: float, most: float
-) -> None:
-    """Within 10 % of the hops that wait for each other, counted by hand. CI, which runs on
-    any machine, takes longer hops and allows half as much again.
-    """
+def time_over_delays(allgather: str, nranks: int, hop_s: float, enough: float) -> float:
+    """Return an AllGather's time, divided by the delays of its longest chain of messages."""
 
     def ratio() -> float:
-        """To the time of the hops alone."""
         flags = ("--allgather", allgather, "--record-bytes", 120, "--hop-delay", f"{hop_s}s")
         [gathered] = run("-np", nranks, *flags).allgathers
         assert gathered.seconds is not None
         return gathered.seconds / (HOPS[allgather](nranks) * hop_s)
 
-    assert 1.0 <= least(ratio, most) <= most
+    return least(ratio, enough)
+
+
+@pytest.mark.parametrize("nranks", [8, *in_full_tier(32)])
+@pytest.mark.parametrize("allgather", HOPS)
+@pytest.mark.alone
+def test_hop_delays_determine_the_time_of_an_allgather(allgather: str, nranks: int) -> None:
+    """With short delays, the ratio depends on how soon the machine wakes a process. The study
+    `hop-delay` measures that case, and allows only 10 %.
+    """
+    assert 1.0 <= time_over_delays(allgather, nranks, hop_s=0.02, enough=1.5) <= 1.5
 
 
 # Virtual time -----------------------------------------------------------------------------------
