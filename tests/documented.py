@@ -46,6 +46,8 @@ _NUMBER = re.compile(
     r"\b[0-9a-f]{7,64}\b|[-+]?\d[\d.,]*(?:e[-+]?\d+)?(?:\s+(?:[mµn]?s|[KMG]iB|[kMG]B)\b)?"
 )
 _MACHINE = re.compile(r"^# emucoll \d.*\n(?:#   .*\n)*", re.M)
+_FIRST_USE = re.compile(r"\A(?:(?:compiling|linking) .*the stand-in.*\n)+")
+"""What the first run of a library prints on a machine, while the cache is still empty."""
 _STAGES = re.compile(r"(\|stage\|waits for\|then\|\n.*\n)(?:\|.*\n)*")
 
 
@@ -133,7 +135,8 @@ def follow(
             prefix = private_network() if "--launcher" in step.command else ()
             command = [*prefix, "bash", "-c", step.command]
             screen = run_on_terminal(command, COLUMNS, folder, environment)
-            yield step, screen._replace(text=screen.text.replace(f"{folder}/", ""))
+            printed = _FIRST_USE.sub("", screen.text).replace(f"{folder}/", "")
+            yield step, screen._replace(text=printed)
 
 
 def _reader_environment(scratch: Path, installation: Path) -> dict[str, str]:
