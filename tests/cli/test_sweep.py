@@ -231,8 +231,10 @@ def test_a_folder_without_stored_runs_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.ci
 @pytest.mark.alone
-def test_ten_thousand_are_looked_through_at_once(emucoll: Commands, tmp_path: Path) -> None:
-    """In hardly more time than a hundred."""
+def test_ten_thousand_runs_are_searched_as_fast_as_a_hundred(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    """The times are those that a user waits, so each command is a new process and not a fork."""
     for count in (100, 10_000):
         results = {
             f"run-{number}": (1, failure_result("no", spec=Spec(nranks=1 + number % 100)))
@@ -242,8 +244,9 @@ def test_ten_thousand_are_looked_through_at_once(emucoll: Commands, tmp_path: Pa
 
     def seconds(count: int) -> float:
         began = time.monotonic()
-        told = emucoll("runs", "--in", tmp_path / str(count), "-np", 7, "--json")
-        assert len(json.loads(told.out)["runs"]) == count // 100
+        with emucoll.start("runs", "--in", tmp_path / str(count), "-np", 7, "--json") as running:
+            listed = running.end()
+        assert len(json.loads(listed.out)["runs"]) == count // 100
         return time.monotonic() - began
 
     assert least(lambda: seconds(10_000) / seconds(100), 1.5) < 1.5
