@@ -37,6 +37,8 @@ LONGEST_TESTS = (
     "tests/scale/test_slow_examples.py",
     "tests/install/",
 )
+SLOW_TIER_TIMEOUT_S = 600
+"""Ends a test that hangs. On a slow machine, and beside three others, some need several minutes."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -61,6 +63,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         is_slow = item.nodeid.startswith(SLOW_DIRECTORIES) or item.get_closest_marker("alone")
         if is_slow and not has_tier:
             raise pytest.UsageError(f"{item.nodeid} needs the marker `ci` or `full`")
+        if has_tier and item.get_closest_marker("timeout") is None:
+            item.add_marker(pytest.mark.timeout(SLOW_TIER_TIMEOUT_S))
     # The longest tests start first, or all other processes would wait for them at the end.
     items.sort(key=lambda item: not item.nodeid.startswith(LONGEST_TESTS))
 

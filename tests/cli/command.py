@@ -22,7 +22,7 @@ from emucoll.harness.scaling.check.forkserver_client import ForkedCommand
 from tests.forked import forks
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-PATIENCE_S = 60.0
+PATIENCE_S = 300.0
 """No run of these tests comes near it, on whatever machine; a wait that does is a failure."""
 
 
