@@ -1,7 +1,7 @@
 # Every target makes what it needs: the first one creates .venv, later ones reuse it.
 #
-#   make demo          98,304 ranks: TCPStore formation, pipelined ring AllGather; result in out/demo,
-#                      with a picture to open
+#   make demo          98,304 ranks: TCPStore formation, pipelined ring AllGather; result in out/demo.
+#                      Then the profile of an example with a bottleneck; its page is out/demo-profile/report.html
 #   make demo-nccl     the real NCCL as one rank among 98,304, without a GPU; result and page in out/demo-nccl
 #   make nccl          fetches Debian's build of NCCL for --library, and prints its path (DEBIAN_SUITE=sid: a newer one;
 #                      DEBIAN_MIRROR=URL on other systems than Debian)
@@ -56,6 +56,7 @@ help:
 demo: $(VENV)/.installed
 	$(VENV)/bin/emucoll run -np 98304 --formation tcpstore --allgather ring-pipelined --record-bytes 28 --out out/demo
 	$(VENV)/bin/emucoll report out/demo
+	$(VENV)/bin/emucoll profile --program examples.slow_startup:main --out out/demo-profile
 
 nccl: $(VENV)/.installed
 	@$(FETCH_NCCL)

@@ -32,6 +32,7 @@ from tests.agreement.advice import check_advice
 from tests.cli import test_gallery
 from tests.interop import test_growth_laws, test_library_check, test_real_lab, test_real_nccl_lab
 from tests.interop.fetch import fetch_extrap, fetch_torch
+from tests.planted import mixes
 from tests.planted.draws import drawn
 from tests.real_nccl import debian_nccl
 from tests.scale import (
@@ -66,6 +67,12 @@ def _bottleneck(find: Callable[[int], Finding | None], seed: str, _: Path) -> Fi
     planted = drawn(int(seed))
     is_right = test_random_bottlenecks.is_right(planted, find(int(seed)))
     return {"right": is_right} if planted.bottlenecks else {"false alarm": not is_right}
+
+
+def _promised_saving(seed: str, folder: Path) -> Figures:
+    promise = mixes.check_promise(int(seed), folder)
+    kind = "computation" if promise.is_computation else "waits and requests"
+    return {"kept": promise.is_kept, f"real / promised saving, {kind}": promise.ratio}
 
 
 def _grades(outcomes: Iterable[tuple[str, str]]) -> Figures:
@@ -146,6 +153,7 @@ ALL_STUDIES = {
     "bottlenecks-simulated": Study(
         range(200), partial(_bottleneck, test_random_bottlenecks.simulated_verdict), _ACCURATE
     ),
+    "promised-savings": Study(range(50), _promised_saving, {"kept": (1.0, 1.0)}),
     "bottlenecks-sockets": Study(
         range(40), partial(_bottleneck, test_random_bottlenecks.measured_verdict), _ACCURATE
     ),

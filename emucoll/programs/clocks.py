@@ -44,7 +44,9 @@ def _sleep(process: EmulatedProcess, seconds: float) -> None:
     if seconds < 0:
         raise ValueError("sleep length must be non-negative")
     site = process.shared.calls.count("sleep")
-    block(_sleep_at_least(process.rank.clock, max(seconds, MIN_SLEEP_S)), site)
+    clock, seconds = process.rank.clock, max(seconds, MIN_SLEEP_S)
+    is_exact = process.shared.is_virtual
+    block(clock.sleep(seconds) if is_exact else _sleep_at_least(clock, seconds), site)
 
 
 async def _sleep_at_least(clock: Clock, seconds: float) -> None:

@@ -18,8 +18,6 @@ from emucoll.programs.program import PROGRAM
 
 T = TypeVar("T")
 
-MIN_CHARGED_S = 20e-6
-"""CPU time is collected until there is this much, since charging it costs an event."""
 MAX_KILLS = 100
 """How often a thread is interrupted at the end. Each `finally` that blocks takes one more."""
 _survivors: list[greenlet] = []
@@ -85,13 +83,13 @@ async def run_thread(thread: GreenThread, function: Callable[..., Any], *argumen
             # turn.
             if thread.process.modules is not None:
                 sys.modules.update(thread.process.modules)
-            shared.begin_turn()
+            shared.begin_turn(rank)
             try:
                 awaited = resume(*arguments)
             finally:
                 uncharged_s += shared.end_turn(rank)
             # Charge the CPU time first, so that the thread's request starts after its computation.
-            if shared.occupy_cpu is not None and uncharged_s > MIN_CHARGED_S:
+            if shared.occupy_cpu is not None and uncharged_s > shared.min_charged_s:
                 try:
                     await shared.occupy_cpu(rank, uncharged_s)
                 except asyncio.CancelledError:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import ModuleType
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 from emucoll.hosts import HostMap
 from emucoll.net.waits import DirectTask
@@ -16,6 +16,7 @@ from emucoll.programs.ports import PortTable
 from emucoll.rank import Job, Rank
 from emucoll.trace import Metered
 
+Callback: TypeAlias = Callable[..., object]
 CURRENT: "ContextVar[EmulatedProcess | None]" = ContextVar("emulated process", default=None)
 """The rank whose code is running. Greenlets, tasks and callbacks each have their own value."""
 COLLECT_AFTER_OBJECTS = 200_000
@@ -56,6 +57,12 @@ class Shared:
     occupy_cpu: Callable[[Rank, float], Awaitable[None]] | None = None
     """Charges the CPU seconds of a rank's own code as virtual time; None if they are not charged.
     """
+    min_charged_s: float = 20e-6
+    """CPU time is collected until there is this much, since charging it costs an event."""
+    on_timer: Callable[[float, Callback], tuple[float, Callback]] | None = None
+    """Gets the delay and the callback of each timer of a rank's loop, and returns those to use."""
+    max_turn_s: float | None = None
+    """The longest that a rank may run without a pause, if not the watchdog's usual limit."""
     ports: PortTable | None = None
     """Where the servers of asyncio code are; None on several hosts."""
     intra_host_delay_s: float | None = None
@@ -82,7 +89,7 @@ class Shared:
     """
     printed_lines: int = 0
 
-    def begin_turn(self) -> None:
+    def begin_turn(self, rank: Rank) -> None:
         """Note that a rank's own code is about to run."""
         self.turns += 1
         if gc.get_count()[0] > COLLECT_AFTER_OBJECTS:

@@ -22,7 +22,7 @@ from greenlet import GreenletExit
 from emucoll.net.waits import READY
 from emucoll.programs.calls import STARTED_AT, users_line
 from emucoll.programs.green import MAX_KILLS, GreenThread, current_thread, suspend
-from emucoll.programs.process import CURRENT, EmulatedProcess, Stopped
+from emucoll.programs.process import CURRENT, Callback, EmulatedProcess, Stopped
 from emucoll.programs.watchdog import limit_s
 
 MAX_BUSY_ITERATIONS, BUSY_PAUSE_S = 100, 1e-3
@@ -156,6 +156,16 @@ class RankLoop(asyncio.BaseEventLoop):
             if timer is not None:
                 timer.cancel()
         return ()
+
+    def call_at(
+        self, when: float, callback: Callback, *args: object, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        """See asyncio."""
+        if (on_timer := self.process.shared.on_timer) is not None:
+            now = self.time()
+            delay, callback = on_timer(when - now, callback)
+            when = now + delay
+        return super().call_at(when, callback, *args, context=context)
 
     def _write_to_self(self) -> None:
         if self._wakeup is not None and not self._wakeup.done():

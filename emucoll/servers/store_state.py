@@ -139,6 +139,15 @@ class StoreState(Generic[Client]):
             self._answered, self._answered_reply = frozenset(), b""
         return _HANDLERS[op](self, client, request)
 
+    def fingerprint(self, request: Request) -> object:
+        """Return something that differs after the request if that changes the store."""
+        if request.op not in _MUTATING_OPS:
+            return None
+        values = [self._values.get(key) for key in request.keys]
+        # A bytearray is extended in place, so its length has to stand for it.
+        contents = [len(value) if type(value) is bytearray else value for value in values]
+        return contents, [len(self._queues.get(key, ())) for key in request.keys]
+
     def restore(self, key: bytes, value: bytes, reads: int) -> None:
         """Take over a key from the compiled engine, which has counted `reads` reads of it."""
         self._values[key], self._asked[key] = value, reads

@@ -115,7 +115,8 @@ class VirtualChannel(Pollable):
             cpu.free_at = written = (cpu.free_at if cpu.free_at > written else written) + seconds
         leaves = written
         if costs.byte_s:
-            wire, seconds = network.wire, costs.byte_s * size
+            wire = network.wire
+            seconds = costs.byte_s * size * wire.slow
             wire.busy_s += seconds
             wire.free_at = leaves = (wire.free_at if wire.free_at > leaves else leaves) + seconds
         arrives = leaves + self.latency_s

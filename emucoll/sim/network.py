@@ -14,6 +14,7 @@ import math
 import os
 from collections import deque
 from collections.abc import Callable
+from typing import ClassVar
 
 from emucoll.errors import ConnectFailed, ConnectionClosed, DeadlineExceeded, ListenFailed
 from emucoll.net.base import LISTEN_BACKLOG, Address
@@ -46,6 +47,8 @@ class VirtualClock:
 
 class VirtualWorld:
     """The networks of all processes of one run, and the links between them."""
+
+    network_type: ClassVar[Callable[..., "VirtualNetwork"]]
 
     def __init__(
         self,
@@ -81,7 +84,7 @@ class VirtualWorld:
         """Return the network as one more process on `host` sees it. `cpu` is given where processes
         share one.
         """
-        network = VirtualNetwork(self, self.next_number, host, cpu or Serial())
+        network = self.network_type(self, self.next_number, host, cpu or Serial())
         self.next_number += 1
         self.networks.append(network)
         if self.path is not None:
@@ -106,6 +109,8 @@ class VirtualNetwork:
         "wire",
         "world",
     )
+    channel_type: ClassVar[type[VirtualChannel]] = VirtualChannel
+    listener_type: ClassVar[Callable[..., "VirtualListener"]]
 
     def __init__(self, world: VirtualWorld, number: int, host: int, cpu: Serial) -> None:
         """Make the network of process `number` of `world`."""
@@ -145,7 +150,7 @@ class VirtualNetwork:
         address = Address(self.source, self._ports)
         self._ports += 1
         self.cpu.spend(self.loop.now, self.costs.listen_s)
-        listener = VirtualListener(self, address, min(backlog, self.costs.somaxconn))
+        listener = self.listener_type(self, address, min(backlog, self.costs.somaxconn))
         self.world.listeners[address] = listener
         self.hold(listener)
         return listener
@@ -304,8 +309,8 @@ class _Connecting(Pollable):
             late_s = self.message_latency_s
             if links is not None:
                 late_s += links.delay_s(network.host, listener.network.host)
-            near = VirtualChannel(network, late_s)
-            far = VirtualChannel(listener.network, late_s)
+            near = network.channel_type(network, late_s)
+            far = network.channel_type(listener.network, late_s)
             near.peer, far.peer = far, near
             listener.half_open += 1
             loop.at(
@@ -428,3 +433,7 @@ class VirtualListener(Pollable):
             self.reader.step()
 
     abort = close
+
+
+# A traced simulation (`emucoll.sim.causes`) has classes of its own.
+VirtualWorld.network_type, VirtualNetwork.listener_type = VirtualNetwork, VirtualListener

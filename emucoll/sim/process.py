@@ -57,13 +57,16 @@ class SimulatedProcess(Protocol):
 
     number: int
     host: int
-    loop: VirtualLoop
     costs: Costs
     cpu: Serial
     wire: Serial
     counters: Counters
     open: dict[Any, None]
     """The open connections and listeners."""
+
+    @property
+    def loop(self) -> VirtualLoop:
+        """The simulation's event loop."""
 
     @property
     def world(self) -> NetworkConditions:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from collections.abc import Mapping
 from typing import Any, Literal
 
 import click
@@ -12,9 +13,10 @@ from emucoll.harness.exit_codes import OK, UNDECIDED, WRONG
 from emucoll.harness.report.markdown import render_markdown
 from emucoll.harness.report.model import Report
 from emucoll.harness.results.failures import interrupted_result
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.storage import check_file_writable, save_file
 from emucoll.harness.scaling.check.ci_formats import render_annotations, render_junit
+from emucoll.harness.scaling.check.defaults import WORKLOAD_OPTIONS, default_check
 from emucoll.harness.scaling.check.report import build_report
 from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.scaling.check.verdict import explain_verdict
@@ -24,6 +26,7 @@ from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, SEVERAL_HOSTS
 
 _EXIT_CODE_BY_VERDICT = {"pass": OK, "fail": WRONG, "inconclusive": UNDECIDED}
 _OPTIONS = {
+    "What to check, in place of a file": WORKLOAD_OPTIONS,
     "What to compare with": [
         Option(
             "--base REF",
@@ -50,6 +53,11 @@ _OPTIONS = {
         ),
         Option("--all", "Also list the gates that pass.", dest="list_passing"),
         Option("--junit FILE", "Write the result to this file as JUnit XML, for a CI server."),
+        Option(
+            "--flame-graph FILE",
+            "If a program is profiled, draw its time at 98,304 ranks in this SVG file, with "
+            "colours for what has changed.",
+        ),
         Option("--markdown FILE", "Write the result to this file as a table for a pull request."),
     ],
     SEVERAL_HOSTS: RUN_OPTIONS[SEVERAL_HOSTS],
@@ -57,10 +65,10 @@ _OPTIONS = {
 
 
 @command(CheckResult, _OPTIONS, with_quiet=True)
-@click.argument("file")
+@click.argument("file", required=False)
 def check(
     invocation: Invocation,
-    file: str,
+    file: str | None,
     base: str | None,
     update: bool,
     inconclusive: Literal["pass", "fail"] | None,
@@ -68,16 +76,18 @@ def check(
     list_passing: bool,
     junit: str | None,
     markdown: str | None,
-    **hosts: Any,
+    flame_graph: str | None,
+    **options: Any,
 ) -> Output:
     """Test whether a change scales worse than the code before it.
 
-    FILE is a check file, which lists runs and gates. The command does these runs with your working
-    tree, and compares the results with those of a git revision or with a stored baseline. Gates can
-    limit counts, growth, simulated time and measured time. For a change to NCCL, the check file
-    also gives the command that builds the library.
+    The command runs your working tree, and compares the results with those of a git revision or
+    with a stored baseline. Gates limit counts, growth, simulated time, computation and memory. Name
+    what to run, and default gates apply. Or give a check FILE, which lists your own runs and gates.
 
-        # Compare the working tree with the branch main.
+        # Compare a program with the branch main, using the default gates.
+        emucoll check --program mine:main --base main
+        # Use the runs and gates of a file.
         emucoll check checks/premerge.toml --base main
         # Store a baseline for later checks without --base.
         emucoll check checks/premerge.toml --update
@@ -106,15 +116,22 @@ def check(
 
     invocation.on_failure = report_failure
     progress = invocation.progress
-    # Reading FILE imports the user's modules, of which an installed copy may be old or absent.
+    workload = {option.key: options.pop(option.key) for option in WORKLOAD_OPTIONS}
+    _check_subject(file, workload, base, update)
+    # Reading the runs imports the user's modules, of which an installed copy may be old or absent.
     with importing_from_working_tree():
-        spec = read_check(file).on_hosts(pop_launch(hosts))
+        spec = default_check(workload) if file is None else read_check(file)
+        spec = spec.on_hosts(pop_launch(options))
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
-    for flag, path in (("--junit", junit), ("--markdown", markdown)):
+    for flag, path in (
+        ("--junit", junit),
+        ("--markdown", markdown),
+        ("--flame-graph", flame_graph),
+    ):
         if path is not None:
             check_file_writable(path, flag)
 
-    baseline_file = baseline_path(file)
+    baseline_file = baseline_path(spec.file)
     if update:
         if base is not None or force:
             flag = "--force" if base is None else "--base"
@@ -137,11 +154,35 @@ def check(
         verdict = inconclusive  # the user has chosen what this counts as
     if verdict != "pass":
         result.ok, result.error = False, explain_verdict(result, baseline_file.exists())
+    if flame_graph is not None and result.difference_svg is None:
+        text = "There is no flame graph, which needs a program's time at the target on both sides."
+        result.warnings.append(RunWarning(code="no-flame-graph", text=text))
     report = build_report(result, show_passed=list_passing)
     _save_reports(result, report, junit, markdown)
+    if flame_graph is not None and result.difference_svg is not None:
+        save_file(result.difference_svg.encode(errors="backslashreplace"), flame_graph)
     is_in_github_actions = os.environ.get("GITHUB_ACTIONS") == "true"
     annotations = render_annotations(result) if is_in_github_actions else ""
     return Output(result, report, _EXIT_CODE_BY_VERDICT[verdict], stderr=annotations)
+
+
+def _check_subject(
+    file: str | None, workload: Mapping[str, str | None], base: str | None, update: bool
+) -> None:
+    """Raise UsageError unless the command has either a file, or a workload and a revision."""
+    flag = next((f"--{name}" for name, value in workload.items() if value is not None), None)
+    if file is not None and flag is not None:
+        raise UsageError(f"{flag} replaces the check file. Leave out one of them.")
+    if file is None and flag is None:
+        raise UsageError(
+            "there is nothing to check\nGive a check FILE, or name your code with --program, "
+            "--formation, --allgather or --library."
+        )
+    if file is None and (base is None or update):
+        raise UsageError(
+            f"a check with {flag} needs a revision to compare with\nAdd one, as in --base main. A "
+            "stored baseline needs a check file."
+        )
 
 
 def _save_reports(

@@ -7,6 +7,7 @@ from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.model import (
     Block,
     Chart,
+    Flame,
     Folded,
     Indented,
     Legend,
@@ -80,7 +81,7 @@ def _list_item(statement: Statement) -> str:
 def _paragraphs(block: Block) -> list[str]:
     """Return the Markdown of a block, in parts that need an empty line between them."""
     match block:
-        case None | Chart() | Legend() | Folded():
+        case None | Chart() | Flame() | Legend() | Folded():
             return []
         case str():
             return [escape_markdown(block)]

@@ -115,11 +115,18 @@ class Folded(Struct, frozen=True):
     text: str
 
 
-PageBlock: TypeAlias = Text | Table | Chart | Legend | Folded
+class Flame(Struct, frozen=True):
+    """A flame graph as `flame_svg` draws it, beside pieces of source code with their titles."""
+
+    svg: str
+    sources: Sequence[tuple[str, str]] = ()
+
+
+PageBlock: TypeAlias = Text | Table | Chart | Flame | Legend | Folded
 """What the template of a page can show."""
 Block: TypeAlias = str | Line | Indented | Notes | PageBlock | Sequence["Block"] | None
 """A piece of a section. A string is a paragraph, a sequence keeps its elements together, and None
-is skipped. Only a page shows a `Chart`, a `Legend` or a `Folded` text.
+is skipped. Only a page shows a `Chart`, a `Flame`, a `Legend` or a `Folded` text.
 """
 
 

@@ -13,6 +13,7 @@ from emucoll.harness.reflow import Reflowable, fit_command, fit_line, fit_words
 from emucoll.harness.report.model import (
     Block,
     Chart,
+    Flame,
     Folded,
     Indented,
     Legend,
@@ -55,7 +56,7 @@ def render_listing(rows: Sequence[Sequence[str]]) -> Reflowable:
 def text_lines(part: Block, width: int | None = None) -> list[str]:
     """Return the lines of text output that show `part`. A string is a paragraph."""
     match part:
-        case None | Chart() | Legend() | Folded():
+        case None | Chart() | Flame() | Legend() | Folded():
             return []
         case str():
             return _paragraph_lines(part, width)

@@ -30,7 +30,7 @@ SENT = Quantity("bytes sent", attrgetter("sent_bytes"))
 RECEIVED = Quantity("bytes received", attrgetter("received_bytes"))
 TRAFFIC = (REQUESTS, SENT, RECEIVED, CONNECTIONS)
 """The quantities that are counted for each line."""
-_WAITING = Quantity("the waiting of all ranks", lambda call: _causal_wait_s(call), "s")
+_WAITING = Quantity("the time that all ranks together wait", lambda call: _causal_wait_s(call), "s")
 QUANTITY_BY_COUNT = {
     "ranks.requests": REQUESTS,
     "store.requests": REQUESTS,
@@ -101,9 +101,9 @@ class LineChange(msgspec.Struct, frozen=True, kw_only=True):
             for value in (self.base, self.candidate)
         )
         return printable(
-            f"For {self.operation} in {self.function}, {self.quantity} went from {base}{base_at} "
-            f"to {candidate}{candidate_at}. The largest change is at {self.location}"
-            + (f": {self.code}" if self.code else ".")
+            f"In the calls of {self.operation} in {self.function}, {self.quantity} went from "
+            f"{base}{base_at} to {candidate}{candidate_at}. The largest change is at "
+            f"{self.location}" + (f": {self.code}" if self.code else ".")
         )
 
 

@@ -47,6 +47,8 @@ GALLERY_FILE = "gallery.html"
 SWEEP_CHART_FILE = "sweep.html"
 REPORT_FILE = "report.html"
 PAIR_FILE = "beside.html"
+TARGET_FLAMES_FILE = "target.svg"
+"""The flame graph of a program's time at the target."""
 ROLES = ("rank", "root", "store", "controller")
 """The roles whose functions may have been sampled; a report has files for each."""
 FLAMES_SUFFIX, SPEEDSCOPE_SUFFIX = ".svg", ".speedscope.json"
@@ -63,6 +65,7 @@ _REPORT_FILES = (
     SWEEP_CHART_FILE,
     REPORT_FILE,
     PAIR_FILE,
+    TARGET_FLAMES_FILE,
     *(f"{role}{ending}" for role in ROLES for ending in (FLAMES_SUFFIX, SPEEDSCOPE_SUFFIX)),
 )
 

@@ -31,6 +31,7 @@ from emucoll.harness.results.storage import (
     REPORT_FILE,
     RESULT_FILE,
     RUN_FOLDER,
+    TARGET_FLAMES_FILE,
     check_file_writable,
     save_file,
 )
@@ -52,6 +53,7 @@ from emucoll.harness.scaling.profile.html_critical_path import (
 from emucoll.harness.scaling.profile.html_flame_graphs import export_files, flames_section
 from emucoll.harness.scaling.profile.samples import Samples, load_samples
 from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
+from emucoll.harness.scaling.profile.target_flame_graph import target_svg
 from emucoll.harness.scaling.project.charts import projection_page
 from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.sweep.charts import sweep_page
@@ -117,6 +119,8 @@ def write_report(directory: str, out: str | None = None) -> ReportResult:
             report = _multi_size_page(result)
 
     flame_graph_files = export_files(saved.samples) if out is None else {}
+    if out is None and isinstance(result, ProfileResult) and (svg := target_svg(result)):
+        flame_graph_files[TARGET_FLAMES_FILE] = svg.encode(errors="backslashreplace")
     extra_files = {str(Path(directory, name)): data for name, data in flame_graph_files.items()}
     written = _save_page(to_page(report), file, result.schema, extra_files)
 

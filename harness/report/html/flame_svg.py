@@ -1,54 +1,82 @@
-"""Draws a tree of calls as a static SVG without a script; every bar's tooltip has its whole text.
+"""Draws a tree of calls as an SVG. In a browser, a click zooms into a bar and a field searches the
+names. Without scripts it is still a whole picture, and every bar's tooltip has its whole text.
 
 It is drawn here because no maintained package on PyPI draws merged stacks without bringing a
 profiler of its own.
 """
 
 import zlib
+from collections.abc import Sequence
 from colorsys import hls_to_rgb
 from html import escape
+from importlib.resources import files
 
 from emucoll.harness.formatting import printable
 from emucoll.harness.results.analysis.call_tree import CallTree
 
-_WIDTH_PX, _ROW_PX, _MARGIN_PX = 1200, 17, 8
-_LETTER_PX = 6.4
+WIDTH_PX = 1200
+_ROW_PX, _MARGIN_PX, _HEAD_PX, _PADDING_PX = 19, 8, 34, 3
+_SEARCH_PX = 160
+_LETTER_PX = 6.7
 _MIN_WIDTH_PX = 0.3
 """The width in pixels below which a bar is left out, together with everything that it called."""
+# Within a page these rules would apply to all of it, hence the class.
 _STYLE = """
-text { font: 11px ui-monospace, monospace; fill: #1c2330; pointer-events: none }
-.title { font: 600 14px system-ui, sans-serif }
-rect { stroke: #ffffff; stroke-width: .5 }
-rect:hover { stroke: #000000; stroke-width: 1.5 }
-.page { fill: #ffffff; stroke: none }
+.flame text { font: 11px ui-monospace, monospace; fill: #1c2330; pointer-events: none }
+.flame .title, .flame .matched { font: 600 14px system-ui, sans-serif }
+.flame rect { stroke: #ffffff; stroke-width: .5 }
+.flame g { cursor: pointer }
+.flame g rect:hover { stroke: #000000; stroke-width: 1.5 }
+.flame .above { opacity: .55 }
+.flame .match rect { fill: #e879f9 }
+.flame .page { fill: #ffffff; stroke: none }
+.flame input { width: 100%; box-sizing: border-box; font: 13px system-ui, sans-serif }
 @media (prefers-color-scheme: dark) {
-.page { fill: #14171c } .title { fill: #e6e9ee } rect { stroke: #14171c }
-rect:hover { stroke: #ffffff }
+.flame .page { fill: #14171c } .flame .title, .flame .matched { fill: #e6e9ee }
+.flame rect { stroke: #14171c } .flame g rect:hover { stroke: #ffffff }
 }
 """
 
 
-def flame_svg(tree: CallTree, title: str) -> str:
-    """Return a flame graph: the root at the top, and below each function what it called."""
+def flame_svg(
+    tree: CallTree,
+    title: str,
+    colours: Sequence[str] | None = None,
+    remarks: Sequence[str] | None = None,
+    width_px: int = WIDTH_PX,
+) -> str:
+    """Return a flame graph: the root at the top, and below each function what it called. `colours`
+    and `remarks` have each node's fill, and the end of its tooltip.
+    """
     whole_s = tree.total_s[0] or 1.0  # node 0 is the root; 1.0 avoids a division by zero
     left_shares = _left_edges(tree)
-    top = 2 * _MARGIN_PX + 18  # the bars begin below the title
     bars, max_depth = [], 0
     for node, name in enumerate(tree.names):
-        bar_width = tree.total_s[node] / whole_s * _WIDTH_PX
-        if bar_width < _MIN_WIDTH_PX:
+        seconds = tree.total_s[node]
+        if seconds / whole_s * width_px < _MIN_WIDTH_PX:
             continue
         max_depth = max(max_depth, tree.depths[node])
-        x, y = left_shares[node] * _WIDTH_PX, top + tree.depths[node] * _ROW_PX
-        bars.append(_bar(name, x, y, bar_width, tree.total_s[node], whole_s))
-    width, height = _WIDTH_PX + 2 * _MARGIN_PX, top + (max_depth + 1) * _ROW_PX + _MARGIN_PX
-    head = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
-        f'viewBox="{-_MARGIN_PX} 0 {width} {height}">\n<style>{_STYLE}</style>\n'
+        tooltip = (
+            f"{name}: {seconds:.4g} s, {seconds / whole_s:.1%}{remarks[node] if remarks else ''}"
+        )
+        colour = colours[node] if colours else _colour(name)
+        place = left_shares[node], seconds / whole_s, _HEAD_PX + tree.depths[node] * _ROW_PX
+        bars.append(_bar(name, tooltip, colour, place, width_px))
+    width, height = width_px + 2 * _MARGIN_PX, _HEAD_PX + (max_depth + 1) * _ROW_PX + _MARGIN_PX
+    search_x = width_px - _SEARCH_PX
+    script = files(__package__).joinpath("templates", "flame.js").read_text(encoding="utf-8")
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" class="flame" width="{width}" height="{height}" '
+        f'viewBox="{-_MARGIN_PX} 0 {width} {height}" data-width="{width_px}" '
+        f'data-letter="{_LETTER_PX}" data-padding="{_PADDING_PX}">\n<style>{_STYLE}</style>\n'
         f'<rect class="page" x="{-_MARGIN_PX}" width="{width}" height="{height}"/>\n'
-        f'<text class="title" x="0" y="{_MARGIN_PX + 14}">{_escape_text(title)}</text>\n'
+        f'<text class="title" x="0" y="22">{_escape_text(title)}</text>\n'
+        f'<text class="matched" x="{search_x - _MARGIN_PX}" y="22" text-anchor="end"></text>\n'
+        f'<foreignObject x="{search_x}" y="4" width="{_SEARCH_PX}" height="26">'
+        '<input xmlns="http://www.w3.org/1999/xhtml" type="search" placeholder="Search" '
+        'aria-label="Search the flame graph"/></foreignObject>\n'
+        f"{''.join(bars)}<script>{script}</script>\n</svg>\n"
     )
-    return head + "".join(bars) + "</svg>\n"
 
 
 def _left_edges(tree: CallTree) -> list[float]:
@@ -65,18 +93,22 @@ def _left_edges(tree: CallTree) -> list[float]:
     return left
 
 
-def _bar(name: str, x: float, y: int, width: float, seconds: float, whole_s: float) -> str:
-    """Return the SVG of one function's bar, with as much of its name as there is room for."""
-    padding, baseline = 3, 12  # in pixels, like `x`, `y` and `width`
-    max_letters = int((width - 2 * padding) / _LETTER_PX)
-    label = ""
-    if max_letters >= 3:  # a narrower bar has only its tooltip
-        short = name if len(name) <= max_letters else f"{name[: max_letters - 1]}…"
-        label = f'<text x="{x + padding:.1f}" y="{y + baseline}">{_escape_text(short)}</text>'
-    tooltip = f"{name}: {seconds:.4g} s, {seconds / whole_s:.1%}"
+def _bar(
+    name: str, tooltip: str, colour: str, place: tuple[float, float, int], whole_px: int
+) -> str:
+    """Return the SVG of one function's bar, with as much of its name as there is room for. `place`
+    has its left edge and its width as shares of the whole, and its top in pixels.
+    """
+    left, share, y = place
+    x, width = left * whole_px, share * whole_px
+    max_letters = int((width - 2 * _PADDING_PX) / _LETTER_PX)
+    short = name if len(name) <= max_letters else f"{name[: max_letters - 1]}…"
+    label = short if max_letters >= 3 else ""  # a narrower bar has only its tooltip
     return (
-        f'<g><title>{_escape_text(tooltip)}</title><rect x="{x:.2f}" y="{y}" width="{width:.2f}" '
-        f'height="{_ROW_PX - 1}" fill="{_colour(name)}"/>{label}</g>\n'
+        f'<g data-name="{_escape_text(name)}" data-left="{left:.7f}" data-share="{share:.7f}">'
+        f'<title>{_escape_text(tooltip)}</title><rect x="{x:.2f}" y="{y}" width="{width:.2f}" '
+        f'height="{_ROW_PX - 1}" fill="{colour}"/>'
+        f'<text x="{x + _PADDING_PX:.1f}" y="{y + 13}">{_escape_text(label)}</text></g>\n'
     )
 
 

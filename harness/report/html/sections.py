@@ -8,6 +8,7 @@ from emucoll.harness.report.failure import failure_blocks
 from emucoll.harness.report.model import (
     Block,
     Chart,
+    Flame,
     Folded,
     Indented,
     Legend,
@@ -78,7 +79,7 @@ def page_blocks(block: Block) -> list[PageBlock]:
             return [Text(f"{name}: {text}") for name, text in block.entries]
         case Table():
             return [_with_commas(block)] if block.rows else []
-        case Text() | Chart() | Legend() | Folded():
+        case Text() | Chart() | Flame() | Legend() | Folded():
             return [block]
         case _:
             return [shown for element in block for shown in page_blocks(element)]

@@ -34,11 +34,12 @@ class ProgramRanks(ProgramRun):
         on_output: Callable[[str], None],
         ports: PortTable | None,
         occupy_cpu: Callable[[Rank, float], Awaitable[None]] | None = None,
+        make_shared: Callable[..., Shared] = Shared,
     ) -> None:
         """See `emucoll.programs.process.Shared` for the callbacks."""
         spec = resolved.spec
         assert resolved.program is not None
-        shared = Shared(
+        shared = make_shared(
             job=job,
             hosts=spec.host_map,
             is_virtual=spec.world == "virtual",

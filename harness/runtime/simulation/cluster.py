@@ -8,6 +8,7 @@ from array import array
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
+from typing import ClassVar
 
 import numpy as np
 
@@ -57,6 +58,9 @@ NOISE_POOL_SIZE = 1 << 20
 class SimulatedCluster:
     """The clock, network, ranks and servers of one simulated run, and its outcome so far."""
 
+    loop_type: ClassVar[type[VirtualLoop]] = VirtualLoop
+    world_type: ClassVar[type[VirtualWorld]] = VirtualWorld
+
     def __init__(self, resolved: Resolved, setting: Setting, path: Path | None = None) -> None:
         """Build the event loop, the network and the counters. Ranks and servers are created when
         the run starts. If `path` is given, it records what every process waits for, so that the
@@ -67,7 +71,7 @@ class SimulatedCluster:
         # Timeouts of `weak_s` or more count as deadlines: if only those remain, the run has hung.
         # A program may expect its timeouts, so all of those expire.
         weak_s = spec.deadline_s if spec.program else min(60.0, spec.deadline_s)
-        self.loop = VirtualLoop(weak_s=weak_s)
+        self.loop = self.loop_type(weak_s=weak_s)
         self._id_rng = random.Random(f"virtual {spec.seed}")
         jitter_rng, loss_rng = (
             random.Random(f"jitter {spec.seed}"),
@@ -77,7 +81,7 @@ class SimulatedCluster:
         nhosts = int(setting.hosts.max()) + 1
         rules = [rule for fault in spec.inject if (rule := fault.network_rule(nhosts)) is not None]
         links = Links(rules, loss_rng.random) if rules else None
-        self.world = VirtualWorld(self.loop, setting.costs, jitter, links, path)
+        self.world = self.world_type(self.loop, setting.costs, jitter, links, path)
         # Timing. The trace has no CPU times, since this thread's say nothing about a rank's.
         self.trace = Unmetered(spec.nranks, self.loop.time)
         self._root_spans: SpanLog | None = None
@@ -218,13 +222,16 @@ class SimulatedCluster:
         if network.costs.store_read_s is not None:
             network.costs = replace(network.costs, recv_s=network.costs.store_read_s)
         listener = network.listen()
-        self.store = StoreServer(self.world.clock, self.spec.handshake_s)
+        self.store = self._make_store(network)
         if self.spec.program is not None:  # replies and later reads wait for the busy CPU
             self.store.on_batch = lambda request: network.cpu.spend(
                 self.loop.time(), network.costs.batch.store_s(request)
             )
         self._server_tasks.append(DirectTask(self._serve("store", self.store.serve(listener))))
         return listener.address
+
+    def _make_store(self, network: VirtualNetwork) -> StoreServer:
+        return StoreServer(self.world.clock, self.spec.handshake_s)
 
     async def _serve(self, name: str, server: Awaitable[None]) -> None:
         """Run the root or the store; if it fails, the run ends with its error."""

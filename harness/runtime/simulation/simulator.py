@@ -210,7 +210,7 @@ class VirtualRun(SimulatedCluster):
         rank.phase = self.trace.phase(IDLE)
         began = self.loop.time()
         try:
-            await (initialization.run if self._program is None else self._program.start)(rank)
+            await self._initialize(rank, initialization)
         except (Exception, SystemExit, Stopped) as error:  # a user's code may call sys.exit
             self.rank_failed(rank, error)
             return
@@ -219,6 +219,9 @@ class VirtualRun(SimulatedCluster):
         self.last_done = rank.rank
         if self.done == self.spec.nranks:
             self._all_done.set_result(None)
+
+    def _initialize(self, rank: Rank, initialization: VectorizedInitialization) -> Awaitable[None]:
+        return initialization.run(rank) if self._program is None else self._program.start(rank)
 
     def rank_failed(self, rank: Rank, error: BaseException) -> None:
         """End the run with a rank's exception. If a program has timed out, record where the other

@@ -12,7 +12,13 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, fit_exact_growth
+from emucoll.harness.results.analysis.exact_growth import (
+    ALL_ZERO,
+    ExactGrowth,
+    exponent_between,
+    fit_exact_growth,
+)
+from emucoll.harness.results.analysis.exact_growth import MIN_SIZES as MIN_EXACT_SIZES
 from emucoll.harness.results.analysis.growth import (
     TERMS,
     Floats,
@@ -21,7 +27,7 @@ from emucoll.harness.results.analysis.growth import (
 )
 from emucoll.harness.results.metrics import COUNTS, LIBRARY_COUNTS
 from emucoll.harness.scaling.check.schema import GateResult
-from emucoll.harness.scaling.check.spec import Gate
+from emucoll.harness.scaling.check.spec import BASE_GROWTH, Gate
 
 MIN_PAIRS = 4
 """The lowest number of pairs for which a confidence interval is calculated."""
@@ -133,26 +139,24 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     """
     assert gate.grows is not None
     rank_counts = sorted(sizes)
+    allowed = _growth_of_base(sizes) if gate.grows == BASE_GROWTH else gate.grows
     values = [sizes[n].candidate for n in rank_counts]
     median_at_largest = float(np.median(values[-1]))
-    result = replace(result, bound=gate.grows, nranks=rank_counts[-1], candidate=median_at_largest)
-    too_fast = list(TERMS)[list(TERMS).index(gate.grows) + 1 :]  # TERMS go from slow to fast
+    result = replace(result, bound=allowed, nranks=rank_counts[-1], candidate=median_at_largest)
+    too_fast = list(TERMS)[list(TERMS).index(allowed) + 1 :]  # TERMS go from slow to fast
 
     is_count = result.metric.rpartition(".")[2] in COUNTS  # such as `ranks.messages`
     if is_count or result.metric in LIBRARY_COUNTS:
         # Retries only add to a count, so the lowest repeat is the true one.
         counts = [min(repeats) for repeats in values]
-        exact = fit_exact_growth(rank_counts, counts)
-        if not exact.shares and rank_counts[0] > 2:
-            # A count of all ranks but one, such as a server's clients, is no sum with factors >= 0.
-            exact = fit_exact_growth([n - 1 for n in rank_counts], counts)
-        # `shares` has the terms of the fitted sum, such as n² and n. If no sum fits, the counts are
-        # treated like measured values.
+        exact = _fit_counts(rank_counts, counts)
+        # `shares` has the terms of the fitted sum, such as n² and n.
         if exact.shares or exact.text == ALL_ZERO:
             fails = any(term in too_fast for term in exact.shares)
             return replace(
                 result, verdict="fail" if fails else "pass", note=f"It grows as {exact.text}."
             )
+        return _judge_last_step(allowed, rank_counts[-2:], counts[-2:], result)
 
     if result.metric == "library.peak_rss_bytes" and median_at_largest < 2 * np.median(values[0]):
         # In small jobs the peak is that of the topologies, whatever the ranks. Where their memory
@@ -176,10 +180,51 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     power = f"{exponent.value:.2f} ({exponent.low:.2f} to {exponent.high:.2f})"
     note = f"The best fit is n to the power of {power}."
     result = replace(result, note=f"{result.note} {note}" if classes else note)
-    max_exponent = effective_exponent(gate.grows, rank_counts) + _EXPONENT_TOLERANCE
+    max_exponent = effective_exponent(allowed, rank_counts) + _EXPONENT_TOLERANCE
     if exponent.high <= max_exponent:
         return replace(result, verdict="pass")
     return replace(result, verdict="fail") if exponent.low > max_exponent else result
+
+
+def _fit_counts(rank_counts: Sequence[int], counts: Sequence[float]) -> ExactGrowth:
+    """Fit exact counts. Small jobs may differ from larger ones, as those within one host do."""
+    for first in range(max(1, len(rank_counts) - MIN_EXACT_SIZES + 1)):
+        # A count of all ranks but one, such as a server's clients, is no sum with factors >= 0.
+        for others in (0, 1) if rank_counts[first] > 2 else (0,):
+            exact = fit_exact_growth([n - others for n in rank_counts[first:]], counts[first:])
+            if exact.shares or exact.text == ALL_ZERO:
+                return exact
+    return exact
+
+
+def _last_exponent(rank_counts: Sequence[int], counts: Sequence[float]) -> float:
+    """Return the exponent between the two largest sizes. A count of 0 is taken for 1."""
+    (smaller, largest), (before, last) = rank_counts[-2:], counts[-2:]
+    return exponent_between(smaller, max(1.0, before), largest, max(1.0, last))
+
+
+def _judge_last_step(
+    allowed: str, rank_counts: Sequence[int], counts: Sequence[float], result: GateResult
+) -> GateResult:
+    """Judge counts that fit no sum by the two largest sizes. A repeat would change nothing."""
+    exponent = _last_exponent(rank_counts, counts)
+    passes = exponent <= effective_exponent(allowed, rank_counts) + _EXPONENT_TOLERANCE
+    note = f"From {rank_counts[0]:,} to {rank_counts[1]:,} ranks, it grows as n^{exponent:z.2f}."
+    return replace(result, verdict="pass" if passes else "fail", note=note)
+
+
+def _growth_of_base(sizes: Mapping[int, Values]) -> str:
+    """Return the slowest growth that allows the base's values, and at least linear growth."""
+    rank_counts = sorted(sizes)
+    values = [min(sizes[n].base, default=0.0) for n in rank_counts]
+    from_linear = list(TERMS)[list(TERMS).index("n") :]
+    if shares := _fit_counts(rank_counts, values).shares:
+        return next((term for term in reversed(from_linear) if term in shares), "n")
+    exponent = _last_exponent(rank_counts, values) - _EXPONENT_TOLERANCE
+    enough = (
+        term for term in from_linear if effective_exponent(term, rank_counts[-2:]) >= exponent
+    )
+    return next(enough, from_linear[-1])
 
 
 def _judge_measured(

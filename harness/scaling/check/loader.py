@@ -14,7 +14,16 @@ from emucoll.harness.results.analysis.growth import MIN_SIZES, TERMS
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.metrics import TIMERS, expand_metric_name, is_count
 from emucoll.harness.scaling.check.schema import Baseline
-from emucoll.harness.scaling.check.spec import DEFAULT_REPEAT, KINDS, CheckSpec, Gate, GateKind, Run
+from emucoll.harness.scaling.check.spec import (
+    BASE_GROWTH,
+    DEFAULT_REPEAT,
+    KINDS,
+    CheckSpec,
+    Gate,
+    GateKind,
+    ProfileGates,
+    Run,
+)
 from emucoll.harness.spec.numbers import parse_number, parse_share
 from emucoll.harness.spec.options.grids import RUNS_EXAMPLE, Table, expand_tables, parse_tables
 from emucoll.harness.spec.series import explain_real_switch, series_key
@@ -27,7 +36,7 @@ from emucoll.harness.spec.workloads import workload_of
 
 _GATES_EXAMPLE = 'exact = ["messages", "bytes"], or law, projection or time'
 """What a gate's table may hold, as error messages show it."""
-_FILE_KEYS = ("runs", "gates", "repeat")
+_FILE_KEYS = ("runs", "gates", "repeat", "profile")
 """The keys at the top level of a check file."""
 _GATE_KEYS = (*KINDS, "of", "at-most", "per-rank", "above-base")
 """The keys of a gate's table."""
@@ -41,7 +50,11 @@ def read_check(path: str) -> CheckSpec:
     """Return the content of a check file. Raises UsageError, which names the file, the table and
     the key.
     """
-    content = read_toml(path, error_prefix=path)
+    return parse_check(path, read_toml(path, error_prefix=path))
+
+
+def parse_check(path: str, content: Mapping[str, Any]) -> CheckSpec:
+    """Return the check with this content. Errors begin with `path`. Raises UsageError."""
     for key in content:
         if key not in _FILE_KEYS:
             raise UsageError(f"{path}: unknown key {quoted(key)}: {suggest_name(key, _FILE_KEYS)}")
@@ -58,7 +71,30 @@ def read_check(path: str) -> CheckSpec:
             raise UsageError(
                 f"{path}: {table.where}: {error}", error_code=error.error_code
             ) from None
-    return CheckSpec(file=path, runs=tuple(runs), gates=tuple(gates), repeat=repeat)
+    profile = _parse_profile(path, content.get("profile"), runs, gates)
+    return CheckSpec(
+        file=path, runs=tuple(runs), gates=tuple(gates), repeat=repeat, profile=profile
+    )
+
+
+def _parse_profile(
+    path: str, given: object, runs: Sequence[Run], gates: Sequence[Gate]
+) -> ProfileGates | None:
+    """Return which gates apply to the profiles of the user's code. Raises UsageError."""
+    programs = [run for run in runs if run.spec.program is not None]
+    if given is not None and not isinstance(given, bool):
+        raise UsageError(f"{path}: profile is {given!r}: expected true or false")
+    if given and not any(run.can_be_profiled for run in runs):
+        raise UsageError(f"{path}: profile = true needs runs with your own program or formation")
+    if given is not None:
+        return "all" if given else None
+    # A gate on the simulated time would pass any computation, which takes no time in its runs.
+    gates_time = any(
+        gate.kind == "projection" and gate.needs_base and gate.of in (None, run.name)
+        for gate in gates
+        for run in programs
+    )
+    return "computation" if gates_time else None
 
 
 def read_runs(path: str) -> list[Run]:
@@ -145,7 +181,7 @@ def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
     if gate.kind == "law":
         # A law gate bounds the growth, so its `at-most` is a complexity class such as "n log n".
         grows = str(at_most).replace("^2", "²")
-        if above_base is not None or grows not in TERMS:
+        if above_base is not None or grows not in (*TERMS, BASE_GROWTH):
             raise UsageError(
                 f"a law gate needs a complexity class in at-most: {suggest_name(grows, TERMS)}"
             )

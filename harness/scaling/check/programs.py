@@ -131,7 +131,7 @@ def blame_line(gate: Gate, result: GateResult, calls: Mapping[int, Calls]) -> Ga
     base, candidate = calls[result.nranks]
     if gate.grows is not None:
         smaller, largest = sorted(calls)[-2:]
-        allowed = (largest / smaller) ** effective_exponent(gate.grows, [smaller, largest])
+        allowed = (largest / smaller) ** effective_exponent(str(result.bound), [smaller, largest])
         changes = changed_lines(quantity, calls[smaller].candidate[-1], candidate[-1], allowed)
         sizes = f" at {smaller:,} ranks", f" at {largest:,}"
     else:

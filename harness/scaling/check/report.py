@@ -33,8 +33,8 @@ def build_report(result: CheckResult, show_passed: bool = False) -> Report:
     return Report(
         result=result,
         title=title,
-        setup=setup,
-        verdict=build_verdict(result, gates),
+        setup="",  # the verdict names the revisions, so that a comment on a pull request does, too
+        verdict=build_verdict(result, gates, setup),
         sections=[Section("gates", heading, [_gates_table(gates)])],
         explains_error=True,
     )

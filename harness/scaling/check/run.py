@@ -33,6 +33,12 @@ from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.scaling.check.at_target import (
+    Profiles,
+    judge_profiles,
+    profile_arguments,
+    why_unusable,
+)
 from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.libraries import Libraries
@@ -47,12 +53,14 @@ from emucoll.harness.scaling.check.schema import (
     LoadedFiles,
 )
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate, Run
+from emucoll.harness.scaling.check.unchecked import describe_unchecked
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
     count_changed_files,
     temporary_worktree,
     working_tree,
 )
+from emucoll.harness.scaling.profile.target_flame_graph import difference_svg
 from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
@@ -135,6 +143,8 @@ def check(
         verdict=gates[0].verdict,  # the worst
         gates=gates,
         left_out=checker.left_out,
+        not_checked=[*checker.not_profiled, *describe_unchecked(spec, gates)],
+        difference_svg=checker.difference_svg,
         base=base_name,
         candidate=here.name,
         loaded=checker.loaded_files(),
@@ -293,6 +303,9 @@ class _Checker:
         """The operations and lines of programs whose counts are left out, in whole or in part."""
         self.left_out = 0
         """The number of comparisons that were left out because the base lacks their metric."""
+        self.not_profiled: list[str] = []
+        """Why the gates on a program's profile were left out."""
+        self.difference_svg: str | None = None
         if baseline is not None:
             self._load_baseline(baseline)
 
@@ -382,6 +395,7 @@ class _Checker:
         judged = [(gate, result) for gate in self._spec.gates for result in self._judge(gate)]
         # Judging has repeated some runs, and a repeat may have failed.
         results = [self._judge_no_run_failed(), *(result for _, result in judged)]
+        results += self._judge_at_target()
         # New runs beside old ones may go without a base. But a base that can make none of the runs,
         # as after a module was renamed, would let any regression through.
         lacks_runs = any(record.base_failure for record in self.records)
@@ -389,6 +403,29 @@ class _Checker:
         if self.left_out and not has_compared and (lacks_runs or not judged):
             results.append(_nothing_compared())
         return results
+
+    def _judge_at_target(self) -> Iterator[GateResult]:
+        """Profile the user's code in both revisions, and yield the gates on the profiles."""
+        if (gates := self._spec.profile) is None:
+            return
+        if self._base is None:
+            self.not_profiled.append("Your code was not profiled, because that needs --base.")
+            return
+        commands = {
+            tuple(profile_arguments(record.run, gates)): record.series
+            for record in reversed(self.records)
+            if record.run.can_be_profiled and not (record.failure or record.base_failure)
+        }
+        for command, series in reversed(commands.items()):
+            self._progress(f"{series}, profiling both revisions", 0.99)
+            profiles = Profiles(series, *self._side_by_side.profile_in_all_trees(command))
+            if (reason := why_unusable(profiles)) is not None:
+                self.not_profiled.append(
+                    f"The gates at the target skipped {series}, because {reason}."
+                )
+                continue
+            self.difference_svg = self.difference_svg or difference_svg(*profiles[1:])
+            yield from judge_profiles(profiles, gates)
 
     def _reject_impossible_runs(self) -> None:
         """Raise UsageError if a run failed in a way that shows a mistake in the check file or in

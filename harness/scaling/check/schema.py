@@ -89,6 +89,12 @@ class CheckResult(Document, kw_only=True, tag="emucoll.check/1"):
     """The number of comparisons that were skipped because the base lacks their metric. The warnings
     name them.
     """
+    not_checked: list[str] = msgspec.field(default_factory=list)
+    """What this check could not have noticed, in sentences."""
+    difference_svg: str | None = None
+    """If a program was profiled, a flame graph of its time at 98,304 ranks, in which colours show
+    what has changed from the base.
+    """
     base: str | None = None
     """A description of the base, which is a revision or a stored baseline."""
     candidate: str | None = None

@@ -6,11 +6,16 @@ import msgspec
 
 from emucoll.harness.spec.launch import Launch, reject_attach
 from emucoll.harness.spec.run import Spec, on_hosts
+from emucoll.loading import is_path
 
 GateKind: TypeAlias = Literal["exact", "law", "projection", "time"]
 """The kinds of gates; `Gate` describes each."""
 KINDS: tuple[GateKind, ...] = ("exact", "law", "projection", "time")
 DEFAULT_REPEAT = 15
+BASE_GROWTH = "base"
+"""The limit of a `law` gate that allows the growth of the base, or linear growth."""
+ProfileGates: TypeAlias = Literal["computation", "all"]
+"""Which gates apply to the profiles of a check's programs."""
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,6 +40,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         on any hosts.
         """
         return self.words if self.spec.launch is None else (*self.words, *self.spec.launch.words())
+
+    @property
+    def can_be_profiled(self) -> bool:
+        """True if a profile can blame the lines of the run's program or formation."""
+        return self.spec.program is not None or is_path(self.spec.formation)
 
     @property
     def is_simulated(self) -> bool:
@@ -73,20 +83,24 @@ class Gate(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def needs_base(self) -> bool:
         """True if the gate compares the candidate with a base."""
-        return self.above_base is not None
+        return self.above_base is not None or self.grows == BASE_GROWTH
 
 
 class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The content of a check file."""
 
     file: str
-    """The path of the check file."""
+    """The path of the check file. For a check without a file, it has the workload's options."""
     runs: tuple[Run, ...]
     """The runs, with lists of values expanded into one run for each combination."""
     gates: tuple[Gate, ...]
     """The gates."""
     repeat: int = DEFAULT_REPEAT
     """The most times that a run is repeated to decide a `time` gate."""
+    profile: ProfileGates | None = None
+    """The gates on your own code at 98,304 ranks: those on waiting, computation and memory, only
+    that on computation, or none.
+    """
 
     @property
     def needs_base(self) -> bool:

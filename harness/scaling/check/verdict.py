@@ -19,8 +19,12 @@ from emucoll.harness.scaling.check.schema import COMPARISON_GATE, CheckResult, G
 _OUTCOMES = {"pass": "passed", "fail": "failed", "inconclusive": "could not be decided"}
 
 
-def build_verdict(result: CheckResult, listed_gates: Sequence[GateResult]) -> list[Statement]:
-    """Return the verdict, the notes of the gates that the report lists, and the advice."""
+def build_verdict(
+    result: CheckResult, listed_gates: Sequence[GateResult], sides: str
+) -> list[Statement]:
+    """Return the verdict, the notes of the gates that the report lists, and the advice. `sides`
+    says what was compared.
+    """
     # An inconclusive check is ok if the user lets it pass.
     label = "FAILED" if result.verdict == "fail" else "PASSED" if result.ok else "UNCLEAR"
     notes = (f"{gate.name}: {gate.note}" for gate in listed_gates if gate.note)
@@ -28,6 +32,7 @@ def build_verdict(result: CheckResult, listed_gates: Sequence[GateResult]) -> li
         Statement(label, _describe_outcome(result), is_failure=label != "PASSED"),
         *labelled("detail", notes),
     ]
+    statements += [Statement("ran", sides), *labelled("limits", result.not_checked)]
     if result.error is not None and result.error.next is not None:
         statements.append(Statement("next", result.error.next))
     return statements
@@ -56,6 +61,12 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
             "The warnings name what the base lacks. If your change only adds or renames that code, "
             "add --inconclusive pass."
         )
+    elif worst_gate.kind == "projection":
+        code = ErrorCode.TOO_NOISY
+        advice = (
+            "Run `emucoll profile` on the program with a larger --budget. To count an unclear "
+            "result as passed or failed, add --inconclusive pass or --inconclusive fail."
+        )
     else:
         code = ErrorCode.TOO_NOISY
         advice = (
@@ -76,7 +87,11 @@ def _describe_outcome(result: CheckResult) -> str:
     if noisy:
         more = "One more" if noisy == 1 else f"{noisy:,} more"
         subject = more if failed else f"No gate failed, but {noisy:,} of {gates}"
-        sentences.append(f"{subject} {'was' if noisy == 1 else 'were'} too noisy to decide.")
+        unclear = (gate for gate in result.gates if gate.verdict == "inconclusive")
+        if any(gate.kind == "projection" for gate in unclear):  # these have no noise
+            sentences.append(f"{subject} could not be decided.")
+        else:
+            sentences.append(f"{subject} {'was' if noisy == 1 else 'were'} too noisy to decide.")
     if _has_compared_nothing(result):
         sentences.append("Nothing could be compared with the base.")
     if not sentences:

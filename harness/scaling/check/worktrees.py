@@ -17,10 +17,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import HARNESS
-from emucoll.harness.results.codec import from_json
+from emucoll.harness.results.codec import decode
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.processes.signals import record_signals
@@ -31,10 +32,12 @@ from emucoll.harness.scaling.check.loaded_files import ImportAudit
 from emucoll.harness.scaling.check.sources import Checkout, Repository
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
+from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.profiles.clusters import MAX_BLOCKS_BY_EVENTS
 from emucoll.harness.spec.workloads import workload_of
 
+Result = TypeVar("Result", RunResult, ProfileResult)
 _PRELOADED = (
     "emucoll.harness.cli.commands",
     "emucoll.harness.cli.run",
@@ -76,7 +79,7 @@ class Tree:
 
 
 class _PendingRun:
-    """An `emucoll run` that was started and whose result has not been read yet."""
+    """A command of emucoll that was started and whose result has not been read yet."""
 
     def __init__(
         self,
@@ -86,9 +89,7 @@ class _PendingRun:
         arguments: Sequence[str],
         cores: Sequence[int],
     ) -> None:
-        """Have the fork `server` start `emucoll run` with these arguments in `tree`, on these
-        cores.
-        """
+        """Have the fork `server` start `emucoll` with these arguments in `tree`, on these cores."""
         self._tree = tree
         self._files = [tempfile.TemporaryFile() for _ in ("stdout", "stderr")]  # noqa: SIM115
         # The files have no names, so that none is left behind. The command is no child of this
@@ -96,26 +97,29 @@ class _PendingRun:
         self._stdout, self._stderr = (
             Path(f"/proc/{os.getpid()}/fd/{file.fileno()}") for file in self._files
         )
-        command = ["run", *arguments, "--json"]
+        command = [*arguments, "--json"]
         self._process = server.start(
             command, tree.folder, environment, self._stdout, self._stderr, cores
         )
 
-    def result(self) -> RunResult:
-        """Wait until the run has ended, and return its result. If it printed no result, return a
-        failure with the last line that it wrote to stderr.
+    def result(self, kind: type[Result]) -> Result:
+        """Wait until the command has ended, and return its result. If it printed no result, return
+        a failure with the last line that it wrote to stderr.
         """
         self._process.wait()
         try:
-            return from_json(self._stdout.read_bytes())
+            return decode(self._stdout.read_bytes(), kind)
         except UsageError as error:
             evidence = last_line(self._stderr.read_bytes()) or str(error)
-            return failure_result(
+            failure = failure_result(
                 f"emucoll printed no result in {self._tree.name}",
                 code=ErrorCode.HARNESS_FAILED,
                 evidence=evidence,
                 exit_code=HARNESS,
             )
+            failed = failure if kind is RunResult else ProfileResult(ok=False, error=failure.error)
+            assert isinstance(failed, kind)
+            return failed
 
     def close(self) -> None:
         """Stop the run if it is still going, and close its files."""
@@ -196,6 +200,20 @@ class SideBySide:
         and other load affect all of them equally. Raises UsageError if a tree has not run its own
         code.
         """
+        results = self._execute([(tree, ("run", *words)) for tree, words in runs], RunResult)
+        self._audit_imports([tree for tree, _ in runs], results)
+        return results
+
+    def profile_in_all_trees(self, arguments: Sequence[str]) -> list[ProfileResult]:
+        """Make the profile with this command line in every tree at the same time."""
+        results = self._execute([(tree, arguments) for tree in self.trees], ProfileResult)
+        for tree in self.trees:
+            self.imports[tree].read_logs(self._hook_folders[tree])
+        return results
+
+    def _execute(
+        self, runs: Sequence[tuple[Tree, Sequence[str]]], kind: type[Result]
+    ) -> list[Result]:
         trees = [tree for tree, _ in runs]
         with ExitStack() as stack:
             pending = []
@@ -207,9 +225,7 @@ class SideBySide:
             # The runs' processes descend from the servers. This returns when all runs have ended,
             # or at once if there are too few cores.
             rotate_cores(servers)
-            results = [run.result() for run in pending]
-        self._audit_imports(trees, results)
-        return results
+            return [run.result(kind) for run in pending]
 
     def _audit_imports(self, trees: Sequence[Tree], results: Sequence[RunResult]) -> None:
         """Read what the import hooks have logged during the runs that gave `results`, one run for

@@ -17,6 +17,7 @@ from emucoll.harness.scaling.profile.library.charts import library_charts, libra
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.samples import Samples
 from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
+from emucoll.harness.scaling.profile.target_flame_graph import target_section
 
 
 def profile_page(
@@ -44,11 +45,19 @@ def profile_page(
     if run is not None:
         counts = reporter_for(run).counts_section(command)
     report = report.with_charts("time", growth_blocks(result, spec.target, colours))
+    path_section = (
+        path if isinstance(path, Missing) else critical_path_section(result, path, colours)
+    )
+    target = target_section(result) if result.simulated_sizes else None
+    if target is not None and spec.chooses_sizes:  # nothing has run over sockets
+        on_path = None if isinstance(path, Missing) else path_section
+        return replace(report, sections=[target, report.sections[0], on_path])
     sections = [
+        target,
         report.sections[0],
         flames_section(result, samples, command),
         _with_run_note(ranks_section(run, recording, colours, command), run),
-        path if isinstance(path, Missing) else critical_path_section(result, path, colours),
+        path_section,
         _with_run_note(servers_section(recording), run),
         _with_run_note(counts, run),
     ]

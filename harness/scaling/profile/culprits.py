@@ -18,7 +18,7 @@ from emucoll.formation import store_client
 from emucoll.harness.runtime.ranks.frames import call_stack, is_users, short_path
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.hot_functions import hottest_line
-from emucoll.harness.scaling.profile.program_lines import Line, idle_calls
+from emucoll.harness.scaling.profile.program_lines import Line
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.schema import Finding
 from emucoll.harness.scaling.profile.simulate import TimeBreakdown, make_simulation
@@ -69,7 +69,7 @@ class Culprits:
         if finding.resource == "memory":
             return self._allocating_line or self._receiving_line() or self._entry
         if self.spec.program is not None:
-            return self._program_line(finding, activity) or self._entry
+            return self._computing_line(finding) or self._entry
         if finding.resource == "connections":
             return _largest(self._formation_work["connections"]) or self._entry
         if finding.entity == "store":
@@ -86,11 +86,6 @@ class Culprits:
         functions = users_functions(resolve(self.spec.real_run_spec(self.spec.n[0])))
         place = next(filter(None, map(definition_of, functions)), None)
         return self.spec.program if place is None else f"{place[0]}:{place[1]}"
-
-    def _program_line(self, finding: Finding, activity: str | None) -> str | None:
-        if calls := idle_calls(self.lines, finding.phase, activity):
-            return _largest({call.location: call.wait_s for call in calls})
-        return self._computing_line(finding)
 
     def _computing_line(self, finding: Finding) -> str | None:
         return hottest_line(self.sampled, is_growing=(finding.low or 0.0) > 0.5)

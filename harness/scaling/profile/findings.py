@@ -172,15 +172,9 @@ class Evidence:
             if (extrapolated := growth.at(self.spec.target)) is not None
         }
 
-    def is_beside_simulation(self, phase: str) -> bool:
-        """Return whether a phase's measured CPU adds to its simulated time instead of replacing it:
-        a program's own code takes no virtual time unless it is charged.
-        """
-        return phase == PROGRAM and not self.spec.charge_cpu
-
     def simulated_s(self, entity: str, phase: str, n: int) -> float:
         """Return the time of a role's phase on the simulated critical path at `n` ranks."""
-        if self.is_beside_simulation(phase):
+        if phase == PROGRAM:  # the estimate of a program's traffic has none of its CPU time
             return 0.0
         by_phase = {(times.entity, times.phase): times.seconds for times in self.phase_times}
         return by_phase.get((_role(entity), phase), {}).get(n, 0.0)
@@ -261,7 +255,7 @@ def weighted_findings(
     measured_phases = {
         (_role(metric.entity), metric.phase)
         for metric in evidence.excess_s
-        if not evidence.is_beside_simulation(metric.phase)
+        if metric.phase != PROGRAM
     }
     for times in evidence.phase_times:
         share = times.seconds[target] / whole_s if whole_s else 0.0
@@ -380,6 +374,7 @@ def _complete(evidence: Evidence, finding: Finding, activity: str | None = None)
     location = evidence.find_culprit(finding, activity) or _find_location(evidence, finding)
     # Seconds are those of one rank. Other amounts are sums over all ranks.
     is_time = UNITS.get(finding.resource) == "s"
+    assert finding.at_target is not None
     return msgspec.structs.replace(
         finding,
         per_rank_at_target=finding.at_target if is_time else finding.at_target / spec.target,

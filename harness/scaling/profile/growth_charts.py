@@ -47,7 +47,9 @@ def growth_phases(result: ProfileResult) -> list[str]:
 
 
 def series_phase(figure: GrowthFigure) -> str:
-    """Return the name that a figure's colour has: its function, or else its phase."""
+    """Return the name that a figure's colour has: its line, its function, or else its phase."""
+    if figure.location is not None:
+        return _phase_and_line(figure)
     return figure.function or phase_of(figure.entity, figure.phase)
 
 
@@ -70,11 +72,12 @@ def _series_by_unit(result: ProfileResult) -> dict[str, list[GrowthFigure]]:
 
 
 def _simulated_times(result: ProfileResult) -> list[GrowthFigure]:
-    """Return the simulated seconds of each phase on the critical path."""
+    """Return the seconds of each phase on the critical path, or of each line of a program."""
     return [
         figure
         for figure in result.figures
-        if figure.function is None and figure.kind == "simulated" and figure.unit == "s"
+        if figure.function is None and figure.unit == "s"
+        if figure.kind == "simulated" or figure.location is not None
     ]
 
 
@@ -84,7 +87,8 @@ def _stacked_phases(result: ProfileResult) -> list[GrowthFigure]:
     if result.spec is None or not phases:
         return []
     target = result.spec.target
-    largest = _sizes_with_target(phases, target)[-1]
+    sizes = _sizes_with_target(phases, target)
+    largest = sizes[-2] if result.total_at_target_s is None else sizes[-1]
     timed = [(_values_by_size(phase, target).get(largest, 0.0), phase) for phase in phases]
     min_s = _MIN_SHARE_COLOURED * sum(seconds for seconds, _ in timed)
     timed.sort(key=lambda pair: -pair[0])
@@ -99,7 +103,14 @@ def _stacked_phases_chart(result: ProfileResult, target: int, page_colours: Colo
     if not phases:
         return Text("Nothing was simulated, so there is no chart of the total time.", "quiet")
     sizes = _sizes_with_target(phases, target)
-    seconds = {_series_name(phase): _values_by_size(phase, target) for phase in phases}
+    is_target_unknown = result.total_at_target_s is None
+    if is_target_unknown:  # a bar without the largest cost would contradict the verdict
+        sizes.remove(target)
+    seconds: dict[str, dict[int, float]] = {}
+    for phase in phases:  # a line may take time in several ways
+        by_size = seconds.setdefault(_series_name(phase), {})
+        for n, value in _values_by_size(phase, target).items():
+            by_size[n] = by_size.get(n, 0.0) + value
     colours = {
         _series_name(phase): page_colours[series_phase(phase)] for phase in _stacked_phases(result)
     }
@@ -107,7 +118,7 @@ def _stacked_phases_chart(result: ProfileResult, target: int, page_colours: Colo
         seconds[_OTHERS] = {n: sum(seconds[name].get(n, 0.0) for name in rest) for n in sizes}
         colours[_OTHERS] = charts.OTHER
     labels = [f"{n:,}" for n in sizes]
-    if not any(phase.simulated_at_target for phase in phases):
+    if not is_target_unknown and not any(phase.simulated_at_target for phase in phases):
         labels[-1] += ", extrapolated"
     bars = [
         {
@@ -136,7 +147,7 @@ def _stacked_phases_chart(result: ProfileResult, target: int, page_colours: Colo
         updatemenus=[_button_row(buttons)],
         margin={"t": 50},
     )
-    caption = "Simulated initialization time, by the phases on the critical path"
+    caption = "The initialization time, by what is on the critical path"
     return Chart("stacked", figure, height_px=430, caption=caption)
 
 

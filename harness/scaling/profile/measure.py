@@ -20,6 +20,7 @@ from emucoll.harness.results.schema import HotKey, RunFailed, RunResult, RunWarn
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.run import run
 from emucoll.harness.runtime.tcp.local_work import time_one_rank
+from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.known_bottlenecks import gather_phase_names
 from emucoll.harness.scaling.profile.phases import ALL_PHASES, GROUPS, SERVER_PHASE
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
@@ -70,10 +71,15 @@ class RunsSummary(NamedTuple):
     """The warnings of the last run at the largest size."""
     programs: dict[int, list[ProgramResult]]
     """What a program has done in each run, by size."""
+    passes: int = 1
+    """How often each size was run."""
 
 
-def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummary:
-    """Run every size on this machine, in `spec.repeat` passes over all sizes.
+def measure(
+    spec: ProfileSpec, progress: Progress, series: Series, limit_s: float = math.inf
+) -> RunsSummary:
+    """Run every size on this machine, in `spec.repeat` passes over all sizes. A further pass is
+    left out if it would end after `limit_s`.
 
     Each run's values are added to `series` at once, so that they are there even where a later run
     fails. Raises RunFailed.
@@ -84,7 +90,11 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
     warnings: list[RunWarning] = []
     programs: dict[int, list[ProgramResult]] = {}
     total_ranks, ranks_done = spec.repeat * sum(spec.n), 0
+    budget, passes = Budget(limit_s), 0
     for repeat in range(spec.repeat):
+        if passes and budget.used_s / passes > budget.left_s():
+            break
+        passes += 1
         for n in spec.n:
             progress(f"repeat {repeat + 1} of {spec.repeat}: {n} ranks", ranks_done / total_ranks)
             run_spec = spec.real_run_spec(n)
@@ -105,7 +115,7 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
             if n == max(spec.n):
                 hot_keys, warnings = result.hot_keys, result.warnings
             ranks_done += n
-    return RunsSummary(totals_s, sorted(saturated), hot_keys, warnings, programs)
+    return RunsSummary(totals_s, sorted(saturated), hot_keys, warnings, programs, passes)
 
 
 class _Regime(NamedTuple):

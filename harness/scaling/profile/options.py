@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.profile.spec import STEPS, ProfileSpec
+from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, STEPS, ProfileSpec
 from emucoll.harness.spec.groups import check_groups
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.layouts import Grouping, Layout, make_group_kinds, scalable_layout
@@ -23,14 +23,16 @@ from emucoll.harness.spec.options.run import (
     options_of_run,
 )
 from emucoll.harness.spec.workloads import workload_type
-from emucoll.loading import look_in_working_folder
+from emucoll.loading import is_path, look_in_working_folder
 
 DEFAULT_TARGET = 98_304
+_SIZES_OF_OWN_CODE = (8, 16, 32, 64, 128)
 _GROUPS_HELP = (
     "Create process groups after the communicator of all ranks. Give the layout of a framework, "
     "such as `megatron-0.19:tp=8,pp=16`, or a grid such as `tp=8,pp=16,dp=*`. The data parallelism "
     "grows with the number of ranks, so every size must hold whole replicas."
 )
+_CHARGE_CPU_HELP = "This has no effect, since a profile always includes a program's computation."
 _DELAY_HELP = {
     "start_skew": "Start the ranks at different times. `uniform:5s` spreads the starts over 5 "
     "seconds. `normal:2s:500ms` gives a mean and a standard deviation. `ranks:7=20s` delays only "
@@ -45,7 +47,8 @@ PROFILE_OPTIONS: OptionGroups = {
             "Numbers of ranks to run on this machine, as a list or as a series that doubles, such "
             "as `128..2048`. Give at least five sizes, so that emucoll can distinguish n from n². "
             "With --library, the largest size should be at least an eighth of the target. "
-            "Default: `128..2048`, or `8..128` for a program and `1024..16384` for a library.",
+            "Default: `128..2048`, or `1024..16384` for a library. Your own program or "
+            "formation is by default only simulated, at the sizes that fit into --budget.",
             COUNTS,
             dest="n",
             default=None,
@@ -55,6 +58,15 @@ PROFILE_OPTIONS: OptionGroups = {
             "Number of ranks of the large job whose bottleneck you want to find. "
             f"Default: {DEFAULT_TARGET}, or the size that --groups specifies.",
             COUNT,
+            default=None,
+        ),
+        Option(
+            "--budget T",
+            "Time that the profile should take at most. With more time, it reaches larger sizes "
+            "and repeats more runs. The sizes of -np are always run. Default: 60s, or 300s for a "
+            "library. With -np, there is no default.",
+            TIME,
+            dest="budget_s",
             default=None,
         ),
         Option(
@@ -79,7 +91,13 @@ PROFILE_OPTIONS: OptionGroups = {
         ),
         *options_of_run("channels", "seed"),
     ],
-    OWN_CODE: options_of_run("program", "charge_cpu"),
+    OWN_CODE: [
+        *options_of_run("program"),
+        *(
+            replace(option, help=_CHARGE_CPU_HELP, rare=True)
+            for option in options_of_run("charge_cpu")
+        ),
+    ],
     REAL_LIBRARY: [
         Option(
             "--library PATH",
@@ -175,7 +193,14 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
     if grouping:  # a size that the user has given to dp must be that of the target
         check_groups(make_group_kinds(grouping, target), target)
     if fields.get("n") is None:
-        fields["n"] = _default_sizes(workload_type(fields).profile_sizes, unit, target)
+        fields["chooses_sizes"] = True
+        usual = workload_type(fields).profile_sizes
+        others = ("allgather", "record_bytes", "plan", "groups")
+        if is_path(fields.get("formation") or "") and not any(map(fields.get, others)):
+            fields["allgather"] = NO_ALLGATHER  # a built-in one would hide the user's own code
+        if is_path(fields.get("formation") or "") and fields.get("allgather") == NO_ALLGATHER:
+            usual = _SIZES_OF_OWN_CODE
+        fields["n"] = _default_sizes(usual, unit, target)
     # A run with a framework's groups takes many times as long as one without.
     defaults: dict[str, Any] = {"repeat": 1, "sample": False} if grouping else {}
     return ProfileSpec(

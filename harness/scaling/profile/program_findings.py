@@ -1,8 +1,8 @@
-"""Turns the evidence about a user's program into findings that name lines of its source.
+"""Finds the costly lines of a program that cannot be simulated, from its runs over sockets.
 
-The time that the store and the network take at the target is divided among the lines whose traffic
-causes it, and each such finding has the growth of the line's exact count. Findings about the
-program's own CPU, its sleeps and its memory are made as for any other run.
+The least time that the traffic takes at the target is divided among the lines that cause it, and
+each such finding has the growth of the line's exact count. Findings about the program's own CPU and
+its memory are made as for any other run.
 """
 
 from collections import defaultdict
@@ -14,13 +14,12 @@ from emucoll.harness.scaling.profile.findings import (
     MAX_CONNECTIONS_PER_RANK,
     MIN_SUPERLINEAR_EXPONENT,
     Evidence,
-    PhaseTimes,
     exponent_fields,
     remedy_fields,
     weighted_findings,
 )
 from emucoll.harness.scaling.profile.known_bottlenecks import bottleneck_of_line
-from emucoll.harness.scaling.profile.program_lines import Line, Traffic, idle_calls
+from emucoll.harness.scaling.profile.program_lines import Line, Traffic
 from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE, worst_first
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure
 from emucoll.programs.program import PROGRAM
@@ -31,7 +30,7 @@ MAX_LINES = 20
 
 def program_findings(evidence: Evidence, lines: Sequence[Line]) -> list[Finding]:
     """Return all findings about a program, the worst at the target first."""
-    traffic_s = _traffic_seconds(evidence, lines)
+    traffic_s = _traffic_seconds(evidence)
     # A program's author wants to know of growing memory long before it reaches the limit.
     weighted = [
         (weight, finding)
@@ -43,22 +42,15 @@ def program_findings(evidence: Evidence, lines: Sequence[Line]) -> list[Finding]
     return worst_first(weighted)
 
 
-def _traffic_seconds(evidence: Evidence, lines: Sequence[Line]) -> dict[tuple[str, str], float]:
+def _traffic_seconds(evidence: Evidence) -> dict[tuple[str, str], float]:
     """Return by entity and phase the seconds at the target that traffic takes."""
     seconds: dict[tuple[str, str], float] = defaultdict(float)
     for times in evidence.phase_times:
-        if _is_traffic(times, lines, evidence.spec.charge_cpu):
-            seconds[times.entity, times.phase] += times.seconds[evidence.spec.target]
+        seconds[times.entity, times.phase] += times.seconds[evidence.spec.target]
     for metric, excess_s in evidence.excess_s.items():
         if metric.entity == "store":
             seconds[metric.entity, metric.phase] += excess_s
     return seconds
-
-
-def _is_traffic(times: PhaseTimes, lines: Sequence[Line], charges_cpu: bool) -> bool:
-    """Return whether a phase's time is mainly that of messages, and not sleep or own CPU."""
-    is_own_cpu = charges_cpu and (times.phase, times.main_activity) == (PROGRAM, "cpu")
-    return not is_own_cpu and not idle_calls(lines, times.phase, times.main_activity)
 
 
 def _is_explained_by_lines(finding: Finding, traffic_s: dict[tuple[str, str], float]) -> bool:
@@ -115,11 +107,6 @@ def _is_superlinear(exponent: Exponent | None) -> bool:
     return exponent is not None and exponent.value > MIN_SUPERLINEAR_EXPONENT
 
 
-def _kind(evidence: Evidence) -> Literal["measured", "simulated"]:
-    """Return where the lines' counts come from."""
-    return "measured" if evidence.is_sockets_only else "simulated"
-
-
 def _line_finding(
     evidence: Evidence, line: Line, entity: str, resource: Traffic, share: float | None
 ) -> Finding:
@@ -144,29 +131,33 @@ def _line_finding(
         location=call.location,
         caller=call.function,
         source_line=call.code,
-        kind=_kind(evidence),
+        kind="measured",
         **remedy_fields(bottleneck),
         text="",
     )
 
 
-def line_figures(evidence: Evidence, lines: Sequence[Line]) -> list[GrowthFigure]:
+def line_figures(
+    lines: Sequence[Line],
+    target: int,
+    kind: Literal["measured", "simulated"],
+    is_target_simulated: bool = False,
+) -> list[GrowthFigure]:
     """Return the counts of the lines with the most load at the target, as figures."""
-    target = evidence.spec.target
     return [
         GrowthFigure(
             entity="rank",
             phase=_phase_of(line),
             resource=resource,
             location=line.call.location,
-            kind=_kind(evidence),
+            kind=kind,
             unit=UNITS.get(resource, ""),
             sizes=list(line.counts[resource]),
             values=list(map(float, line.counts[resource].values())),
             law=growth.law,
             **exponent_fields(growth.exponent),
             at_target=growth.at_target,
-            simulated_at_target=evidence.is_simulated,
+            simulated_at_target=is_target_simulated,
         )
         for line in sorted(lines, key=lambda line: -line.load_s(target))[:MAX_LINES]
         for resource, growth in line.growth.items()

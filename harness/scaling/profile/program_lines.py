@@ -16,8 +16,6 @@ from emucoll.sim.cost import Costs
 Traffic: TypeAlias = Literal["requests", "bytes", "connections"]
 TRAFFIC: tuple[Traffic, ...] = ("requests", "bytes", "connections")
 CONNECT = "connect"
-_IDLE_ACTIVITIES: dict[str | None, str] = {"sleep": "sleep", "syn-retry": CONNECT}
-"""The activities of the critical path in which nothing is busy, and the operations behind them."""
 _GREETING_REQUESTS = 2
 """A connection to the store begins with VALIDATE and PING."""
 _BATCHES = ("wait", "check", "multi_get", "multi_set")
@@ -98,19 +96,6 @@ def _given_connections(program: Program, n: int) -> ProgramCall:
     return ProgramCall(
         file=file, line=line, function=name, operation=CONNECT, calls=n, connections=n
     )
-
-
-def idle_calls(lines: Sequence[Line], phase: str, activity: str | None) -> list[ProgramCall]:
-    """Return the calls in which a phase's time may have passed with nothing busy: in sleep, a
-    timeout or a full backlog. Empty if `activity` is another, or if no line explains it.
-    """
-    if activity not in _IDLE_ACTIVITIES:
-        return []
-    # A timeout passes in the phase of its operation. An event loop's phase names none.
-    for operation in (phase.rpartition(".")[2], _IDLE_ACTIVITIES[activity]):
-        if calls := [line.call for line in lines if line.call.operation == operation]:
-            return calls
-    return []
 
 
 def estimate_breakdown(lines: Sequence[Line], n: int) -> TimeBreakdown:

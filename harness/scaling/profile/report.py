@@ -49,9 +49,8 @@ _OF_EMULATED_RANKS = _Contents(
 )
 _CONTENTS = {
     "program": _Contents(
-        "The profile misses growth that does not show at the sizes that were run or simulated. The "
-        "time of the store and the network is divided among the lines in proportion to their "
-        "counts."
+        "The profile misses growth that does not show at the sizes that were run or simulated. "
+        "Computation is timed on this machine and in small jobs, whose data fits into the caches."
     ),
     "library": _Contents(None, library_verdict, library_tables),  # its verdict has the limits
 }

@@ -5,10 +5,11 @@ There are three kinds of evidence. Runs on this machine, over real sockets, show
 the target. Samples of such runs show in which functions the CPU goes. A simulation in virtual time
 shows where the time goes on a cluster, along the critical path, at the same sizes and at the target
 itself, so that nothing has to be extrapolated there. Where a user's code cannot run in virtual
-time, the first two answer alone.
+time, the first two answer alone. A user's program or formation that can is profiled by `causes`.
 """
 
 import contextlib
+import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -28,6 +29,8 @@ from emucoll.harness.results.storage import RUN_FOLDER
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import plan_warnings
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate
+from emucoll.harness.scaling.profile.budget import Budget
+from emucoll.harness.scaling.profile.causes.run import follow_causes
 from emucoll.harness.scaling.profile.critical_path import merge_short_segments
 from emucoll.harness.scaling.profile.culprits import Culprits
 from emucoll.harness.scaling.profile.findings import (
@@ -59,7 +62,7 @@ from emucoll.harness.scaling.profile.program_findings import line_figures, progr
 from emucoll.harness.scaling.profile.program_lines import Line, estimate_breakdown, follow_lines
 from emucoll.harness.scaling.profile.ranking import fastest_growing
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
-from emucoll.harness.scaling.profile.sampling import sample
+from emucoll.harness.scaling.profile.sampling import MIN_SAMPLED_S, sample
 from emucoll.harness.scaling.profile.saving import keep_result
 from emucoll.harness.scaling.profile.schema import (
     SOCKETS_ONLY,
@@ -72,11 +75,10 @@ from emucoll.harness.scaling.profile.schema import (
 from emucoll.harness.scaling.profile.simulate import (
     SimulationFailed,
     TimeBreakdown,
-    extrapolate_breakdown,
     simulate_sizes,
 )
 from emucoll.harness.scaling.profile.source_lines import plan_locations, users_functions
-from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress, check_profile
+from emucoll.harness.scaling.profile.spec import BUDGET_S, ProfileSpec, Progress, check_profile
 from emucoll.harness.scaling.profile.wording import Wording
 from emucoll.harness.scaling.project.assemble import list_inputs
 from emucoll.harness.scaling.project.tasks import make_setting
@@ -90,6 +92,10 @@ _MAX_SPREAD = 10.0
 """The spread from which on no value at the target is given: the ratio between the predictions of
 the complexities that fit or, where none fits, between the bounds.
 """
+_MEASURING_SHARE, _SAMPLING_SHARE = 0.3, 0.65
+"""The shares of the budget by which these stages must be over, so that the target is simulated."""
+_START_S = 1.0
+"""About how long the processes of a sampled run take to start and to end."""
 _PROGRAM_WARNINGS = ("shared-cores", "uncounted-sockets", "shared-globals", "program-exited")
 """The warnings about a program's run that its profile repeats."""
 
@@ -128,6 +134,7 @@ def _profile(
     """Measure, sample and simulate, and fill `result` with the figures and the findings. Raises
     UsageError, HarnessError, RunFailed.
     """
+    budget = Budget(spec.time_limit_s)
     result.environment = read_environment(LOOP)
     # The cluster gets the costs of the user's own loops, which no cluster profile has.
     values, user_loops = cluster.profile.values, time_user_loops(spec)
@@ -139,34 +146,60 @@ def _profile(
         smallest = msgspec.structs.replace(spec, n=(min(spec.n),), target=min(spec.n))
         simulate_sizes(smallest, cluster, locations={}, progress=lambda *_: None)
 
+    if spec.follows_causes and spec.chooses_sizes:
+        try:
+            _profile_own_code(result, spec, cluster, progress)
+            return
+        except SimulationFailed as failure:
+            if failure.is_interruption or result.simulated_sizes:
+                raise
+        # Runs over sockets show whether the program or only its simulation fails.
+        deadline_s = min(spec.deadline_s, (spec.budget_s or BUDGET_S) / 2)
+        spec = msgspec.structs.replace(spec, deadline_s=deadline_s)
+
     # Measure. If a run fails, the simulation can still give findings.
     series: Series = {}
     try:
-        runs = _measure(result, spec, series, _stage_progress(progress, begin=0.0, end=0.5))
+        measuring = _stage_progress(progress, begin=0.0, end=0.5)
+        runs = _measure(result, spec, series, measuring, budget.left_s(_MEASURING_SHARE))
     except RunFailed as failure:
         if failure.result.exit_code != INTERRUPTED:
             remaining_progress = _stage_progress(progress, begin=0.5, end=1.0)
             _add_simulated_findings(result, spec, cluster, series, remaining_progress)
         raise
+    result.spec = spec = msgspec.structs.replace(spec, repeat=runs.passes)
     result.warnings = [*_run_warnings(runs), *_few_sizes_warnings(spec)]
     if spec.out is not None:
         progress(f"recording a run of {max(spec.n):,} ranks", 0.5)
         result.warnings += record_largest_run(spec, os.path.join(spec.out, RUN_FOLDER))
 
     # Sample the call stacks.
-    sampled = _sample(result, spec, runs, _stage_progress(progress, begin=0.5, end=0.7))
+    sampled = _sample(result, spec, runs, _stage_progress(progress, begin=0.5, end=0.7), budget)
     function_figures = _function_figures(sampled, spec)
     result.figures += function_figures  # now, so that they are saved even if the simulation fails
 
     # Simulate, and derive the findings from all three kinds of evidence.
     simulating = _stage_progress(progress, begin=0.7, end=1.0)
-    evidence, late_failure = _simulate_if_possible(result, spec, cluster, runs, simulating)
+    try:
+        obstacle = _real_socket(runs.programs)
+        if obstacle is None and spec.follows_causes:
+            _profile_own_code(result, spec, cluster, simulating)
+            return
+        evidence = (
+            None if obstacle else simulated_evidence(spec, cluster, simulating, budget.left_s(0.95))
+        )
+    except SimulationFailed as failure:
+        # Sockets have run these sizes, so only the simulation is at fault. A larger size may have
+        # met a real limit.
+        if failure.is_interruption or not _runs_users_code(spec) or failure.n not in spec.n:
+            raise
+        evidence, obstacle = None, _describe_obstacle(failure)
+    if evidence is None:
+        evidence = _estimate_from_sockets(result, spec, cluster, runs, obstacle)
     usable = filter_to_target_regime(spec, series)
     evidence = replace(evidence, series=usable, sampled=sampled, hot_keys=runs.hot_keys)
     add_findings(result, evidence, cluster, runs.programs)
     result.figures += function_figures  # again, since `add_findings` has replaced the figures
-    if late_failure is not None:
-        raise late_failure
     if result.verdict is not None:
         result.ok = True
     else:
@@ -181,36 +214,41 @@ def _runs_users_code(spec: ProfileSpec) -> bool:
     return bool(users_functions(resolve(spec.real_run_spec(spec.n[0]))))
 
 
-def _simulate_if_possible(
+def _profile_own_code(
+    result: ProfileResult, spec: ProfileSpec, cluster: Cluster, progress: Progress
+) -> None:
+    """Fill `result` from simulations of the user's code. Raises HarnessError and SimulationFailed.
+    After a failure beyond the first sizes, `result` has the findings from the smaller ones.
+    """
+    # Retries over sockets may be due to shared cores, but no finding rests on them.
+    unused = ("shared-cores", "too-few-sizes")
+    failure = follow_causes(result, spec, cluster, progress)
+    result.warnings = [warning for warning in result.warnings if warning.code not in unused]
+    if failure is not None:
+        raise failure
+
+
+def _real_socket(programs: Mapping[int, Sequence[ProgramResult]]) -> str | None:
+    calls = (call for of_size in programs.values() for call in of_size[-1].calls)
+    socket = next((call for call in calls if call.operation == "socket"), None)
+    return None if socket is None else f"the program uses a real socket at {socket.location}"
+
+
+def _describe_obstacle(failure: SimulationFailed) -> str:
+    error = failure.result.error
+    assert error is not None
+    # Of a traceback, the last line has the exception.
+    return ": ".join([error.what, *(error.evidence or "").splitlines()[-1:]])
+
+
+def _estimate_from_sockets(
     result: ProfileResult,
     spec: ProfileSpec,
     cluster: Cluster,
     runs: RunsSummary,
-    progress: Progress,
-) -> tuple[Evidence, SimulationFailed | None]:
-    """Return the evidence of the simulation, and the failure of a program at a size beyond those
-    that were run. If the user's code cannot be simulated, `result` gets a warning, and the evidence
-    has no simulation. Raises UsageError, HarnessError, RunFailed.
-    """
-    calls = (call for of_size in runs.programs.values() for call in of_size[-1].calls)
-    if (socket := next((call for call in calls if call.operation == "socket"), None)) is not None:
-        obstacle = f"the program uses a real socket at {socket.location}"
-    else:
-        try:
-            return simulated_evidence(spec, cluster, progress), None
-        except SimulationFailed as failure:
-            if failure.result.exit_code == INTERRUPTED or not _runs_users_code(spec):
-                raise
-            if failure.n not in spec.n:  # sockets have not run this size, so it may be a real limit
-                if spec.program is None:
-                    raise
-                breakdowns = failure.breakdowns
-                breakdowns[spec.target] = extrapolate_breakdown(breakdowns, spec.target)
-                return _evidence_of(spec, breakdowns, locations={}), failure
-            error = failure.result.error
-            assert error is not None
-            # Of a traceback, the last line has the exception.
-            obstacle = ": ".join([error.what, *(error.evidence or "").splitlines()[-1:]])
+    obstacle: str | None,
+) -> Evidence:
+    """Return evidence without a simulation, and give `result` a warning about that."""
     text = (
         f"This code cannot be simulated ({obstacle}). The answer is therefore extrapolated from "
         "the runs over sockets alone. It includes CPU time, memory and counts, but no sleeps and "
@@ -220,7 +258,7 @@ def _simulate_if_possible(
     lines = _follow_lines(spec, cluster, runs.programs)
     estimates = {n: estimate_breakdown(lines, n) for n in (*spec.n, spec.target)}
     locations = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)
-    return replace(_evidence_of(spec, estimates, locations), is_sockets_only=True), None
+    return replace(_evidence_of(spec, estimates, locations), is_sockets_only=True)
 
 
 def _follow_lines(
@@ -235,20 +273,20 @@ def _follow_lines(
 
 
 def _measure(
-    result: ProfileResult, spec: ProfileSpec, series: Series, progress: Progress
+    result: ProfileResult, spec: ProfileSpec, series: Series, progress: Progress, limit_s: float
 ) -> RunsSummary:
     """Run all sizes and add their values to `series`. `result` gets the figures even if a run
     fails.
     """
     try:
-        return measure(spec, progress, series)
+        return measure(spec, progress, series, limit_s)
     finally:
         result.figures = _measured_figures(filter_to_target_regime(spec, series), spec, findings=[])
         result.kind = "measured" if series else None
 
 
 def _sample(
-    result: ProfileResult, spec: ProfileSpec, runs: RunsSummary, progress: Progress
+    result: ProfileResult, spec: ProfileSpec, runs: RunsSummary, progress: Progress, budget: Budget
 ) -> list[RoleSamples]:
     """Sample the call stacks at all sizes if `spec` asks for it, and save them in `spec.out`.
     Failures become warnings of `result`, since the findings are worth having without samples.
@@ -257,6 +295,11 @@ def _sample(
         return []
     if spec.launch is not None:
         text = "Functions can only be sampled on one machine. To see them, leave out --launcher."
+        result.warnings += [RunWarning(code="not-sampled", text=text)]
+        return []
+    expected_s = sum(max(MIN_SAMPLED_S, total_s) + _START_S for total_s in runs.totals_s.values())
+    if expected_s > budget.left_s(_SAMPLING_SHARE):
+        text = "There was no time to sample the functions. To see them, raise --budget."
         result.warnings += [RunWarning(code="not-sampled", text=text)]
         return []
     sampled, warnings = sample(spec, runs.totals_s, progress)
@@ -277,40 +320,32 @@ def add_findings(
 ) -> None:
     """Fill `result` with the findings, and with the figures behind them."""
     spec, breakdowns = evidence.spec, evidence.breakdowns
-    # Simulated counts reach larger sizes, and have no retries that only shared cores cause.
-    simulated = {n: [run.program] for n, run in breakdowns.items() if run.program is not None}
-    lines = _follow_lines(spec, cluster, simulated or real_programs)
-    # A program's own CPU is measured in both worlds, so the simulations are further repeats.
-    sizes = {*real_programs, *simulated}
-    if programs := {n: [*real_programs.get(n, ()), *simulated.get(n, ())] for n in sizes}:
+    lines = _follow_lines(spec, cluster, real_programs)
+    if real_programs:
         others = {
             metric: by_size for metric, by_size in evidence.series.items() if metric != OWN_CPU
         }
-        evidence = replace(evidence, series=own_cpu_series(programs) | others)
+        evidence = replace(evidence, series=own_cpu_series(real_programs) | others)
     culprits = Culprits(spec, cluster, breakdowns, evidence.locations, evidence.sampled, lines)
     evidence = replace(evidence, find_culprit=culprits.locate)
-    result.findings = program_findings(evidence, lines) if programs else ranked_findings(evidence)
+    result.findings = (
+        program_findings(evidence, lines) if real_programs else ranked_findings(evidence)
+    )
     result.verdict = result.findings[0] if result.findings else None  # the worst one
     result.fastest_growing = fastest_growing(result.findings)
     result.figures = [
-        *line_figures(evidence, lines),
+        *line_figures(lines, spec.target, "measured"),
         *_measured_figures(evidence.series, spec, result.findings),
     ]
     if not evidence.is_sockets_only:
-        _add_simulation(result, evidence, lines)
+        _add_simulation(result, evidence)
     Wording(result, spec).fill_in_texts()
 
 
-def _add_simulation(result: ProfileResult, evidence: Evidence, lines: Sequence[Line]) -> None:
+def _add_simulation(result: ProfileResult, evidence: Evidence) -> None:
     """Add to `result` the simulation's times, its critical path, and the warnings about it."""
     spec, at_target = evidence.spec, evidence.at_target
-    # Retries over sockets may be due to shared cores, but no finding rests on them.
-    warnings = [warning for warning in result.warnings if warning.code != "shared-cores"]
-    result.warnings = [
-        *_projection_warnings(spec, evidence.is_simulated),
-        *_race_warnings(spec, lines),
-        *warnings,
-    ]
+    result.warnings = [*_projection_warnings(spec, evidence.is_simulated), *result.warnings]
     result.figures = [*_simulated_figures(evidence), *result.figures]
     result.critical_path = merge_short_segments(at_target.path)
     result.total_at_target_s, result.whole_at_target_s = at_target.total_s, evidence.whole_s
@@ -325,20 +360,25 @@ def _add_simulated_findings(
     If the simulation fails or is interrupted, too, `result` stays as it is, and the run's failure
     is reported.
     """
+
+    def after_failure(stage: str, share: float) -> None:
+        progress(f"after a failed run, {stage}", share)
+
     with contextlib.suppress(RunFailed, UsageError, HarnessError, KeyboardInterrupt):
-        evidence = simulated_evidence(
-            spec, cluster, lambda stage, share: progress(f"after a failed run, {stage}", share)
-        )
         sizes = sorted({n for by_size in series.values() for n in by_size})
         measured = f"Only {', '.join(map(str, sizes))} ranks were" if sizes else "Nothing was"
         text = (
             f"The runs stopped after one of them failed. {measured} measured, and all other "
             "numbers are simulated."
         )
-        result.warnings = [RunWarning(code="run-failed", text=text)]
-        evidence = replace(evidence, series=filter_to_target_regime(spec, series))
-        add_findings(result, evidence, cluster, real_programs={})
-        result.kind = result.kind or "simulated"
+        if not spec.follows_causes:
+            evidence = simulated_evidence(spec, cluster, after_failure)
+            evidence = replace(evidence, series=filter_to_target_regime(spec, series))
+            add_findings(result, evidence, cluster, real_programs={})
+        else:
+            follow_causes(result, spec, cluster, after_failure)
+        result.warnings.append(RunWarning(code="run-failed", text=text))
+        result.ok, result.kind = False, result.kind or "simulated"
 
 
 def _stage_progress(progress: Progress, begin: float, end: float) -> Progress:
@@ -349,13 +389,18 @@ def _stage_progress(progress: Progress, begin: float, end: float) -> Progress:
 
 
 def simulated_evidence(
-    spec: ProfileSpec, cluster: Cluster, progress: Progress = lambda *_: None
+    spec: ProfileSpec,
+    cluster: Cluster,
+    progress: Progress = lambda *_: None,
+    limit_s: float = math.inf,
 ) -> Evidence:
     """Return the evidence that the simulation alone gives. Raises UsageError, HarnessError,
     RunFailed.
     """
     locations = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)  # any size will do
-    return _evidence_of(spec, simulate_sizes(spec, cluster, locations, progress), locations)
+    return _evidence_of(
+        spec, simulate_sizes(spec, cluster, locations, progress, limit_s), locations
+    )
 
 
 def _evidence_of(
@@ -526,24 +571,6 @@ def _run_warnings(runs: RunsSummary) -> list[RunWarning]:
         elif warning.code in _PROGRAM_WARNINGS:
             warnings.append(warning)
     return warnings
-
-
-def _race_warnings(spec: ProfileSpec, lines: Sequence[Line]) -> list[RunWarning]:
-    """Warn that a program's simulation varies with --charge-cpu, or hides races without it."""
-    if spec.charge_cpu:
-        text = (
-            "With --charge-cpu, the simulation includes CPU time that was measured on this "
-            "machine, so its result varies from run to run."
-        )
-        return [RunWarning(code="not-replayable", text=text)]
-    if races := [line.call.location for line in lines if line.call.operation == "compare_set"]:
-        text = (
-            "The program's own computation took no time in the simulation. On a cluster the ranks "
-            f"would be slower, and the compare_set at {races[0]} could lose more races. Add "
-            "--charge-cpu to include that time."
-        )
-        return [RunWarning(code="cpu-not-charged", text=text)]
-    return []
 
 
 def _projection_warnings(spec: ProfileSpec, is_simulated: bool) -> list[RunWarning]:

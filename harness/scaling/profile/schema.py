@@ -22,6 +22,15 @@ ScarceResource: TypeAlias = Literal["cpu", "wait", "memory", "connections", "byt
 """The resources that a job can run out of."""
 
 
+class Experiment(msgspec.Struct, frozen=True, kw_only=True):
+    """Two simulations of the same job, with and without the cost of one finding."""
+
+    n: int
+    """The number of ranks."""
+    with_s: float
+    without_s: float
+
+
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """One use of a resource that matters at the target size, and how it grows."""
 
@@ -56,9 +65,10 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The finding's fraction of the total time at the largest size that was run."""
     shares_by_law: dict[str, float] = {}
     """If several laws fit, the `share_at_target` that follows from each of them."""
-    at_target: float
+    at_target: float | None
     """The amount at the target size. If `entity` is `rank`, times are per rank, but counts and
-    memory are summed over all ranks. For a root or a store, the amount is per server.
+    memory are summed over all ranks. For a root or a store, the amount is per server. It is None
+    if no fit supports a figure.
     """
     per_rank_at_target: float | None = None
     """The amount for one rank."""
@@ -89,6 +99,22 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """
     source_line: str | None = None
     """For a line of a program, its source code."""
+    callers: list[str] = []
+    """The lines of your code whose calls lead to `location`, the outermost first."""
+    excerpt: str | None = None
+    """The source code around `location`, with line numbers."""
+    saves_s: float | None = None
+    """The time that the job would gain at the target size without this cost. It is less than the
+    cost's own time if another cost would take its place.
+    """
+    confirmed: bool = False
+    """True if a simulation without this cost has shown the gain. `experiment` has its size."""
+    experiment: Experiment | None = None
+    """The largest job that was simulated with and without this cost."""
+    hides: str | None = None
+    """The location of a cost that would take this one's place, so that both must be removed."""
+    saves_with_hidden_s: float | None = None
+    """The time that the job would gain at the target size without both."""
     kind: Literal["measured", "simulated"]
     """Whether the law was fitted to measured or to simulated amounts."""
     cause: str | None = None
@@ -108,14 +134,15 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     resource: str
     """What is used, such as `cpu` or `requests`. For ranks, `memory` is how much the workers'
     memory grew after the ranks started. With `--library`, `memory` is the peak memory of one rank,
-    and the resource can also be `gpu-memory` or `gpu-calls`.
+    and the resource can also be `gpu-memory` or `gpu-calls`. For a program, `lines` is the number
+    of lines that the busiest rank executes in a loop.
     """
     function: str | None = None
     """The function whose sampled CPU time this entry describes. `phase` is then empty. For a
     library's function, the time includes the calls that it makes outside the library.
     """
     location: str | None = None
-    """The line of your program whose count this entry describes, as `file:line`."""
+    """The line of your program whose count or time this entry describes, as `file:line`."""
     kind: Literal["measured", "simulated"]
     unit: str
     """The unit of the values, which is `s` or `B`. It is empty for counts."""
@@ -162,6 +189,17 @@ class PathSegment(msgspec.Struct, frozen=True, kw_only=True):
     until_s: float
 
 
+class StackTime(msgspec.Struct, frozen=True, kw_only=True):
+    """The time that the job takes at the target size because of one call stack of your code."""
+
+    frames: list[str]
+    """The lines as `function (file:line)`, the outermost first. The last entry says what the
+    innermost line does, such as `get` or `compute`.
+    """
+    activity: Literal["waiting", "computation"]
+    seconds: float
+
+
 class Prediction(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted CPU time of one real rank in a job of `n` ranks."""
 
@@ -197,9 +235,14 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     """Every quantity that was measured or simulated."""
     critical_path: list[PathSegment] = msgspec.field(default_factory=list)
     """The critical path at the target size."""
+    stacks_at_target: list[StackTime] = msgspec.field(default_factory=list)
+    """For a program, the time at the target size by call stack. The flame graph shows it."""
+    simulated_sizes: list[int] = msgspec.field(default_factory=list)
+    """For a program, the sizes that were simulated."""
     total_at_target_s: float | None = None
-    """The time until the last rank finishes at the target size, according to virtual time. It is
-    None if your code cannot run in virtual time.
+    """The time until the last rank finishes at the target size, according to virtual time. For a
+    program, it includes the computation. It is None if your code cannot run in virtual time, or if
+    no fit supports a figure.
     """
     whole_at_target_s: float | None = None
     """The total time to which the findings' shares refer. It is `total_at_target_s` plus any CPU

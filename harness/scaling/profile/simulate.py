@@ -2,13 +2,14 @@
 processes on the critical path. A target that is too large to simulate is extrapolated.
 """
 
+import math
 import sys
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
 from time import process_time
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import msgspec
 import numpy as np
@@ -17,12 +18,12 @@ import psutil
 from emucoll.errors import HarnessError, TooManyEvents
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.results.analysis.exact_growth import exponent_between, predict_growth_factor
-from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.runtime.failure.errors import explain_failure
+from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
-from emucoll.harness.runtime.result.program import summarize_program
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.groups import STORE_PARTS, GroupTime, time_groups
 from emucoll.harness.scaling.profile.phases import SERVER_PHASE
 from emucoll.harness.scaling.profile.schema import PathSegment
@@ -32,7 +33,6 @@ from emucoll.harness.scaling.project.tasks import make_setting
 from emucoll.harness.spec.profiles.clusters import Cluster, Setting, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
-from emucoll.programs.program import PROGRAM
 from emucoll.sim.path import Path, Piece, What
 from emucoll.trace import Timed
 
@@ -58,12 +58,6 @@ MAX_SIMULATION_S = 300.0
 """The CPU seconds that simulating a size may be expected to take. A target that would take more is
 extrapolated. NCCL's plans take at most half of this.
 """
-MAX_DETOUR_S, MAX_DETOUR_BYTES = 10.0, 512e6
-"""The CPU and memory that a program's simulation may be expected to take at a size on the way to a
-target that is out of reach. Exact counts show their growth early, so more would add little.
-"""
-MIN_PROGRAM_CPU_TO_PREDICT_S, MIN_PROGRAM_BYTES_TO_PREDICT = 0.05, 25e6
-"""A program's costs are predicted earlier than a plan's: they may grow 64-fold in one step."""
 _MAX_COST_EXPONENT = 3.0
 """The steepest growth that is believed of a simulation's cost. Small costs are noisy."""
 
@@ -74,8 +68,20 @@ class SimulationFailed(RunFailed):
     def __init__(self, result: RunResult, n: int) -> None:
         super().__init__(result)
         self.n = n
-        self.breakdowns: dict[int, TimeBreakdown] = {}
-        """Those of the smaller sizes."""
+
+    @classmethod
+    def of(cls, spec: Spec, outcome: Outcome) -> Self:
+        """Return the failure of a run that had trouble. Its error names the size."""
+        error, exit_code = explain_failure(spec, outcome)
+        where = f"{spec.nranks:,} ranks in virtual time"
+        text = f"{error.what} ({where})" if exit_code == INTERRUPTED else f"{where}: {error.what}"
+        error = msgspec.structs.replace(error, what=text)
+        return cls(RunResult(ok=False, spec=spec, error=error, exit_code=exit_code), spec.nranks)
+
+    @property
+    def is_interruption(self) -> bool:
+        """Whether the user has ended the run."""
+        return self.result.exit_code == INTERRUPTED
 
 
 class Part(NamedTuple):
@@ -103,8 +109,6 @@ class TimeBreakdown:
     """
     served_s: dict[str, float] = field(default_factory=dict)
     """The CPU seconds by role that one server is charged, also while no rank waits for it."""
-    program: ProgramResult | None = None
-    """What a program has done."""
     cost_s: float = 0.0
     """The CPU seconds that the simulation has taken on this machine."""
     events: int = 0
@@ -125,11 +129,12 @@ def make_simulation(
     could be computed.
     """
     run_spec = spec.without_groups().virtual_run_spec(n)
-    setting = replace(_setting_of(run_spec, cluster), times_only=not runs_ranks)
+    setting = replace(setting_of(run_spec, cluster), times_only=not runs_ranks)
     return VirtualRun(resolve(run_spec), setting, path)
 
 
-def _setting_of(spec: Spec, cluster: Cluster) -> Setting:
+def setting_of(spec: Spec, cluster: Cluster) -> Setting:
+    """Return the hosts and the costs of a run on `cluster`."""
     return make_setting(cluster, sequential_hosts(spec.nranks, spec.ranks_per_host))
 
 
@@ -154,13 +159,8 @@ def simulate_breakdown(
         # The trace calls `moved` whenever a rank changes its phase.
         run.trace.moved = partial(_record_location, locations, run.trace.moved)
     outcome = run.run()
-    if outcome.trouble is not None:  # the run failed; add its size to the error
-        error, exit_code = explain_failure(run.spec, outcome)
-        where = f"{n:,} ranks in virtual time"
-        text = f"{error.what} ({where})" if exit_code == INTERRUPTED else f"{where}: {error.what}"
-        named_error = msgspec.structs.replace(error, what=text)
-        failed = RunResult(ok=False, spec=run.spec, error=named_error, exit_code=exit_code)
-        raise SimulationFailed(failed, n)
+    if outcome.trouble is not None:
+        raise SimulationFailed.of(run.spec, outcome)
     assert run.last_done is not None
     # The CPU of one server of each role. All roots share a process, which reports their sum.
     served_s = {
@@ -172,11 +172,9 @@ def simulate_breakdown(
     if spec.groups is not None:
         with_groups = spec.virtual_run_spec(n)
         breakdown = _add_groups(
-            breakdown, time_groups(with_groups, _setting_of(with_groups, cluster), run)
+            breakdown, time_groups(with_groups, setting_of(with_groups, cluster), run)
         )
-    program = None if spec.program is None else summarize_program(run.resolved, outcome)
-    cost_s = process_time() - start_s
-    return replace(breakdown, program=program, cost_s=cost_s, events=run.loop.events)
+    return replace(breakdown, cost_s=process_time() - start_s, events=run.loop.events)
 
 
 def _add_groups(breakdown: TimeBreakdown, groups: Sequence[GroupTime]) -> TimeBreakdown:
@@ -293,35 +291,34 @@ def _activity(piece: Piece, loop_phases: Set[str]) -> What:
 
 
 def simulate_sizes(
-    spec: ProfileSpec, cluster: Cluster, locations: dict[str, str], progress: Progress
+    spec: ProfileSpec,
+    cluster: Cluster,
+    locations: dict[str, str],
+    progress: Progress,
+    limit_s: float = math.inf,
 ) -> dict[int, TimeBreakdown]:
     """Simulate all sizes and the target, and return where the time goes by size.
 
     The target is extrapolated from the other sizes if simulating it would take too much CPU or
-    memory. `locations` is filled with the line of code where each phase begins. Raises
-    SimulationFailed and HarnessError.
+    memory, or end after `limit_s`. `locations` is filled with the line of code where each phase
+    begins. Raises SimulationFailed and HarnessError.
     """
     breakdowns: dict[int, TimeBreakdown] = {}
     # What each simulation has cost, as (size, cost), from which the next one's cost is predicted.
     cpu_s: list[tuple[int, float]] = []
     rss_growth: list[tuple[int, float]] = []
     max_bytes = psutil.virtual_memory().available * MAX_MEMORY_SHARE
+    budget = Budget(limit_s)
     initial_rss = peak_rss_bytes()
-    min_s, min_bytes = MIN_CPU_TO_PREDICT_S, MIN_BYTES_TO_PREDICT
-    usual_limits = detour_limits = MAX_SIMULATION_S, max_bytes
-    if spec.program is not None:
-        min_s, min_bytes = MIN_PROGRAM_CPU_TO_PREDICT_S, MIN_PROGRAM_BYTES_TO_PREDICT
-        detour_limits = MAX_DETOUR_S, min(MAX_DETOUR_BYTES, max_bytes)
 
-    def exceeds(n: int, limit_s: float, limit_bytes: float) -> bool:
-        expected_s = _predict_simulation_cost(cpu_s, n, min_s, _program_exponent(breakdowns))
-        expected_bytes = _predict_simulation_cost(rss_growth, n, min_bytes)
-        return expected_s > limit_s or expected_bytes > limit_bytes
+    def is_too_costly(n: int) -> bool:
+        expected_s = _predict_simulation_cost(cpu_s, n, MIN_CPU_TO_PREDICT_S)
+        expected_bytes = _predict_simulation_cost(rss_growth, n, MIN_BYTES_TO_PREDICT)
+        return expected_s > min(MAX_SIMULATION_S, budget.left_s()) or expected_bytes > max_bytes
 
     for n in spec.simulated_sizes:
         is_required = n <= max(spec.n)  # the measured sizes are compared with their simulations
-        limits = detour_limits if exceeds(spec.target, *usual_limits) else usual_limits
-        if not is_required and exceeds(n, *limits):
+        if not is_required and is_too_costly(n):
             break
         ranks_done = sum(breakdowns.keys())
         stage, share = f"simulating {n:,} ranks", ranks_done / sum(spec.simulated_sizes)
@@ -334,9 +331,6 @@ def simulate_sizes(
         locations_to_fill = None if breakdowns else locations  # only at the first size
         try:
             breakdowns[n] = simulate_breakdown(spec, n, cluster, locations_to_fill, on_events)
-        except SimulationFailed as failure:
-            failure.breakdowns = breakdowns
-            raise
         except TooManyEvents as error:
             if not is_required:
                 break
@@ -350,28 +344,9 @@ def simulate_sizes(
     return breakdowns
 
 
-def _program_exponent(breakdowns: dict[int, TimeBreakdown]) -> float:
-    """Return the exponent with which the work of simulating a program grows, and at least 1: that
-    of its events, or of its own CPU. At small sizes the fixed costs of a simulation hide it.
-    """
-    if len(breakdowns) < 2:
-        return 1.0
-    (smaller, before), (largest, last) = sorted(breakdowns.items())[-2:]
-    if before.program is None or last.program is None:
-        return 1.0
-    amounts: list[tuple[float, float]] = [(before.events, last.events)]
-    if last.program.cpu_s > MIN_PROGRAM_CPU_TO_PREDICT_S:
-        amounts.append((before.program.cpu_s, last.program.cpu_s))
-    return max(
-        [1.0, *(exponent_between(smaller, old, largest, new) for old, new in amounts if old)]
-    )
-
-
-def _predict_simulation_cost(
-    costs: Sequence[tuple[int, float]], n: int, min_cost: float, min_exponent: float = 1.0
-) -> float:
-    """Extrapolate the CPU or memory of simulating `n` ranks, at least with `min_exponent`, from the
-    last two pairs (size, cost) in `costs`.
+def _predict_simulation_cost(costs: Sequence[tuple[int, float]], n: int, min_cost: float) -> float:
+    """Extrapolate the CPU or memory of simulating `n` ranks, at least linearly, from the last two
+    pairs (size, cost) in `costs`.
 
     Returns 0 if the last cost is below `min_cost`, which is too little to predict from.
     """
@@ -380,18 +355,8 @@ def _predict_simulation_cost(
     (smaller, smaller_cost), (last, last_cost) = costs[-2:]
     if last_cost < min_cost or smaller_cost <= 0:
         return 0.0
-    exponent = max(min_exponent, exponent_between(smaller, smaller_cost, last, last_cost))
+    exponent = max(1.0, exponent_between(smaller, smaller_cost, last, last_cost))
     return float(last_cost * (n / last) ** min(exponent, _MAX_COST_EXPONENT))
-
-
-def _traffic_growth_factor(breakdowns: dict[int, TimeBreakdown], n: int) -> float:
-    """Return the factor by which a program's calls or bytes grow from the largest size to `n`."""
-    calls, size_bytes = {}, {}
-    for size, breakdown in breakdowns.items():
-        lines = [] if breakdown.program is None else breakdown.program.calls
-        calls[size] = sum(line.calls for line in lines)
-        size_bytes[size] = sum(line.sent_bytes + line.received_bytes for line in lines)
-    return max(predict_growth_factor(calls, n), predict_growth_factor(size_bytes, n))
 
 
 def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeBreakdown:
@@ -415,13 +380,6 @@ def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeB
     parts = {
         part: part_s * factors[part.entity, part.phase] for part, part_s in largest.parts.items()
     }
-    if largest.program is not None:
-        # The path passes through a program's short calls by chance, which may look like steep
-        # growth. But the time of calls cannot grow faster than the traffic does.
-        most = _traffic_growth_factor(breakdowns, n)
-        for part, part_s in largest.parts.items():
-            if part.phase.startswith(f"{PROGRAM}.") and part.activity not in ("sleep", "syn-retry"):
-                parts[part] = min(parts[part], part_s * most)
     served = {
         role: cpu_s * predict_growth_factor(servers[role], n)
         for role, cpu_s in largest.served_s.items()

@@ -1,5 +1,6 @@
 """The input of `emucoll profile`, and its checks."""
 
+import math
 from collections.abc import Callable
 from typing import Any, Literal, Self, TypeAlias
 
@@ -22,12 +23,16 @@ from emucoll.harness.spec.run import INT_MAX, Spec, check, is_endpoint
 from emucoll.harness.spec.skew import StartSkew
 from emucoll.harness.spec.workload import Workload
 from emucoll.harness.spec.workloads import workload_of, workload_type
+from emucoll.loading import is_path
 from emucoll.plans.steps import Gather
 
 Progress: TypeAlias = Callable[[str, float], None]
 """A callback that receives the current stage of a profile, and the share of the work that is done.
 """
 MAX_SIZES, MAX_REPEATS = 32, 100
+BUDGET_S, LIBRARY_BUDGET_S, MIN_BUDGET_S = 60.0, 300.0, 1.0
+"""The defaults and the least of --budget."""
+NO_ALLGATHER = "none"
 STEPS = 64
 """The default for the most steps of an AllGather that a measured run does."""
 _SIZE_RATIO = 4
@@ -85,7 +90,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     program: str | None = None
     """`module:function` of the user's own code, which the ranks run in place of a plan."""
     charge_cpu: bool = False
-    """Whether the CPU time of a program's own code passes as virtual time."""
+    """This has no effect, since a profile always includes a program's computation."""
     sample_controller: bool = False
     """Whether emucoll's controller is sampled, too."""
     groups: Layout | None = None
@@ -102,6 +107,10 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """When the ranks start in the simulations."""
     inject: tuple[Injection, ...] = ()
     """The faults in the simulations."""
+    chooses_sizes: bool = False
+    """True if `-np` was not given. The profile then uses the sizes that fit into its budget."""
+    budget_s: float | None = None
+    """The time that the profile may take. None: the default without `-np`, and else no limit."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into its base class, as in a Spec.
@@ -111,6 +120,19 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     def workload(self) -> type[Workload]:
         """The kind of what the ranks run."""
         return workload_type(asdict(self))
+
+    @property
+    def follows_causes(self) -> bool:
+        """Whether all that the ranks run is the user's code, whose lines can be blamed."""
+        is_own_formation = is_path(self.formation or "") and self.allgather == NO_ALLGATHER
+        is_alone = self.plan is None and self.groups is None and not self.real_servers
+        return self.program is not None or (is_own_formation and is_alone)
+
+    @property
+    def time_limit_s(self) -> float:
+        """The budget of this profile; infinite if it has none."""
+        default_s = BUDGET_S if self.workload.uses_workers else LIBRARY_BUDGET_S
+        return self.budget_s or (default_s if self.chooses_sizes else math.inf)
 
     @property
     def real_servers(self) -> frozenset[str]:
@@ -228,6 +250,8 @@ def check_common_options(spec: ProfileSpec) -> None:
         check_range("-np", n, 2, INT_MAX)
     check_range("--target", spec.target, max(spec.n), INT_MAX)
     check_range("--repeat", spec.repeat, 1, MAX_REPEATS)
+    if spec.budget_s is not None and not MIN_BUDGET_S <= spec.budget_s <= DEADLINE_S:
+        raise UsageError(f"--budget is {spec.budget_s:g}s: expected at least {MIN_BUDGET_S:g}s")
     check_range("--seed", spec.seed, 0, 2**63 - 1)
     if spec.out == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")

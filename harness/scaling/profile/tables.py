@@ -37,7 +37,7 @@ def profile_tables(result: ProfileResult, spec: ProfileSpec) -> list[Table | Non
     return [
         _findings_table(result.findings, spec.target).unless_empty(),
         growth_table(
-            "Counts for each line of the program, summed over all ranks",
+            "Each line's time on the critical path, and its counts for all ranks together",
             ("line", "call", "resource"),
             lambda figure: (figure.location, figure.phase.rpartition(".")[2], figure.resource),
             [figure for figure in result.figures if figure.location],
@@ -78,7 +78,9 @@ def _findings_table(findings: Sequence[Finding], target: int) -> Table:
     for finding in findings:
         subject = finding.entity, finding.phase, finding.resource
         growth = format_growth(finding), format_exponent(finding)
-        amount = f"{finding.at_target:.4g} {UNITS.get(finding.resource, '')}".rstrip()
+        amount = format_or_dash(finding.at_target, ".4g")
+        if finding.at_target is not None:
+            amount = f"{amount} {UNITS.get(finding.resource, '')}".rstrip()
         if finding.at_target_low is not None and finding.at_target_high is not None:
             amount += f" [{finding.at_target_low:.3g}, {finding.at_target_high:.3g}]"
         # There is a share for each complexity if several fit equally well, and else a single one.

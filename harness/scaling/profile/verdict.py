@@ -12,11 +12,17 @@ def profile_verdict(result: ProfileResult, spec: ProfileSpec) -> list[Statement]
     """Return the verdict about a plan or a program."""
     verb = "ran" if result.error is None else "tried to run"
     where = "on this machine" if spec.launch is None else "on several hosts"
+    ran = f"emucoll {verb} {spec.label} {where} at {describe_sizes(spec)}."
+    if sizes := result.simulated_sizes:
+        simulated = f"{pluralize(len(sizes), 'size')} from {sizes[0]:,} to {sizes[-1]:,} ranks"
+        ran += f" It simulated {simulated}."
+        if spec.chooses_sizes:
+            ran = f"emucoll simulated {spec.label} at {simulated}."
     return [
         *Wording(result, spec).bottleneck_statements(),
         *_group_statements(result),
         Statement("time", _describe_total(result, spec)),
-        Statement("ran", f"emucoll {verb} {spec.label} {where} at {describe_sizes(spec)}."),
+        Statement("ran", ran),
     ]
 
 
@@ -66,7 +72,8 @@ def _group_statements(result: ProfileResult) -> list[Statement]:
 
 def _describe_total(result: ProfileResult, spec: ProfileSpec) -> str:
     if (simulated_s := result.total_at_target_s) is None:
-        return "The total time at the target is not known, because it could not be simulated."
+        why = "no fit supports a figure" if result.simulated_sizes else "it could not be simulated"
+        return f"The total time at the target is not known, because {why}."
     whole_s = result.whole_at_target_s or simulated_s
     is_projected = (
         whole_s > simulated_s

@@ -30,6 +30,9 @@ from emucoll.programs.program import PROGRAM
 
 _REAL_SERVER_OPTIONS = {"root": "--root libnccl", "store": "--store torch"}
 """The option that runs the real server in place of emucoll's own."""
+_MAX_CALLERS = 4
+_MAX_UNCHANGED = 0.999
+"""The ratio of two simulated times above which they count as the same."""
 _COUNTED = {
     "requests": "the number of requests",
     "connections": "the number of connections",
@@ -96,7 +99,7 @@ class Wording:
 
         def with_text(finding: Finding) -> Finding:
             # The code comes last, since a line of source does not end as a sentence does.
-            parts = [*self._explain(finding), *self.locate(finding)]
+            parts = [*self._explain(finding), *self._prove(finding), *self.locate(finding)[:2]]
             texts = [self.summarize(finding), *(statement.text for statement in parts)]
             return replace(finding, text=" ".join(texts))
 
@@ -112,11 +115,14 @@ class Wording:
     def bottleneck_statements(self) -> list[Statement]:
         """Return what the bottleneck is, where it is, what helps, and what will overtake it."""
         if (verdict := self.result.verdict) is None:
-            return [Statement("verdict", "No bottleneck was identified.")]
+            opening = "The answer is undecided. " if self.result.findings else ""
+            return [Statement("verdict", f"{opening}No bottleneck was identified.")]
         statements = [
             Statement("verdict", self.summarize(verdict)),
             *self.locate(verdict),
             *self._explain(verdict),
+            *self._prove(verdict),
+            *self._warn_of_memory(verdict),
         ]
         if verdict.largest_size is None:  # an earlier release has the other facts only in its text
             statements.append(Statement("details", verdict.text))
@@ -138,11 +144,16 @@ class Wording:
             if None in (verdict.share_at_target, finding.share_at_target):  # they are incomparable
                 lead = f"{name[0].upper()}{name[1:]} grows faster than the bottleneck."
             where = f" at {at_target}"
+        amount = "It grows with the job, but no fit supports a figure for that size."
+        if finding.at_target is not None:
+            amount = (
+                f"{self.pronoun} {describe_growth(finding)}, and reaches "
+                f"{_format(finding, finding.at_target)}{where} ({self._basis(finding)})"
+                f"{self._describe_share(finding)}."
+            )
         sentences = (
             lead,
-            f"{self.pronoun} {describe_growth(finding)}, and reaches "
-            f"{_format(finding, finding.at_target)}{where} ({self._basis(finding)})"
-            f"{self._describe_share(finding)}.",
+            amount,
             _describe_other_shares(finding),
             _describe_largest_size(finding),
             finding.growth_note,
@@ -166,11 +177,11 @@ class Wording:
             case "cpu":
                 return f"the CPU time of {owner}{place}"
             case "wait" if entity in _REAL_SERVER_OPTIONS:
-                return f"the time that ranks wait for {owner}"
+                return f"the time that ranks wait for {owner}{place}"
             case "wait":
                 return f"the time that {'a rank' if entity == 'rank' else owner} waits{place}"
             case "memory":
-                return "the memory of all ranks together"
+                return f"the memory of {'all ranks together' if entity == 'rank' else owner}"
             case _:
                 # A result of a newer release may name a resource that this one does not know.
                 counted = _COUNTED.get(finding.resource, finding.resource)
@@ -185,7 +196,49 @@ class Wording:
         if finding.source_line is None:
             return [Statement("code", f"{text}.", has_path=True)]
         source = Statement("", finding.source_line, has_path=True)
-        return [Statement("code", f"{text}:", has_path=True), source]
+        calls = [
+            Statement("", f"called from {caller}", has_path=True)
+            for caller in finding.callers[: -_MAX_CALLERS - 1 : -1]
+        ]
+        return [Statement("code", f"{text}:", has_path=True), source, *calls]
+
+    def _prove(self, finding: Finding) -> list[Statement]:
+        """Return what the job gains without the finding's cost, and what has shown that."""
+        sentences, experiment, target = [], finding.experiment, self.spec.target
+        subject = "this line" if finding.source_line else "this cost"
+        if experiment is not None:
+            without, before = _distinct_durations(experiment.without_s, experiment.with_s)
+            if experiment.without_s < _MAX_UNCHANGED * experiment.with_s:
+                sentences.append(
+                    f"Without {subject}, {experiment.n:,} ranks would start in {without} instead "
+                    f"of {before} (simulated)."
+                )
+            else:
+                sentences.append(
+                    f"With {experiment.n:,} ranks, other costs hide {subject}, and the job takes "
+                    f"{before} even without it (simulated)."
+                )
+        if finding.saves_s is not None and (experiment is None or experiment.n != target):
+            saving = format_duration(finding.saves_s)
+            sentences.append(f"At {target:,} ranks, removing it would save {saving} (projected).")
+        statements = [Statement("proof", " ".join(sentences))] if sentences else []
+        if finding.hides is not None:
+            text = f"The cost at {finding.hides} would take its place, so both have to go."
+            if finding.saves_with_hidden_s is not None:
+                text += f" That would save {format_duration(finding.saves_with_hidden_s)}."
+            statements.append(Statement("also", text, has_path=True))
+        return statements
+
+    def _warn_of_memory(self, verdict: Finding) -> list[Statement]:
+        """Return the line at which a rank needs most memory, unless that is the verdict."""
+        memory = [
+            each for each in self.result.findings if each.resource == "memory" and each.excerpt
+        ]
+        if not memory or verdict.resource == "memory" or memory[0].per_rank_at_target is None:
+            return []
+        size = format_size(memory[0].per_rank_at_target)
+        text = f"At {memory[0].location}, a rank will need {size} of memory (projected)."
+        return [Statement("memory", text, has_path=True)]
 
     def _explain(self, finding: Finding) -> list[Statement]:
         statements = []
@@ -231,10 +284,9 @@ def _describe_place(phase: str) -> str:
         return ""
     if phase == MERGED_GATHERS:
         return " in the AllGathers"
-    if phase == PROGRAM:
-        return " in the program's own code"
-    if phase.startswith(f"{PROGRAM}."):
-        return f" in the program's calls of {phase.removeprefix(f'{PROGRAM}.')}"
+    owner, _, operation = phase.partition(".")
+    if owner in (PROGRAM, "formation"):
+        return f" in the {owner}'s {f'calls of {operation}' if operation else 'own code'}"
     return f" in the phase {phase}"
 
 
@@ -252,6 +304,12 @@ def _describe_largest_size(finding: Finding) -> str | None:
     share = "" if finding.share is None else f" ({finding.share:.0%})"
     amount = _format(finding, finding.at_largest_size)
     return f"At {finding.largest_size:,} ranks, it is {amount}{share}."
+
+
+def _distinct_durations(first_s: float, second_s: float) -> tuple[str, str]:
+    """Format two times with enough digits to tell them apart."""
+    texts = format_duration(first_s), format_duration(second_s)
+    return texts if texts[0] != texts[1] else (f"{first_s:.5g} s", f"{second_s:.5g} s")
 
 
 def _format(finding: Finding, amount: float) -> str:

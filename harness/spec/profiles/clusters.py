@@ -149,6 +149,12 @@ class Cluster:
         return _BOOL_BY_WORD[word]
 
     @property
+    def host_memory_bytes(self) -> float:
+        """Return the memory of one host. The default is that of a DGX H100."""
+        given = self.profile.values.get("limits.host_memory")
+        return 2e12 if given is None else given.value
+
+    @property
     def limits(self) -> Limits:
         """Return the limits that the file states."""
         values = {key: entry.value for key, entry in self.profile.values.items()}

@@ -14,6 +14,7 @@ from emucoll.harness.results.schema import Library, RunFailed, RunResult, RunWar
 from emucoll.harness.results.storage import RUN_FOLDER
 from emucoll.harness.runtime.library.build import Build
 from emucoll.harness.runtime.library.run import run
+from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.library.recorder import Recorder
 from emucoll.harness.scaling.profile.library.spec import run_spec
 from emucoll.harness.scaling.profile.library.stacks import Stack, simplify
@@ -47,10 +48,12 @@ def measure(spec: ProfileSpec, build: Build, progress: Progress) -> tuple[Runs, 
     recorder = Recorder() if spec.sample else None
     warnings: dict[str, RunWarning] = {}
     # Each round has all sizes, so that a busy minute of the machine does not look like growth.
-    order = list(product(range(spec.repeat), runs))
+    order, budget = list(product(range(spec.repeat), runs)), Budget(spec.time_limit_s)
     for index, (round_index, n) in enumerate(order):
+        if round_index and n == min(runs) and budget.used_s / round_index > budget.left_s(0.9):
+            break
         progress(f"round {round_index + 1} of {spec.repeat}: {n:,} ranks", index / len(order))
-        is_kept = spec.out is not None and index == len(order) - 1
+        is_kept = spec.out is not None and n == max(runs)  # any round may turn out to be the last
         out = os.path.join(spec.out or "", RUN_FOLDER) if is_kept else None
         result, rank_run = _run(replace(run_spec(spec, n), out=out), build, recorder)
         runs[n].append(rank_run)

@@ -2,6 +2,8 @@
 
 import os
 
+from msgspec.structs import replace
+
 from emucoll.errors import UsageError
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.saving import lock_directory, try_save
@@ -42,6 +44,7 @@ def profile_library(spec: ProfileSpec, progress: Progress, result: ProfileResult
     with lock_directory(spec.out), keep_result(result, spec.out):
         result.environment = environment = read_environment("asyncio")
         runs, result.warnings = measure(spec, build, progress)
+        result.spec = spec = replace(spec, repeat=len(runs[max(runs)]))  # the budget may end them
         analyse(result, runs, spec)
         if (out := spec.out) is not None and is_sampled(runs):
             try_save(result, lambda: save_samples(_samples(runs), out))

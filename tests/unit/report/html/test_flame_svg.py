@@ -39,7 +39,8 @@ def test_bars_are_as_wide_as_their_time() -> None:
 
 def test_names_are_escaped() -> None:
     root = drawn([[NASTY]], [1.0])
-    assert not list(root.iter(f"{SVG}script"))
+    (script,) = root.iter(f"{SVG}script")  # the one that zooms
+    assert "alert" not in str(script.text)
     [_, tip] = widths(root)
     assert tip.startswith("<lambda> (\"a&b'.py\\x00\\udcff:3)</title><script>")
 

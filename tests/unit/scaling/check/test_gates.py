@@ -144,3 +144,23 @@ def test_a_time_gate_with_a_base_of_zero() -> None:
     requests = gate("time", "store.requests", above_base=0.1)
     assert judged(requests, {8: ([0.0], [0.0])}).verdict == "pass"
     assert judged(requests, {8: ([0.0], [24.0])}).verdict == "fail"
+
+
+def test_counts_that_differ_in_small_jobs_are_judged_and_not_called_noisy() -> None:
+    """Each rank reads the keys of its host's ranks, of which a job of 4 has fewer."""
+    sizes = {n: ([], [float(6 * n + 2 * min(n, 8) * n + 4)]) for n in (4, 8, 16, 32, 64)}
+    assert judged(gate("law", "ranks.requests", grows="n"), sizes).verdict == "pass"
+    erratic = dict(
+        zip(SIZES, (([], [value]) for value in (9.0, 2.0, 30.0, 7.0, 90.0)), strict=True)
+    )
+    assert judged(gate("law", "ranks.requests", grows="n"), erratic).verdict == "fail"
+
+
+@pytest.mark.parametrize(
+    ("base_power", "power", "verdict"), [(0, 1, "pass"), (1, 2, "fail"), (2, 2, "pass")]
+)
+def test_growth_may_be_that_of_the_base_or_linear(
+    base_power: int, power: int, verdict: str
+) -> None:
+    sizes = {n: ([float(n**base_power)], [3.0 * n**power]) for n in SIZES}
+    assert judged(gate("law", grows="base"), sizes).verdict == verdict

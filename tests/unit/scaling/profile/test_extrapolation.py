@@ -2,7 +2,6 @@
 
 import pytest
 
-from emucoll.harness.results.program import ProgramCall, ProgramResult
 from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown, extrapolate_breakdown
 
 CPU, BYTES, STEPS = (
@@ -28,16 +27,3 @@ def test_phases_are_extrapolated_whole_and_split_as_at_the_largest_size() -> Non
     assert there.parts == pytest.approx({CPU: 49_152, BYTES: 49_152, STEPS: 98_304})
     assert there.total_s == pytest.approx(2 * 98_304)
     assert there.served_s == pytest.approx({"store": 2 * 98_304})
-
-
-def test_the_time_of_a_programs_calls_grows_no_faster_than_their_number() -> None:
-    """A rank's own sleep may."""
-    add, sleep = Part("rank", "program.add", "latency"), Part("rank", "program.sleep", "sleep")
-    breakdowns = {}
-    for n in (8, 16, 32, 64):
-        call = ProgramCall(file="mine.py", line=1, function="main", operation="add", calls=n)
-        program = ProgramResult(name="mine:main", kind="store", cpu_s=0.0, calls=[call])
-        breakdowns[n] = TimeBreakdown(2.0 * n * n, {add: n * n, sleep: n * n}, [], program=program)
-    assert extrapolate_breakdown(breakdowns, 640).parts == pytest.approx(
-        {add: 10 * 64**2, sleep: 640**2}
-    )

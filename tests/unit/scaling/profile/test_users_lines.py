@@ -1,74 +1,18 @@
-"""Findings about a user's code name the line that causes them. Only virtual time is run here."""
-
-from dataclasses import replace
-from pathlib import Path
+"""Findings about phases and measured CPU name the user's line or rank that causes them."""
 
 import pytest
 
 from emucoll.harness.results.program import ProgramResult
-from emucoll.harness.scaling.profile import simulate
 from emucoll.harness.scaling.profile.culprits import Culprits
 from emucoll.harness.scaling.profile.measure import OWN_CPU, Metric, own_cpu_series
-from emucoll.harness.scaling.profile.run import add_findings, simulated_evidence
-from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
+from emucoll.harness.scaling.profile.run import simulated_evidence
+from emucoll.harness.scaling.profile.schema import Finding
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from tests.unit.scaling.profile.small_profiles import source_at
 
 CLUSTER = find_cluster("h100-roce-98k", 1024)
-PROGRAMS, FORMATIONS = "tests.planted.programs", "tests.planted.bottlenecks"
-
-
-def source_at(location: str | None) -> str:
-    assert location is not None
-    file, _, line = location.partition(" in ")[0].rpartition(":")
-    return Path(file).read_text().splitlines()[int(line) - 1]
-
-
-def findings_of(spec: ProfileSpec) -> list[Finding]:
-    result = ProfileResult(ok=False)
-    add_findings(result, simulated_evidence(spec, CLUSTER), CLUSTER, real_programs={})
-    return result.findings
-
-
-@pytest.mark.parametrize(
-    ("name", "resource", "law"),
-    [
-        ("all_read_all", "requests", "n²"),
-        ("large_values", "bytes", "n²"),
-        ("stagger", "wait", "n"),
-        pytest.param("reconnects", "connections", "n²", marks=pytest.mark.full),
-    ],
-)
-def test_the_planted_line_of_a_program_is_found(name: str, resource: str, law: str) -> None:
-    spec = ProfileSpec(n=(4, 8, 12, 16), target=24, program=f"{PROGRAMS}:{name}")
-    # At these sizes a finding about measured CPU may come first, depending on the machine.
-    worst = next(finding for finding in findings_of(spec) if finding.kind == "simulated")
-    assert (worst.resource, worst.law.partition(" + ")[0]) == (resource, law), worst.text
-    assert source_at(worst.location).endswith(f"# {name}")
-
-
-def test_a_target_out_of_reach_is_extrapolated_from_the_counts(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The limits are lowered, so that sizes which take milliseconds reach them."""
-    monkeypatch.setattr(simulate, "MIN_PROGRAM_CPU_TO_PREDICT_S", 0.0)
-    monkeypatch.setattr(simulate, "MAX_SIMULATION_S", 1.0)
-    monkeypatch.setattr(simulate, "MAX_DETOUR_S", 0.0)
-    spec = ProfileSpec(n=(4, 8, 12, 16), target=98_304, program=f"{PROGRAMS}:all_read_all")
-    breakdowns = simulated_evidence(spec, CLUSTER).breakdowns
-    assert [n for n in breakdowns if breakdowns[n].is_simulated] == [4, 8, 12, 16]
-    worst = findings_of(spec)[0]
-    assert worst.at_target == 2 * 98_304**2  # a get is a WAIT and a GET
-    assert worst.text.endswith(f" in all_read_all: {source_at(worst.location).strip()}")
-
-
-def test_a_programs_own_cpu_adds_to_the_simulated_time() -> None:
-    """Both are in the phase `program` of asyncio code, and neither may hide the other."""
-    sizes = (4, 6, 8, 10, 12)
-    spec = ProfileSpec(n=sizes, target=12, program="examples.asyncio_rendezvous:main")
-    simulated = simulated_evidence(spec, CLUSTER)
-    evidence = replace(simulated, series={OWN_CPU: {n: [0.5] for n in sizes}})
-    assert evidence.whole_s == pytest.approx(simulated.at_target.total_s + 0.5)
+FORMATIONS = "tests.planted.bottlenecks"
 
 
 def locate(entity: str, phase: str, resource: str, activity: str | None, **what: str) -> str | None:
@@ -99,12 +43,6 @@ def test_the_planted_line_of_a_formation_is_found(
 
 def test_a_formation_is_not_blamed_for_the_requests_that_it_inherits() -> None:
     assert locate("store", "serve", "cpu", "cpu", formation=f"{FORMATIONS}:FixedStagger") is None
-
-
-@pytest.mark.full
-def test_the_line_that_holds_a_programs_memory_is_found() -> None:
-    location = locate("rank", "all", "memory", None, program=f"{PROGRAMS}:tables")
-    assert source_at(location).endswith("# tables")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,198 @@
+"""Gates on the waiting, the computation and the memory of the user's code at 98,304 ranks.
+
+Runs of a size that fits into a check do not show a loop that takes minutes at the target, so both
+revisions are profiled. The gates rest on what is counted and simulated. Measured seconds decide
+alone only where they differ by more than any noise.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.formatting import as_sentence, format_duration, format_size
+from emucoll.harness.scaling.check.schema import CheckVerdict, GateResult
+from emucoll.harness.scaling.check.spec import ProfileGates, Run
+from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
+from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
+from emucoll.harness.spec.profiles.clusters import find_cluster
+
+BUDGETS_S: dict[ProfileGates, int] = {"computation": 12, "all": 30}
+WAITING, COMPUTATION, MEMORY = "target.waiting_s", "target.computation_s", "target.rank_bytes"
+_WAITING_ABOVE_BASE = 0.1
+"""The share of the base's total time by which the waiting may rise."""
+_MIN_COMPUTATION_SHARE = 0.02
+"""The share of the candidate's total time up to which more computation always passes."""
+_LINES_FACTOR, _SECONDS_FACTOR = 1.5, 3.0
+"""The factors by which the executed lines, or else their measured time, must rise to fail."""
+_MEMORY_FACTOR, _MEMORY_ALLOWANCE_BYTES = 1.5, 64 * 2**20
+
+
+class Profiles(NamedTuple):
+    """The profiles of one series of runs in both revisions."""
+
+    series: str
+    base: ProfileResult
+    candidate: ProfileResult
+
+
+def profile_arguments(run: Run, gates: ProfileGates) -> list[str]:
+    """Return the command line that profiles the user's code of a run."""
+    spec = run.spec
+    code = ["--formation", spec.formation] if spec.program is None else ["--program", spec.program]
+    words = ["profile", *code, "--budget", f"{BUDGETS_S[gates]}s"]
+    if spec.cluster is not None:
+        cluster = find_cluster(spec.cluster, spec.nranks)
+        capacity = int(cluster.profile.values["hosts"].value) * cluster.gpus_per_host
+        if capacity >= DEFAULT_TARGET:  # a smaller cluster cannot show the target
+            words += ["--cluster", spec.cluster]
+    return words
+
+
+def why_unusable(profiles: Profiles) -> str | None:
+    """Return why the profiles cannot be compared, as the end of a sentence."""
+    for name, result in (("base", profiles.base), ("candidate", profiles.candidate)):
+        if not result.simulated_sizes:
+            reason = "it cannot be simulated" if result.error is None else result.error.what
+            return f"the {name} could not be profiled ({reason.rstrip('.')})"
+    return None
+
+
+def judge_profiles(profiles: Profiles, gates: ProfileGates) -> Iterator[GateResult]:
+    """Yield the gates' results for profiles that can be compared."""
+    results = [_judge_computation(profiles)]
+    if gates == "all":
+        results = [_judge_waiting(profiles), *results, _judge_memory(profiles)]
+    errors = [result.error for result in profiles[1:] if isinstance(result, ProfileResult)]
+    undecided = [error for error in errors if error and error.code == ErrorCode.NO_BOTTLENECK]
+    for result in results:
+        # A cost that fits no curve may be the regression, or may hide it.
+        if undecided and result.verdict == "pass" and result.metric != MEMORY:
+            yield replace(result, verdict="inconclusive", note=undecided[-1].evidence)
+        else:
+            yield result
+
+
+def _result(
+    profiles: Profiles, metric: str, values: tuple[float, float | None, float], fails: bool
+) -> GateResult:
+    base, candidate, bound = values
+    verdict: CheckVerdict = "fail" if fails else "pass"
+    return GateResult(
+        name=f"{metric} of {profiles.series}",
+        kind="projection",
+        verdict=verdict,
+        metric=metric,
+        of=profiles.series,
+        nranks=DEFAULT_TARGET,
+        base=base,
+        candidate=candidate,
+        bound=bound,
+        unit="B" if metric == MEMORY else "s",
+        ratio=candidate / base if base and candidate is not None else None,
+    )
+
+
+def _sum(result: ProfileResult, *resources: str) -> float:
+    """Return the sum at the target of the figures that describe lines."""
+    return sum(
+        figure.at_target or 0.0
+        for figure in result.figures
+        if figure.location is not None and figure.resource in resources
+    )
+
+
+def _judge_waiting(profiles: Profiles) -> GateResult:
+    _, base, candidate = profiles
+    base_s, candidate_s = _sum(base, "wait"), _sum(candidate, "wait")
+    # Waits that computation has hidden so far come to light when that is made faster.
+    uncovered_s = max(0.0, _sum(base, "cpu") - _sum(candidate, "cpu"))
+    bound_s = base_s + uncovered_s + _WAITING_ABOVE_BASE * _sum(base, "wait", "cpu")
+    failure = candidate.error
+    if failure and failure.code != ErrorCode.NO_BOTTLENECK and base.error is None:
+        result = _result(profiles, WAITING, (base_s, None, bound_s), fails=True)
+        evidence = "".join((failure.evidence or "").splitlines()[-1:])
+        return replace(result, note=f"{as_sentence(failure.what)} {evidence}".strip())
+    known = {(each.phase, each.resource == "cpu") for each in base.findings if _has_no_figure(each)}
+    for finding in candidate.findings[:1]:
+        is_new = _has_no_figure(finding) and (finding.phase, False) not in known
+        if is_new and finding.resource not in ("cpu", "memory") and candidate.verdict is not None:
+            result = _result(profiles, WAITING, (base_s, None, bound_s), fails=True)
+            effect = "will dominate the start-up, but no fit supports a figure"
+            return _blame(result, finding, f"At {DEFAULT_TARGET:,} ranks, {{}} {effect}.")
+    result = _result(profiles, WAITING, (base_s, candidate_s, bound_s), candidate_s > bound_s)
+    return _with_largest_rise(result, profiles, _waiting_s)
+
+
+def _has_no_figure(finding: Finding) -> bool:
+    return finding.at_target is None
+
+
+def _judge_computation(profiles: Profiles) -> GateResult:
+    _, base, candidate = profiles
+    base_s, candidate_s = _sum(base, "cpu"), _sum(candidate, "cpu")
+    has_more_lines = _sum(candidate, "lines") > _LINES_FACTOR * _sum(base, "lines")
+    factor = _LINES_FACTOR if has_more_lines else _SECONDS_FACTOR
+    bound_s = factor * base_s + _MIN_COMPUTATION_SHARE * _sum(candidate, "wait", "cpu")
+    verdict, had_figures = candidate.verdict, base.total_at_target_s is not None
+    if verdict and verdict.resource == "cpu" and _has_no_figure(verdict) and had_figures:
+        result = _result(profiles, COMPUTATION, (base_s, None, bound_s), fails=True)
+        effect = "will dominate the start-up, but no fit supports a figure"
+        return _blame(result, verdict, f"At {DEFAULT_TARGET:,} ranks, {{}} {effect}.")
+    result = _result(profiles, COMPUTATION, (base_s, candidate_s, bound_s), candidate_s > bound_s)
+    return _with_largest_rise(result, profiles, _computation_s)
+
+
+def _judge_memory(profiles: Profiles) -> GateResult:
+    base, candidate = (
+        sum(map(_rank_bytes, result.findings)) for result in (profiles.base, profiles.candidate)
+    )
+    bound = _MEMORY_FACTOR * base + _MEMORY_ALLOWANCE_BYTES
+    result = _result(profiles, MEMORY, (base, candidate, bound), candidate > bound)
+    return _with_largest_rise(result, profiles, _rank_bytes)
+
+
+def _waiting_s(finding: Finding) -> float:
+    return (finding.at_target if finding.resource == "wait" else finding.time_at_target_s) or 0.0
+
+
+def _computation_s(finding: Finding) -> float:
+    return (finding.at_target or 0.0) if finding.resource == "cpu" else 0.0
+
+
+def _rank_bytes(finding: Finding) -> float:
+    return (finding.per_rank_at_target or 0.0) if finding.resource == "memory" else 0.0
+
+
+def _with_largest_rise(
+    result: GateResult, profiles: Profiles, amount: Callable[[Finding], float]
+) -> GateResult:
+    """Return a failed gate with the line whose amount has risen most, and the effect of that."""
+    if result.verdict != "fail" or not profiles.candidate.findings:
+        return result
+    before: dict[str | None, float] = defaultdict(float)
+    for finding in profiles.base.findings:
+        before[finding.source_line] += amount(finding)  # an edit moves the lines
+    worst = max(
+        profiles.candidate.findings, key=lambda each: amount(each) - before[each.source_line]
+    )
+    if result.metric == MEMORY:
+        effect = f"needs {format_size(amount(worst))} in one rank"
+        return _blame(result, worst, f"At {DEFAULT_TARGET:,} ranks, {{}} {effect} (projected).")
+    totals = [_sum(each, "wait", "cpu") for each in (profiles.candidate, profiles.base)]
+    text = (
+        f"At {DEFAULT_TARGET:,} ranks, the job would start in {format_duration(totals[0])} instead "
+        f"of {format_duration(totals[1])} (projected), and {{}} takes "
+        f"{format_duration(amount(worst))} of that."
+    )
+    return _blame(result, worst, text)
+
+
+def _blame(result: GateResult, finding: Finding, template: str) -> GateResult:
+    """Return a gate with a finding's line. Its location fills the braces of `template`."""
+    sentences = [template.format(finding.location), finding.cause, finding.known_fix]
+    if finding.source_line is not None:
+        sentences.append(f"The line is: {finding.source_line}")
+    return replace(result, note=" ".join(filter(None, sentences)), location=finding.location)

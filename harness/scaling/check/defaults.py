@@ -1,0 +1,97 @@
+"""The runs and the gates of a check without a file, in the form that a check file would have."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from emucoll.errors import UsageError
+from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.spec.options.option import Option
+from emucoll.loading import is_path
+
+WORKLOAD_OPTIONS = [
+    Option("--program MODULE:FUNCTION", "Check this program with the default gates."),
+    Option("--formation MODULE:NAME", "Check this formation with the default gates."),
+    Option("--allgather MODULE:NAME", "Check this AllGather with the default gates."),
+    Option("--library PATH", "Check this build of NCCL with the default gates. It needs --build."),
+    Option("--build CMD", "Shell command that writes the library. Each revision runs it."),
+]
+_SIMULATED = {"world": "virtual", "cluster": "h100-roce-98k"}
+_COUNTS = ["ranks.requests", "ranks.connections"]
+
+
+def default_check(options: Mapping[str, str | None]) -> CheckSpec:
+    """Return the check of the workload that WORKLOAD_OPTIONS name. Raises UsageError."""
+    from emucoll.harness.scaling.check.loader import parse_check  # too slow for `check --help`
+
+    given = {name: value for name, value in options.items() if value is not None}
+    if given.keys() == {"program"}:
+        content = _for_program(given)
+    elif given.keys() == {"library", "build"}:
+        content = _for_library(given)
+    elif given.keys() <= {"formation", "allgather"}:
+        content = _for_algorithms(given)
+    elif given.keys() <= {"library", "build"}:
+        raise UsageError("--library and --build need each other, since each revision is built")
+    else:
+        flags = " and ".join(f"--{name}" for name in given)
+        raise UsageError(f"{flags} cannot be combined. Check one workload at a time.")
+    name = " ".join(f"--{name} {value}" for name, value in given.items() if name != "build")
+    return parse_check(name, content)
+
+
+def _for_program(given: Mapping[str, str]) -> dict[str, Any]:
+    return {
+        "profile": True,
+        "runs": [{**given, **_SIMULATED, "np": "8..128"}],
+        "gates": [
+            {"exact": _COUNTS, "above-base": "10%"},
+            {"law": [*_COUNTS, "ranks.bytes"], "at-most": "base"},
+            {"projection": "total_s", "above-base": "10%"},
+        ],
+    }
+
+
+def _for_algorithms(given: Mapping[str, str]) -> dict[str, Any]:
+    # A ring's AllGather would take most of the time, and hide what the formation does.
+    workload = {"allgather": "none", **given}
+    counts = ["messages", "bytes", "connections", "requests"]
+    is_profiled = is_path(given.get("formation", ""))
+    # An AllGather's computation and memory show only over sockets.
+    needs_sockets = "allgather" in given or not is_profiled
+    time_gate = {"time": ["ranks.cpu_s", "rss_bytes_per_rank"], "above-base": "30%"}
+    return {
+        "profile": is_profiled,
+        "runs": [
+            {**workload, **_SIMULATED, "name": "simulated", "np": "16..256"},
+            {**workload, "name": "over sockets", "np": 256},
+        ],
+        "gates": [
+            {"exact": counts, "of": "simulated", "above-base": "10%"},
+            {"law": counts, "of": "simulated", "at-most": "base"},
+            {"projection": "total_s", "above-base": "10%"},
+            *([time_gate] if needs_sockets else []),
+        ],
+    }
+
+
+def _for_library(given: Mapping[str, str]) -> dict[str, Any]:
+    counts = ["channels", "allgathers", "record_bytes", "gpu_calls", "device_bytes"]
+    return {
+        "runs": [
+            {**given, "name": "all ranks", "np": 16},
+            {**given, "name": "at scale", "np": "1024..16384", "real": "one"},
+        ],
+        "gates": [
+            {
+                "exact": [
+                    "messages",
+                    "bytes",
+                    "connections",
+                    *(f"library.{name}" for name in counts),
+                ]
+            },
+            {"law": ["library.gpu_calls", "ranks.bytes"], "of": "at scale", "at-most": "base"},
+            {"time": "library.cpu_s", "of": "at scale"},
+            {"time": "library.peak_rss_bytes", "of": "at scale", "above-base": "2%"},
+        ],
+    }

@@ -1,0 +1,29 @@
+"""The time that a profile may take."""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from time import monotonic
+
+
+class Budget:
+    """A time limit, of which each stage of a profile may use a share. It begins when it is made."""
+
+    def __init__(self, total_s: float = math.inf) -> None:
+        self.total_s, self._began_s = total_s, monotonic()
+
+    @property
+    def used_s(self) -> float:
+        """The time that has counted so far."""
+        return monotonic() - self._began_s
+
+    def left_s(self, share: float = 1.0) -> float:
+        """Return the time that is left until `share` of the budget is used."""
+        return share * self.total_s - self.used_s
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Do not count the time of the block."""
+        began_s = monotonic()
+        yield
+        self._began_s += monotonic() - began_s

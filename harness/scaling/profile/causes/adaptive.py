@@ -1,0 +1,145 @@
+"""Projects the costs that the scale model cannot have.
+
+Polling and full accept queues adapt to the rest of the job, so they cannot be multiplied by a
+factor. Other costs begin only above the model's size. Their time is fitted on the critical paths of
+real sizes instead, and is added to the model's.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import NamedTuple
+
+from emucoll.harness.scaling.profile.causes.baseline import Baseline
+from emucoll.harness.scaling.profile.causes.blame import Blame, Suspect, blame_path, suspect_of
+from emucoll.harness.scaling.profile.causes.curves import (
+    Curve,
+    Order,
+    constant,
+    fit_curve,
+    fit_measured,
+)
+from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.scale_model import BUDGET_SHARE, ScaleModel, small_sizes
+from emucoll.harness.scaling.profile.causes.traced_run import Trace
+from emucoll.sim.causes.trail import Cost, Scaling, Site
+
+_SERVER_SHARE = 0.3
+"""The share of a cost's load from which on the process that has it counts as a server."""
+_ROUND_TRIP_S = 100e-6
+"""About how often a rank polls that does not pause."""
+
+
+class Addition(NamedTuple):
+    """A suspect's time that is added to the model's."""
+
+    suspect: Suspect
+    blame: Blame
+    seconds: Curve
+    saturates: bool = False
+    """Whether polls overload their server at the target. `seconds` then ranks them, but it is not
+    printed, since no simulated size may have been in that state.
+    """
+
+
+def find_additions(
+    experiments: Experiments,
+    baseline: Baseline,
+    model: ScaleModel,
+    blames: Mapping[int, Mapping[Suspect, Blame]],
+) -> Iterator[Addition]:
+    """Yield what the model lacks. `blames` has the baseline's critical paths by size."""
+    largest = baseline.largest
+    overloads = {addition.suspect: addition for addition in _overloads(experiments, baseline)}
+    yield from overloads.values()
+    for cost, load_s in model.absent.items():
+        on_path = _fit_on_path(suspect_of(cost), blames, {cost})
+        # The ranks may well wait for it at the target even if another cost hides it so far.
+        seconds = on_path if on_path.at(largest.n) > 2 * load_s.at(largest.n) else load_s
+        blame = blames[largest.n].get(suspect_of(cost)) or Blame.of(cost, load_s.at(largest.n))
+        yield Addition(suspect_of(cost), blame, seconds)
+    for suspect, blame in blames[largest.n].items():
+        costs = {cost for cost in blame.costs_s if model.is_outside(cost)}
+        if not costs or suspect in overloads:
+            continue
+        seconds = _fit_on_path(suspect, blames, costs)
+        last_s = seconds.at(largest.n)
+        if suspect.activity == "backlog":
+            # The kernel retries at fixed times, so this time grows in steps that no curve follows.
+            per_rank_s = last_s / largest.n
+            seconds = Curve(lambda n, each_s=per_rank_s: each_s * n, Order(1), False)  # type: ignore[misc]
+        elif blame.chain_site is not None:
+            seconds = fit_measured({n: seconds.at(n) for n in blames})
+        elif not seconds.is_supported:
+            seconds = constant(
+                last_s
+            )  # a single pause, of which a different part is left each time
+        yield Addition(suspect, blame, seconds)
+
+
+def _fit_on_path(
+    suspect: Suspect, blames: Mapping[int, Mapping[Suspect, Blame]], costs: set[Cost]
+) -> Curve:
+    return fit_curve(
+        {
+            n: sum(on_path.get(suspect, Blame()).costs_s.get(cost, 0.0) for cost in costs)
+            for n, on_path in blames.items()
+        }
+    )
+
+
+def _server_costs(trace: Trace) -> set[Cost]:
+    return {
+        cost
+        for cost, load in trace.loads.items()
+        if cost.kind in ("store-cpu", "store-bytes", "cpu", "bytes")
+        and load.most_s > _SERVER_SHARE * load.total_s
+    }
+
+
+def _saturates(experiments: Experiments, trace: Trace, site: Site) -> bool:
+    """Return whether a site's polls would keep their server busy at the target."""
+    callers = trace.loads.get(Cost("latency", site))
+    if callers is None or callers.peers < max(2, trace.n / 16):
+        return False
+    served_s = sum(trace.loads[cost].most_s for cost in _server_costs(trace) if cost.site == site)
+    pauses_s = [
+        trace.loads[cost].total_s / trace.calls[pause]
+        for pause in experiments.pauses
+        if (cost := Cost("sleep", pause)) in trace.loads
+    ]
+    pollers = callers.peers * experiments.spec.target / trace.n
+    return 2 * pollers * served_s / trace.calls[site] > min(pauses_s, default=0.0) + _ROUND_TRIP_S
+
+
+def _overloads(experiments: Experiments, baseline: Baseline) -> Iterator[Addition]:
+    """Yield the polls that overload a server. A small job is in that state too if everything but
+    its servers is as much faster as the job is smaller.
+    """
+    largest, target = baseline.largest, experiments.spec.target
+    sites = [site for site in sorted(baseline.elastic) if _saturates(experiments, largest, site)]
+    if not sites:
+        return
+    experiments.report("simulating an overloaded server")
+    paths = {}
+    for n in small_sizes(experiments, baseline):
+        small = baseline.traces[n]
+        # Long sleeps would only be filled with polls, without anybody waiting for those.
+        sleeps = {cost: 0.0 for cost in small.loads if cost.kind == "sleep"}
+        factors = {cost: 0.0 for cost in sleeps if cost.site not in experiments.pauses}
+        factors |= dict.fromkeys(_server_costs(largest), 1.0)
+        scaling = Scaling(factors, default=n / target, has_backlogs=False)
+        trace = experiments.attempt(
+            n, scaling, None, experiments.budget.left_s(BUDGET_SHARE), 200 * n * n
+        )
+        if trace is not None:
+            paths[n] = blame_path(trace)
+    for site in sites:
+        suspect = Suspect(site, "traffic")
+        seconds = fit_measured({n: path.get(suspect, Blame()).seconds for n, path in paths.items()})
+        cost = min(cost for cost in _server_costs(largest) if cost.site == site)
+        load_s = largest.loads[cost].most_s
+        if not seconds.at(target):  # it takes at least one round of all ranks' polls
+            each_s = load_s / largest.calls[site]
+            seconds = replace(constant(each_s * target), is_supported=False)
+        blame = paths[max(paths)].get(suspect) if paths else None
+        yield Addition(suspect, blame or Blame.of(cost, load_s), seconds, saturates=True)

@@ -1,0 +1,229 @@
+"""Simulates the user's code as it is, at doubling sizes, for as long as time and memory allow."""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from statistics import median
+
+import psutil
+
+from emucoll.errors import HarnessError
+from emucoll.harness.results.analysis.exact_growth import exponent_between
+from emucoll.harness.runtime.processes.usage import peak_rss_bytes
+from emucoll.harness.scaling.profile.causes.experiments import Experiments, GivenUp
+from emucoll.harness.scaling.profile.causes.meters import TimeMeter
+from emucoll.harness.scaling.profile.causes.traced_run import Trace
+from emucoll.harness.scaling.profile.simulate import SimulationFailed
+from emucoll.sim.causes.trail import Cost, Scaling, Site
+
+BUDGET_SHARE = 0.33
+"""The share of the budget after which no larger size is simulated."""
+MAX_BYTES = 1.5 * 2**30
+"""The most memory that a simulation may be expected to need, if at least twice as much is free."""
+_MIN_BYTES_TO_PREDICT = 30e6
+_MAX_WATCHED_ALL = 32
+"""The largest size at which the lines of all ranks are counted, to find those that differ."""
+_MAX_CPU_TO_WATCH_ALL_S = 0.05
+_MAX_WATCHED = 8
+_MIN_ADDED_SIZE = 16
+_SHORT_PAUSE_S = 20e-6
+
+
+@dataclass
+class Baseline:
+    """The simulations of the unchanged program, in which computation takes no time."""
+
+    warm_up: Trace
+    """A first simulation of the smallest size, which has paid for imports and caches."""
+    traces: dict[int, Trace] = field(default_factory=dict)
+    """By ascending size."""
+    meters: dict[int, TimeMeter] = field(default_factory=dict)
+    """The counted lines, up to the first size at which a rank has executed too many."""
+    elastic: set[Site] = field(default_factory=set)
+    """The sites whose number of calls depends on how long something else takes: polls, the pauses
+    between them, and heartbeats.
+    """
+    is_repeatable: bool = True
+    failure: SimulationFailed | None = None
+    """The failure at the size that follows the last of `traces`."""
+
+    @property
+    def largest(self) -> Trace:
+        """The trace of the largest size."""
+        return self.traces[max(self.traces)]
+
+
+def simulate_baseline(experiments: Experiments, max_size: int) -> Baseline:
+    """Simulate the sizes of the profile, and then larger ones up to `max_size`. Raises
+    SimulationFailed if a size of `-np` or the smallest one fails, and HarnessError if not even the
+    smallest fits into the budget.
+    """
+    given = sorted(experiments.spec.n)
+    # The experiments need small jobs. The user's code may not work at sizes that were not given.
+    smaller = [n for halvings in (4, 3, 2, 1) if (n := given[0] >> halvings) >= _MIN_ADDED_SIZE]
+    if smaller:
+        try:
+            baseline = _simulate_sizes(experiments, [*smaller, *given], max_size)
+            if baseline.failure is None or baseline.failure.n > given[-1]:
+                return baseline
+        except SimulationFailed as failure:
+            if failure.is_interruption or failure.n in given:
+                raise
+    return _simulate_sizes(experiments, given, max_size)
+
+
+def _simulate_sizes(experiments: Experiments, sizes: Sequence[int], max_size: int) -> Baseline:
+    try:
+        baseline = _warm_up(experiments, sizes[0])
+        _simulate_size(experiments, baseline, sizes[0])
+    except GivenUp:
+        raise HarnessError(
+            f"the budget is too short to simulate even {sizes[0]} ranks. Raise --budget."
+        ) from None
+    baseline.is_repeatable = _is_same(baseline.warm_up, baseline.largest)
+    initial_bytes, grown_bytes = peak_rss_bytes(), list[tuple[int, float]]()
+    max_bytes = min(MAX_BYTES, psutil.virtual_memory().available / 2)
+    for n in _larger_sizes(sizes, max_size):
+        walls_s = [(size, trace.wall_s) for size, trace in baseline.traces.items()]
+        is_too_slow = predict_cost(walls_s, n) > experiments.budget.left_s(BUDGET_SHARE)
+        is_too_large = predict_cost(grown_bytes, n, _MIN_BYTES_TO_PREDICT) > max_bytes
+        if (is_too_slow or is_too_large) and not _is_required(experiments, n):
+            break
+        try:
+            _simulate_size(experiments, baseline, n)
+        except GivenUp:
+            break
+        except SimulationFailed as failure:
+            is_given = n in experiments.spec.n and _is_required(experiments, n)
+            if failure.is_interruption or is_given:
+                raise
+            baseline.failure = failure
+            break
+        grown_bytes.append((n, float(peak_rss_bytes() - initial_bytes)))
+    return baseline
+
+
+def _is_required(experiments: Experiments, n: int) -> bool:
+    return n <= max(experiments.spec.n) and not experiments.spec.chooses_sizes
+
+
+def _run(experiments: Experiments, n: int, meter: TimeMeter | None) -> Trace:
+    experiments.report(f"simulating {n:,} ranks")
+    if _is_required(experiments, n):
+        with experiments.budget.paused():
+            return experiments.run(n, meter=meter)
+    # A prediction may be a little too low, and giving up would waste what was simulated.
+    return experiments.run(n, meter=meter, wall_s=experiments.budget.left_s(1.4 * BUDGET_SHARE))
+
+
+def _simulate_size(experiments: Experiments, baseline: Baseline, n: int) -> None:
+    counts_lines = not any(meter.unfinished for meter in baseline.meters.values())
+    meter = TimeMeter(_watched_ranks(baseline, n)) if counts_lines else None
+    baseline.traces[n] = trace = _run(experiments, n, meter)
+    baseline.elastic |= trace.polls
+    if meter is not None:
+        baseline.meters[n] = meter
+
+
+def _larger_sizes(given: Sequence[int], target: int) -> Iterator[int]:
+    yield from sorted(given)[1:]
+    n = max(given)
+    while n < target:
+        yield (n := min(2 * n, target))
+
+
+def predict_cost(costs: Sequence[tuple[int, float]], n: int, min_cost: float = 0.0) -> float:
+    """Return the time or memory of simulating `n` ranks, from those of the last two sizes. Costs
+    below `min_cost` are too small to show their growth.
+    """
+    if not costs or costs[-1][1] <= min_cost:
+        return 0.0
+    last, last_cost = costs[-1]
+    exponent = 3.0 if min_cost else 1.0
+    if len(costs) > 1 and costs[-2][1] > min_cost / 4:
+        exponent = min(4.0, max(1.0, exponent_between(*costs[-2], last, last_cost)))
+    return float(last_cost * (n / last) ** exponent)
+
+
+def _warm_up(experiments: Experiments, n: int) -> Baseline:
+    """Simulate the smallest size once, so that no later measurement includes the program's imports
+    and caches, and find the sleeps with which it polls.
+    """
+    trace = _run(experiments, n, meter=None)
+    baseline = Baseline(trace)
+    for cost, load in trace.loads.items():
+        if cost.kind == "sleep" and trace.calls[cost.site]:
+            baseline.elastic |= _sites_that_poll_with(experiments, trace, cost, load.total_s)
+    experiments.pauses = frozenset(
+        cost.site for cost in trace.loads if cost.kind == "sleep" and cost.site in baseline.elastic
+    )
+    return baseline
+
+
+def _sites_that_poll_with(
+    experiments: Experiments, trace: Trace, sleep: Cost, total_s: float
+) -> set[Site]:
+    """Shorten a sleep. If it is then repeated more often, it is a pause in a loop that waits for
+    something else, and the result is that loop's sites.
+    """
+    shorter_s = min(_SHORT_PAUSE_S, total_s / trace.calls[sleep.site] / 4)
+    scaling = Scaling(fixed_s={sleep: shorter_s})
+    try:
+        wall_s = 1.0 + 10 * trace.wall_s
+        calls = experiments.run(trace.n, scaling, None, wall_s, 4 * trace.events + 2000).calls
+    except GivenUp as stop:
+        calls = stop.calls
+    except SimulationFailed as failure:
+        if failure.is_interruption:
+            raise
+        return set()
+    more = {site for site, count in calls.items() if count > trace.calls[site]}
+    return more if sleep.site in more else set()
+
+
+def _is_same(first: Trace, second: Trace) -> bool:
+    return first.calls == second.calls and math.isclose(first.total_s, second.total_s, rel_tol=1e-3)
+
+
+def _watched_ranks(baseline: Baseline, n: int) -> set[int]:
+    """Return the ranks whose lines are counted at size `n`: all of a small job, and else a few that
+    stand for those that have done most at some line.
+    """
+    first = baseline.warm_up
+    previous = baseline.largest if baseline.traces else first
+    if n <= _MAX_WATCHED_ALL and _untraced_cpu_s(first) * (n / first.n) < _MAX_CPU_TO_WATCH_ALL_S:
+        return set(range(n))
+    ranks = dict.fromkeys((0, n - 1, n // 2 + 1))
+    for rank in _special_ranks(baseline, previous):
+        # Such a rank may be fixed, or keep its distance from the end, or its place in the job.
+        ranks |= dict.fromkeys((rank, n - (previous.n - rank), rank * n // previous.n))
+    return set(list(ranks)[:_MAX_WATCHED])
+
+
+def _untraced_cpu_s(trace: Trace) -> float:
+    """Return the CPU time of all ranks, with a typical rank in place of the first to run, which
+    has also imported modules.
+    """
+    seconds = sorted(trace.cpu_s.values())
+    return sum(seconds[:-1]) + seconds[len(seconds) // 2]
+
+
+def _special_ranks(baseline: Baseline, previous: Trace) -> list[int]:
+    """Return the ranks that have executed some line clearly more often than the usual three did."""
+    if previous.n not in baseline.meters:
+        return [previous.busiest_rank]
+    uses, usual = baseline.meters[previous.n].uses(), (0, previous.n - 1, previous.n // 2 + 1)
+    most: dict[object, int] = {}
+    special = []
+    for rank in sorted(uses, key=lambda rank: (rank not in usual, rank)):
+        if rank not in usual and any(use.count > 1.5 * most.get(use.line, 0) for use in uses[rank]):
+            special.append(rank)
+        for use in uses[rank]:
+            most[use.line] = max(most.get(use.line, 0), use.count)
+    # A rank that was not watched may still have computed most, if it is special only in large jobs.
+    unwatched_s = {rank: cpu_s for rank, cpu_s in previous.cpu_s.items() if rank not in uses}
+    if unwatched_s:
+        busiest = max(unwatched_s, key=unwatched_s.__getitem__)
+        if unwatched_s[busiest] > max(1e-3, 10 * median(previous.cpu_s.values())):
+            special.append(busiest)
+    return special

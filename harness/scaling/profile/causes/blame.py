@@ -1,0 +1,160 @@
+"""Gives each second of a critical path to a line, and recognizes why the job waits for it."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence, Set
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple, Self, TypeAlias
+
+from emucoll.harness.scaling.profile.causes.traced_run import Trace
+from emucoll.sim.causes.trail import Call, Cost, Kind, Line, Piece, Site
+
+Activity: TypeAlias = Literal["traffic", "chain", "sleep", "computation", "backlog"]
+_ACTIVITIES: dict[Kind, Activity] = {
+    "sleep": "sleep",
+    "computation": "computation",
+    "backlog": "backlog",
+}
+_MIN_CHAIN_RANKS, _MIN_CHAIN_SHARE = 7, 0.1
+"""The number and the share of the ranks that a chain has. A chain of hosts has an eighth of the
+ranks, and a tree has fewer than both.
+"""
+_MAX_MESSAGES_OF_HOP = 6
+"""A site with more messages than this in one rank's part of a chain is itself what takes long."""
+
+
+class Suspect(NamedTuple):
+    """One way in which a site takes time. Each can become a finding."""
+
+    site: Site
+    activity: Activity
+
+
+def suspect_of(cost: Cost) -> Suspect:
+    """Return the suspect that a cost belongs to, unless it is part of a chain."""
+    return Suspect(cost.site, _ACTIVITIES.get(cost.kind, "traffic"))
+
+
+@dataclass
+class Blame:
+    """The part of a critical path that one suspect causes."""
+
+    costs_s: dict[Cost, float] = field(default_factory=lambda: defaultdict(float))
+    stacks_s: dict[tuple[Line, ...], float] = field(default_factory=lambda: defaultdict(float))
+    """The seconds by the calls that led to the site."""
+    chain_site: Site | None = None
+    """Where each rank waits for another, if the ranks spend this time one after another."""
+    waiting_site: Site | None = None
+    """Where the next rank on the path has waited for this time to pass."""
+
+    @classmethod
+    def of(cls, cost: Cost, seconds: float) -> Self:
+        """Return the blame for a cost that is on no simulated path."""
+        blame = cls()
+        blame.costs_s[cost], blame.stacks_s[()] = seconds, 1.0
+        return blame
+
+    @property
+    def seconds(self) -> float:
+        """The time on the path."""
+        return sum(self.costs_s.values())
+
+    @property
+    def main_cost(self) -> Cost:
+        """The cost that takes most of that time."""
+        return max(self.costs_s, key=self.costs_s.__getitem__)
+
+    @property
+    def callers(self) -> tuple[Line, ...]:
+        """The calls that lead to most of that time."""
+        return max(self.stacks_s, key=self.stacks_s.__getitem__)
+
+
+class _Visit(NamedTuple):
+    """A stretch of the path that stays with one rank."""
+
+    rank: int
+    entry: Call
+    """The call in which the rank was waiting when the path reached it."""
+    pieces: list[Piece]
+
+
+def blame_path(trace: Trace, known_chains: Set[Site] = frozenset()) -> dict[Suspect, Blame]:
+    """Return the suspects on a trace's critical path, the one with the most time first.
+    `known_chains` are the sites at which a larger job has shown a chain.
+    """
+
+    def is_chain(site: Site, ranks: Set[int]) -> bool:
+        if site in known_chains:
+            return len(ranks) > 1
+        return len(ranks) >= max(min(_MIN_CHAIN_RANKS, trace.n - 1), _MIN_CHAIN_SHARE * trace.n, 3)
+
+    visits = _visits(trace.path)
+    entered: dict[Site, set[int]] = defaultdict(set)
+    for visit in visits[1:]:
+        entered[visit.entry.site].add(visit.rank)
+    chain_sites = {site for site, ranks in entered.items() if is_chain(site, ranks)}
+
+    blames: dict[Suspect, Blame] = defaultdict(Blame)
+    chain_ranks: dict[tuple[Suspect, Site], set[int]] = defaultdict(set)
+    for visit, following in zip(visits, [*visits[1:], None], strict=False):
+        # The last rank of a chain hands nothing on, so the rest of its work is not the chain's.
+        is_link = following is not None and following.entry.site in chain_sites
+        link = following.entry if following is not None and is_link else None
+        for suspect, call, piece in _suspects(visit, link):
+            blame = blames[suspect]
+            assert piece.call is not None
+            blame.costs_s[Cost(piece.kind, piece.call.site)] += piece.seconds
+            blame.stacks_s[call.callers] += piece.seconds
+            if link is not None and piece.call.rank == visit.rank:
+                chain_ranks[suspect, link.site].add(visit.rank)
+            if following is not None and blame.waiting_site is None:
+                blame.waiting_site = following.entry.site
+    for (suspect, site), ranks in chain_ranks.items():
+        if is_chain(site, ranks):
+            blames[suspect].chain_site = site
+    return dict(sorted(blames.items(), key=lambda item: -item[1].seconds))
+
+
+def _visits(path: Sequence[Piece]) -> list[_Visit]:
+    visits: list[_Visit] = []
+    for piece in path:
+        if (waiter := piece.waiter) is None:
+            continue
+        if not visits or visits[-1].rank != waiter.rank:
+            visits.append(_Visit(waiter.rank, waiter, []))
+        # A rank that polls is reached in its pause, but it is the next call that waits.
+        elif [earlier.kind for earlier in visits[-1].pieces[:2]] == ["sleep"]:
+            visits[-1] = visits[-1]._replace(entry=waiter)
+        visits[-1].pieces.append(piece)
+    return visits
+
+
+def _suspects(visit: _Visit, link: Call | None) -> Iterator[tuple[Suspect, Call, Piece]]:
+    """Yield the pieces of a visit, each with its suspect and the call that stands for that. `link`
+    is the call in which the next rank of a chain waits for this one.
+    """
+    messages = Counter(
+        piece.call.site for piece in visit.pieces if piece.call and piece.kind == "latency"
+    )
+    for piece in visit.pieces:
+        if (call := piece.call) is None or piece.seconds <= 0:
+            continue
+        # The few messages of a hop are harmless by themselves. What makes them add up is the wait.
+        is_hop = (
+            piece.kind in ("latency", "cpu", "store-cpu")
+            and call.rank == visit.rank
+            and messages[call.site] <= _MAX_MESSAGES_OF_HOP
+        )
+        if link is not None and is_hop:
+            yield Suspect(link.site, "chain"), link, piece
+        else:
+            yield suspect_of(Cost(piece.kind, call.site)), call, piece
+
+
+def costs_of(suspect: Suspect, blame: Blame, costs: Iterable[Cost]) -> frozenset[Cost]:
+    """Return those of `costs` that the job would not have without the suspect."""
+    if suspect.activity != "chain":
+        return frozenset(cost for cost in costs if suspect_of(cost) == suspect)
+    # The other calls of a hop remain and still load the store, but all ranks make them at once.
+    parallel = frozenset(cost for cost in blame.costs_s if cost.kind in ("latency", "cpu"))
+    return parallel | costs_of(Suspect(suspect.site, "traffic"), blame, costs)

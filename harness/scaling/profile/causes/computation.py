@@ -1,0 +1,294 @@
+"""Turns the counted lines of a few ranks into the seconds that each loop or line computes."""
+
+import ast
+import linecache
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from itertools import pairwise
+from statistics import median
+from typing import NamedTuple
+
+from emucoll.harness.scaling.profile.causes.baseline import Baseline
+from emucoll.harness.scaling.profile.causes.curves import (
+    MIN_POINTS,
+    Curve,
+    Order,
+    constant,
+    fit_curve,
+    fit_measured,
+)
+from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.meters import Charge, LineUse, TimeMeter
+from emucoll.sim.causes.network import COMPUTE
+from emucoll.sim.causes.trail import Call, Cost, Line, Scaling, Site
+
+MIN_SECONDS = 100e-6
+"""What a rank computes at the target, below which a line is left out. Even if all ranks did that
+one after another, their messages would take longer.
+"""
+_MIN_LINE_S = 25e-9
+"""The least that CPython takes for a line. The meter's delay is too uncertain to measure less."""
+_HEAVY_S = 2e-6
+"""The time of one execution from which on a line does measurable work of its own, mostly in C."""
+_DOUBLING = 1.6
+"""The least factor by which a time that is linear in the ranks rises from one size to the next."""
+_CLEAR_S = 10e-6
+"""A line's total time from which on it stands clear of cold caches and of the clock's noise."""
+_CLEAR_RANK_S = 2e-3
+"""The same for the whole CPU time of a rank, which includes some of emucoll's."""
+_TURN_S = 25e-6
+"""Roughly what emucoll's own code adds to the CPU time of each turn."""
+_MAX_UNTRACED_S = 3.0
+_LONG_LOOP, _MAX_DELAY_FACTOR = 500, 4.0
+
+
+class _Observation(NamedTuple):
+    """One line at one size, in the ranks that execute it most."""
+
+    executions: int
+    each_s: float
+    use: LineUse
+    only_rank: int | None
+
+
+@dataclass(frozen=True)
+class Computation:
+    """A loop or a single line that computes."""
+
+    call: Call
+    """The line that stands for it, and the calls that lead there."""
+    counts: Mapping[Line, Curve]
+    """The executions of each of its lines in the busiest rank."""
+    each_s: Mapping[Line, Curve]
+    """The seconds of one execution."""
+    is_in_c: bool
+    """Whether a single execution takes longer in a larger job."""
+    only_ranks: Mapping[int, int]
+    """By size, the one rank that does this, if the others do far less of it."""
+
+    @property
+    def cost(self) -> Cost:
+        """What its time is charged to."""
+        return Cost("computation", self.call.site)
+
+    @property
+    def seconds(self) -> Curve:
+        """The time of the busiest rank."""
+        lines = [self.counts[line].times(self.each_s[line]) for line in self.counts]
+        return Curve(
+            lambda n: sum(line.at(n) for line in lines),
+            max(line.order for line in lines),
+            all(line.is_supported for line in lines),
+        )
+
+    def lines_in_all_ranks(self, n: int) -> float:
+        """Return about how many lines a job of `n` ranks executes in it."""
+        return sum(count.at(n) for count in self.counts.values()) * (1 if self.only_ranks else n)
+
+
+def charges_at(computations: Iterable[Computation], n: int) -> dict[Line, Charge]:
+    """Return the virtual time of each execution of the lines in a job of `n` ranks."""
+    return {
+        line: Charge(computation.call, each_s.at(n))
+        for computation in computations
+        for line, each_s in computation.each_s.items()
+    }
+
+
+def find_computations(experiments: Experiments, baseline: Baseline) -> list[Computation]:
+    """Return the loops and lines that compute for a notable time at the target."""
+    if not (meters := _usable_meters(experiments, baseline)):
+        return []
+    target, delay_s = experiments.spec.target, _meter_delay_s()
+    by_line: dict[Line, dict[int, _Observation]] = defaultdict(dict)
+    for n, meter in meters.items():
+        for line, observation in _observe(meter, _delay_in_run_s(meter, delay_s)).items():
+            by_line[line][n] = observation
+    largest = max(meters)
+    by_line = {line: sizes for line, sizes in by_line.items() if largest in sizes}
+    speed = _speed_of_light_lines(experiments, baseline, meters, delay_s)
+
+    groups: dict[object, list[Line]] = defaultdict(list)
+    counts, each_s = dict[Line, Curve](), dict[Line, Curve]()
+    for line, sizes in by_line.items():
+        counts[line] = fit_curve({n: sizes[n].executions if n in sizes else 0 for n in meters})
+        each_s[line] = _fit_each_s(sizes, speed)
+        is_heavy = sizes[largest].each_s > _HEAVY_S
+        loop = None if is_heavy else _enclosing_loop(line)
+        groups[line if loop is None else (line.file, loop, counts[line].order)].append(line)
+
+    computations = []
+    for lines in groups.values():
+        # Counts decide and times do not, so that every profile names the same line.
+        line = max(lines, key=lambda line: (by_line[line][largest].executions, -line.number))
+        computation = Computation(
+            Call(Site(line, COMPUTE), rank=0, callers=by_line[line][largest].use.callers),
+            counts={line: counts[line] for line in lines},
+            each_s={line: each_s[line] for line in lines},
+            is_in_c=each_s[line].order.power > 0,
+            only_ranks=_only_ranks(by_line[line]),
+        )
+        if computation.seconds.at(target) >= MIN_SECONDS:
+            computations.append(computation)
+    return computations
+
+
+def _usable_meters(experiments: Experiments, baseline: Baseline) -> dict[int, TimeMeter]:
+    meters = {n: meter for n, meter in baseline.meters.items() if not meter.unfinished}
+    are_enough = len(meters) >= min(MIN_POINTS, len(baseline.traces))
+    return meters if are_enough and not experiments.has_own_tracer else {}
+
+
+def uncounted_computation(
+    experiments: Experiments, baseline: Baseline
+) -> tuple[Cost, Curve] | None:
+    """Return the whole CPU time of the busiest rank, if its lines could not be counted. It is
+    blamed on the line that ran most as far as they were counted, or else on the program's function.
+    """
+    if _usable_meters(experiments, baseline):
+        return None
+    uses = [
+        use for meter in baseline.meters.values() for each in meter.uses().values() for use in each
+    ]
+    line = experiments.entry
+    if uses and not experiments.has_own_tracer:
+        line = max(uses, key=lambda use: use.count).line
+    seconds = {
+        n: max(cpu_s - _TURN_S * trace.turns[rank] for rank, cpu_s in trace.cpu_s.items())
+        for n, trace in baseline.traces.items()
+        if n not in baseline.meters or experiments.has_own_tracer
+    }
+    clear = {n: cpu_s for n, cpu_s in seconds.items() if cpu_s > _CLEAR_RANK_S}
+    if not seconds:  # the meter has slowed every size, but the warm-up ran without it
+        clear = {baseline.warm_up.n: max(baseline.warm_up.cpu_s.values())}
+    elif max(seconds) not in clear:
+        return None
+    return Cost("computation", Site(line, COMPUTE)), fit_measured(clear)
+
+
+def _each_s(use: LineUse, delay_s: float) -> float:
+    return max(_MIN_LINE_S, (use.amount - delay_s * (use.count + 2 * use.calls)) / use.count)
+
+
+def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Observation]:
+    by_line: dict[Line, dict[int, LineUse]] = defaultdict(dict)
+    for rank, lines in meter.uses().items():
+        for use in lines:
+            by_line[use.line][rank] = use
+    observations = {}
+    for line, by_rank in by_line.items():
+        uses = by_rank.values()
+        most = max(uses, key=lambda use: use.count)
+        times_s = sorted(_each_s(use, delay_s) for use in uses if 2 * use.count >= most.count)
+        # Ranks may differ, as in `range(rank)`, but a single slow one has probably met cold caches.
+        each_s = times_s[-2] if len(times_s) > 1 and times_s[-1] < 1e-3 else times_s[-1]
+        busy = [rank for rank, use in by_rank.items() if 10 * use.count > most.count]
+        only_rank = busy[0] if len(busy) == 1 else None
+        observations[line] = _Observation(most.count, each_s, most, only_rank)
+    return observations
+
+
+def _only_ranks(sizes: Mapping[int, _Observation]) -> dict[int, int]:
+    last = {n: sizes[n].only_rank for n in list(sizes)[-2:]}
+    return {n: rank for n, rank in last.items() if rank is not None and None not in last.values()}
+
+
+def _fit_each_s(sizes: Mapping[int, _Observation], speed: float) -> Curve:
+    last = sizes[max(sizes)]
+    if last.each_s <= _HEAVY_S:
+        # The meter's delay varies by some tenths of a microsecond, which must not pass for growth.
+        times_s = [seen.each_s for seen in sizes.values()][-MIN_POINTS:]
+        doubles = all(later > _DOUBLING * earlier for earlier, later in pairwise(times_s))
+        is_clear = last.each_s > _HEAVY_S / 2 and last.executions * last.each_s > 10 * _CLEAR_S
+        if is_clear and len(times_s) == MIN_POINTS and doubles:
+            largest = max(sizes)
+            return Curve(lambda n: last.each_s * n / largest, Order(1))
+        return constant(speed * last.each_s)
+    clear = {
+        n: seen.each_s for n, seen in sizes.items() if seen.each_s * seen.executions > _CLEAR_S
+    }
+    curve = fit_measured(clear if max(sizes) in clear else {})
+    is_large = last.each_s * last.executions > 10 * _CLEAR_S
+    # A few microseconds that do not grow clearly are noise, and not worth an undecided answer.
+    if curve.order.power > 0 and (is_large or (curve.is_supported and len(clear) > 3)):
+        return curve
+    return constant(min(seen.each_s for seen in list(sizes.values())[-3:]))
+
+
+def _meter_delay_s() -> float:
+    """Return the time that the meter adds to each line that it measures."""
+    code = compile("for _ in range(2000):\n    pass", "calibration.py", "exec")
+    delays_s = []
+    for _ in range(5):
+        meter = TimeMeter({0})
+        meter.begin_turn(0)
+        exec(code, {})
+        meter.end_turn()
+        delays_s += [use.amount / use.count for use in meter.uses()[0] if use.line.number == 2]
+    return min(delays_s)
+
+
+def _delay_in_run_s(meter: TimeMeter, quiet_delay_s: float) -> float:
+    """Return the meter's delay in one simulation, where cold caches and other processes lengthen
+    it. The quickest line of any long loop does next to nothing, so it shows that delay.
+    """
+    uses = (use for lines in meter.uses().values() for use in lines)
+    times_s = (use.amount / (use.count + 2 * use.calls) for use in uses if use.count >= _LONG_LOOP)
+    delay_s = min(times_s, default=0.0) - _MIN_LINE_S
+    return delay_s if quiet_delay_s < delay_s < _MAX_DELAY_FACTOR * quiet_delay_s else quiet_delay_s
+
+
+def _speed_of_light_lines(
+    experiments: Experiments, baseline: Baseline, meters: Mapping[int, TimeMeter], delay_s: float
+) -> float:
+    """Return the factor by which simple lines take longer without the meter than it has estimated.
+    Its own delay is several times their time, so they are timed again without it.
+    """
+    affordable = [n for n in meters if baseline.traces[n].wall_s < _MAX_UNTRACED_S]
+    n = max(affordable, default=min(meters))
+    delay_s = _delay_in_run_s(meters[n], delay_s)
+    estimates = {rank: _light_and_heavy_s(uses, delay_s) for rank, uses in meters[n].uses().items()}
+    overhead_s = {rank: _TURN_S * baseline.traces[n].turns[rank] for rank in estimates}
+    telling = [
+        rank
+        for rank, (light_s, heavy_s) in estimates.items()
+        if light_s > 2 * (overhead_s[rank] + heavy_s)
+    ]
+    if not telling:
+        return 1.0
+    experiments.report("timing the computation")
+    if (trace := experiments.attempt(n, Scaling(), None, experiments.budget.left_s(0.6))) is None:
+        return 1.0
+    return median(
+        max(0.05, (trace.cpu_s[rank] - overhead_s[rank] - estimates[rank][1]) / estimates[rank][0])
+        for rank in telling
+    )
+
+
+def _light_and_heavy_s(uses: Sequence[LineUse], delay_s: float) -> tuple[float, float]:
+    times = [(_each_s(use, delay_s), use.count) for use in uses]
+    light_s = sum(each_s * count for each_s, count in times if each_s <= _HEAVY_S)
+    return light_s, sum(each_s * count for each_s, count in times) - light_s
+
+
+def _enclosing_loop(line: Line) -> int | None:
+    """Return the first line of the innermost loop or comprehension around a line."""
+    spans = _loop_spans("".join(linecache.getlines(line.file)))
+    return max((first for first, last in spans if first <= line.number <= last), default=None)
+
+
+@cache
+def _loop_spans(source: str) -> list[tuple[int, int]]:
+    try:
+        tree = ast.parse(source)
+    except (SyntaxError, ValueError):  # the file has changed since it was imported
+        return []
+    loops = ast.For | ast.AsyncFor | ast.While
+    comprehensions = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
+    return [
+        (node.lineno, node.end_lineno or node.lineno)
+        for node in ast.walk(tree)
+        if isinstance(node, loops | comprehensions)
+    ]

@@ -1,0 +1,213 @@
+"""Says why a line of the user's code takes its time, and what would help."""
+
+from emucoll.harness.formatting import format_size
+from emucoll.harness.runtime.ranks.frames import short_path
+from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.scaling.profile.causes.computation import Computation
+from emucoll.harness.scaling.profile.causes.ranking import Judgement
+from emucoll.harness.scaling.profile.causes.traced_run import SLEEP
+from emucoll.harness.scaling.profile.known_bottlenecks import (
+    LATE_START,
+    SUPERLINEAR_TRAFFIC,
+    Bottleneck,
+)
+from emucoll.sim.causes.trail import Line, Site
+
+_LOCKING_OPERATIONS = ("compare_set", "add", "queue_pop", "lock")
+_READING_OPERATIONS = ("get", "wait", "check")
+_CHAIN_REMEDY = (
+    "Let each rank compute what it needs by itself, or pass the values along a tree, whose depth "
+    "is only log n."
+)
+_POLLING_REMEDY = (
+    "Wait instead of polling. With a store, count the ranks with add, let the last one set a key, "
+    "and let the others wait for that key."
+)
+
+
+def location_of(line: Line) -> str:
+    """Return a line as `file:line`."""
+    return f"{short_path(line.file)}:{line.number}"
+
+
+def _at(site: Site) -> str:
+    return f"at {location_of(site.line)}"
+
+
+def explain_serial(judgement: Judgement) -> Bottleneck | None:
+    """Return the explanation of time that the ranks spend one after another, if they do."""
+    if (site := judgement.blame.chain_site) is None:
+        return None
+    is_lock = site.operation in _LOCKING_OPERATIONS
+    if judgement.suspect.activity != "chain" and is_lock:
+        return Bottleneck(
+            f"A rank does this while it holds the lock that the others wait for {_at(site)}, so "
+            "the ranks do it one after another.",
+            "Do this work before taking the lock or after releasing it, or do without the lock.",
+        )
+    if judgement.suspect.activity != "chain":
+        return Bottleneck(
+            f"The ranks do this one after another, because each waits {_at(site)} until the one "
+            "before it is done.",
+            f"Do this work outside the chain, or break the chain. {_CHAIN_REMEDY}",
+        )
+    if is_lock:
+        return Bottleneck(
+            "The ranks take a lock one after another, and each handover costs round trips.",
+            "Do without the lock. For example, add gives each rank a number of its own at once.",
+        )
+    return Bottleneck(
+        "The ranks form a chain. Each waits here for the one before it, so their round trips add "
+        "up.",
+        _CHAIN_REMEDY,
+    )
+
+
+def _others_wait(judgement: Judgement) -> str:
+    site = judgement.blame.waiting_site
+    return "the job waits for it" if site is None else f"the others wait for it {_at(site)}"
+
+
+def explain_sleep(
+    judgement: Judgement, who: str | None, is_pause: bool, is_repeated: bool
+) -> Bottleneck:
+    """`who` is the one rank that sleeps, if the others do not. `is_pause` is true for the sleep
+    between two polls, and `is_repeated` if a rank sleeps here many times.
+    """
+    operation = judgement.suspect.site.operation
+    if operation == START_SKEW:
+        return LATE_START
+    if is_pause:
+        is_chain = judgement.blame.chain_site is not None
+        cause = "A rank that polls notices a change only when this pause ends"
+        cause += ", and the ranks wait for each other in a chain." if is_chain else "."
+        return Bottleneck(cause, "Wait for the event instead of polling, or shorten the pause.")
+    if (serial := explain_serial(judgement)) is not None:
+        return serial
+    if operation != SLEEP:
+        return Bottleneck(
+            "This call waits until its timeout expires.",
+            "Make sure that what it waits for arrives, or do not wait for it.",
+        )
+    grows = judgement.order > (0, 0)
+    if grows and is_repeated:
+        cause = f"{'Each rank' if who is None else who.capitalize()} sleeps here more often in a "
+        cause += f"larger job, one sleep after another, and {_others_wait(judgement)}."
+        return Bottleneck(cause, "Take the sleep out of the loop, or let the sleeps overlap.")
+    if who is not None:
+        longer = ", for longer in a larger job," if grows else ","
+        return Bottleneck(
+            f"Only {who} sleeps here{longer} and {_others_wait(judgement)}.",
+            "Remove the sleep, or let the other ranks go on without waiting for it.",
+        )
+    if grows:
+        return Bottleneck(
+            "A rank sleeps here for longer in a larger job, and the job waits for the rank that "
+            "sleeps longest.",
+            "Limit the total time of the sleep, or wait for the event that it stands for.",
+        )
+    return Bottleneck(
+        "The ranks sleep here for a time that does not depend on the size of the job.",
+        "Shorten the sleep, or wait for the event that it stands for.",
+    )
+
+
+def explain_computation(
+    judgement: Judgement, computation: Computation | None, who: str | None, target: int
+) -> Bottleneck | None:
+    """`computation` is None if the lines could not be counted."""
+    if (serial := explain_serial(judgement)) is not None or computation is None:
+        return serial
+    count = computation.counts[computation.call.site.line]
+    subject = "Each rank" if who is None else f"Only {who}"
+    if computation.is_in_c:
+        cause = f"{subject} executes this line, which does more work each time in a larger job"
+    elif count.order > (0, 0) and count.is_supported:
+        cause = f"{subject} executes this line up to {count.at(target):,.0f} times"
+    else:
+        cause = f"{subject} computes here"
+    cause += "." if who is None else f", and {_others_wait(judgement)}."
+    if judgement.order.power >= 2:
+        remedy = "Replace the work on all pairs of ranks by a single pass, a set or a dictionary."
+    elif judgement.order.power >= 1 and who is None:
+        remedy = "Let each rank compute only its own part."
+    elif judgement.order.power >= 1:
+        remedy = "Divide this work among the ranks, or do less of it for each rank."
+    else:
+        remedy = "Make this code faster, or keep its result from one start to the next."
+    return Bottleneck(cause, remedy)
+
+
+def explain_traffic(
+    judgement: Judgement, resource: str, is_superlinear: bool, server: str | None, polls: bool
+) -> Bottleneck:
+    """`resource` is the count that takes the time, and `server` the process that it keeps busy."""
+    site = judgement.suspect.site
+    if polls:
+        cause = "The ranks poll: they repeat this call until another rank has done something."
+        remedy = _POLLING_REMEDY
+        if site.operation == "compare_set":
+            cause = "The ranks race for one key, and all but the winner have to try again."
+            remedy = "Use add or append, which never fail, or give each rank a key of its own."
+        elif judgement.blame.chain_site is not None:
+            cause = "The ranks form a chain, in which each polls until the one before it is done."
+            remedy = f"Wait for the key instead of polling it. {_CHAIN_REMEDY}"
+        if server is not None:
+            cause += (
+                f" These calls keep {server} busy, so that all other requests queue behind them."
+            )
+        return Bottleneck(cause, remedy)
+    if (serial := explain_serial(judgement)) is not None:
+        return serial
+    if server is None:
+        what = "moves more bytes" if resource == "bytes" else "makes more round trips"
+        if judgement.order > (0, 0):
+            return Bottleneck(
+                f"A rank {what} here in a larger job, one after another.",
+                "Send less, send several items in one message, or divide the work among the ranks.",
+            )
+        return Bottleneck(
+            "A rank waits for the network here, for a time that does not depend on the size of the "
+            "job.",
+            "Send fewer or smaller messages.",
+        )
+    saturated = f"These {resource} keep {server} busy, since it serves them one after another."
+    if is_superlinear:
+        cause, remedy = SUPERLINEAR_TRAFFIC[resource]
+        if resource == "requests" and site.operation not in _READING_OPERATIONS:
+            remedy = "Put several items into one request, such as multi_set, or send fewer."
+        return Bottleneck(f"{cause} {saturated}", remedy)
+    if site.operation == "form":
+        return Bottleneck(
+            f"This is the work of the formation that you inherit from. {saturated}",
+            "No change to your own lines would save this time.",
+        )
+    if resource == "connections":
+        remedy = "Let one rank per host connect, and pass the answers on to the host's other ranks."
+    elif resource == "bytes":
+        remedy = "Send less, or let one rank per host fetch the data for its host."
+    else:
+        remedy = "Send fewer requests from each rank, or let one rank per host send them."
+    return Bottleneck(saturated, remedy)
+
+
+BACKLOG = Bottleneck(
+    "So many ranks connect at once that the server's accept queue overflows. The kernel then tries "
+    "again only after a second or more.",
+    "Give the server a larger backlog (asyncio's default is 100), and raise net.core.somaxconn.",
+)
+
+
+def explain_memory(host_bytes: float | None, limit_bytes: float, who: str | None) -> Bottleneck:
+    """`host_bytes` is what the ranks of one host need together, if a fit supports a figure."""
+    subject = "Each rank" if who is None else who.capitalize()
+    cause = f"{subject} allocates more memory here in a larger job."
+    if host_bytes is not None:
+        outcome = "which does not fit into" if host_bytes > limit_bytes else "out of"
+        cause += (
+            f" One host needs {format_size(host_bytes)} for that, {outcome} its "
+            f"{format_size(limit_bytes)} (limits.host_memory)."
+        )
+    return Bottleneck(
+        cause, "Keep only the part that the rank needs, or compute entries on demand."
+    )

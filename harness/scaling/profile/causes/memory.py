@@ -1,0 +1,98 @@
+"""Finds the lines at which a rank's memory grows with the job."""
+
+import gc
+import tracemalloc
+from collections import defaultdict
+from dataclasses import dataclass
+
+from emucoll.harness.scaling.profile.causes.baseline import Baseline
+from emucoll.harness.scaling.profile.causes.curves import Curve, fit_bytes
+from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.meters import LineUse, MemoryMeter
+from emucoll.sim.causes.trail import Line, Scaling
+
+MIN_BYTES = 16 * 2**20
+"""The memory of one rank at the target below which a line is not reported."""
+_MIN_CLEAR_BYTES = 4096
+"""What a line must hold at the largest size, so that Python's small objects cannot explain it."""
+_BUDGET_SHARE = 0.12
+_SLOWDOWN = 3.0
+"""Roughly how much longer a simulation takes under tracemalloc."""
+_SIZES = 4
+_MAX_SIZE = 256
+"""CPython shares the integers up to here, so the memory of a table of ranks jumps above it."""
+_MIN_UNFITTED_BYTES = 2**20
+"""What a line must hold at the largest size to be reported although its growth fits no curve."""
+
+
+@dataclass(frozen=True)
+class Allocation:
+    """The memory that one line needs in the rank that needs most."""
+
+    line: Line
+    callers: tuple[Line, ...]
+    measured_bytes: dict[int, float]
+    size_bytes: Curve
+    only_ranks: dict[int, int]
+    """That rank by size, if the others need far less."""
+
+
+def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Allocation] | None:
+    """Return the lines that need notable memory at the target, the largest first. Return None if
+    memory could not be measured.
+    """
+    if tracemalloc.is_tracing() or experiments.has_own_tracer:  # neither can be shared
+        return None
+    allowed_s = _BUDGET_SHARE * experiments.budget.total_s
+    sizes = [n for n, meter in baseline.meters.items() if not meter.unfinished]
+    while len(sizes) > _SIZES and (
+        sizes[-1] > _MAX_SIZE or _SLOWDOWN * 2 * baseline.traces[sizes[-1]].wall_s > allowed_s
+    ):
+        sizes.pop()
+    end_s = experiments.budget.left_s() - 1.5 * allowed_s
+    by_size: dict[int, dict[int, list[LineUse]]] = {}
+    for n in sizes[-_SIZES:]:
+        experiments.report(f"measuring memory at {n:,} ranks")
+        watched = baseline.meters[n].uses().keys()
+        meter = MemoryMeter(watched if len(watched) < n else {0, n // 2 + 1, n - 1})
+        gc.freeze()  # the meter collects garbage, which then skips everything older than the run
+        tracemalloc.start()
+        try:
+            trace = experiments.attempt(
+                n, Scaling(), meter, experiments.budget.left_s() - max(0.0, end_s)
+            )
+        finally:
+            tracemalloc.stop()
+            gc.unfreeze()
+        if trace is None:
+            break
+        by_size[n] = meter.uses()
+    if len(by_size) < 2 and experiments.spec.target not in by_size:
+        return None
+    target = experiments.spec.target
+    notable = [each for each in _allocations(by_size) if each.size_bytes.at(target) >= MIN_BYTES]
+    return sorted(notable, key=lambda each: -each.size_bytes.at(target))
+
+
+def _allocations(by_size: dict[int, dict[int, list[LineUse]]]) -> list[Allocation]:
+    uses: dict[Line, dict[int, dict[int, LineUse]]] = defaultdict(lambda: defaultdict(dict))
+    for n, by_rank in by_size.items():
+        for rank, lines in by_rank.items():
+            for use in lines:
+                uses[use.line][n][rank] = use
+    allocations, largest = [], max(by_size)
+    for line, sizes in uses.items():
+        most = {n: max((use.amount for use in sizes[n].values()), default=0.0) for n in by_size}
+        if most[largest] < _MIN_CLEAR_BYTES:
+            continue
+        ranks = {
+            n: [rank for rank, use in sizes[n].items() if 10 * use.amount > most[n]]
+            for n in list(by_size)[-2:]
+        }
+        callers = sizes[largest][ranks[largest][0]].callers
+        is_one = all(len(each) == 1 for each in ranks.values())
+        only_ranks = {n: each[0] for n, each in ranks.items() if is_one}
+        curve = fit_bytes(most)
+        if curve.is_supported or most[largest] > _MIN_UNFITTED_BYTES:
+            allocations.append(Allocation(line, callers, most, curve, only_ranks))
+    return allocations

@@ -1,0 +1,241 @@
+"""A small job whose costs have the proportions that they have at the target.
+
+The critical path of a small job says little about a large one: a loop that takes minutes there may
+take microseconds here, and hide behind a constant sleep. But the way in which ranks depend on each
+other is the same at both sizes. So each cost is multiplied by its growth up to the target, and the
+small job is simulated again. Its critical path is then that of the large job.
+
+A cost grows in two ways. Its *load* is the time that it takes in the busiest process. Its
+*recurrence* is how many such loads lie on one path: one if the ranks sleep at the same time, and n
+if each sleeps while it holds a lock. The recurrence is found by making the cost dominate.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from emucoll.harness.scaling.profile.causes.baseline import Baseline
+from emucoll.harness.scaling.profile.causes.computation import Computation, charges_at
+from emucoll.harness.scaling.profile.causes.curves import (
+    MIN_POINTS,
+    Curve,
+    Order,
+    constant,
+    fit_curve,
+)
+from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.meters import ChargingMeter
+from emucoll.harness.scaling.profile.causes.traced_run import Trace
+from emucoll.sim.causes.trail import Cost, Scaling
+
+MAX_SIZE = 64
+"""The size of the model, if it can be simulated quickly. Its granularity is one part in so many."""
+BUDGET_SHARE = 0.68
+"""The share of the budget after which no more recurrences are probed."""
+_MAX_RUN_SHARE = 0.012
+"""The share of the budget that one simulation of the model may take."""
+_NEGLIGIBLE_SHARE = 0.003
+_DOMINANCE = 200.0
+"""How many times longer than the whole job a probe makes the load of its cost."""
+_PAUSES_PER_LOAD, _PAUSES_PER_JOB = 4, 100
+"""How often ranks poll in a probe and in the model. Their own pauses would not fit either."""
+_MIN_CHANGE = 0.9
+"""The number of loads by which a recurrence must change for that to be growth."""
+_SAME = 0.1
+"""The relative difference up to which two recurrences count as equal."""
+
+
+@dataclass(frozen=True)
+class Growth:
+    """How one cost grows."""
+
+    load_s: Curve
+    recurrence: Curve
+
+    @property
+    def path_s(self) -> Curve:
+        """The time that the cost would take if nothing else took any."""
+        return self.load_s.times(self.recurrence)
+
+
+def seconds_on_path(trace: Trace, cost: Cost) -> float:
+    """Return the time of one cost on a trace's critical path."""
+    return sum(
+        piece.seconds
+        for piece in trace.path
+        if piece.kind == cost.kind and piece.call is not None and piece.call.site == cost.site
+    )
+
+
+def small_sizes(experiments: Experiments, baseline: Baseline) -> list[int]:
+    """Return the sizes for experiments that are repeated often: the model's, and two below it."""
+    sizes = list(baseline.traces)
+    max_s = _MAX_RUN_SHARE * experiments.budget.total_s
+    while len(sizes) > MIN_POINTS and (
+        sizes[-1] > MAX_SIZE or _untraced_s(baseline, sizes[-1]) > max_s
+    ):
+        sizes.pop()
+    return sizes[-MIN_POINTS:]
+
+
+def _untraced_s(baseline: Baseline, n: int) -> float:
+    """Return about how long size `n` takes. Some sizes were slowed by counting all ranks' lines."""
+    return min(trace.wall_s for size, trace in baseline.traces.items() if size >= n)
+
+
+class ScaleModel:
+    """The growth of each cost, and the model that follows from it."""
+
+    def __init__(
+        self, experiments: Experiments, baseline: Baseline, computations: Sequence[Computation]
+    ) -> None:
+        """Fit the loads, and probe the recurrence of the costs that may matter."""
+        self._experiments, self._baseline = experiments, baseline
+        self._sizes = small_sizes(experiments, baseline)
+        self.n, self.target = self._sizes[-1], experiments.spec.target
+        loads = self._fit_loads() | {each.cost: each.seconds for each in computations}
+        self._computations = {each.cost: each for each in computations}
+        self.growths: dict[Cost, Growth] = {}
+        """The costs that the model has."""
+        least_total_s = max((load.at(self.target) for load in loads.values()), default=0.0)
+        for cost in sorted(loads, key=lambda cost: -loads[cost].at(self.target)):
+            if loads[cost].at(self.n) <= 0 or self.is_outside(cost):
+                continue
+            recurrence = constant(1.0)
+            # The store is one process, so its load cannot recur. Others can at most add up.
+            most_s = self._sum_over_ranks_s(cost, loads[cost])
+            if not cost.kind.startswith("store") and most_s > _NEGLIGIBLE_SHARE * least_total_s:
+                recurrence = self._probe_recurrence(cost, loads[cost])
+            self.growths[cost] = growth = Growth(loads[cost], recurrence)
+            least_total_s = max(least_total_s, growth.path_s.at(self.target))
+        self.absent = {
+            cost: load
+            for cost, load in loads.items()
+            if cost not in self.growths and not self.is_outside(cost)
+        }
+        """The loads of costs that begin only above the model's size."""
+        times_s = [growth.path_s.at(self.target) for growth in self.growths.values()]
+        # The model keeps the duration of the small job, which is known to meet its timeouts.
+        self.time_scale = self._duration_s(self.n) / (sum(times_s) or 1.0)
+        """The model's seconds for each second at the target."""
+
+    def is_outside(self, cost: Cost) -> bool:
+        """Return whether a cost cannot be scaled, because it adapts to the other costs."""
+        return cost.kind == "backlog" or cost.site in self._baseline.elastic
+
+    def _duration_s(self, n: int) -> float:
+        return max(self._baseline.traces[n].total_s, 1e-3)
+
+    def _fit_loads(self) -> dict[Cost, Curve]:
+        traces = self._baseline.traces.values()
+        return {
+            cost: fit_curve(
+                {
+                    trace.n: trace.loads[cost].most_s if cost in trace.loads else 0
+                    for trace in traces
+                }
+            )
+            for cost in self._baseline.largest.loads
+        }
+
+    def _sum_over_ranks_s(self, cost: Cost, load_s: Curve) -> float:
+        largest = self._baseline.largest
+        load = largest.loads.get(cost)
+        share = 1.0 if load is None or not load.most_s else load.total_s / load.most_s / largest.n
+        return load_s.at(self.target) * max(1.0, share * self.target)
+
+    def _simulate(
+        self,
+        n: int,
+        factors: Mapping[Cost, float],
+        default: float,
+        pause_s: float,
+        wall_s: float,
+    ) -> Trace | None:
+        small = self._baseline.traces[n]
+        # Timeouts are scaled only if they are listed.
+        factors = dict.fromkeys(small.loads, default) | dict(factors)
+        pauses = {cost: pause_s for cost in small.loads if cost.site in self._experiments.pauses}
+        # A rank that polls without a pause is held back only by its round trips.
+        pauses |= {
+            Cost("latency", site): pause_s / 4 for site in self._baseline.elastic if not pauses
+        }
+        computations = [each for cost, each in self._computations.items() if factors.get(cost)]
+        meter = ChargingMeter(charges_at(computations, n)) if computations else None
+        scaling = Scaling(factors, default, pauses, has_backlogs=False)
+        max_events = 20 * small.events + (40 * n * n + 20 * _PAUSES_PER_JOB * n) * bool(pauses)
+        return self._experiments.attempt(n, scaling, meter, wall_s, max_events)
+
+    def _probe_recurrence(self, cost: Cost, load_s: Curve) -> Curve:
+        self._experiments.report("finding which costs add up")
+        recurrences: dict[int, float] = {}
+        for n in self._sizes:
+            if len(recurrences) == 2 and _are_same(*recurrences.values()):
+                break
+            if load_s.at(n) > 0 and (recurrence := self._probe(cost, n, load_s.at(n))) is not None:
+                recurrences[n] = recurrence
+        if len(recurrences) < 2:
+            return self._unprobed_recurrence(cost)
+        first, *_, last = recurrences.values()
+        # A recurrence is a number of loads, or one part in a number of loads that overlap.
+        if min(first, last) <= 0 or max(last - first, 1 / last - 1 / first) < _MIN_CHANGE:
+            # A cost that no rank waits for keeps its load, and the model shows that it is hidden.
+            return constant(last or 1.0)
+        if last > first:
+            curve, per_rank = fit_curve(recurrences), last / max(recurrences)
+            # A load cannot recur more often than there are ranks.
+            return curve if curve.order <= Order(1) else Curve(lambda n: per_rank * n, Order(1))
+        return fit_curve({n: 1 / value for n, value in recurrences.items() if value}).inverse()
+
+    def _probe(self, cost: Cost, n: int, load_s: float) -> float | None:
+        """Return how many loads of a cost lie on the critical path when it dominates."""
+        scaled_s = (
+            self._duration_s(n) / n
+        )  # so the job is no longer even if the load recurs n times
+        trace = self._simulate(
+            n,
+            {cost: scaled_s / load_s},
+            default=scaled_s / _DOMINANCE / self._duration_s(n),
+            pause_s=scaled_s / _PAUSES_PER_LOAD,
+            wall_s=self._experiments.budget.left_s(BUDGET_SHARE),
+        )
+        if trace is None or cost not in trace.loads:
+            return None
+        return seconds_on_path(trace, cost) / trace.loads[cost].most_s
+
+    def _unprobed_recurrence(self, cost: Cost) -> Curve:
+        """Return the recurrence on the baseline's paths, where other costs may hide this one."""
+        on_path = {
+            trace.n: seconds_on_path(trace, cost) / trace.loads[cost].most_s
+            for trace in self._baseline.traces.values()
+            if cost in trace.loads and trace.loads[cost].most_s > 0
+        }
+        if on_path and on_path[max(on_path)] > 2:
+            return fit_curve(on_path)
+        return constant(1.0)
+
+    def simulate(self, without: frozenset[Cost] = frozenset()) -> Trace | None:
+        """Simulate the model without some costs. Return None if that fails."""
+        factors = {
+            cost: self.time_scale * growth.path_s.at(self.target) / growth.path_s.at(self.n)
+            for cost, growth in self.growths.items()
+            if growth.path_s.at(self.n) > 0
+        }
+        return self._simulate(
+            self.n,
+            factors | dict.fromkeys(without, 0.0),
+            default=self.time_scale,
+            pause_s=self._duration_s(self.n) / _PAUSES_PER_JOB,
+            wall_s=self._experiments.budget.left_s(0.85),
+        )
+
+    def seconds_at_target(self, trace: Trace) -> float:
+        """Return the time at the target that a simulation of the model stands for."""
+        return sum(
+            piece.seconds / self.time_scale
+            for piece in trace.path
+            if piece.call is not None and Cost(piece.kind, piece.call.site) in self.growths
+        )
+
+
+def _are_same(first: float, second: float) -> bool:
+    return abs(first - second) <= _SAME * max(first, second)

@@ -1,0 +1,153 @@
+"""The traced simulation of a formation.
+
+A formation is a coroutine that uses the network directly. Its turns are the steps of its tasks, and
+its calls are read from the stack whenever it uses the network or the clock.
+"""
+
+import asyncio
+import sys
+from asyncio.futures import _set_result_unless_cancelled  # type: ignore[attr-defined]
+from collections.abc import Callable, Coroutine, Generator
+from types import FrameType
+from typing import Any
+
+from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
+from emucoll.harness.scaling.profile.causes.traced_run import SLEEP, TracedRun
+from emucoll.harness.scaling.profile.causes.users_lines import TURN, Owner, owner_of, users_stack
+from emucoll.rank import Rank
+from emucoll.sim.causes.network import TracedNetwork
+from emucoll.sim.causes.trail import Call, Site
+from emucoll.sim.network import VirtualClock
+from emucoll.sim.sleep import sleep_until
+
+_INHERITED = "form"
+"""The operation of whatever a formation does without a line of the user's on the stack."""
+
+
+class TracedFormation(TracedRun):
+    """A simulation of the user's formation, without an AllGather."""
+
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        self._running: list[int] = []
+        """The ranks whose turns have begun. One that closes a channel resumes its peer at once."""
+        self._computing_until_s: dict[int, float] = {}
+        self.world.locate, self.world.clock = self._locate, _Clock(self)
+        self.loop.on_timer = self._trace_sleep
+        self.loop.set_task_factory(self._make_task)
+
+    def _make_task(self, loop: Any, coroutine: Any, **keywords: Any) -> "asyncio.Task[Any]":
+        if self._running:  # the task is that rank's
+            coroutine = _Turns(self, self._running[-1], coroutine)
+        return asyncio.Task(coroutine, loop=loop, **keywords)
+
+    async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
+        await _Turns(self, rank.rank, super()._run_rank(rank, initialization))
+
+    async def _initialize(self, rank: Rank, initialization: VectorizedInitialization) -> None:
+        await super()._initialize(rank, initialization)
+        done_s = self._charge_so_far(rank.rank)
+        if done_s > self.loop.now:
+            await sleep_until(self.loop, done_s)
+
+    def take_turn(self, rank: int, resume: Callable[..., Any], *arguments: Any) -> Any:
+        """Run one step of a rank's coroutine."""
+        running = self._running
+        if running:
+            self._end_turn(running[-1])
+        running.append(rank)
+        self.begin_turn(rank)
+        try:
+            return resume(*arguments)
+        finally:
+            self._end_turn(running.pop())
+            if running:
+                self.begin_turn(running[-1])
+
+    def _end_turn(self, rank: int) -> None:
+        self.end_turn(rank)
+        self._charge_so_far(rank)
+
+    def _charge_so_far(self, rank: int) -> float:
+        """Give the rank's CPU what it has computed, and return when the CPU is done with all such
+        work. The rank's code goes on at once, but its messages queue behind that work.
+        """
+        earlier_s = self._computing_until_s.get(rank, 0.0)
+        if computed := self.meter.collect():
+            self._computing_until_s[rank] = done_s = self.charge(rank, computed)
+            return done_s
+        if earlier_s > self.loop.now:
+            cpu: Any = self.networks[rank].cpu
+            self.loop.device_waits.append((earlier_s, "computation", cpu))
+        return earlier_s
+
+    def _locate(self, network: TracedNetwork) -> Call | None:
+        if not self._running or self._running[-1] != network.number:  # it is a server's
+            return None
+        self._charge_so_far(network.number)
+        return self._note_running_call(operation=None)
+
+    def _note_running_call(self, operation: str | None) -> Call:
+        """Note the call that the running rank makes. Its operation is by default the function of
+        emucoll's that the user's innermost line has called.
+        """
+        frame: FrameType | None = sys._getframe(1)
+        innermost, callee = None, _INHERITED
+        while frame is not None and frame.f_code.co_name != TURN:
+            if owner_of(frame.f_code.co_filename) is Owner.USER:
+                innermost = innermost or frame
+            elif innermost is None:
+                callee = frame.f_code.co_name
+            frame = frame.f_back
+        *callers, line = users_stack(innermost) or (self.entry,)
+        site = Site(line, operation or (callee if innermost else _INHERITED))
+        return self.note_call(Call(site, self._running[-1], tuple(callers)))
+
+    def begin_sleep(self) -> float:
+        """Note who sleeps, and return when that sleep begins."""
+        if not self._running:  # the time limits of a server are no cost of its latest client
+            self.loop.call = None
+        elif self.ranks[self._running[-1]].phase != self.trace.phase(START_SKEW):
+            done_s = self._charge_so_far(self._running[-1])
+            self._note_running_call(SLEEP)
+            return max(self.loop.now, done_s)
+        return self.loop.now
+
+    def _trace_sleep(self, callback: object) -> Call | None:
+        """Return the call of `asyncio.sleep` that sets a timer with this callback, if it is one."""
+        is_sleep = self._running and callback is _set_result_unless_cancelled
+        return self._note_running_call(SLEEP) if is_sleep else None
+
+
+class _Clock(VirtualClock):
+    def __init__(self, run: TracedFormation) -> None:
+        super().__init__(run.loop)
+        self._run = run
+
+    async def sleep(self, s: float) -> None:
+        await sleep_until(self._loop, self._run.begin_sleep() + s)
+
+
+class _Turns(Coroutine[Any, Any, Any]):
+    """A coroutine whose steps are turns of one rank."""
+
+    def __init__(
+        self, run: TracedFormation, rank: int, coroutine: Coroutine[Any, Any, Any]
+    ) -> None:
+        self._run, self._rank, self._coroutine = run, rank, coroutine
+
+    def send(self, value: Any) -> Any:
+        return self._run.take_turn(self._rank, self._coroutine.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._run.take_turn(self._rank, self._coroutine.throw, *error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self  # type: ignore[return-value]
+
+    def __next__(self) -> Any:
+        return self.send(None)

@@ -1,0 +1,66 @@
+"""Finds the lines of the user's code on a call stack."""
+
+import asyncio
+import os
+import re
+import threading
+from enum import Enum
+from functools import cache
+from types import CodeType, FrameType
+
+import emucoll
+from emucoll.sim.causes.trail import Line
+from emucoll.source_files import is_users_file
+
+MAX_CALLERS = 24
+"""The most calling lines that are kept, so that a recursion cannot make a stack for each depth."""
+TURN = "take_turn"
+"""The name of the function that resumes a formation."""
+_COMPREHENSIONS = re.compile(r"(\.<locals>)?\.<(listcomp|setcomp|dictcomp|genexpr)>")
+_EMULATED_FILES = (
+    os.path.dirname(emucoll.__file__) + os.sep,
+    os.path.dirname(asyncio.__file__) + os.sep,
+    threading.__file__,
+    "<frozen importlib",
+)
+
+
+class Owner(Enum):
+    """Whose code a file has."""
+
+    USER = "the user, or a package that the user has installed"
+    LIBRARY = "a library whose work counts for the user's line that calls it"
+    EMULATION = "emucoll or Python's event loop, whose work the cluster's costs stand for"
+
+
+@cache
+def owner_of(file: str) -> Owner:
+    """Return whose code a file has."""
+    if file.startswith(_EMULATED_FILES):
+        return Owner.EMULATION
+    # Generated code, such as a dataclass's __init__, has no source to point to.
+    is_opaque = file.startswith("<") or f"{os.sep}numpy{os.sep}" in file
+    return Owner.USER if is_users_file(file) and not is_opaque else Owner.LIBRARY
+
+
+@cache
+def _function_name(qualified_name: str) -> str:
+    return _COMPREHENSIONS.sub("", qualified_name)
+
+
+def line_of(code: CodeType, number: int) -> Line:
+    """Return a line of a function. A comprehension counts as part of the function around it."""
+    return Line(code.co_filename, number, _function_name(code.co_qualname))
+
+
+def users_stack(frame: FrameType | None) -> tuple[Line, ...]:
+    """Return the rank's own lines on the stack that ends at `frame`, the outermost first."""
+    lines: list[Line] = []
+    # Beyond a formation's turn lie the event loop, and whoever has called emucoll.
+    while frame is not None and frame.f_code.co_name != TURN and len(lines) <= MAX_CALLERS:
+        if owner_of(frame.f_code.co_filename) is Owner.USER:
+            line = line_of(frame.f_code, frame.f_lineno)
+            if line not in lines:
+                lines.append(line)
+        frame = frame.f_back
+    return tuple(reversed(lines))

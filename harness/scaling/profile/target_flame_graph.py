@@ -1,0 +1,95 @@
+"""Draws the job's time at the target as a flame graph of the user's call stacks."""
+
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+
+from emucoll.harness.formatting import format_duration
+from emucoll.harness.report.html.flame_svg import WIDTH_PX, flame_svg
+from emucoll.harness.report.model import Block, Flame, Legend, Missing, Section, Text
+from emucoll.harness.results.analysis.call_tree import CallTree, build_tree
+from emucoll.harness.scaling.profile.schema import ProfileResult, StackTime
+
+WAITING, COMPUTATION, BOTH = "#8ec5f5", "#f9a36b", "#d3d7de"
+_SLOWER, _FASTER = "#f58f88", "#8fd6a4"
+_MIN_PURE_SHARE = 0.9
+"""The share of a bar's time that one activity must have to give the bar its colour."""
+_MIN_CHANGE = 0.2
+"""The relative change of a bar's time from which on it is coloured in a comparison."""
+_PAGE_WIDTH_PX = 780
+_LINE_NUMBER = re.compile(r":\d+\)$")
+
+
+def _tree(stacks: Sequence[StackTime], seconds: Sequence[float]) -> CallTree:
+    return build_tree("the whole job", [stack.frames for stack in stacks], seconds)
+
+
+def _title(result: ProfileResult) -> str:
+    assert result.spec is not None
+    total_s = sum(stack.seconds for stack in result.stacks_at_target)
+    basis = "simulated" if result.critical_path else "projected"
+    return f"{result.spec.target:,} ranks start in {format_duration(total_s)} ({basis})"
+
+
+def target_svg(result: ProfileResult, width_px: int = WIDTH_PX) -> str | None:
+    """Return the flame graph of a profile, or None if it has no call stacks."""
+    if not (stacks := result.stacks_at_target):
+        return None
+    tree = _tree(stacks, [stack.seconds for stack in stacks])
+    # The same stacks give the same nodes, whatever their seconds are.
+    computed = _tree(stacks, [each.seconds * (each.activity == "computation") for each in stacks])
+    shares = [
+        part / (whole or 1) for part, whole in zip(computed.total_s, tree.total_s, strict=True)
+    ]
+    colours = [
+        COMPUTATION if share > _MIN_PURE_SHARE else WAITING if 1 - share > _MIN_PURE_SHARE else BOTH
+        for share in shares
+    ]
+    return flame_svg(tree, _title(result), colours, width_px=width_px)
+
+
+def target_section(result: ProfileResult) -> Section | Missing:
+    """Return the flame graph with the blamed source beside it."""
+    if (svg := target_svg(result, _PAGE_WIDTH_PX)) is None:
+        why = "No fit supports a figure for the job's time at the target."
+        return Missing("target", why, "Remove the bottleneck, or choose a smaller --target.")
+    blamed = [finding for finding in result.findings if finding.excerpt][:1]
+    sources = [(f"{finding.location}", f"{finding.excerpt}") for finding in blamed]
+    explanation = (
+        "A bar is a line of your code, below the line that calls it. Its width is the time for "
+        "which the whole job waits because of it. Click on a bar to zoom in, and on the top one to "
+        "zoom out."
+    )
+    legend = Legend([("waiting", WAITING), ("computation", COMPUTATION), ("both", BOTH)])
+    blocks: list[Block] = [Flame(svg, sources), legend, Text(explanation, "quiet")]
+    return Section("target", "Where the job's time goes", blocks)
+
+
+def difference_svg(base: ProfileResult, candidate: ProfileResult) -> str | None:
+    """Return the candidate's flame graph, in which a bar is red if it takes longer than in the base
+    and green if it takes less. Return None unless both have call stacks.
+    """
+    if not base.stacks_at_target or not (stacks := candidate.stacks_at_target):
+        return None
+
+    def path(frames: Sequence[str]) -> tuple[str, ...]:
+        return tuple(_LINE_NUMBER.sub(")", frame) for frame in frames)  # an edit moves the lines
+
+    def seconds_by_path(result: ProfileResult) -> dict[tuple[str, ...], float]:
+        seconds: dict[tuple[str, ...], float] = defaultdict(float)
+        for stack in result.stacks_at_target:
+            seconds[path(stack.frames)] += stack.seconds
+        return seconds
+
+    before_s, after_s = seconds_by_path(base), seconds_by_path(candidate)
+    ratios = [before_s[key] / (after_s[key] or 1) for key in (path(each.frames) for each in stacks)]
+    tree = _tree(stacks, [stack.seconds for stack in stacks])
+    old = _tree(stacks, [each.seconds * ratio for each, ratio in zip(stacks, ratios, strict=True)])
+    old.total_s[0] = sum(before_s.values())  # the base's stacks that are gone have no bar
+    colours, remarks = [], []
+    for old_s, new_s in zip(old.total_s, tree.total_s, strict=True):
+        is_same = abs(new_s - old_s) <= _MIN_CHANGE * old_s
+        colours.append(BOTH if is_same else _SLOWER if new_s > old_s else _FASTER)
+        remarks.append(f"; {old_s:.4g} s in the base")
+    title = f"{_title(candidate)}, and in {format_duration(old.total_s[0])} in the base"
+    return flame_svg(tree, f"{title}. Red is slower, and green is faster.", colours, remarks)

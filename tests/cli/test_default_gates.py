@@ -1,0 +1,77 @@
+"""`emucoll check` without a file."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from emucoll.harness.scaling.check.defaults import default_check
+from tests.cli.command import Commands
+from tests.cli.in_process import in_process
+
+BASE = """\
+def main(store, rank, world_size):
+    store.set(f"address/{rank}", "10.0.0.1")
+    store.get(f"address/{(rank + 1) % world_size}")
+"""
+LOOP = """\
+    if rank == 0:
+        sum(a == b for a in range(world_size) for b in range(world_size))
+"""
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        ((), "nothing to check"),
+        (("check.toml", "--program", "mine:main"), "replaces the check file"),
+        (("--program", "mine:main"), "needs a revision"),
+        (("--program", "mine:main", "--allgather", "ring", "--base", "main"), "cannot be combined"),
+        (("--library", "libnccl.a", "--base", "main"), "need each other"),
+    ],
+)
+def test_incomplete_command_is_refused(arguments: tuple[str, ...], cause: str) -> None:
+    refused = in_process("check", *arguments, "--json")
+    assert refused.exit_code == 2
+    assert cause in refused.error["what"]
+
+
+@pytest.mark.parametrize(
+    ("options", "profile"),
+    [
+        ({"formation": "examples.tree:Tree"}, "all"),
+        ({"allgather": "examples.allgathers:hierarchical"}, None),
+        ({"library": "build/libnccl_static.a", "build": "make"}, None),
+    ],
+)
+def test_every_workload_has_gates_on_counts_growth_and_computation(
+    options: dict[str, str], profile: str | None
+) -> None:
+    spec = default_check(options)
+    assert spec.profile == profile
+    assert {"exact", "law", "time" if profile is None else "projection"} <= {
+        gate.kind for gate in spec.gates
+    }
+
+
+@pytest.mark.full
+@pytest.mark.alone
+def test_quadratic_loop_on_rank_0_fails_with_its_line(emucoll: Commands, tmp_path: Path) -> None:
+    top = tmp_path / "repository"
+    top.mkdir()
+    (top / "mine.py").write_text(BASE)
+    identity = ("-c", "user.name=Test", "-c", "user.email=test@example.com")
+    for words in (("init", "-b", "main"), ("add", "mine.py"), (*identity, "commit", "-m", "Start")):
+        subprocess.run(["git", *words], cwd=top, check=True, capture_output=True)
+    (top / "mine.py").write_text(BASE + LOOP)
+    files = ("--markdown", "comment.md", "--flame-graph", "difference.svg")
+    ended = emucoll("check", "--program", "mine:main", "--base", "main", *files, "--json", cwd=top)
+    assert ended.exit_code == 1
+    failed = [gate for gate in ended.document["gates"] if gate["verdict"] != "pass"]
+    assert [(gate["metric"], gate["location"]) for gate in failed] == [
+        ("target.computation_s", "mine.py:5")
+    ]
+    assert ended.document["not_checked"]
+    comment = (top / "comment.md").read_text()
+    assert all(part in comment for part in ("mine.py:5", "98,304 ranks", ended.document["base"]))
+    assert "mine.py:5" in (top / "difference.svg").read_text()

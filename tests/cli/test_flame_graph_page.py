@@ -1,0 +1,41 @@
+"""A profile's flame graph can be zoomed and searched, on its page and as a file of its own."""
+
+from pathlib import Path
+
+import pytest
+
+from emucoll.harness.cli.html_report.build import write_report
+from emucoll.harness.results.codec import to_json
+from tests import browser
+from tests.unit.scaling.profile.small_profiles import small_profile
+
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.skipif(browser.CHROMIUM is None, reason="Chromium is not installed"),
+]
+BAR = "document.querySelector('.flame g[data-name=sleep]')"
+WIDTH = f"+{BAR}.querySelector('rect').getAttribute('width')"
+SEARCH = """(() => {
+    const field = document.querySelector('.flame input');
+    field.value = 'REGISTER';
+    field.dispatchEvent(new Event('input'));
+    return document.querySelector('.flame .matched').textContent;
+})()"""
+
+
+@pytest.mark.parametrize("file", ["report.html", "target.svg"])
+def test_click_zooms_and_search_adds_up(tmp_path: Path, file: str) -> None:
+    result = small_profile(program="examples.slow_startup:main")
+    (tmp_path / "result.json").write_bytes(to_json(result))
+    write_report(str(tmp_path))
+    stacks = result.stacks_at_target
+    registering_s = sum(each.seconds for each in stacks if "register" in " ".join(each.frames))
+    with browser.browser(tmp_path) as page:
+        page.open(tmp_path / file)
+        whole_px = page.evaluate("+document.querySelector('.flame').dataset.width")
+        assert page.evaluate(WIDTH) < 0.9 * whole_px
+        page.evaluate(f"{BAR}.dispatchEvent(new Event('click'))")
+        assert page.evaluate(WIDTH) == pytest.approx(whole_px)
+        percent = float(page.evaluate(SEARCH).partition("%")[0])
+        assert percent == pytest.approx(100 * registering_s / result.total_at_target_s, abs=0.2)
+        assert (page.errors, page.requests) == ([], [])

@@ -1,0 +1,181 @@
+"""The profile of a program or a formation follows causes, and proves its verdict."""
+
+from pathlib import Path
+
+import pytest
+
+from emucoll import api
+from emucoll.errors import ErrorCode
+from emucoll.harness.scaling.profile.budget import Budget
+from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.spec.profiles.clusters import find_cluster
+from tests.planted import mixes
+from tests.unit.scaling.profile.small_profiles import small_profile, source_at
+
+CAUSES, FORMATIONS, CLUSTER = "tests.planted.causes", "tests.planted.bottlenecks", "h100-roce-98k"
+TARGET = 98_304
+full = pytest.mark.full
+
+
+def verdict_of(name: str, **sizes: int) -> Finding:
+    result = small_profile(program=f"{CAUSES}:{name}", **sizes)
+    assert result.verdict is not None, result.error
+    assert source_at(result.verdict.location).endswith(f"# {name}"), result.verdict.text
+    return result.verdict
+
+
+def warning_codes(result: ProfileResult) -> set[str]:
+    return {warning.code for warning in result.warnings}
+
+
+def simulated_s(n: int, **code: str) -> float | None:
+    """Return the time that the ordinary simulator gives."""
+    return api.run(api.spec(np=n, world="virtual", cluster=CLUSTER, **code)).total_s
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        {"program": f"{CAUSES}:chain"},
+        {"program": f"{CAUSES}:spin_lock"},
+        {"program": f"{CAUSES}:timeout"},
+        {"program": f"{CAUSES}:slow_server"},
+        {"program": "tests.planted.programs:large_values"},
+        {"formation": "examples.tree:Tree", "allgather": "none"},
+    ],
+    ids=lambda code: next(iter(code.values())).rpartition(":")[2],
+)
+def test_traced_path_adds_up_to_the_ordinary_simulation(code: dict[str, str]) -> None:
+    spec = ProfileSpec(n=(12,), target=12, **code)  # type: ignore[arg-type]
+    experiments = Experiments(spec, find_cluster(CLUSTER, 12), Budget(), lambda *_: None)
+    on_lines_s = sum(piece.seconds for piece in experiments.run(12).path if piece.call)
+    # No line is charged for the store's listener, which takes some microseconds to open.
+    assert on_lines_s == pytest.approx(simulated_s(12, **code), abs=20e-6)
+
+
+@pytest.mark.parametrize(
+    ("name", "law", "cause", "seconds"),
+    [
+        ("hidden_loop", "n²", "Only rank 3", None),
+        pytest.param("loop_in_chain", "n²", "one after another", None, marks=full),
+        pytest.param("work_in_c", "n²", "more work each time", None, marks=full),
+        pytest.param("host_chain", "n", "one after another", 0.01 * TARGET / 8, marks=full),
+        pytest.param("joined_thread", "n", "longer in a larger job", 0.001 * TARGET, marks=full),
+        pytest.param("background_thread", "constant", "does not depend", 30, marks=full),
+        pytest.param("timeout", "constant", "timeout expires", 20, marks=full),
+        pytest.param("slow_server", "n", "one sleep after another", 0.003 * TARGET, marks=full),
+    ],
+)
+def test_verdict_has_the_line_the_growth_and_the_cause(
+    name: str, law: str, cause: str, seconds: float | None
+) -> None:
+    verdict = verdict_of(name, max_size=32 if name == "hidden_loop" else 64)
+    assert verdict.law == law
+    assert cause in str(verdict.cause)
+    if seconds is not None:
+        assert verdict.at_target == pytest.approx(seconds, rel=0.02)
+
+
+def test_chain_is_projected_as_the_ordinary_simulator_runs_it() -> None:
+    result = small_profile(program=f"{CAUSES}:chain", target=512)
+    assert "chain" in str(verdict_of("chain", target=512).cause)
+    assert result.total_at_target_s == pytest.approx(
+        simulated_s(512, program=f"{CAUSES}:chain"), rel=0.05
+    )
+    assert sum(stack.seconds for stack in result.stacks_at_target) == pytest.approx(
+        result.total_at_target_s
+    )
+
+
+def test_holder_of_a_lock_is_blamed_and_not_its_waiters() -> None:
+    verdict = verdict_of("spin_lock", target=16)
+    assert "holds the lock" in str(verdict.cause)
+    assert verdict.confirmed
+    assert verdict.at_target == pytest.approx(16 * 0.03)
+    assert verdict.experiment is not None
+    assert verdict.experiment.with_s == pytest.approx(
+        simulated_s(16, program=f"{CAUSES}:spin_lock"), rel=0.02
+    )
+
+
+def test_polling_gets_its_line_but_no_figure() -> None:
+    verdict = verdict_of("polling")
+    assert (verdict.at_target, verdict.saves_s) == (None, None)
+    assert small_profile(program=f"{CAUSES}:polling").total_at_target_s is None
+
+
+@full
+def test_memory_that_does_not_fit_comes_before_time() -> None:
+    verdict = verdict_of("large_table", max_size=64)
+    assert verdict.resource == "memory"
+    assert verdict.per_rank_at_target == pytest.approx(64 * TARGET**2, rel=0.05)
+
+
+@full
+def test_two_costs_that_hide_each_other_are_both_named() -> None:
+    verdict = verdict_of("two_sleepers")
+    assert source_at(verdict.hides).endswith("# hidden by two_sleepers")
+    assert verdict.saves_s == pytest.approx(0.00001 * TARGET, rel=0.2)
+    assert verdict.saves_with_hidden_s == pytest.approx(0.001 * TARGET, rel=0.1)
+
+
+@full
+def test_program_with_its_own_tracer_keeps_its_waits() -> None:
+    assert verdict_of("own_tracer").law == "n"
+    assert "lines-not-counted" in warning_codes(small_profile(program=f"{CAUSES}:own_tracer"))
+
+
+@full
+def test_program_that_is_not_deterministic_is_warned_of() -> None:
+    result = small_profile(program=f"{CAUSES}:not_deterministic")
+    assert "not-deterministic" in warning_codes(result)
+
+
+@full
+def test_growth_that_fits_no_curve_is_undecided() -> None:
+    result = small_profile(program=f"{CAUSES}:erratic", max_size=64)
+    assert (result.ok, result.verdict) == (False, None)
+    assert result.error is not None
+    assert result.error.code == ErrorCode.NO_BOTTLENECK
+
+
+@pytest.mark.parametrize(
+    ("name", "resource"),
+    [
+        ("large_values", "bytes"),
+        pytest.param("all_read_all", "requests", marks=full),
+        pytest.param("reconnects", "connections", marks=full),
+    ],
+)
+def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: str) -> None:
+    verdict = small_profile(program=f"tests.planted.programs:{name}").verdict
+    assert verdict is not None
+    assert source_at(verdict.location).endswith(f"# {name}")
+    assert (verdict.resource, verdict.law) == (resource, "n²"), verdict.text
+    if name == "all_read_all":
+        assert verdict.at_target == 2 * TARGET**2  # a get is a WAIT and a GET
+
+
+@pytest.mark.parametrize(
+    ("name", "code", "law"),
+    [
+        ("FixedStagger", "sleep(STAGGER_S", "n"),
+        pytest.param("SlowRank", "sleep(SLOW_S", "constant", marks=full),
+        pytest.param("BusyPolling", "for flag in flags", "n²", marks=full),
+        pytest.param("StoreBarrier", "store.add(key, 0)", "none fits", marks=full),
+    ],
+)
+def test_line_of_a_formation_is_named(name: str, code: str, law: str) -> None:
+    verdict = small_profile(formation=f"{FORMATIONS}:{name}", allgather="none").verdict
+    assert verdict is not None
+    assert code in source_at(verdict.location)
+    assert verdict.law == law
+
+
+@full
+@pytest.mark.parametrize("seed", range(4))
+def test_removing_the_blamed_line_saves_what_was_promised(seed: int, tmp_path: Path) -> None:
+    promise = mixes.check_promise(seed, tmp_path)
+    assert promise.is_kept, (promise.ratio, promise.verdict.text)
