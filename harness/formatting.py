@@ -62,9 +62,9 @@ def as_sentence(text: str) -> str:
     return f"{text.rstrip('.')}."
 
 
-def join_words(words: Sequence[str]) -> str:
+def join_words(words: Sequence[str], conjunction: str = "and") -> str:
     """Return `a`, `a and b`, or `a, b and c`."""
-    return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
+    return f" {conjunction} ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
 
 
 def format_or_dash(value: float | str | None, spec: str = "") -> str:

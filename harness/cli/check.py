@@ -13,7 +13,7 @@ from emucoll.harness.exit_codes import OK, UNDECIDED, WRONG
 from emucoll.harness.report.markdown import render_markdown
 from emucoll.harness.report.model import Report
 from emucoll.harness.results.failures import interrupted_result
-from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import check_file_writable, save_file
 from emucoll.harness.scaling.check.ci_formats import render_annotations, render_junit
 from emucoll.harness.scaling.check.defaults import WORKLOAD_OPTIONS, default_check
@@ -55,7 +55,7 @@ _OPTIONS = {
         Option("--junit FILE", "Write the result to this file as JUnit XML, for a CI server."),
         Option(
             "--flame-graph FILE",
-            "If a program is profiled, draw its time at 98,304 ranks in this SVG file, with "
+            "If your code is profiled, draw its time at 98,304 ranks in this SVG file, with "
             "colours for what has changed.",
         ),
         Option("--markdown FILE", "Write the result to this file as a table for a pull request."),
@@ -103,6 +103,7 @@ def check(
     from emucoll.harness.scaling.check.run import check as run_check
     from emucoll.harness.scaling.check.run import make_baseline
     from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
+    from emucoll.harness.scaling.profile.target_flame_graph import NO_DIFFERENCE
 
     def report_failure(failed: RunResult) -> Output:
         """Write the reports also if the check could not be made, so that CI can show why."""
@@ -155,8 +156,7 @@ def check(
     if verdict != "pass":
         result.ok, result.error = False, explain_verdict(result, baseline_file.exists())
     if flame_graph is not None and result.difference_svg is None:
-        text = "There is no flame graph, which needs a program's time at the target on both sides."
-        result.warnings.append(RunWarning(code="no-flame-graph", text=text))
+        result.warnings.append(NO_DIFFERENCE)
     report = build_report(result, show_passed=list_passing)
     _save_reports(result, report, junit, markdown)
     if flame_graph is not None and result.difference_svg is not None:

@@ -23,6 +23,11 @@ _OPTIONS = [
         "Write the differences between two results or revisions to this file, as a table for a "
         "pull request.",
     ),
+    Option(
+        "--flame-graph FILE",
+        "Profile your code in two revisions, and draw its time at 98,304 ranks in this SVG file, "
+        "with colours for what has changed.",
+    ),
     Option("--force", "Compare times even if the results come from different machines.", rare=True),
 ]
 
@@ -38,6 +43,7 @@ def compare(
     repeat: int,
     force: bool,
     markdown: str | None,
+    flame_graph: str | None,
 ) -> Output:
     """Compare two results, two git revisions, or logs of real jobs.
 
@@ -62,7 +68,7 @@ def compare(
     """
     # These take long to import, and --help does not need them.
     from emucoll.harness.report.markdown import render_markdown
-    from emucoll.harness.results.storage import save_file
+    from emucoll.harness.results.storage import check_file_writable, save_file
     from emucoll.harness.scaling.check.compare_revisions import are_revisions, run_revisions
     from emucoll.harness.scaling.check.loader import read_runs
     from emucoll.harness.scaling.check.worktrees import importing_from_working_tree, is_revision
@@ -75,6 +81,10 @@ def compare(
     if not 1 <= repeat <= MAX_REPEATS:
         raise UsageError(f"--repeat is {repeat}: expected 1 to {MAX_REPEATS}")
     operands = tuple("/dev/stdin" if name == "-" else name for name in operands)
+    if flame_graph is not None:
+        if not are_revisions(operands):
+            raise UsageError("--flame-graph applies only to two git revisions")
+        check_file_writable(flame_graph, "--flame-graph")
 
     # Obtain what is compared: run two git revisions, or load results and logs from files.
     inputs: LogOperands | Pair
@@ -93,7 +103,10 @@ def compare(
             planned_runs,
             repeat,
             lambda detail, share: progress.step("compare", share, detail, time_left_s=None),
+            draws_difference=flame_graph is not None,
         )
+        if flame_graph is not None and inputs.difference_svg is not None:
+            save_file(inputs.difference_svg.encode(errors="backslashreplace"), flame_graph)
     elif runs is not None:  # --runs without two revisions is an error; find out which
         if unknown := [name for name in operands if not is_revision(name)]:
             raise UsageError(f"this repository has no revision {unknown[0]!r}")

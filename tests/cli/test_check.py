@@ -121,7 +121,7 @@ def test_a_change_without_more_work_passes(check: Checking, repository: Path) ->
     changed(repository, "beyond", "after")
     told = check("--base", "HEAD")
     assert told.exit_code == 0
-    assert told.out.decode().splitlines()[-1] == "# PASSED   All 10 gates passed."
+    assert "# PASSED   All 10 gates passed." in told.out.decode().splitlines()
 
 
 @pytest.mark.ci

@@ -108,6 +108,37 @@ def two_sleepers(store: Any, rank: int, world_size: int) -> None:
     _barrier(store, world_size)
 
 
+def waves(store: Any, rank: int, world_size: int) -> None:
+    """Ranks take turns in groups that are as large as the scale model."""
+    wave = rank // 64
+    if wave:
+        store.wait([f"wave/{wave - 1}"])
+    time.sleep(2)  # waves
+    if store.add(f"done/{wave}", 1) == min(64, world_size - 64 * wave):
+        store.set(f"wave/{wave}", "1")
+
+
+def waits_for_all_keys(store: Any, rank: int, world_size: int) -> None:
+    """The store reads both requests together."""
+    store.set(f"ready/{rank}", "1")
+    store.wait([f"ready/{other}" for other in range(world_size)])  # waits_for_all_keys
+
+
+def long_upload(store: Any, rank: int, world_size: int) -> None:
+    """A rank is already in the barrier while its uploads are still on their way."""
+    for part in range(100):
+        store.set(f"part/{part}", bytes(65536))  # long_upload
+    _barrier(store, world_size)
+
+
+def race(store: Any, rank: int, world_size: int) -> None:
+    seen = store.compare_set("slot", "", "0")
+    while True:
+        wanted = f"{int(seen.split(b':')[0]) + 1}:{rank}".encode()
+        if (seen := store.compare_set("slot", seen, wanted)) == wanted:  # race
+            return
+
+
 def own_tracer(store: Any, rank: int, world_size: int) -> None:
     previous = sys.gettrace()
     sys.settrace(lambda *_: None)

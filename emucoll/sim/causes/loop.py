@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Any, TypeVarTuple, Unpack
 
 from emucoll.sim.causes.trail import Call, Cost, Device, Kind, Scaling, Step
-from emucoll.sim.channel import VirtualChannel
 from emucoll.sim.loop import WEAK_S, VirtualLoop, _Timeout
 from emucoll.sim.network import _Connecting
 from emucoll.sim.sleep import Sleeper
@@ -36,8 +35,6 @@ class TracingLoop(VirtualLoop):
         self.last_scheduled_s = 0.0
         self.on_timer: Callable[[object], Call | None] = lambda callback: None
         """Gets the callback of each timer, and returns the rank's sleep that it ends, if any."""
-        self.is_arrival = False
-        """Whether the present event is the arrival of data."""
 
     def at(
         self, when: float, call: Callable[[Any, Any], object], subject: Any, argument: Any = None
@@ -64,7 +61,6 @@ class TracingLoop(VirtualLoop):
     def _run_event(self, event: Any) -> None:
         self.trail, self.call, call, subject, argument = event
         self.device_waits.clear()
-        self.is_arrival = call is VirtualChannel._arrive
         call(subject, argument)
 
     def call_soon(

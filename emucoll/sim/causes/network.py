@@ -1,9 +1,10 @@
 """A modelled network whose devices remember for which calls they have worked."""
 
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from emucoll.errors import ConnectFailed
 from emucoll.net.base import LISTEN_BACKLOG, Address, Buffer
@@ -75,22 +76,66 @@ class TracedSerial(Serial):
             index += 1
 
 
-class TracedChannel(VirtualChannel):
-    """One end of a connection. The store's work on it is charged to the client's latest call."""
+class _Message(NamedTuple):
+    call: Call | None
+    size: int
+    end: int
+    """The position in the stream after its last byte."""
 
-    __slots__ = ("request", "waiter")
+
+class _Stream:
+    """The calls that have sent the bytes which some stage of a connection has still to handle."""
+
+    __slots__ = ("_end", "_messages", "_position")
+
+    def __init__(self) -> None:
+        self._messages: deque[_Message] = deque()
+        self._position = self._end = 0
+
+    def append(self, call: Call | None, size: int) -> None:
+        self._end += size
+        self._messages.append(_Message(call, size, self._end))
+
+    @property
+    def next_call(self) -> Call | None:
+        return self._messages[0].call if self._messages else None
+
+    def advance(self, size: int) -> list[_Message]:
+        """Pass `size` bytes, and return the messages that end in them."""
+        self._position += size
+        messages, ended = self._messages, []
+        while messages and messages[0].end <= self._position:
+            ended.append(messages.popleft())
+        return ended
+
+
+class TracedChannel(VirtualChannel):
+    """One end of a connection. A client may be several calls ahead of its data, so the work on
+    each byte is charged to the call that has sent it.
+    """
+
+    __slots__ = ("_sender", "_unread", "_unsent", "request", "waiter")
     network: "TracedNetwork"
 
     def __init__(self, network: "TracedNetwork", latency_s: float) -> None:
         super().__init__(network, latency_s)
         self.request: Call | None = None
-        """The call that has sent the latest data to this end."""
+        """At the store's end, the call that has sent the latest request that was read."""
+        self._unsent, self._unread = _Stream(), _Stream()
+        self._sender: Call | None = None
         self.waiter: Call | None = None
         """The call that reads from this end, if the world locates calls."""
 
     def send(self, data: Buffer, messages: int = 1) -> Awaitable[None]:
         """See Channel.send."""
-        self.network.world.locate(self.network)
+        network, peer = self.network, getattr(self, "peer", None)
+        # The rest of a long message may be sent after the rank's turn has ended.
+        self._sender = network.world.locate(network) or self._sender
+        # The store's reply may be to another client than the one that it is serving.
+        call = self.request if network.is_store else self._sender or network.loop.call
+        self._unsent.append(call, len(data))
+        if isinstance(peer, TracedChannel) and peer.network.is_store:
+            peer._unread.append(call, len(data))
         return super().send(data, messages)
 
     def recv(self, n: int) -> Any:
@@ -104,12 +149,9 @@ class TracedChannel(VirtualChannel):
         return super().recv_some(limit)
 
     def _transmit(self, data: bytes, size: int) -> None:
-        loop, peer = self.network.loop, self.peer
-        assert isinstance(peer, TracedChannel)
-        call = loop.call
-        if self.network.is_store:  # the reply may be to another client than the present one
-            loop.call = self.request
-        peer.request = loop.call
+        loop = self.network.loop
+        call, loop.call = loop.call, self._unsent.next_call
+        self._unsent.advance(size)
         # The loop scales the latency, so it also has to keep the order of arrival.
         loop.not_before_s, self._last_arrival_s = self._last_arrival_s, 0.0
         super()._transmit(data, size)
@@ -126,12 +168,17 @@ class TracedChannel(VirtualChannel):
     def _read(self) -> None:
         loop = self.network.loop
         call = loop.call
-        # Data that had to wait is read in an event that an earlier request has caused.
-        if self.network.is_store and not loop.is_arrival:
-            loop.call = self.request
-        loop.call = self.waiter or loop.call
+        loop.call = self._unread.next_call or self.waiter or call
         super()._read()
         loop.call = call
+
+    def _take_arrived(self, limit: int) -> bytes:
+        data = super()._take_arrived(limit)
+        if requests := self._unread.advance(len(data)):
+            self.request = requests[-1].call
+            # Apart from the read, only a request of many keys takes time, and that is a long one.
+            self.network.loop.call = max(requests, key=attrgetter("size")).call
+        return data
 
 
 class TracedListener(VirtualListener):

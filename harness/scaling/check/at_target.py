@@ -17,6 +17,7 @@ from emucoll.harness.scaling.check.schema import CheckVerdict, GateResult
 from emucoll.harness.scaling.check.spec import ProfileGates, Run
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
+from emucoll.harness.scaling.profile.spec import has_own_lines
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
 BUDGETS_S: dict[ProfileGates, int] = {"computation": 12, "all": 30}
@@ -42,6 +43,8 @@ def profile_arguments(run: Run, gates: ProfileGates) -> list[str]:
     """Return the command line that profiles the user's code of a run."""
     spec = run.spec
     code = ["--formation", spec.formation] if spec.program is None else ["--program", spec.program]
+    if has_own_lines(spec.allgather):
+        code += ["--allgather", spec.allgather, "--record-bytes", str(spec.record_bytes)]
     words = ["profile", *code, "--budget", f"{BUDGETS_S[gates]}s"]
     if spec.cluster is not None:
         cluster = find_cluster(spec.cluster, spec.nranks)

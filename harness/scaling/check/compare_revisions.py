@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.check.at_target import profile_arguments
 from emucoll.harness.scaling.check.libraries import Libraries
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.check.worktrees import (
@@ -17,6 +18,7 @@ from emucoll.harness.scaling.check.worktrees import (
     working_tree,
 )
 from emucoll.harness.scaling.compare.operands import Pair, Runs
+from emucoll.harness.scaling.profile.target_flame_graph import NO_DIFFERENCE, difference_svg
 
 
 def are_revisions(names: Sequence[str]) -> bool:
@@ -30,11 +32,16 @@ def run_revisions(
     runs: Sequence[Run],
     repeat: int,
     progress: Callable[[str, float], None] = lambda *_: None,
+    draws_difference: bool = False,
 ) -> Pair:
     """Make each of `runs` `repeat` times in both revisions at the same time; simulated runs have no
     noise and are made once. `progress` is called with the current run and the share that is done.
+    With `draws_difference`, the first of the user's programs or algorithms is also profiled.
     Raises UsageError if a revision cannot be checked out or built, or cannot run its own code.
     """
+    drawn = next((run for run in runs if run.can_be_profiled), None) if draws_difference else None
+    if draws_difference and drawn is None:
+        raise UsageError("--flame-graph needs runs with a program or an algorithm of yours")
     here = working_tree()
     schedule = [run for turn in range(repeat) for run in runs if turn == 0 or not run.is_simulated]
     pairs: list[dict[Tree, RunResult]] = []
@@ -62,9 +69,18 @@ def run_revisions(
                     f"neither revision has the module {min(missing)}, which a run imports\n"
                     "Commit it to both, or move it out of the repository and put it on PYTHONPATH."
                 )
+        svg = None
+        if drawn is not None:
+            progress("profiling both revisions", 0.99)
+            svg = difference_svg(
+                *side_by_side.profile_in_all_trees(profile_arguments(drawn, "all"))
+            )
+    warnings = [*libraries.warnings(), *([NO_DIFFERENCE] if drawn and svg is None else [])]
     # Each side is a set of several runs, like the result of a sweep.
     base_runs, candidate_runs = (
         Runs(tree.name, [pair[tree] for pair in pairs], is_sweep=True)
         for tree in (old_tree, new_tree)
     )
-    return Pair(base_runs, candidate_runs, in_pairs=True, warnings=tuple(libraries.warnings()))
+    return Pair(
+        base_runs, candidate_runs, in_pairs=True, warnings=tuple(warnings), difference_svg=svg
+    )

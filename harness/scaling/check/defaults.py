@@ -5,6 +5,7 @@ from typing import Any
 
 from emucoll.errors import UsageError
 from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.scaling.profile.spec import has_own_lines
 from emucoll.harness.spec.options.option import Option
 from emucoll.loading import is_path
 
@@ -55,9 +56,11 @@ def _for_algorithms(given: Mapping[str, str]) -> dict[str, Any]:
     # A ring's AllGather would take most of the time, and hide what the formation does.
     workload = {"allgather": "none", **given}
     counts = ["messages", "bytes", "connections", "requests"]
-    is_profiled = is_path(given.get("formation", ""))
-    # An AllGather's computation and memory show only over sockets.
-    needs_sockets = "allgather" in given or not is_profiled
+    is_profiled = is_path(given.get("formation", "")) or has_own_lines(given.get("allgather"))
+    # The computation and the memory of other code show only over sockets.
+    needs_sockets = not is_profiled or (
+        "allgather" in given and not has_own_lines(given["allgather"])
+    )
     time_gate = {"time": ["ranks.cpu_s", "rss_bytes_per_rank"], "above-base": "30%"}
     return {
         "profile": is_profiled,

@@ -85,7 +85,7 @@ def _parse_profile(
     if given is not None and not isinstance(given, bool):
         raise UsageError(f"{path}: profile is {given!r}: expected true or false")
     if given and not any(run.can_be_profiled for run in runs):
-        raise UsageError(f"{path}: profile = true needs runs with your own program or formation")
+        raise UsageError(f"{path}: profile = true needs runs with your own program or algorithm")
     if given is not None:
         return "all" if given else None
     # A gate on the simulated time would pass any computation, which takes no time in its runs.

@@ -4,6 +4,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from emucoll.harness.scaling.profile.spec import has_own_lines
 from emucoll.harness.spec.launch import Launch, reject_attach
 from emucoll.harness.spec.run import Spec, on_hosts
 from emucoll.loading import is_path
@@ -43,8 +44,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def can_be_profiled(self) -> bool:
-        """True if a profile can blame the lines of the run's program or formation."""
-        return self.spec.program is not None or is_path(self.spec.formation)
+        """True if a profile can blame the lines of the run's program or algorithms."""
+        spec = self.spec
+        return spec.program is not None or is_path(spec.formation) or has_own_lines(spec.allgather)
 
     @property
     def is_simulated(self) -> bool:

@@ -22,7 +22,7 @@ def describe_unchecked(spec: CheckSpec, gates: Sequence[GateResult]) -> Iterator
     }
     can_profile = any(run.can_be_profiled for run in spec.runs)
     if missing := [name for name, covered in is_covered.items() if not covered]:
-        text = f"No gate covers {join_words(missing)}."
+        text = f"No gate covers {join_words(missing, 'or')}."
         if can_profile and spec.profile != "all" and {"computation", "memory"} & set(missing):
             text += " Put `profile = true` at the top of the check file, and use --base."
         yield text

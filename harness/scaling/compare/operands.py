@@ -53,6 +53,8 @@ class Pair:
     """True if the runs of both sides were made in pairs, at the same time."""
     warnings: tuple[RunWarning, ...] = ()
     """What was noticed while the runs were made."""
+    difference_svg: str | None = None
+    """The flame graph of two revisions, if it was asked for and could be drawn."""
 
 
 def classify_operands(names: list[str]) -> LogOperands | Pair:

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, STEPS, ProfileSpec
+from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, STEPS, ProfileSpec, has_own_lines
 from emucoll.harness.spec.groups import check_groups
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.layouts import Grouping, Layout, make_group_kinds, scalable_layout
@@ -198,7 +198,10 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
         others = ("allgather", "record_bytes", "plan", "groups")
         if is_path(fields.get("formation") or "") and not any(map(fields.get, others)):
             fields["allgather"] = NO_ALLGATHER  # a built-in one would hide the user's own code
-        if is_path(fields.get("formation") or "") and fields.get("allgather") == NO_ALLGATHER:
+        allgather = fields.get("allgather")
+        is_own_formation = is_path(fields.get("formation") or "") and allgather == NO_ALLGATHER
+        is_alone = not (fields.get("plan") or fields.get("groups"))
+        if is_alone and (is_own_formation or has_own_lines(allgather)):
             usual = _SIZES_OF_OWN_CODE
         fields["n"] = _default_sizes(usual, unit, target)
     # A run with a framework's groups takes many times as long as one without.

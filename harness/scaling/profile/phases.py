@@ -8,6 +8,8 @@ SERVER_PHASE = "serve"
 """The name of a server's only phase."""
 MERGED_GATHERS = "AllGathers"
 """The name for all AllGathers of a plan together, where it has several."""
+FORMATION, ALGORITHM = "formation", "algorithm"
+"""How the phases of a user's formation begin, and those of a user's AllGather."""
 GROUPS = "groups"
 """The name for everything that ranks do for their process groups."""
 

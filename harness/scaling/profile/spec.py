@@ -7,6 +7,7 @@ from typing import Any, Literal, Self, TypeAlias
 import msgspec
 from msgspec.structs import asdict, replace
 
+from emucoll.collectives import CoroutineAllGather
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
@@ -23,7 +24,7 @@ from emucoll.harness.spec.run import INT_MAX, Spec, check, is_endpoint
 from emucoll.harness.spec.skew import StartSkew
 from emucoll.harness.spec.workload import Workload
 from emucoll.harness.spec.workloads import workload_of, workload_type
-from emucoll.loading import is_path
+from emucoll.loading import find_allgather, is_path
 from emucoll.plans.steps import Gather
 
 Progress: TypeAlias = Callable[[str, float], None]
@@ -123,10 +124,15 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def follows_causes(self) -> bool:
-        """Whether all that the ranks run is the user's code, whose lines can be blamed."""
-        is_own_formation = is_path(self.formation or "") and self.allgather == NO_ALLGATHER
-        is_alone = self.plan is None and self.groups is None and not self.real_servers
-        return self.program is not None or (is_own_formation and is_alone)
+        """Whether the ranks run the user's code, whose lines can be blamed."""
+        if self.program is not None:
+            return True
+        if self.plan is not None or self.groups is not None or self.real_servers:
+            return False
+        if self.allgather == NO_ALLGATHER:
+            return is_path(self.formation or "")
+        # With -np, an AllGather is divided into phases, by which users' scripts look it up.
+        return self.chooses_sizes and has_own_lines(self.allgather)
 
     @property
     def time_limit_s(self) -> float:
@@ -242,6 +248,15 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             store="builtin",
             driver="compiled",
         )
+
+
+def has_own_lines(allgather: str | None) -> bool:
+    """Return whether ranks execute the user's lines in an AllGather. A schedule only describes
+    their messages. Raises UsageError.
+    """
+    if allgather is None or not is_path(allgather):
+        return False
+    return isinstance(find_allgather(allgather), CoroutineAllGather)
 
 
 def check_common_options(spec: ProfileSpec) -> None:

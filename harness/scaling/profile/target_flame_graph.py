@@ -8,9 +8,14 @@ from emucoll.harness.formatting import format_duration
 from emucoll.harness.report.html.flame_svg import WIDTH_PX, flame_svg
 from emucoll.harness.report.model import Block, Flame, Legend, Missing, Section, Text
 from emucoll.harness.results.analysis.call_tree import CallTree, build_tree
+from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.scaling.profile.schema import ProfileResult, StackTime
 
 WAITING, COMPUTATION, BOTH = "#8ec5f5", "#f9a36b", "#d3d7de"
+NO_DIFFERENCE = RunWarning(
+    code="no-flame-graph",
+    text="There is no flame graph, which needs your code's time at the target on both sides.",
+)
 _SLOWER, _FASTER = "#f58f88", "#8fd6a4"
 _MIN_PURE_SHARE = 0.9
 """The share of a bar's time that one activity must have to give the bar its colour."""

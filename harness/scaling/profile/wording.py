@@ -12,7 +12,9 @@ from emucoll.harness.results.analysis.growth import CONSTANT, TERMS
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.scaling.profile.phases import (
+    ALGORITHM,
     ALL_PHASES,
+    FORMATION,
     MERGED_GATHERS,
     SERVER_PHASE,
     GroupPhase,
@@ -215,8 +217,8 @@ class Wording:
                 )
             else:
                 sentences.append(
-                    f"With {experiment.n:,} ranks, other costs hide {subject}, and the job takes "
-                    f"{before} even without it (simulated)."
+                    f"With {experiment.n:,} ranks, {subject} does not matter yet, and the job "
+                    f"takes about {before} with it and without it (simulated)."
                 )
         if finding.saves_s is not None and (experiment is None or experiment.n != target):
             saving = format_duration(finding.saves_s)
@@ -285,7 +287,7 @@ def _describe_place(phase: str) -> str:
     if phase == MERGED_GATHERS:
         return " in the AllGathers"
     owner, _, operation = phase.partition(".")
-    if owner in (PROGRAM, "formation"):
+    if owner in (PROGRAM, FORMATION, ALGORITHM):
         return f" in the {owner}'s {f'calls of {operation}' if operation else 'own code'}"
     return f" in the phase {phase}"
 

@@ -43,6 +43,8 @@ class Blame:
     """The seconds by the calls that led to the site."""
     chain_site: Site | None = None
     """Where each rank waits for another, if the ranks spend this time one after another."""
+    is_in_groups: bool = False
+    """Whether each link of that chain is a large group of ranks."""
     waiting_site: Site | None = None
     """Where the next rank on the path has waited for this time to pass."""
 

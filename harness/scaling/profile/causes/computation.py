@@ -38,6 +38,10 @@ _CLEAR_S = 10e-6
 """A line's total time from which on it stands clear of cold caches and of the clock's noise."""
 _CLEAR_RANK_S = 2e-3
 """The same for the whole CPU time of a rank, which includes some of emucoll's."""
+_CLEAR_EXECUTION_S = 300e-6
+"""The same for the growth of a single execution."""
+_MIN_STEADY_RISE, _MIN_UNSTEADY_RISE = 3.0, 10.0
+"""The factors over all sizes by which a shorter execution must slow down to count as growing."""
 _TURN_S = 25e-6
 """Roughly what emucoll's own code adds to the CPU time of each turn."""
 _MAX_UNTRACED_S = 3.0
@@ -212,9 +216,22 @@ def _fit_each_s(sizes: Mapping[int, _Observation], speed: float) -> Curve:
     curve = fit_measured(clear if max(sizes) in clear else {})
     is_large = last.each_s * last.executions > 10 * _CLEAR_S
     # A few microseconds that do not grow clearly are noise, and not worth an undecided answer.
-    if curve.order.power > 0 and (is_large or (curve.is_supported and len(clear) > 3)):
+    is_notable = is_large or (curve.is_supported and len(clear) > 3)
+    times_s = [seen.each_s for seen in sizes.values()]
+    if curve.order.power > 0 and is_notable and _rises_beyond_noise(times_s):
         return curve
-    return constant(min(seen.each_s for seen in list(sizes.values())[-3:]))
+    return constant(min(times_s[-MIN_POINTS:]))
+
+
+def _rises_beyond_noise(times_s: Sequence[float]) -> bool:
+    """Return whether the time of one execution has risen by more than caches and other processes
+    explain. They can make a short line, such as a call of the store, several times as slow.
+    """
+    last_s, rise = times_s[-1], times_s[-1] / min(times_s)
+    if last_s > _CLEAR_EXECUTION_S:
+        return rise > _DOUBLING
+    is_steady = all(later > 1.3 * earlier for earlier, later in pairwise(times_s[-MIN_POINTS:]))
+    return rise > (_MIN_STEADY_RISE if is_steady else _MIN_UNSTEADY_RISE)
 
 
 def _meter_delay_s() -> float:

@@ -1,10 +1,8 @@
 """Runs the traced simulations of one profile, within its time."""
 
 import gc
-import inspect
 import math
 from dataclasses import replace
-from functools import partial
 
 import msgspec
 
@@ -13,14 +11,15 @@ from emucoll.harness.scaling.profile.causes.meters import Meter
 from emucoll.harness.scaling.profile.causes.traced_formation import TracedFormation
 from emucoll.harness.scaling.profile.causes.traced_program import TracedProgram
 from emucoll.harness.scaling.profile.causes.traced_run import Limits, Trace, TracedRun
-from emucoll.harness.scaling.profile.causes.users_lines import line_of
+from emucoll.harness.scaling.profile.causes.users_lines import defining_line
+from emucoll.harness.scaling.profile.phases import ALGORITHM, FORMATION
 from emucoll.harness.scaling.profile.simulate import SimulationFailed, setting_of
-from emucoll.harness.scaling.profile.source_lines import definition_of, users_functions
-from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
+from emucoll.harness.scaling.profile.source_lines import users_functions
+from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, ProfileSpec, Progress
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import resolve
 from emucoll.programs.program import PROGRAM
-from emucoll.sim.causes.trail import Line, Scaling, Site, pieces_of
+from emucoll.sim.causes.trail import Scaling, Site, pieces_of
 
 _UNSCALED = Scaling()
 _EVENTS_PER_COLLECTION = 50_000
@@ -43,8 +42,10 @@ class Experiments:
         self, spec: ProfileSpec, cluster: Cluster, budget: Budget, progress: Progress
     ) -> None:
         self.spec, self.cluster, self.budget = spec, cluster, budget
-        self.entry = _entry_of(spec)
-        self.noun = "formation" if spec.program is None else PROGRAM
+        self.entry = defining_line(users_functions(resolve(spec.virtual_run_spec(spec.n[0])))[0])
+        """The line that defines the user's code."""
+        self.noun = FORMATION if spec.allgather == NO_ALLGATHER else ALGORITHM
+        self.noun = self.noun if spec.program is None else PROGRAM
         """What the user's code is called. The names of its phases begin with this, too."""
         self.pauses: frozenset[Site] = frozenset()
         """The sleeps with which ranks poll, once they are known."""
@@ -73,7 +74,7 @@ class Experiments:
         spec = msgspec.structs.replace(self.spec.virtual_run_spec(n), charge_cpu=False)
         run = (TracedFormation if spec.program is None else TracedProgram)(
             resolve(spec),
-            replace(setting_of(spec, self.cluster), times_only=False),
+            replace(setting_of(spec, self.cluster), times_only=False, vectorize_above=math.inf),
             entry=self.entry,
             scaling=scaling,
             meter=meter or Meter(),
@@ -119,15 +120,3 @@ class Experiments:
             if failure.is_interruption:
                 raise
             return None
-
-
-def _entry_of(spec: ProfileSpec) -> Line:
-    """Return the line that defines the user's program or formation."""
-    function = users_functions(resolve(spec.virtual_run_spec(spec.n[0])))[0]
-    while isinstance(function, partial):
-        function = function.func
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    if code is None:
-        file, number = definition_of(function) or (spec.label, 0)
-        return Line(file, number, getattr(function, "__name__", spec.label))
-    return line_of(code, code.co_firstlineno)

@@ -5,6 +5,12 @@ from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.ranking import Judgement
+from emucoll.harness.scaling.profile.causes.traced_formation import (
+    CONNECT_PEERS,
+    EXCHANGE,
+    FORM,
+    LOOK_UP,
+)
 from emucoll.harness.scaling.profile.causes.traced_run import SLEEP
 from emucoll.harness.scaling.profile.known_bottlenecks import (
     LATE_START,
@@ -23,6 +29,24 @@ _POLLING_REMEDY = (
     "Wait instead of polling. With a store, count the ranks with add, let the last one set a key, "
     "and let the others wait for that key."
 )
+_TREE_REMEDY = (
+    "Pass the blocks along a tree or by recursive doubling, so that all ranks share the work."
+)
+_WORK_OF_EMUCOLL = {
+    FORM: Bottleneck(
+        "This is the work of emucoll's formation, which your code uses or inherits from.",
+        "No change to your own lines would save this time.",
+    ),
+    LOOK_UP: Bottleneck(
+        "Before the AllGather, each rank asks the store for the addresses of its peers, and the "
+        "store serves one request after another.",
+        "Let each rank exchange blocks with fewer peers.",
+    ),
+    CONNECT_PEERS: Bottleneck(
+        "Before the AllGather, each rank connects to each of its peers.",
+        "Let each rank exchange blocks with fewer peers.",
+    ),
+}
 
 
 def location_of(line: Line) -> str:
@@ -38,6 +62,9 @@ def explain_serial(judgement: Judgement) -> Bottleneck | None:
     """Return the explanation of time that the ranks spend one after another, if they do."""
     if (site := judgement.blame.chain_site) is None:
         return None
+    if judgement.suspect.site.operation == EXCHANGE:
+        cause = f"The ranks form a chain, in which each waits {_at(site)} for the one before it."
+        return Bottleneck(cause, _TREE_REMEDY)
     is_lock = site.operation in _LOCKING_OPERATIONS
     if judgement.suspect.activity != "chain" and is_lock:
         return Bottleneck(
@@ -46,8 +73,9 @@ def explain_serial(judgement: Judgement) -> Bottleneck | None:
             "Do this work before taking the lock or after releasing it, or do without the lock.",
         )
     if judgement.suspect.activity != "chain":
+        who = "Groups of ranks" if judgement.blame.is_in_groups else "The ranks"
         return Bottleneck(
-            f"The ranks do this one after another, because each waits {_at(site)} until the one "
+            f"{who} do this one after another, because each waits {_at(site)} until the one "
             "before it is done.",
             f"Do this work outside the chain, or break the chain. {_CHAIN_REMEDY}",
         )
@@ -93,7 +121,8 @@ def explain_sleep(
     if grows and is_repeated:
         cause = f"{'Each rank' if who is None else who.capitalize()} sleeps here more often in a "
         cause += f"larger job, one sleep after another, and {_others_wait(judgement)}."
-        return Bottleneck(cause, "Take the sleep out of the loop, or let the sleeps overlap.")
+        remedy = "Sleep less often, or let the sleeps overlap, which a loop or a lock prevents."
+        return Bottleneck(cause, remedy)
     if who is not None:
         longer = ", for longer in a larger job," if grows else ","
         return Bottleneck(
@@ -123,11 +152,19 @@ def explain_computation(
     if computation.is_in_c:
         cause = f"{subject} executes this line, which does more work each time in a larger job"
     elif count.order > (0, 0) and count.is_supported:
-        cause = f"{subject} executes this line up to {count.at(target):,.0f} times"
+        times = f"{count.at(target):,.0f} times"
+        cause = f"A rank executes this line up to {times}"
+        if who is not None:
+            cause = f"{who.capitalize()} alone executes this line {times}"
     else:
         cause = f"{subject} computes here"
     cause += "." if who is None else f", and {_others_wait(judgement)}."
-    if judgement.order.power >= 2:
+    if computation.is_in_c and count.order > (0, 0):
+        remedy = (
+            "This line goes through all the data again in each iteration. Do that once outside the "
+            "loop, work only on what is new, or look items up in a set or a dictionary."
+        )
+    elif judgement.order.power >= 2:
         remedy = "Replace the work on all pairs of ranks by a single pass, a set or a dictionary."
     elif judgement.order.power >= 1 and who is None:
         remedy = "Let each rank compute only its own part."
@@ -143,10 +180,13 @@ def explain_traffic(
 ) -> Bottleneck:
     """`resource` is the count that takes the time, and `server` the process that it keeps busy."""
     site = judgement.suspect.site
-    if polls:
+    if site.operation in _WORK_OF_EMUCOLL:
+        return _WORK_OF_EMUCOLL[site.operation]
+    is_race = site.operation == "compare_set" and (polls or is_superlinear)
+    if polls or is_race:
         cause = "The ranks poll: they repeat this call until another rank has done something."
         remedy = _POLLING_REMEDY
-        if site.operation == "compare_set":
+        if is_race:
             cause = "The ranks race for one key, and all but the winner have to try again."
             remedy = "Use add or append, which never fail, or give each rank a key of its own."
         elif judgement.blame.chain_site is not None:
@@ -174,14 +214,16 @@ def explain_traffic(
     saturated = f"These {resource} keep {server} busy, since it serves them one after another."
     if is_superlinear:
         cause, remedy = SUPERLINEAR_TRAFFIC[resource]
-        if resource == "requests" and site.operation not in _READING_OPERATIONS:
+        if site.operation == EXCHANGE:
+            cause, remedy = "The messages become longer as the job grows.", _TREE_REMEDY
+        elif resource == "bytes" and site.operation in ("wait", "check"):
+            cause = "Each rank names more keys as the job grows."
+            remedy = "Count the ranks with add, and wait for a single key that the last one sets."
+        elif resource == "requests" and site.operation not in _READING_OPERATIONS:
             remedy = "Put several items into one request, such as multi_set, or send fewer."
         return Bottleneck(f"{cause} {saturated}", remedy)
-    if site.operation == "form":
-        return Bottleneck(
-            f"This is the work of the formation that you inherit from. {saturated}",
-            "No change to your own lines would save this time.",
-        )
+    if site.operation == EXCHANGE:
+        return Bottleneck(saturated, _TREE_REMEDY)
     if resource == "connections":
         remedy = "Let one rank per host connect, and pass the answers on to the host's other ranks."
     elif resource == "bytes":

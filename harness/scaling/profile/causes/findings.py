@@ -20,6 +20,7 @@ from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.explanations import location_of
 from emucoll.harness.scaling.profile.causes.memory import Allocation
 from emucoll.harness.scaling.profile.causes.ranking import Judgement, Ranking
+from emucoll.harness.scaling.profile.causes.traced_formation import CONNECT_PEERS, FORM, LOOK_UP
 from emucoll.harness.scaling.profile.causes.traced_run import CONNECT, LISTEN, Trace
 from emucoll.harness.scaling.profile.findings import (
     MIN_SUPERLINEAR_EXPONENT,
@@ -40,7 +41,10 @@ MAX_UNKNOWN_SHARE = 0.1
 LARGE_BYTES = 2**30
 """The memory of a rank from which on it is the real problem of a line that also takes time."""
 _EXCERPT_LINES = 3
+_BULK_BYTES = 4096
 _BATCHES = ("multi_get", "multi_set")
+_GIVEN = (FORM, LOOK_UP, CONNECT_PEERS)
+"""What emucoll does for the user's code, at the line that defines that code."""
 _PROOF_FIELDS = ("saves_s", "confirmed", "experiment")
 _PATH_ACTIVITIES = {
     "store-cpu": "cpu",
@@ -124,7 +128,7 @@ class Findings:
             largest_size=largest.n,
             at_largest_size=at_largest_s if at_largest_s and is_comparable else None,
             **self._place_fields(*self._place_of(judgement)),
-            saves_s=judgement.saves_s if judgement.has_figure else None,
+            saves_s=_saving_s(judgement),
             confirmed=judgement.is_confirmed,
             experiment=judgement.experiment,
             hides=judgement.hidden and location_of(judgement.hidden.site.line),
@@ -189,7 +193,7 @@ class Findings:
         resource: Traffic = "requests"
         if site.operation.startswith((CONNECT, "open", "accept")):
             resource = "connections"
-        elif cost.kind.endswith("bytes") or site.operation in _BATCHES:
+        elif cost.kind.endswith("bytes") or site.operation in _BATCHES or _moves_bulk(line):
             resource = "bytes"
         process = None if cost.kind == "latency" else self._only_process(cost)
         # The requests of a single caller wait for round trips, and not in a server's queue.
@@ -236,7 +240,7 @@ class Findings:
         if site.operation == START_SKEW:  # it passes before any code of the job runs
             return {}
         line = site.line
-        is_given = site == Site(self._experiments.entry, CONNECT)
+        is_given = site == Site(self._experiments.entry, CONNECT) or site.operation in _GIVEN
         source = linecache.getline(line.file, line.number).strip()
         return {
             "location": location_of(line),
@@ -385,6 +389,22 @@ class Findings:
             if site.operation == COMPUTE
             else f"{self._experiments.noun}.{site.operation}"
         )
+
+
+def _saving_s(judgement: Judgement) -> float | None:
+    if not judgement.has_figure or (saves_s := judgement.saves_s) is None:
+        return None
+    # A removal reorders some queues. A saving just above the line's own time would only puzzle.
+    return judgement.seconds if 1 < saves_s / judgement.seconds < 1.05 else saves_s
+
+
+def _moves_bulk(line: CountedLine | None) -> bool:
+    """Return whether a line's requests are long, or become longer in a larger job."""
+    if line is None or not any(line.counts["requests"].values()):
+        return False
+    requests, sizes = line.counts["requests"], line.counts["bytes"]
+    each = [sizes[n] / requests[n] for n in sorted(requests) if requests[n]][-2:]
+    return each[-1] > _BULK_BYTES or each[-1] > 1.5 * each[0]
 
 
 def _is_steep(line: CountedLine, resource: Traffic) -> bool:

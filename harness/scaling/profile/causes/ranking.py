@@ -229,8 +229,11 @@ class Ranker:
         unsupported_s = sum(costs_s[cost] for cost in costs_s if not curves[cost].is_supported)
         main_cost = max(costs_s, key=costs_s.__getitem__)
         # The model may be too small for a chain of a few ranks to stand out on its path.
-        if blame.chain_site is None and model.growths[main_cost].recurrence.order >= Order(1):
-            blame.chain_site = blame.waiting_site
+        recurrence = model.growths[main_cost].recurrence
+        if blame.chain_site is None and recurrence.order >= Order(1):
+            in_largest = self._blames[self._baseline.largest.n].get(suspect, blame)
+            blame.chain_site = in_largest.waiting_site or blame.waiting_site
+        blame.is_in_groups = recurrence.at(self._target) < self._target / 16
         order = curves[main_cost].order
         is_supported = unsupported_s < 0.1 * model_s
         return Judgement(suspect, blame, model_s / model.time_scale, order, is_supported)

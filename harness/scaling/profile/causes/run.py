@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.formatting import join_words
+from emucoll.harness.formatting import format_duration, join_words
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.baseline import Baseline, simulate_baseline
@@ -32,6 +32,8 @@ from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.loading import find_program
 
 _MIN_DOMINANT_SHARE = 0.5
+_MIN_OF_LARGEST = 0.8
+"""The share of the largest simulated job's time that the projected total must reach."""
 
 
 def follow_causes(
@@ -105,6 +107,11 @@ def _doubt(baseline: Baseline, ranking: Ranking, target: int) -> str | None:
         sizes = join_words([f"{n:,}" for n in baseline.traces])
         return f"Only {sizes} ranks could be simulated, which does not show how the costs grow."
     worst, *others = ranking.judgements
+    if worst.has_figure and ranking.total_s < _MIN_OF_LARGEST * largest.total_s:
+        return (
+            f"The simulation of {largest.n:,} ranks takes {format_duration(largest.total_s)}, "
+            "which is more than the fitted curves explain."
+        )
     if worst.is_supported:
         return None
     # Without a fit, a cost still decides if it already dominates and is still growing, or if it

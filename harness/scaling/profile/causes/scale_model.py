@@ -40,6 +40,8 @@ _PAUSES_PER_LOAD, _PAUSES_PER_JOB = 4, 100
 """How often ranks poll in a probe and in the model. Their own pauses would not fit either."""
 _MIN_CHANGE = 0.9
 """The number of loads by which a recurrence must change for that to be growth."""
+_MAX_EXCESS = 1.6
+"""The factor by which a real path may exceed a probed recurrence before that counts as wrong."""
 _SAME = 0.1
 """The relative difference up to which two recurrences count as equal."""
 
@@ -105,6 +107,7 @@ class ScaleModel:
             most_s = self._sum_over_ranks_s(cost, loads[cost])
             if not cost.kind.startswith("store") and most_s > _NEGLIGIBLE_SHARE * least_total_s:
                 recurrence = self._probe_recurrence(cost, loads[cost])
+            recurrence = self._with_larger_sizes(cost, recurrence)
             self.growths[cost] = growth = Growth(loads[cost], recurrence)
             least_total_s = max(least_total_s, growth.path_s.at(self.target))
         self.absent = {
@@ -174,7 +177,7 @@ class ScaleModel:
             if load_s.at(n) > 0 and (recurrence := self._probe(cost, n, load_s.at(n))) is not None:
                 recurrences[n] = recurrence
         if len(recurrences) < 2:
-            return self._unprobed_recurrence(cost)
+            return constant(1.0)
         first, *_, last = recurrences.values()
         # A recurrence is a number of loads, or one part in a number of loads that overlap.
         if min(first, last) <= 0 or max(last - first, 1 / last - 1 / first) < _MIN_CHANGE:
@@ -202,16 +205,20 @@ class ScaleModel:
             return None
         return seconds_on_path(trace, cost) / trace.loads[cost].most_s
 
-    def _unprobed_recurrence(self, cost: Cost) -> Curve:
-        """Return the recurrence on the baseline's paths, where other costs may hide this one."""
-        on_path = {
-            trace.n: seconds_on_path(trace, cost) / trace.loads[cost].most_s
-            for trace in self._baseline.traces.values()
-            if cost in trace.loads and trace.loads[cost].most_s > 0
-        }
-        if on_path and on_path[max(on_path)] > 2:
-            return fit_curve(on_path)
-        return constant(1.0)
+    def _with_larger_sizes(self, cost: Cost, probed: Curve) -> Curve:
+        """Return the probed recurrence, unless the largest job's path has clearly more. Ranks that
+        take turns in groups of 256, for example, all overlap in the probes.
+        """
+
+        def on_path(trace: Trace) -> float:
+            load = trace.loads.get(cost)
+            return seconds_on_path(trace, cost) / load.most_s if load and load.most_s else 0.0
+
+        largest = self._baseline.largest
+        if on_path(largest) <= _MAX_EXCESS * max(1.0, probed.at(largest.n)):
+            return probed
+        traces = self._baseline.traces
+        return fit_curve({n: max(on_path(trace), probed.at(n)) for n, trace in traces.items()})
 
     def simulate(self, without: frozenset[Cost] = frozenset()) -> Trace | None:
         """Simulate the model without some costs. Return None if that fails."""

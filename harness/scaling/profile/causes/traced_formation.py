@@ -1,7 +1,7 @@
-"""The traced simulation of a formation.
+"""The traced simulation of a formation, and of an AllGather that is written as a coroutine.
 
-A formation is a coroutine that uses the network directly. Its turns are the steps of its tasks, and
-its calls are read from the stack whenever it uses the network or the clock.
+Both use the network directly. A rank's turns are the steps of its tasks, and its calls are read
+from the stack whenever it uses the network or the clock.
 """
 
 import asyncio
@@ -11,28 +11,49 @@ from collections.abc import Callable, Coroutine, Generator
 from types import FrameType
 from typing import Any
 
+from emucoll.collectives import Comm, CoroutineAllGather
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
 from emucoll.harness.scaling.profile.causes.traced_run import SLEEP, TracedRun
-from emucoll.harness.scaling.profile.causes.users_lines import TURN, Owner, owner_of, users_stack
+from emucoll.harness.scaling.profile.causes.users_lines import (
+    TURN,
+    Owner,
+    defining_line,
+    owner_of,
+    users_stack,
+)
+from emucoll.loading import is_path
 from emucoll.rank import Rank
 from emucoll.sim.causes.network import TracedNetwork
 from emucoll.sim.causes.trail import Call, Site
 from emucoll.sim.network import VirtualClock
 from emucoll.sim.sleep import sleep_until
 
-_INHERITED = "form"
-"""The operation of whatever a formation does without a line of the user's on the stack."""
+FORM, LOOK_UP, CONNECT_PEERS = "form", "look_up", "connect_peers"
+"""The operations that emucoll does without a line of the user's on the stack. Each is the name of
+the function that does it.
+"""
+EXCHANGE = "comm"
+"""The operation of an AllGather's sends and receives."""
 
 
 class TracedFormation(TracedRun):
-    """A simulation of the user's formation, without an AllGather."""
+    """A simulation of the user's formation, AllGather, or both."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
         self._running: list[int] = []
         """The ranks whose turns have begun. One that closes a channel resumes its peer at once."""
         self._computing_until_s: dict[int, float] = {}
+        plan = self.resolved.plan
+        form = type(plan.formation).form
+        # A subclass of the user's may inherit `form`, and is then the better place to look.
+        self._lines = {FORM: self.entry if is_path(self.spec.formation) else defining_line(form)}
+        """The lines to which emucoll's own operations are charged."""
+        for gather in plan.gathers:
+            if isinstance(gather.schedule, CoroutineAllGather):
+                line = defining_line(gather.schedule.function)
+                self._lines |= {LOOK_UP: line, CONNECT_PEERS: line}
         self.world.locate, self.world.clock = self._locate, _Clock(self)
         self.loop.on_timer = self._trace_sleep
         self.loop.set_task_factory(self._make_task)
@@ -93,15 +114,17 @@ class TracedFormation(TracedRun):
         emucoll's that the user's innermost line has called.
         """
         frame: FrameType | None = sys._getframe(1)
-        innermost, callee = None, _INHERITED
+        innermost, callee, stage = None, FORM, FORM
         while frame is not None and frame.f_code.co_name != TURN:
             if owner_of(frame.f_code.co_filename) is Owner.USER:
                 innermost = innermost or frame
             elif innermost is None:
                 callee = frame.f_code.co_name
+                stage = callee if callee in self._lines else stage
             frame = frame.f_back
-        *callers, line = users_stack(innermost) or (self.entry,)
-        site = Site(line, operation or (callee if innermost else _INHERITED))
+        *callers, line = users_stack(innermost) or (self._lines[stage],)
+        callee = EXCHANGE if callee == Comm._exchange.__name__ else callee
+        site = Site(line, operation or (callee if innermost else stage))
         return self.note_call(Call(site, self._running[-1], tuple(callers)))
 
     def begin_sleep(self) -> float:

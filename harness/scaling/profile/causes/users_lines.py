@@ -1,14 +1,18 @@
 """Finds the lines of the user's code on a call stack."""
 
 import asyncio
+import inspect
 import os
 import re
 import threading
+from collections.abc import Callable
 from enum import Enum
-from functools import cache
+from functools import cache, partial
 from types import CodeType, FrameType
+from typing import Any
 
 import emucoll
+from emucoll.harness.scaling.profile.source_lines import definition_of
 from emucoll.sim.causes.trail import Line
 from emucoll.source_files import is_users_file
 
@@ -51,6 +55,16 @@ def _function_name(qualified_name: str) -> str:
 def line_of(code: CodeType, number: int) -> Line:
     """Return a line of a function. A comprehension counts as part of the function around it."""
     return Line(code.co_filename, number, _function_name(code.co_qualname))
+
+
+def defining_line(function: Callable[..., Any]) -> Line:
+    """Return the line that defines a function or a class."""
+    while isinstance(function, partial):
+        function = function.func
+    if (code := getattr(inspect.unwrap(function), "__code__", None)) is not None:
+        return line_of(code, code.co_firstlineno)
+    name = getattr(function, "__name__", type(function).__name__)
+    return Line(*(definition_of(function) or (name, 0)), name)
 
 
 def users_stack(frame: FrameType | None) -> tuple[Line, ...]:

@@ -15,6 +15,7 @@ from tests.planted import mixes
 from tests.unit.scaling.profile.small_profiles import small_profile, source_at
 
 CAUSES, FORMATIONS, CLUSTER = "tests.planted.causes", "tests.planted.bottlenecks", "h100-roce-98k"
+ALLGATHERS = "tests.planted.allgathers"
 TARGET = 98_304
 full = pytest.mark.full
 
@@ -44,6 +45,7 @@ def simulated_s(n: int, **code: str) -> float | None:
         {"program": f"{CAUSES}:slow_server"},
         {"program": "tests.planted.programs:large_values"},
         {"formation": "examples.tree:Tree", "allgather": "none"},
+        {"allgather": f"{ALLGATHERS}:one_root"},
     ],
     ids=lambda code: next(iter(code.values())).rpartition(":")[2],
 )
@@ -58,12 +60,15 @@ def test_traced_path_adds_up_to_the_ordinary_simulation(code: dict[str, str]) ->
 @pytest.mark.parametrize(
     ("name", "law", "cause", "seconds"),
     [
-        ("hidden_loop", "n²", "Only rank 3", None),
+        ("hidden_loop", "n²", "Rank 3 alone", None),
         pytest.param("loop_in_chain", "n²", "one after another", None, marks=full),
         pytest.param("work_in_c", "n²", "more work each time", None, marks=full),
         pytest.param("host_chain", "n", "one after another", 0.01 * TARGET / 8, marks=full),
         pytest.param("joined_thread", "n", "longer in a larger job", 0.001 * TARGET, marks=full),
         pytest.param("background_thread", "constant", "does not depend", 30, marks=full),
+        pytest.param("waits_for_all_keys", "n²", "more keys", None, marks=full),
+        pytest.param("long_upload", "n", "keep the store busy", None, marks=full),
+        pytest.param("race", "n²", "race for one key", None, marks=full),
         pytest.param("timeout", "constant", "timeout expires", 20, marks=full),
         pytest.param("slow_server", "n", "one sleep after another", 0.003 * TARGET, marks=full),
     ],
@@ -76,6 +81,25 @@ def test_verdict_has_the_line_the_growth_and_the_cause(
     assert cause in str(verdict.cause)
     if seconds is not None:
         assert verdict.at_target == pytest.approx(seconds, rel=0.02)
+
+
+@full
+def test_turns_of_groups_that_begin_above_the_scale_model_add_up() -> None:
+    verdict = verdict_of("waves", max_size=256)
+    assert verdict.at_target == pytest.approx(2 * TARGET / 64, rel=0.02)
+    assert "Groups of ranks" in str(verdict.cause)
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [("one_root", "keep rank 0 busy"), pytest.param("plans_all_pairs", "Rank 0 alone", marks=full)],
+)
+def test_line_of_an_allgather_is_named(name: str, cause: str) -> None:
+    verdict = small_profile(allgather=f"{ALLGATHERS}:{name}").verdict
+    assert verdict is not None
+    assert source_at(verdict.location).endswith(f"# {name}"), verdict.text
+    assert verdict.law == "n²"
+    assert cause in str(verdict.cause)
 
 
 def test_chain_is_projected_as_the_ordinary_simulator_runs_it() -> None:
