@@ -17,7 +17,7 @@ from emucoll.harness.scaling.check.schema import CheckVerdict, GateResult
 from emucoll.harness.scaling.check.spec import ProfileGates, Run
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
-from emucoll.harness.scaling.profile.spec import has_own_lines
+from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, has_own_lines
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
 BUDGETS_S: dict[ProfileGates, int] = {"computation": 12, "all": 30}
@@ -46,7 +46,8 @@ def profile_arguments(run: Run, gates: ProfileGates) -> list[str]:
     if has_own_lines(spec.allgather):
         code += ["--allgather", spec.allgather, "--record-bytes", str(spec.record_bytes)]
     words = ["profile", *code, "--budget", f"{BUDGETS_S[gates]}s"]
-    if spec.cluster is not None:
+    # Runs with and without the default cluster then share one profile.
+    if spec.cluster not in (None, DEFAULT_CLUSTER):
         cluster = find_cluster(spec.cluster, spec.nranks)
         capacity = int(cluster.profile.values["hosts"].value) * cluster.gpus_per_host
         if capacity >= DEFAULT_TARGET:  # a smaller cluster cannot show the target

@@ -5,7 +5,7 @@ from typing import Any
 
 from emucoll.errors import UsageError
 from emucoll.harness.scaling.check.spec import CheckSpec
-from emucoll.harness.scaling.profile.spec import has_own_lines
+from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, has_own_lines
 from emucoll.harness.spec.options.option import Option
 from emucoll.loading import is_path
 
@@ -16,7 +16,7 @@ WORKLOAD_OPTIONS = [
     Option("--library PATH", "Check this build of NCCL with the default gates. It needs --build."),
     Option("--build CMD", "Shell command that writes the library. Each revision runs it."),
 ]
-_SIMULATED = {"world": "virtual", "cluster": "h100-roce-98k"}
+_SIMULATED = {"world": "virtual", "cluster": DEFAULT_CLUSTER}
 _COUNTS = ["ranks.requests", "ranks.connections"]
 
 

@@ -33,7 +33,7 @@ Progress: TypeAlias = Callable[[str, float], None]
 MAX_SIZES, MAX_REPEATS = 32, 100
 BUDGET_S, LIBRARY_BUDGET_S, MIN_BUDGET_S = 60.0, 300.0, 1.0
 """The defaults and the least of --budget."""
-NO_ALLGATHER = "none"
+NO_ALLGATHER, DEFAULT_CLUSTER = "none", "h100-roce-98k"
 STEPS = 64
 """The default for the most steps of an AllGather that a measured run does."""
 _SIZE_RATIO = 4
@@ -67,7 +67,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """
     store: str = "builtin"
     """`builtin` or `torch`. In virtual time the store is always emucoll's own."""
-    cluster: str = "h100-roce-98k"
+    cluster: str = DEFAULT_CLUSTER
     """The cluster on which the sizes and the target are simulated."""
     repeat: int = 3
     steps: int = STEPS
