@@ -82,8 +82,8 @@ def compare(
         raise UsageError(f"--repeat is {repeat}: expected 1 to {MAX_REPEATS}")
     operands = tuple("/dev/stdin" if name == "-" else name for name in operands)
     if flame_graph is not None:
-        if not are_revisions(operands):
-            raise UsageError("--flame-graph applies only to two git revisions")
+        if runs is None and not are_revisions(operands):
+            raise UsageError("--flame-graph applies only to two git revisions, with --runs")
         check_file_writable(flame_graph, "--flame-graph")
 
     # Obtain what is compared: run two git revisions, or load results and logs from files.

@@ -283,7 +283,8 @@ def _as_usage_error(prefix: str, advice: str = "") -> Iterator[None]:
 def _write_test_file(path: Path) -> None:
     """Create the folder of `path`, write a byte to `path`, and remove it. Raises OSError."""
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError):  # the write reports that it is no directory
+            path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(b"?")
         path.unlink()
     except BaseException:

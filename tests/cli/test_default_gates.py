@@ -27,7 +27,8 @@ LOOP = """\
         (("check.toml", "--program", "mine:main"), "replaces the check file"),
         (("--program", "mine:main"), "needs a revision"),
         (("--program", "mine:main", "--allgather", "ring", "--base", "main"), "cannot be combined"),
-        (("--library", "libnccl.a", "--base", "main"), "need each other"),
+        (("--library", "libnccl.a", "--base", "main"), "needs --build"),
+        (("--program", "mine:main", "--build", "make", "--base", "main"), "only to --library"),
     ],
 )
 def test_incomplete_command_is_refused(arguments: tuple[str, ...], cause: str) -> None:
@@ -40,7 +41,8 @@ def test_incomplete_command_is_refused(arguments: tuple[str, ...], cause: str) -
     ("options", "profile"),
     [
         ({"formation": "examples.tree:Tree"}, "all"),
-        ({"allgather": "examples.allgathers:hierarchical"}, None),
+        ({"allgather": "examples.allgathers:hierarchical"}, "all"),
+        ({"allgather": "ring"}, None),
         ({"library": "build/libnccl_static.a", "build": "make"}, None),
     ],
 )
@@ -75,3 +77,9 @@ def test_quadratic_loop_on_rank_0_fails_with_its_line(emucoll: Commands, tmp_pat
     comment = (top / "comment.md").read_text()
     assert all(part in comment for part in ("mine.py:5", "98,304 ranks", ended.document["base"]))
     assert "mine.py:5" in (top / "difference.svg").read_text()
+
+    subprocess.run(["git", *identity, "commit", "-qam", "Loop"], cwd=top, check=True)
+    (top / "runs.toml").write_text('[[runs]]\nnp = 8\nprogram = "mine:main"\n')
+    options = ("--runs", "runs.toml", "--repeat", "1", "--flame-graph", "revisions.svg")
+    assert emucoll("compare", "HEAD~", "HEAD", *options, cwd=top).exit_code == 0
+    assert "mine.py:5" in (top / "revisions.svg").read_text()

@@ -1,5 +1,6 @@
 """The runs and the gates of a check without a file, in the form that a check file would have."""
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -31,13 +32,19 @@ def default_check(options: Mapping[str, str | None]) -> CheckSpec:
         content = _for_library(given)
     elif given.keys() <= {"formation", "allgather"}:
         content = _for_algorithms(given)
-    elif given.keys() <= {"library", "build"}:
-        raise UsageError("--library and --build need each other, since each revision is built")
+    elif "build" in given and "library" not in given:
+        raise UsageError("--build applies only to --library, whose file it writes")
+    elif given.keys() == {"library"}:
+        raise UsageError("--library needs --build, since each revision has to build its own")
     else:
         flags = " and ".join(f"--{name}" for name in given)
         raise UsageError(f"{flags} cannot be combined. Check one workload at a time.")
     name = " ".join(f"--{name} {value}" for name, value in given.items() if name != "build")
-    return parse_check(name, content)
+    try:
+        return parse_check(name, content)
+    except UsageError as error:  # the user has written no tables that the message could refer to
+        text = re.sub(rf"^{re.escape(name)}: run \d+: ", "", str(error))
+        raise UsageError(text, error_code=error.error_code) from None
 
 
 def _for_program(given: Mapping[str, str]) -> dict[str, Any]:

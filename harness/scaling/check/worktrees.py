@@ -344,14 +344,15 @@ def temporary_worktree(here: Tree, revision: str) -> Iterator[Tree]:
     if here.revision is None:
         raise UsageError(
             f"cannot compare with {revision!r}, because {here.folder} is not in a git repository "
-            "that has a commit\nYou can save a baseline instead, with `emucoll check … --update`."
+            "that has a commit\nRun the command in your repository. Without git, write a check "
+            "file, and save a baseline with `emucoll check FILE --update`."
         )
     try:
         commit = git(here.folder, "rev-parse", "--verify", f"{revision}^{{commit}}")
     except UsageError as error:
         raise UsageError(
-            f"there is no revision {revision!r} here\n{error}\nA shallow clone may lack the "
-            "revision, so fetch it first. With actions/checkout, set `fetch-depth: 0`."
+            f"there is no revision {revision!r} here\n{error}\nCheck its spelling. A shallow "
+            "clone may lack it, so fetch it first. With actions/checkout, set `fetch-depth: 0`."
         ) from None
     _remove_stale_worktrees(here)
     # By the process id in the name, a later check can tell that the folder was left behind.

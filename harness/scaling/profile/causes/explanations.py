@@ -233,6 +233,11 @@ def explain_traffic(
     return Bottleneck(saturated, remedy)
 
 
+STORE_CONNECTIONS = Bottleneck(
+    "Each rank connects to the store before your program begins, and the store accepts one "
+    "connection after another. No line of your own takes longer than that.",
+    "No change to your program would save this time. It would take a faster store.",
+)
 BACKLOG = Bottleneck(
     "So many ranks connect at once that the server's accept queue overflows. The kernel then tries "
     "again only after a second or more.",

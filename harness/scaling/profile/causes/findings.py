@@ -207,6 +207,8 @@ class Findings:
         if line is not None and has_count:
             is_steep = _is_steep(line, resource)
         bottleneck = explanations.explain_traffic(judgement, resource, is_steep, server, polls)
+        if site == Site(self._experiments.entry, CONNECT):
+            bottleneck = explanations.STORE_CONNECTIONS
         finding = replace(finding, entity=process or "rank", **remedy_fields(bottleneck))
         if line is None or not has_count or server is None or judgement.blame.chain_site:
             return finding
