@@ -19,6 +19,7 @@ SYN_GIVE_UP_S = 131.0
 """Seconds after the first SYN at which connect fails with ETIMEDOUT."""
 DEFAULT_SYN_RETRIES, MAX_SYN_RETRIES = 6, 127
 """The default and the largest value of net.ipv4.tcp_syn_retries."""
+_LOOK_UP_IN_EACH_PASS = (Op.MULTI_GET, Op.MULTI_SET)
 STORE_READ_BYTES = 4096
 """How much PyTorch's libuv server reads at a time."""
 
@@ -30,6 +31,14 @@ def syn_schedule(retries: int, *, is_old_kernel: bool) -> tuple[tuple[float, ...
     linear = [] if is_old_kernel else [1.0] * 4
     *again_s, give_up_s = accumulate(linear + [min(2.0**k, 120.0) for k in range(retries + 1)])
     return tuple(again_s), give_up_s
+
+
+def wire_bytes(batch: Request) -> int:
+    """Return the length of a request of several keys: a one-byte opcode, the number of keys, and
+    each string with its length.
+    """
+    strings = (*batch.keys, *batch.values)
+    return 1 + LENGTH_BYTES * (1 + len(strings)) + sum(map(len, strings))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,15 +63,18 @@ class BatchCosts:
         cost grows with the square of a long batch. MULTI_GET and MULTI_SET also look up each key
         whenever they parse it; WAIT and CHECK do so only at the end.
         """
-        strings = (*request.keys, *request.values)
-        # On the wire: a one-byte opcode, the number of keys, and each string with its length.
-        size = 1 + LENGTH_BYTES * (1 + len(strings)) + sum(map(len, strings))
+        size = wire_bytes(request)
         reads = math.ceil(size / STORE_READ_BYTES)
         # After read number i the server parses the share i * STORE_READ_BYTES / size of the
         # request. Sum this over all reads but the last, and add one complete pass.
         passes = 1 + STORE_READ_BYTES / size * reads * (reads - 1) / 2
-        lookups = passes if request.op in (Op.MULTI_GET, Op.MULTI_SET) else 1
+        lookups = passes if request.op in _LOOK_UP_IN_EACH_PASS else 1
         return (len(request.keys) - 1) * (passes * self.parse_s + lookups * self.lookup_s)
+
+    def pass_s(self, request: Request) -> float:
+        """Return the store's seconds for each further pass over a whole request."""
+        lookup_s = self.lookup_s if request.op in _LOOK_UP_IN_EACH_PASS else 0.0
+        return (len(request.keys) - 1) * (self.parse_s + lookup_s)
 
     def client_s(self, sent_strings: int, received_strings: int) -> float:
         """Return the client's seconds for sending and receiving so many keys and values."""

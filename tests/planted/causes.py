@@ -131,6 +131,14 @@ def long_upload(store: Any, rank: int, world_size: int) -> None:
     _barrier(store, world_size)
 
 
+def long_request(store: Any, rank: int, world_size: int) -> None:
+    """The request fits into one read of the store up to about 32 ranks."""
+    if rank == 0:
+        keys = [f"place/{other}" for other in range(world_size)]
+        store.multi_set(keys, ["x" * 100] * world_size)  # long_request
+    store.get(f"place/{rank}")
+
+
 def race(store: Any, rank: int, world_size: int) -> None:
     seen = store.compare_set("slot", "", "0")
     while True:

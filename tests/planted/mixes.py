@@ -132,9 +132,11 @@ def check_promise(seed: int, folder: Path) -> Promise:
     (folder / f"{module}.py").write_text(text)
     with patch.object(sys, "path", [str(folder), *sys.path]):
         # The budget is ample, so that the answer does not depend on this machine's speed.
-        spec = ProfileSpec(n=(8, 16), target=TARGET, program=f"{module}:main", budget_s=3600)
+        spec = ProfileSpec(
+            n=(8, 16), target=TARGET, program=f"{module}:main", budget_s=3600, max_np=MAX_SIZE
+        )
         result = ProfileResult(ok=False)
-        follow_causes(result, spec, find_cluster(CLUSTER, TARGET), lambda *_: None, MAX_SIZE)
+        follow_causes(result, spec, find_cluster(CLUSTER, TARGET), lambda *_: None)
         assert result.verdict is not None, result.error
         fixed = without(text, int(str(result.verdict.location).rpartition(":")[2]))
         (folder / f"{module}_fixed.py").write_text(fixed)

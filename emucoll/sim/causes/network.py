@@ -114,13 +114,15 @@ class TracedChannel(VirtualChannel):
     each byte is charged to the call that has sent it.
     """
 
-    __slots__ = ("_sender", "_unread", "_unsent", "request", "waiter")
+    __slots__ = ("_sender", "_unread", "_unsent", "longest_request", "request", "waiter")
     network: "TracedNetwork"
 
     def __init__(self, network: "TracedNetwork", latency_s: float) -> None:
         super().__init__(network, latency_s)
         self.request: Call | None = None
         """At the store's end, the call that has sent the latest request that was read."""
+        self.longest_request: Call | None = None
+        """The call that has sent the longest of the requests that were read with that one."""
         self._unsent, self._unread = _Stream(), _Stream()
         self._sender: Call | None = None
         self.waiter: Call | None = None
@@ -177,7 +179,8 @@ class TracedChannel(VirtualChannel):
         if requests := self._unread.advance(len(data)):
             self.request = requests[-1].call
             # Apart from the read, only a request of many keys takes time, and that is a long one.
-            self.network.loop.call = max(requests, key=attrgetter("size")).call
+            self.longest_request = max(requests, key=attrgetter("size")).call
+            self.network.loop.call = self.longest_request
         return data
 
 

@@ -5,13 +5,16 @@ that polls is woken by its own timer, and its trail would lead through all its p
 a repeated request finds its key changed, the store therefore grafts the trail onto the writer's.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from emucoll.net.base import Channel
 from emucoll.servers.store import StoreServer
 from emucoll.sim.causes.network import TracedChannel, TracedWorld
 from emucoll.sim.causes.trail import Site, Step, graft
+from emucoll.sim.cost import STORE_READ_BYTES, wire_bytes
 from emucoll.sim.network import VirtualClock
 from emucoll.wire.tcpstore_parser import Op, Request
 
@@ -28,6 +31,20 @@ class _Read(NamedTuple):
     request: Request
     writes: int
     """How many writes the store had seen until then."""
+
+
+@dataclass
+class Batches:
+    """The requests of several keys from one site. The store parses such a request again after each
+    read, which costs nothing in a small job and may dominate a large one.
+    """
+
+    reparsing_s: float = 0.0
+    """The time for all but one pass over each request."""
+    pass_s: float = 0.0
+    """The time of one further pass over each."""
+    reads_s: float = 0.0
+    """The same, with each request weighted by its length in reads. That has no steps."""
 
 
 class _OwnClock(VirtualClock):
@@ -49,6 +66,7 @@ class TracedStore(StoreServer):
         super().__init__(_OwnClock(world), handshake_s)
         self._world = world
         self._writes = 0
+        self.batches: defaultdict[Site, Batches] = defaultdict(Batches)
         self._last_writes: dict[bytes, _Write] = {}
         self._last_reads: dict[tuple[Channel, Site, int], _Read] = {}
 
@@ -63,6 +81,8 @@ class TracedStore(StoreServer):
             if channel.request is None:
                 yield request
                 continue
+            if len(request.keys) > 1:
+                self._note_batch(request, channel)
             reader = channel, channel.request.site, request.op
             earlier = self._last_reads.pop(reader, None)
             if earlier is not None and earlier.request == request:
@@ -75,6 +95,15 @@ class TracedStore(StoreServer):
                 self._writes += 1
                 write = _Write(self._writes, loop.trail)
                 self._last_writes.update(dict.fromkeys((*request.keys, _ANY_KEY), write))
+
+    def _note_batch(self, request: Request, channel: TracedChannel) -> None:
+        if (call := channel.longest_request) is None:
+            return
+        costs, batches = channel.network.costs.batch, self.batches[call.site]
+        one_pass_s = (len(request.keys) - 1) * (costs.parse_s + costs.lookup_s)
+        batches.reparsing_s += costs.store_s(request) - one_pass_s
+        batches.pass_s += costs.pass_s(request)
+        batches.reads_s += costs.pass_s(request) * wire_bytes(request) / STORE_READ_BYTES
 
     def _follow_writer(self, earlier: _Read, site: Site) -> None:
         request = earlier.request

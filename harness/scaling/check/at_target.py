@@ -43,7 +43,7 @@ def profile_arguments(run: Run, gates: ProfileGates) -> list[str]:
     """Return the command line that profiles the user's code of a run."""
     spec = run.spec
     code = ["--formation", spec.formation] if spec.program is None else ["--program", spec.program]
-    if has_own_lines(spec.allgather):
+    if spec.allgather is not None and has_own_lines(spec.allgather):
         code += ["--allgather", spec.allgather, "--record-bytes", str(spec.record_bytes)]
     words = ["profile", *code, "--budget", f"{BUDGETS_S[gates]}s"]
     # Runs with and without the default cluster then share one profile.
@@ -77,6 +77,33 @@ def judge_profiles(profiles: Profiles, gates: ProfileGates) -> Iterator[GateResu
             yield replace(result, verdict="inconclusive", note=undecided[-1].evidence)
         else:
             yield result
+
+
+def blame_cause(result: GateResult, profiles: Profiles) -> GateResult:
+    """Return a failed gate on the simulated time with the line that causes the rise. The runs alone
+    show only where the ranks wait.
+    """
+    is_time = (result.verdict, result.metric, result.of) == ("fail", "total_s", profiles.series)
+    if not (is_time and isinstance(result.base, float) and isinstance(result.candidate, float)):
+        return result
+
+    def waits(profile: ProfileResult) -> list[tuple[str, str, float]]:
+        return [
+            (figure.phase, figure.location, figure.values[figure.sizes.index(result.nranks)])
+            for figure in profile.figures
+            if figure.location and figure.resource == "wait" and result.nranks in figure.sizes
+        ]
+
+    # An edit moves the lines, so each is compared with the base's most similar one of its kind.
+    rises_s = {}
+    for phase, location, seconds in waits(profiles.candidate):
+        before_s = [0.0, *(old_s for old, _, old_s in waits(profiles.base) if old == phase)]
+        rises_s[location] = min((seconds - old_s for old_s in before_s), key=abs)
+    cause = max(rises_s, key=rises_s.__getitem__, default=None)
+    if cause is None or rises_s[cause] < (result.candidate - result.base) / 3:
+        return result
+    note = f"The job waits {format_duration(rises_s[cause])} longer because of {cause}."
+    return replace(result, note=note, location=cause)
 
 
 def _result(

@@ -35,6 +35,7 @@ from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.at_target import (
     Profiles,
+    blame_cause,
     judge_profiles,
     profile_arguments,
     why_unusable,
@@ -395,7 +396,7 @@ class _Checker:
         judged = [(gate, result) for gate in self._spec.gates for result in self._judge(gate)]
         # Judging has repeated some runs, and a repeat may have failed.
         results = [self._judge_no_run_failed(), *(result for _, result in judged)]
-        results += self._judge_at_target()
+        results = self._with_gates_at_target(results)
         # New runs beside old ones may go without a base. But a base that can make none of the runs,
         # as after a module was renamed, would let any regression through.
         lacks_runs = any(record.base_failure for record in self.records)
@@ -404,13 +405,13 @@ class _Checker:
             results.append(_nothing_compared())
         return results
 
-    def _judge_at_target(self) -> Iterator[GateResult]:
-        """Profile the user's code in both revisions, and yield the gates on the profiles."""
+    def _with_gates_at_target(self, results: list[GateResult]) -> list[GateResult]:
+        """Profile the user's code in both revisions, and add the gates on the profiles."""
         if (gates := self._spec.profile) is None:
-            return
+            return results
         if self._base is None:
             self.not_profiled.append("Your code was not profiled, because that needs --base.")
-            return
+            return results
         commands = {
             tuple(profile_arguments(record.run, gates)): record.series
             for record in reversed(self.records)
@@ -425,7 +426,9 @@ class _Checker:
                 )
                 continue
             self.difference_svg = self.difference_svg or difference_svg(*profiles[1:])
-            yield from judge_profiles(profiles, gates)
+            results = [blame_cause(result, profiles) for result in results]
+            results += judge_profiles(profiles, gates)
+        return results
 
     def _reject_impossible_runs(self) -> None:
         """Raise UsageError if a run failed in a way that shows a mistake in the check file or in

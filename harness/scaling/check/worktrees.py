@@ -205,8 +205,16 @@ class SideBySide:
         return results
 
     def profile_in_all_trees(self, arguments: Sequence[str]) -> list[ProfileResult]:
-        """Make the profile with this command line in every tree at the same time."""
+        """Make the profile with this command line in every tree, up to the same size."""
         results = self._execute([(tree, arguments) for tree in self.trees], ProfileResult)
+        # Larger sizes change the fits a little, which must not pass for a change of the code. A
+        # failure in a larger simulation is worth keeping, though.
+        sizes = [max(result.simulated_sizes, default=0) for result in results]
+        if all(sizes) and all(result.ok or result.verdict is None for result in results):
+            limited = (*arguments, "--max-np", str(min(sizes)))
+            for index, tree in enumerate(self.trees):
+                if sizes[index] > min(sizes):
+                    results[index] = self._execute([(tree, limited)], ProfileResult)[0]
         for tree in self.trees:
             self.imports[tree].read_logs(self._hook_folders[tree])
         return results

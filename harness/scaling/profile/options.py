@@ -70,6 +70,14 @@ PROFILE_OPTIONS: OptionGroups = {
             default=None,
         ),
         Option(
+            "--max-np N",
+            "Simulate your own code with at most N ranks. Two profiles that stop at the same size "
+            "are better to compare.",
+            COUNT,
+            default=None,
+            rare=True,
+        ),
+        Option(
             "--cluster NAME|FILE",
             "Cluster on which the large job is simulated. Default: `h100-roce-98k`.",
         ),

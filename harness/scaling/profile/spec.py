@@ -110,6 +110,8 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The faults in the simulations."""
     chooses_sizes: bool = False
     """True if `-np` was not given. The profile then uses the sizes that fit into its budget."""
+    max_np: int | None = None
+    """The most ranks with which the user's code is simulated. None: as many as time allows."""
     budget_s: float | None = None
     """The time that the profile may take. None: the default without `-np`, and else no limit."""
 
@@ -267,6 +269,12 @@ def check_common_options(spec: ProfileSpec) -> None:
     check_range("--repeat", spec.repeat, 1, MAX_REPEATS)
     if spec.budget_s is not None and not MIN_BUDGET_S <= spec.budget_s <= DEADLINE_S:
         raise UsageError(f"--budget is {spec.budget_s:g}s: expected at least {MIN_BUDGET_S:g}s")
+    if spec.max_np is not None and not spec.follows_causes:
+        raise UsageError(
+            "--max-np applies only to a profile that names the lines of your own code. Use -np.",
+            error_code=ErrorCode.UNSUPPORTED_OPTION,
+        )
+    check_range("--max-np", spec.max_np, min(spec.n), INT_MAX)
     check_range("--seed", spec.seed, 0, 2**63 - 1)
     if spec.out == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")

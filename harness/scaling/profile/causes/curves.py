@@ -130,8 +130,26 @@ def fit_bytes(by_size: Mapping[int, float]) -> Curve:
     """Fit memory, which is exact for arrays but grows in jumps for lists and dictionaries."""
     points = _last_positive(by_size)
     curve = fit_measured(by_size)
+    if (offset := _fit_increments(points)) is not None and offset.order < curve.order:
+        return _through(by_size, offset)
     closer = _fit_closely(points[-4:]) if points else None
     return _through(by_size, closer if closer and closer.order == curve.order else curve)
+
+
+def _fit_increments(points: Sequence[tuple[int, float]]) -> Curve | None:
+    """Fit a power of n less a constant, whose own slope is too steep. A line shows such memory if
+    it has first used up what earlier lines have freed.
+    """
+    if len(points) < MIN_POINTS:
+        return None
+    (_, first), (middle_n, middle), (last_n, last) = points[-MIN_POINTS:]
+    if not first < middle < last:
+        return None
+    slope = exponent_between(middle_n, middle - first, last_n, last - middle)
+    if (power := round(slope)) < 1 or abs(slope - power) > 0.3:
+        return None
+    factor = (last - middle) / (last_n**power - middle_n**power)
+    return Curve(lambda n: float(last + factor * (n**power - last_n**power)), Order(power))
 
 
 def _last_positive(by_size: Mapping[int, float]) -> list[tuple[int, float]]:

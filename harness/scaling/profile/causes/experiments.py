@@ -97,6 +97,7 @@ class Experiments:
             loads=run.loads,
             calls=run.calls,
             polls=frozenset(run.world.polls),
+            batches=run.batches,
             program_calls=run.program_calls(),
             cpu_s=run.cpu_s,
             turns=run.turns,

@@ -233,6 +233,11 @@ def explain_traffic(
     return Bottleneck(saturated, remedy)
 
 
+LONG_REQUEST = Bottleneck(
+    "PyTorch's store reads a request in pieces of 4 KiB, and parses it from its beginning after "
+    "each piece. Its time therefore grows with the square of the request's length.",
+    "Divide the keys among requests of about a hundred keys each.",
+)
 STORE_CONNECTIONS = Bottleneck(
     "Each rank connects to the store before your program begins, and the store accepts one "
     "connection after another. No line of your own takes longer than that.",

@@ -18,6 +18,7 @@ from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.curves import Order
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.explanations import location_of
+from emucoll.harness.scaling.profile.causes.loads import fit_reparsing
 from emucoll.harness.scaling.profile.causes.memory import Allocation
 from emucoll.harness.scaling.profile.causes.ranking import Judgement, Ranking
 from emucoll.harness.scaling.profile.causes.traced_formation import CONNECT_PEERS, FORM, LOOK_UP
@@ -206,6 +207,9 @@ class Findings:
         is_steep = judgement.order.power > MIN_SUPERLINEAR_EXPONENT
         if line is not None and has_count:
             is_steep = _is_steep(line, resource)
+        reparsing = fit_reparsing(self._baseline, cost)
+        if not is_steep and reparsing and 2 * reparsing.at(self._target) > judgement.seconds:
+            return replace(finding, entity="store", **remedy_fields(explanations.LONG_REQUEST))
         bottleneck = explanations.explain_traffic(judgement, resource, is_steep, server, polls)
         if site == Site(self._experiments.entry, CONNECT):
             bottleneck = explanations.STORE_CONNECTIONS
@@ -305,7 +309,7 @@ class Findings:
     def figures(self) -> list[GrowthFigure]:
         """Return each suspect's time on the critical path by size."""
         figures = []
-        for judgement in self._ranking.judgements:
+        for judgement in (*self._ranking.judgements, *self._hidden_at_target()):
             site, by_size = judgement.suspect.site, self._seconds_by_size(judgement)
             if self._ranking.at_target is not None:
                 by_size[self._target] = judgement.seconds
@@ -327,6 +331,18 @@ class Findings:
             if is_computation and (counted := self._computations.get(judgement.blame.main_cost)):
                 figures.append(self._lines_figure(counted, figure))
         return figures
+
+    def _hidden_at_target(self) -> list[Judgement]:
+        """Return the suspects that take much of a small job's time, and none at the target."""
+        largest, judged = (
+            self._baseline.largest,
+            {each.suspect for each in self._ranking.judgements},
+        )
+        return [
+            Judgement(suspect, blame, 0.0, Order(), is_supported=False)
+            for suspect, blame in self._ranking.blames[largest.n].items()
+            if suspect not in judged and blame.seconds > MIN_FINDING_SHARE * largest.total_s
+        ]
 
     def _lines_figure(self, computation: Computation, time: GrowthFigure) -> GrowthFigure:
         """Return the lines that the busiest rank executes in a computation."""

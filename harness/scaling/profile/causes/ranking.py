@@ -67,10 +67,12 @@ class Judgement:
 
     @property
     def weight(self) -> float:
-        """What it is ranked by. Two costs that hide each other share what both would save."""
+        """What it is ranked by. Two costs that hide each other share what both would save. A call
+        that only queues behind a slow one would save that wait too, but is not its cause.
+        """
         if self.saves_s is None:
             return 0.0
-        return max(self.saves_s, (self.saves_with_hidden_s or 0.0) / 2)
+        return min(self.seconds, max(self.saves_s, (self.saves_with_hidden_s or 0.0) / 2))
 
 
 @dataclass

@@ -41,15 +41,14 @@ def follow_causes(
     spec: ProfileSpec,
     cluster: Cluster,
     progress: Progress,
-    max_size: int | None = None,
 ) -> SimulationFailed | None:
     """Fill `result` with the findings about the user's code, and return its failure at a larger
-    size, if any. With `max_size`, no larger job is simulated, which tests the projection.
+    size, if any.
 
     Raises SimulationFailed if the smallest size or one of `-np` fails, and HarnessError.
     """
     experiments = Experiments(spec, cluster, Budget(spec.budget_s or BUDGET_S), progress)
-    baseline = simulate_baseline(experiments, max_size or spec.target)
+    baseline = simulate_baseline(experiments, min(spec.max_np or spec.target, spec.target))
     computations = find_computations(experiments, baseline)
     allocations = find_allocations(experiments, baseline)
     ranking = Ranker(experiments, baseline, computations).rank()

@@ -23,6 +23,7 @@ from emucoll.harness.scaling.profile.causes.curves import (
     fit_curve,
 )
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.loads import fit_load
 from emucoll.harness.scaling.profile.causes.meters import ChargingMeter
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
 from emucoll.sim.causes.trail import Cost, Scaling
@@ -129,14 +130,8 @@ class ScaleModel:
         return max(self._baseline.traces[n].total_s, 1e-3)
 
     def _fit_loads(self) -> dict[Cost, Curve]:
-        traces = self._baseline.traces.values()
         return {
-            cost: fit_curve(
-                {
-                    trace.n: trace.loads[cost].most_s if cost in trace.loads else 0
-                    for trace in traces
-                }
-            )
+            cost: fit_load(self._baseline, cost, self.target)
             for cost in self._baseline.largest.loads
         }
 

@@ -19,7 +19,7 @@ from emucoll.rank import Rank
 from emucoll.servers.store import StoreServer
 from emucoll.sim.causes.loop import TracingLoop
 from emucoll.sim.causes.network import TracedNetwork, TracedWorld
-from emucoll.sim.causes.store import TracedStore
+from emucoll.sim.causes.store import Batches, TracedStore
 from emucoll.sim.causes.trail import Call, Cost, Line, Piece, Scaling, Site, Step, graft
 from emucoll.sim.network import VirtualNetwork
 
@@ -49,6 +49,7 @@ class Trace:
     loads: dict[Cost, Load]
     calls: Counter[Site]
     polls: frozenset[Site]
+    batches: Mapping[Site, Batches]
     program_calls: list[ProgramCall]
     """The exact counts of each line's traffic, which only a program has."""
     cpu_s: dict[int, float]
@@ -117,6 +118,13 @@ class TracedRun(VirtualRun):
     def max_turn_s(self) -> float | None:
         """How long a rank may run without waiting. No event could end such a turn."""
         return None if self._limits.wall_s == math.inf else max(1.0, self._limits.wall_s)
+
+    @property
+    def batches(self) -> Mapping[Site, Batches]:
+        """The requests of several keys, for which only a program's store takes extra time."""
+        if isinstance(self.store, TracedStore) and self.store.on_batch is not None:
+            return dict(self.store.batches)
+        return {}
 
     def program_calls(self) -> list[ProgramCall]:
         """Return the counts of each line of a finished run."""

@@ -7,6 +7,7 @@ from emucoll.harness.scaling.check.at_target import (
     MEMORY,
     WAITING,
     Profiles,
+    blame_cause,
     judge_profiles,
 )
 from emucoll.harness.scaling.check.schema import GateResult
@@ -40,6 +41,15 @@ def test_regression_fails_with_its_line(name: str, metric: str) -> None:
     assert gate.verdict == "fail"
     assert source_at(gate.location).endswith(f"# {name}")
     assert "98,304 ranks" in str(gate.note)
+
+
+def test_failed_time_gate_names_the_sleeper_and_not_those_that_wait() -> None:
+    failed = GateResult(
+        name="time", kind="projection", verdict="fail", metric="total_s", of="start-up",
+        nranks=32, base=0.01, candidate=2.0, bound=0.011, unit="s", location="waiter.py:1",
+    )  # fmt: skip
+    profiles = Profiles("start-up", profile_of(HEALTHY), profile_of("hidden_loop"))
+    assert "time.sleep(2)" in source_at(blame_cause(failed, profiles).location)
 
 
 def test_improvement_and_unchanged_bottleneck_pass() -> None:

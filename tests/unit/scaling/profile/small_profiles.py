@@ -12,9 +12,10 @@ from emucoll.harness.spec.profiles.clusters import find_cluster
 @cache
 def small_profile(target: int = 98_304, max_size: int = 32, **code: str) -> ProfileResult:
     """Return the profile of the code that a keyword names, from at most `max_size` ranks."""
-    spec = ProfileSpec(n=(4, 8), target=target, budget_s=3600, chooses_sizes=True, **code)  # type: ignore[arg-type]
+    limits = {"budget_s": 3600, "max_np": max_size, "chooses_sizes": True}
+    spec = ProfileSpec(n=(4, 8), target=target, **limits, **code)  # type: ignore[arg-type]
     result = ProfileResult(ok=False, spec=spec)
-    follow_causes(result, spec, find_cluster(spec.cluster, target), lambda *_: None, max_size)
+    follow_causes(result, spec, find_cluster(spec.cluster, target), lambda *_: None)
     return result
 
 

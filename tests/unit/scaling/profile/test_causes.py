@@ -11,6 +11,7 @@ from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.wire.tcpstore import Op, Request
 from tests.planted import mixes
 from tests.unit.scaling.profile.small_profiles import small_profile, source_at
 
@@ -100,6 +101,15 @@ def test_line_of_an_allgather_is_named(name: str, cause: str) -> None:
     assert source_at(verdict.location).endswith(f"# {name}"), verdict.text
     assert verdict.law == "n²"
     assert cause in str(verdict.cause)
+
+
+def test_long_request_is_projected_from_sizes_at_which_it_is_still_short() -> None:
+    verdict = verdict_of("long_request")
+    assert (verdict.law, "4 KiB" in str(verdict.cause)) == ("n²", True)
+    keys = tuple(f"place/{rank}".encode() for rank in range(TARGET))
+    request = Request(Op.MULTI_SET, keys, (b"x" * 100,) * TARGET)
+    batch = find_cluster(CLUSTER, TARGET).setting([0]).costs.batch
+    assert verdict.at_target == pytest.approx(batch.store_s(request), rel=0.1)
 
 
 def test_chain_is_projected_as_the_ordinary_simulator_runs_it() -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from emucoll.harness.scaling.profile.causes.curves import fit_curve, fit_measured
+from emucoll.harness.scaling.profile.causes.curves import Order, fit_bytes, fit_curve, fit_measured
 
 SIZES, TARGET = (8, 16, 32, 64, 128), 98_304
 
@@ -47,3 +47,9 @@ def test_measured_power_survives_noise(power: int) -> None:
         curve = fit_measured({n: n**power * rng.uniform(1.0, 1.25) for n in SIZES})
         assert curve.order.power == power
         assert 1 <= curve.at(TARGET) / TARGET**power <= 1.25
+
+
+def test_memory_that_first_fills_freed_space_is_not_taken_for_quadratic() -> None:
+    curve = fit_bytes({n: 64 * n - 1950 for n in (32, 64, 128, 256)})
+    assert curve.order == Order(1)
+    assert curve.at(98_304) == pytest.approx(64 * 98_304, rel=0.01)

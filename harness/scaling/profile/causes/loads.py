@@ -1,0 +1,44 @@
+"""Fits the time that one cost takes in its busiest process."""
+
+from emucoll.harness.scaling.profile.causes.baseline import Baseline
+from emucoll.harness.scaling.profile.causes.curves import Curve, fit_curve
+from emucoll.sim.causes.store import Batches
+from emucoll.sim.causes.trail import Cost
+
+
+def fit_load(baseline: Baseline, cost: Cost, target: int) -> Curve:
+    """Return the load of a cost. Its order is that of the part which dominates at `target`."""
+    loads_s = {
+        n: trace.loads[cost].most_s if cost in trace.loads else 0.0
+        for n, trace in baseline.traces.items()
+    }
+    if (reparsing := fit_reparsing(baseline, cost)) is None:
+        return fit_curve(loads_s)
+    rest = fit_curve(
+        {n: loads_s[n] - each.reparsing_s for n, each in _batches(baseline, cost).items()}
+    )
+    main = max(rest, reparsing, key=lambda curve: curve.at(target))
+    return Curve(
+        lambda n: loads_s[n] if n in loads_s else rest.at(n) + reparsing.at(n),
+        main.order,
+        main.is_supported,
+    )
+
+
+def fit_reparsing(baseline: Baseline, cost: Cost) -> Curve | None:
+    """Return the part of a cost in which the store parses long requests again, if it can have one.
+    That part begins at a threshold, so it is computed from amounts that grow smoothly.
+    """
+    if cost.kind != "store-cpu" or cost.site not in baseline.largest.batches:
+        return None
+    batches = _batches(baseline, cost)
+    pass_s = fit_curve({n: each.pass_s for n, each in batches.items()})
+    reads_s = fit_curve({n: each.reads_s for n, each in batches.items()})
+    # A request of r reads is parsed (r - 1) / 2 more times.
+    return Curve(
+        lambda n: max(0.0, reads_s.at(n) - pass_s.at(n)) / 2, reads_s.order, reads_s.is_supported
+    )
+
+
+def _batches(baseline: Baseline, cost: Cost) -> dict[int, Batches]:
+    return {n: trace.batches.get(cost.site, Batches()) for n, trace in baseline.traces.items()}
