@@ -240,7 +240,7 @@ LONG_REQUEST = Bottleneck(
 )
 STORE_CONNECTIONS = Bottleneck(
     "Each rank connects to the store before your program begins, and the store accepts one "
-    "connection after another. No line of your own takes longer than that.",
+    "connection after another.",
     "No change to your program would save this time. It would take a faster store.",
 )
 BACKLOG = Bottleneck(
