@@ -7,9 +7,12 @@ from its source.
 
 import math
 import random
+import re
 import sys
+import time
+import timeit
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from emucoll import api
@@ -19,6 +22,7 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
 TARGET, MAX_SIZE, CLUSTER = 1024, 128, "h100-roce-98k"
+_LOOP = re.compile(r"for pair in range\(int\(([\d.]+) .*\n.*")
 _HEAD = """\
 import threading
 import time
@@ -120,11 +124,19 @@ class Promise(NamedTuple):
         return 0.5 <= self.ratio <= 2 if self.is_computation else 0.9 <= self.ratio <= 1.1
 
 
-def _total_s(module: str, charges_cpu: bool) -> float:
-    options = {"world": "virtual", "cluster": CLUSTER, "charge_cpu": charges_cpu}
-    spec = api.spec(np=TARGET, program=f"{module}:main", **options)
-    # Charged CPU time is measured, and other load on the machine only adds to it.
-    return min(api.run(spec).total_s or math.nan for _ in range(3 if charges_cpu else 1))
+def _loop_s(iterations: int) -> float:
+    """Return how long the planted loop really takes. Other load on the machine only adds to it."""
+    namespace: dict[str, Any] = {"iterations": iterations}
+    exec("def loop():\n for pair in range(iterations):\n  assert pair >= 0", namespace)
+    return min(timeit.repeat(namespace["loop"], timer=time.thread_time, repeat=5, number=1))
+
+
+def _total_s(text: str, loop_s: float, file: Path) -> float:
+    """Simulate the target. A sleep stands for the loop, so that two runs differ by no noise."""
+    file.write_text(_LOOP.sub(f"time.sleep({loop_s})", text))
+    sys.path_importer_cache.pop(str(file.parent), None)
+    spec = api.spec(np=TARGET, program=f"{file.stem}:main", world="virtual", cluster=CLUSTER)
+    return api.run(spec).total_s or math.nan
 
 
 def check_promise(seed: int, folder: Path) -> Promise:
@@ -139,8 +151,7 @@ def check_promise(seed: int, folder: Path) -> Promise:
         follow_causes(result, spec, find_cluster(CLUSTER, TARGET), lambda *_: None)
         assert result.verdict is not None, result.error
         fixed = without(text, int(str(result.verdict.location).rpartition(":")[2]))
-        (folder / f"{module}_fixed.py").write_text(fixed)
-        sys.path_importer_cache.pop(str(folder), None)
-        computes = "assert pair" in text
-        real_s = _total_s(module, computes) - _total_s(f"{module}_fixed", computes)
+        loop_s = _loop_s(int(float(loop[1]) * TARGET**2)) if (loop := _LOOP.search(text)) else 0.0
+        real_s = _total_s(text, loop_s, folder / f"{module}_whole.py")
+        real_s -= _total_s(fixed, loop_s, folder / f"{module}_fixed.py")
     return Promise(result.verdict, real_s)

@@ -21,6 +21,7 @@ from emucoll.harness.scaling.profile.causes.curves import (
 )
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.meters import Charge, LineUse, TimeMeter
+from emucoll.harness.scaling.profile.causes.traced_run import Trace
 from emucoll.sim.causes.network import COMPUTE
 from emucoll.sim.causes.trail import Call, Cost, Line, Scaling, Site
 
@@ -44,7 +45,9 @@ _MIN_STEADY_RISE, _MIN_UNSTEADY_RISE = 3.0, 10.0
 """The factors over all sizes by which a shorter execution must slow down to count as growing."""
 _TURN_S = 25e-6
 """Roughly what emucoll's own code adds to the CPU time of each turn."""
-_MAX_UNTRACED_S = 3.0
+_MAX_UNTRACED_S = 2.0
+_MAX_TIMINGS, _TIMING_SHARE = 5, 0.05
+"""How often lines are timed without the meter, and the share of the budget for that."""
 _LONG_LOOP, _MAX_DELAY_FACTOR = 500, 4.0
 
 
@@ -276,12 +279,22 @@ def _speed_of_light_lines(
     if not telling:
         return 1.0
     experiments.report("timing the computation")
-    if (trace := experiments.attempt(n, Scaling(), None, experiments.budget.left_s(0.6))) is None:
+    # Other load on the machine can double the time of a single run.
+    traces: list[Trace] = []
+    budget = experiments.budget
+    while len(traces) < _MAX_TIMINGS:
+        if (trace := experiments.attempt(n, Scaling(), None, budget.left_s(0.6))) is None:
+            break
+        traces.append(trace)
+        if sum(each.wall_s for each in traces) > _TIMING_SHARE * budget.total_s:
+            break
+    if not traces:
         return 1.0
-    return median(
-        max(0.05, (trace.cpu_s[rank] - overhead_s[rank] - estimates[rank][1]) / estimates[rank][0])
+    light_s = {
+        rank: min(each.cpu_s[rank] for each in traces) - overhead_s[rank] - estimates[rank][1]
         for rank in telling
-    )
+    }
+    return median(max(0.05, light_s[rank] / estimates[rank][0]) for rank in telling)
 
 
 def _light_and_heavy_s(uses: Sequence[LineUse], delay_s: float) -> tuple[float, float]:
