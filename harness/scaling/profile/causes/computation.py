@@ -60,6 +60,13 @@ class _Observation(NamedTuple):
     only_rank: int | None
 
 
+class _Speed(NamedTuple):
+    """The factor by which simple lines take longer than the meter has estimated at size `n`."""
+
+    n: int
+    factor: float
+
+
 @dataclass(frozen=True)
 class Computation:
     """A loop or a single line that computes."""
@@ -202,7 +209,7 @@ def _only_ranks(sizes: Mapping[int, _Observation]) -> dict[int, int]:
     return {n: rank for n, rank in last.items() if rank is not None and None not in last.values()}
 
 
-def _fit_each_s(sizes: Mapping[int, _Observation], speed: float) -> Curve:
+def _fit_each_s(sizes: Mapping[int, _Observation], speed: _Speed | None) -> Curve:
     last = sizes[max(sizes)]
     if last.each_s <= _HEAVY_S:
         # The meter's delay varies by some tenths of a microsecond, which must not pass for growth.
@@ -212,7 +219,10 @@ def _fit_each_s(sizes: Mapping[int, _Observation], speed: float) -> Curve:
         if is_clear and len(times_s) == MIN_POINTS and doubles:
             largest = max(sizes)
             return Curve(lambda n: last.each_s * n / largest, Order(1))
-        return constant(speed * last.each_s)
+        # The meter's delay differs between sizes, so the factor holds only for its own size.
+        if speed is not None and speed.n in sizes and sizes[speed.n].each_s <= _HEAVY_S:
+            return constant(speed.factor * sizes[speed.n].each_s)
+        return constant(median(times_s))
     clear = {
         n: seen.each_s for n, seen in sizes.items() if seen.each_s * seen.executions > _CLEAR_S
     }
@@ -262,9 +272,9 @@ def _delay_in_run_s(meter: TimeMeter, quiet_delay_s: float) -> float:
 
 def _speed_of_light_lines(
     experiments: Experiments, baseline: Baseline, meters: Mapping[int, TimeMeter], delay_s: float
-) -> float:
-    """Return the factor by which simple lines take longer without the meter than it has estimated.
-    Its own delay is several times their time, so they are timed again without it.
+) -> _Speed | None:
+    """Time the simple lines again without the meter, whose own delay is several times their time.
+    Return None if they take too little time for that.
     """
     affordable = [n for n in meters if baseline.traces[n].wall_s < _MAX_UNTRACED_S]
     n = max(affordable, default=min(meters))
@@ -277,7 +287,7 @@ def _speed_of_light_lines(
         if light_s > 2 * (overhead_s[rank] + heavy_s)
     ]
     if not telling:
-        return 1.0
+        return None
     experiments.report("timing the computation")
     # Other load on the machine can double the time of a single run.
     traces: list[Trace] = []
@@ -289,12 +299,12 @@ def _speed_of_light_lines(
         if sum(each.wall_s for each in traces) > _TIMING_SHARE * budget.total_s:
             break
     if not traces:
-        return 1.0
+        return None
     light_s = {
         rank: min(each.cpu_s[rank] for each in traces) - overhead_s[rank] - estimates[rank][1]
         for rank in telling
     }
-    return median(max(0.05, light_s[rank] / estimates[rank][0]) for rank in telling)
+    return _Speed(n, median(max(0.05, light_s[rank] / estimates[rank][0]) for rank in telling))
 
 
 def _light_and_heavy_s(uses: Sequence[LineUse], delay_s: float) -> tuple[float, float]:

@@ -116,8 +116,10 @@ def fit_measured(by_size: Mapping[int, float]) -> Curve:
         return _continue_slope(points) if points else constant(0.0)
     slopes = [exponent_between(*first, *last) for first, last in pairwise(points)]
     slope = median([*slopes, exponent_between(*points[0], *points[-1])])
-    if len(slopes) > 1 and all(later > earlier + 0.1 for earlier, later in pairwise(slopes)):
-        slope = slopes[-1]  # a faster term is only just taking over
+    # A faster term takes over gradually. A sudden jump is the end of a cache, or page faults.
+    bends = [later - earlier for earlier, later in pairwise(slopes)]
+    if bends and min(bends) > 0.1 and bends[-1] < max(0.7, 2 * bends[0]):
+        slope = slopes[-1]
     power = max(0, math.floor(slope + 0.45))
     order = Order(power)
     # The smaller of the last two coefficients, since noise only ever adds.

@@ -53,3 +53,8 @@ def test_memory_that_first_fills_freed_space_is_not_taken_for_quadratic() -> Non
     curve = fit_bytes({n: 64 * n - 1950 for n in (32, 64, 128, 256)})
     assert curve.order == Order(1)
     assert curve.at(98_304) == pytest.approx(64 * 98_304, rel=0.01)
+
+
+def test_page_faults_at_the_largest_size_do_not_raise_the_power() -> None:
+    measured_us = {64: 33.1, 128: 120.0, 256: 504.5, 512: 5190.4}  # of filling 8 n² bytes
+    assert fit_measured(measured_us).order == Order(2)
