@@ -16,7 +16,7 @@ from tests.planted import mixes
 from tests.unit.scaling.profile.small_profiles import small_profile, source_at
 
 CAUSES, FORMATIONS, CLUSTER = "tests.planted.causes", "tests.planted.bottlenecks", "h100-roce-98k"
-ALLGATHERS = "tests.planted.allgathers"
+ALLGATHERS = "tests.planted.slow_allgathers"
 TARGET = 98_304
 full = pytest.mark.full
 
