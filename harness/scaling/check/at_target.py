@@ -146,19 +146,29 @@ def _judge_waiting(profiles: Profiles) -> GateResult:
         result = _result(profiles, WAITING, (base_s, None, bound_s), fails=True)
         evidence = "".join((failure.evidence or "").splitlines()[-1:])
         return replace(result, note=f"{as_sentence(failure.what)} {evidence}".strip())
-    known = {(each.phase, each.resource == "cpu") for each in base.findings if _has_no_figure(each)}
+    unfitted_in_base = {
+        finding.phase
+        for finding in base.findings
+        if _has_no_figure(finding) and finding.resource != "cpu"
+    }
     for finding in candidate.findings[:1]:
-        is_new = _has_no_figure(finding) and (finding.phase, False) not in known
+        is_new = _has_no_figure(finding) and finding.phase not in unfitted_in_base
         if is_new and finding.resource not in ("cpu", "memory") and candidate.verdict is not None:
-            result = _result(profiles, WAITING, (base_s, None, bound_s), fails=True)
-            effect = "will dominate the start-up, but no fit supports a figure"
-            return _blame(result, finding, f"At {DEFAULT_TARGET:,} ranks, {{}} {effect}.")
+            return _fail_without_figure(profiles, WAITING, base_s, bound_s, finding)
     result = _result(profiles, WAITING, (base_s, candidate_s, bound_s), candidate_s > bound_s)
     return _with_largest_rise(result, profiles, _waiting_s)
 
 
 def _has_no_figure(finding: Finding) -> bool:
     return finding.at_target is None
+
+
+def _fail_without_figure(
+    profiles: Profiles, metric: str, base_s: float, bound_s: float, finding: Finding
+) -> GateResult:
+    result = _result(profiles, metric, (base_s, None, bound_s), fails=True)
+    effect = "will dominate the start-up, but no fit supports a figure"
+    return _blame(result, finding, f"At {DEFAULT_TARGET:,} ranks, {{}} {effect}.")
 
 
 def _judge_computation(profiles: Profiles) -> GateResult:
@@ -169,9 +179,7 @@ def _judge_computation(profiles: Profiles) -> GateResult:
     bound_s = factor * base_s + _MIN_COMPUTATION_SHARE * _sum(candidate, "wait", "cpu")
     verdict, had_figures = candidate.verdict, base.total_at_target_s is not None
     if verdict and verdict.resource == "cpu" and _has_no_figure(verdict) and had_figures:
-        result = _result(profiles, COMPUTATION, (base_s, None, bound_s), fails=True)
-        effect = "will dominate the start-up, but no fit supports a figure"
-        return _blame(result, verdict, f"At {DEFAULT_TARGET:,} ranks, {{}} {effect}.")
+        return _fail_without_figure(profiles, COMPUTATION, base_s, bound_s, verdict)
     result = _result(profiles, COMPUTATION, (base_s, candidate_s, bound_s), candidate_s > bound_s)
     return _with_largest_rise(result, profiles, _computation_s)
 
@@ -212,7 +220,7 @@ def _with_largest_rise(
     if result.metric == MEMORY:
         effect = f"needs {format_size(amount(worst))} in one rank"
         return _blame(result, worst, f"At {DEFAULT_TARGET:,} ranks, {{}} {effect} (projected).")
-    totals = [_sum(each, "wait", "cpu") for each in (profiles.candidate, profiles.base)]
+    totals = [_sum(profile, "wait", "cpu") for profile in (profiles.candidate, profiles.base)]
     text = (
         f"At {DEFAULT_TARGET:,} ranks, the job would start in {format_duration(totals[0])} instead "
         f"of {format_duration(totals[1])} (projected), and {{}} takes "

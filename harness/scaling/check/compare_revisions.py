@@ -39,8 +39,8 @@ def run_revisions(
     With `draws_difference`, the first of the user's programs or algorithms is also profiled.
     Raises UsageError if a revision cannot be checked out or built, or cannot run its own code.
     """
-    drawn = next((run for run in runs if run.can_be_profiled), None) if draws_difference else None
-    if draws_difference and drawn is None:
+    profiled = [run for run in runs if draws_difference and run.can_be_profiled]
+    if draws_difference and not profiled:
         raise UsageError("--flame-graph needs runs with a program or an algorithm of yours")
     here = working_tree()
     schedule = [run for turn in range(repeat) for run in runs if turn == 0 or not run.is_simulated]
@@ -70,12 +70,12 @@ def run_revisions(
                     "Commit it to both, or move it out of the repository and put it on PYTHONPATH."
                 )
         svg = None
-        if drawn is not None:
+        if profiled:
             progress("profiling both revisions", 0.99)
             svg = difference_svg(
-                *side_by_side.profile_in_all_trees(profile_arguments(drawn, "all"))
+                *side_by_side.profile_in_all_trees(profile_arguments(profiled[0], "all"))
             )
-    warnings = [*libraries.warnings(), *([NO_DIFFERENCE] if drawn and svg is None else [])]
+    warnings = [*libraries.warnings(), *([NO_DIFFERENCE] if profiled and svg is None else [])]
     # Each side is a set of several runs, like the result of a sweep.
     base_runs, candidate_runs = (
         Runs(tree.name, [pair[tree] for pair in pairs], is_sweep=True)

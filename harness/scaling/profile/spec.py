@@ -126,7 +126,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def follows_causes(self) -> bool:
-        """Whether the ranks run the user's code, whose lines can be blamed."""
+        """True if the profile names lines of the user's code instead of phases."""
         if self.program is not None:
             return True
         if self.plan is not None or self.groups is not None or self.real_servers:

@@ -164,7 +164,10 @@ def uncounted_computation(
     if _usable_meters(experiments, baseline):
         return None
     uses = [
-        use for meter in baseline.meters.values() for each in meter.uses().values() for use in each
+        use
+        for meter in baseline.meters.values()
+        for lines in meter.uses().values()
+        for use in lines
     ]
     line = experiments.entry
     if uses and not experiments.has_own_tracer:
@@ -296,12 +299,12 @@ def _speed_of_light_lines(
         if (trace := experiments.attempt(n, Scaling(), None, budget.left_s(0.6))) is None:
             break
         traces.append(trace)
-        if sum(each.wall_s for each in traces) > _TIMING_SHARE * budget.total_s:
+        if sum(trace.wall_s for trace in traces) > _TIMING_SHARE * budget.total_s:
             break
     if not traces:
         return None
     light_s = {
-        rank: min(each.cpu_s[rank] for each in traces) - overhead_s[rank] - estimates[rank][1]
+        rank: min(trace.cpu_s[rank] for trace in traces) - overhead_s[rank] - estimates[rank][1]
         for rank in telling
     }
     return _Speed(n, median(max(0.05, light_s[rank] / estimates[rank][0]) for rank in telling))

@@ -7,6 +7,7 @@ into seconds, and to see the work that a single line does in C.
 import gc
 import sys
 import tracemalloc
+from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
@@ -76,7 +77,7 @@ class LineUse:
     """The calls of Python functions that it has made, each of which the meter has slowed down."""
 
 
-class LineMeter(Meter):
+class LineMeter(Meter, ABC):
     """Counts the lines that the watched ranks execute, and gives each line an amount."""
 
     def __init__(self, ranks: Container[int]) -> None:
@@ -97,12 +98,13 @@ class LineMeter(Meter):
             for rank, files in self._uses.items()
         }
 
+    @abstractmethod
     def _settle(self, use: LineUse) -> None:
         """Add what was used since `_restart` to a line."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _restart(self) -> None:
-        raise NotImplementedError
+        """Begin a new measurement."""
 
     def trace_function(self, rank: int) -> TraceFunction | None:
         """See Meter."""

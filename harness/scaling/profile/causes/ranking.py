@@ -62,7 +62,7 @@ class Judgement:
 
     @property
     def has_figure(self) -> bool:
-        """Whether its seconds may be printed."""
+        """True if a fit supports `seconds`, so that the result may give them."""
         return self.is_supported and not self.saturates
 
     @property
@@ -77,7 +77,7 @@ class Judgement:
 
 @dataclass
 class Ranking:
-    """Where the time goes at the target."""
+    """The suspects of a profile in their order, and the job's total time at the target."""
 
     judgements: list[Judgement]
     """Of every suspect on the critical path, the worst first."""
