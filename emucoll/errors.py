@@ -40,6 +40,7 @@ class ErrorCode(StrEnum):
     WRONG_DATA = "wrong-data"
     WRONG_ALGORITHM = "wrong-algorithm"
     RANK_RAISED = "rank-raised"
+    COLLECTIVE_MISMATCH = "collective-mismatch"
     CONNECTION_CLOSED = "connection-closed"
     PROTOCOL_VIOLATION = "protocol-violation"
     LIBRARY_ERROR = "library-error"

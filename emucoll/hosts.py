@@ -6,6 +6,7 @@ from typing import TypeAlias
 
 RanksPerHost: TypeAlias = int | tuple[int, ...]
 """One number for all hosts, or a pattern of numbers that repeats from the first host on."""
+_HOST_PREFIX = "host-"
 
 
 class HostMap:
@@ -56,3 +57,24 @@ def host_sizes(ranks_per_host: RanksPerHost) -> tuple[int, ...]:
 def shortest_form(sizes: tuple[int, ...]) -> RanksPerHost:
     """Return a single number if all hosts have the same size, else `sizes`."""
     return sizes[0] if len(set(sizes)) == 1 else sizes
+
+
+def host_name(host: int) -> str:
+    """Return the name of an emulated host."""
+    return f"{_HOST_PREFIX}{host:05}"
+
+
+def host_address(host: int) -> str:
+    """Return the IP address of an emulated host. It is on loopback, so nothing that a program does
+    with it leaves this machine.
+    """
+    number = host + 1
+    return f"127.{128 + (number >> 16)}.{number >> 8 & 255}.{number & 255}"
+
+
+def host_number(name: object, count: int) -> int | None:
+    """Return which of `count` emulated hosts has this name; None if none has."""
+    if not isinstance(name, str) or not name.startswith(_HOST_PREFIX):
+        return None
+    number = name.removeprefix(_HOST_PREFIX)
+    return int(number) if number.isdecimal() and int(number) < count else None

@@ -12,7 +12,7 @@ INTRODUCTION = """\
 <!-- Generated from the classes of the workloads by `make reference`. -->
 
 A workload is what the ranks run. This table shows which options of `run` apply to each kind. \
-Options that are not listed apply to all four kinds. The same rules hold in every other command \
+Options that are not listed apply to all kinds. The same rules hold in every other command \
 that has the option, and in check files and `emucoll.api`. If you give an option that does not \
 apply, the command fails with the error code `unsupported-option`, and says why."""
 _KINDS = WORKLOADS[::-1]
@@ -34,7 +34,7 @@ def _option_rows() -> Iterator[str]:
         # All options about hosts fill the one field `launch`.
         field = "launch" if option.key in launch.OPTIONS else option.name
         support = tuple(kind.supports(field) for kind in _KINDS)
-        if option.name not in described_otherwise and not all(support):
+        if option.name not in described_otherwise and not all(support) and not option.hidden:
             flags_by_support.setdefault(support, []).append(f"`{option.flag}`")
     for support, flags in sorted(flags_by_support.items(), reverse=True):
         yield _row(", ".join(flags), ("yes" if applies else "no" for applies in support))

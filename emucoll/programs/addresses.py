@@ -10,7 +10,8 @@ import operator
 import socket
 from collections.abc import Iterator
 
-from emucoll.programs.environment import host_address, host_at, host_name, host_named
+from emucoll.hosts import host_address, host_name
+from emucoll.programs.environment import host_at, host_named
 from emucoll.programs.ports import LOOPBACK, Binding, Endpoint, PortTable
 from emucoll.programs.process import EmulatedProcess, NotEmulated
 

@@ -12,6 +12,7 @@ from subprocess import Popen
 from types import SimpleNamespace
 from typing import Any, NoReturn, TextIO
 
+from emucoll.hosts import host_address, host_name, host_number
 from emucoll.programs.modules import is_asked_at_import
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess
@@ -21,7 +22,6 @@ MASTER_PORT = 29500
 MAX_PRINTED_LINES = 200
 """How many lines the ranks of one worker may print. Further ones are only counted."""
 MAX_LINE_LENGTH = 10_000
-_HOST_PREFIX = "host-"
 _SHARED = "thousands of ranks share this process"
 
 _VARIABLES: dict[str, Callable[[EmulatedProcess], object]] = {
@@ -39,7 +39,7 @@ _VARIABLES: dict[str, Callable[[EmulatedProcess], object]] = {
 
 _VARIABLES_AT_FIRST_IMPORT = {
     **{name: "1" if "SIZE" in name else "0" for name in _VARIABLES},
-    "MASTER_ADDR": f"{_HOST_PREFIX}00000",
+    "MASTER_ADDR": host_name(0),
     "MASTER_PORT": str(MASTER_PORT),
 }
 """The variables of a job with one rank. The module that reads them is only inspected, and never
@@ -51,25 +51,9 @@ def _ranks_on_host(process: EmulatedProcess) -> range:
     return process.shared.hosts.ranks_of(process.host)
 
 
-def host_name(host: int) -> str:
-    """Return the name of an emulated host."""
-    return f"{_HOST_PREFIX}{host:05}"
-
-
-def host_address(host: int) -> str:
-    """Return the IP address of an emulated host. It is on loopback, so nothing that a program does
-    with it leaves this machine.
-    """
-    number = host + 1
-    return f"127.{128 + (number >> 16)}.{number >> 8 & 255}.{number & 255}"
-
-
 def host_named(name: object, process: EmulatedProcess) -> int | None:
     """Return the emulated host that has this name; None if there is none."""
-    if not isinstance(name, str) or not name.startswith(_HOST_PREFIX):
-        return None
-    number = name.removeprefix(_HOST_PREFIX)
-    return int(number) if number.isdecimal() and int(number) < process.shared.hosts.count else None
+    return host_number(name, process.shared.hosts.count)
 
 
 def host_at(address: object, process: EmulatedProcess) -> int | None:

@@ -15,7 +15,8 @@ from time import thread_time
 from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NoReturn, cast
 
-from emucoll.programs.environment import MASTER_PORT, host_address, host_name
+from emucoll.hosts import host_address, host_name
+from emucoll.programs.environment import MASTER_PORT
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
 from emucoll.programs.store import (

@@ -6,7 +6,8 @@ import socket
 from typing import Any
 from weakref import WeakSet
 
-from emucoll.programs.environment import MASTER_PORT, host_address, host_named
+from emucoll.hosts import host_address
+from emucoll.programs.environment import MASTER_PORT, host_named
 from emucoll.programs.green import current_thread
 from emucoll.programs.patching import Patches
 from emucoll.programs.polling import wait_until_readable

@@ -16,7 +16,8 @@ from functools import partial
 from typing import Any, NoReturn, TypeVar
 
 from emucoll.errors import LocalProtocolError, NetworkError, RemoteProtocolError
-from emucoll.programs.environment import MASTER_PORT, host_name
+from emucoll.hosts import host_name
+from emucoll.programs.environment import MASTER_PORT
 from emucoll.programs.green import block
 from emucoll.programs.process import NotEmulated
 from emucoll.programs.store_arguments import (

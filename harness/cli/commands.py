@@ -12,7 +12,7 @@ import click
 from emucoll import __version__
 from emucoll.code_cache import WARNING_CODE, describe_ignored_files
 from emucoll.errors import EmucollError, ErrorCode
-from emucoll.harness.cli.decorator import Command, failure_document
+from emucoll.harness.cli.decorator import Command, failure_document, own_arguments
 from emucoll.harness.cli.forkserver import UnwindAfterFork
 from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedGroup, Entry
 from emucoll.harness.cli.output import finish, is_stdout_broken, write_stderr
@@ -188,7 +188,7 @@ def run_command() -> socket.socket:
             advice = _INSTEAD_OF_PROGRAM.get(name, "Use run, sweep, profile or doctor.")
             what = f"{error.ctx.command_path} has no option --program"
             fail(failure_result(what, code=ErrorCode.UNKNOWN_OPTION, next=advice))
-        if "--json" in sys.argv:
+        if "--json" in own_arguments(sys.argv):
             is_unknown = isinstance(error, click.NoSuchOption)
             code = ErrorCode.UNKNOWN_OPTION if is_unknown else ErrorCode.INVALID_INPUT
             fail(failure_result(error.format_message(), code=code, next="See `emucoll --help`."))
@@ -205,7 +205,7 @@ def run_command() -> socket.socket:
 
 def fail(failed: RunResult) -> NoReturn:
     """Report a failure that the command itself could not report, and end with its exit code."""
-    as_json = "--json" in sys.argv
+    as_json = "--json" in own_arguments(sys.argv)
     # With --json the document has the error, unless stdout cannot be written to.
     if not as_json or is_stdout_broken():
         write_stderr(render_failure(failed))

@@ -101,6 +101,18 @@ class Command(DocumentedCommand):
 
     document: type[Document]
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Give the words after `--` to the script, if there is one."""
+        own = own_arguments(args)
+        if any(word.partition("=")[0] == "--script" for word in own):
+            args = [*own, *(f"--script-args={word}" for word in args[len(own) + 1 :])]
+        return super().parse_args(ctx, args)
+
+
+def own_arguments(words: list[str]) -> list[str]:
+    """Return the words of a command line before `--`, after which none is an option of emucoll."""
+    return words[: words.index("--")] if "--" in words else words
+
 
 def command(
     document: type[Document],

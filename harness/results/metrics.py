@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.results.schema import Library, RunResult
+from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.results.work import Work, sum_known
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
@@ -41,6 +42,13 @@ LIBRARY_COUNTS = (
     *("library.channels", "library.allgathers", "library.record_bytes"),
     *("library.gpu_calls", "library.device_bytes", "library.chain", "library.root_descriptors"),
 )
+SCRIPT_COUNTS = (
+    "script.groups",
+    "script.collectives",
+    "script.collective_bytes",
+    "script.gpu_bytes",
+)
+SCRIPT_METRICS = (*SCRIPT_COUNTS, "script.cpu_s", "script.peak_rss_bytes")
 LIBRARY_METRICS = (*LIBRARY_COUNTS, "library.cpu_s", "library.peak_rss_bytes")
 
 
@@ -59,7 +67,9 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
     """
     is_simulated = result.kind == "simulated"
     # Simulated values have no noise, unless measured CPU time has passed as virtual time.
-    has_measured_cpu = result.library is not None or bool(result.spec and result.spec.charge_cpu)
+    has_measured_cpu = bool(
+        result.library or result.script or (result.spec and result.spec.charge_cpu)
+    )
     is_exact = is_simulated and not has_measured_cpu
     metrics: dict[str, Metric] = {}
 
@@ -69,6 +79,8 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
             metrics[name] = Metric(float(value), unit, "exact" if is_exact else kind)
 
     add("total_s", result.total_s, "s", "time")
+    if result.script is not None:
+        return metrics | _script_metrics(result.script)
     if result.program is None:
         formation_s = None if result.formation is None else result.formation.seconds
         add("formation_s", formation_s, "s", "time")
@@ -92,6 +104,24 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
         if is_simulated:  # only then is a phase's wall time a metric
             add(f"{phase.name}.mean_s", phase.mean_s, "s", "time")
     return metrics
+
+
+def _script_metrics(script: ScriptResult) -> dict[str, Metric]:
+    if script.cpu_s is None:
+        return {}
+    collectives = script.collectives
+    counts = {
+        "script.groups": (sum(groups.count for groups in script.groups), ""),
+        "script.collectives": (sum(call.calls for call in collectives), ""),
+        "script.collective_bytes": (sum(call.calls * call.bytes for call in collectives), "B"),
+        "script.gpu_bytes": (script.peak_gpu_bytes or 0, "B"),
+        "store.requests": (sum(call.requests for call in script.store_calls), ""),
+    }
+    return {
+        "script.cpu_s": Metric(script.cpu_s, "s", "cpu"),
+        "script.peak_rss_bytes": Metric(float(script.peak_rss_bytes or 0), "B", "memory"),
+        **{name: Metric(float(value), unit, "exact") for name, (value, unit) in counts.items()},
+    }
 
 
 def _library_metrics(library: Library) -> dict[str, Metric]:
@@ -125,7 +155,11 @@ def _warning_metrics(library: Library) -> dict[str, Metric]:
 def is_count(name: str) -> bool:
     """Return whether a metric is a count, which has no noise."""
     is_of_library = name in LIBRARY_COUNTS or name.startswith(WARNINGS)
-    return is_of_library or name.rpartition(".")[2] in (*COUNTS, *_OTHER_COUNTS)
+    return (
+        is_of_library
+        or name in SCRIPT_COUNTS
+        or name.rpartition(".")[2] in (*COUNTS, *_OTHER_COUNTS)
+    )
 
 
 def is_zero_if_absent(name: str) -> bool:
@@ -154,12 +188,13 @@ def expand_metric_name(name: str) -> list[str]:
     timer = name.removeprefix(TIMERS)
     is_misspelled = timer not in _TIMERS and get_close_matches(timer, _TIMERS, cutoff=0.92)
     is_library_metric = name in LIBRARY_METRICS or (name.startswith(TIMERS) and not is_misspelled)
-    if is_common_metric(name) or is_phase_metric or is_library_metric or "*" in name:
+    is_workload_metric = is_library_metric or name in SCRIPT_METRICS
+    if is_common_metric(name) or is_phase_metric or is_workload_metric or "*" in name:
         return [name]
     if name in (*COUNTS, "cpu_s"):
         return [f"{role}.{name}" for role in _ROLES]
     timers = (TIMERS + timer for timer in _TIMERS)
-    known = (*_RUN_METRICS, *COUNTS, *_ROLE_METRICS, *LIBRARY_METRICS, *timers)
+    known = (*_RUN_METRICS, *COUNTS, *_ROLE_METRICS, *LIBRARY_METRICS, *SCRIPT_METRICS, *timers)
     suggestion = suggest_name(name, known, suffix=".cpu_s")
     raise UsageError(
         f"no metric is called {quoted(name)}: {suggestion}", error_code=ErrorCode.UNKNOWN_NAME

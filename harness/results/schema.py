@@ -12,6 +12,7 @@ import msgspec
 
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.program import ProgramResult
+from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.work import Work
 from emucoll.harness.spec.run import Spec
@@ -505,7 +506,7 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     result is older than this key.
     """
     formation: Formation | None = None
-    """How the ring formed. It is None in a run with `--program`."""
+    """How the ring formed. It is None in a run with `--program` or `--script`."""
     allgathers: list[AllGather] = []
     """The AllGathers, in the order in which they ran."""
     wrong: int | None = None
@@ -556,6 +557,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     """With `--library`, what the real NCCL did. It is None if the run failed."""
     program: ProgramResult | None = None
     """With `--program`, what your program did. It is None if the run failed."""
+    script: ScriptResult | None = None
+    """With `--script`, what your script did, also if it failed."""
 
 
 class RunFailed(Exception):

@@ -1,5 +1,5 @@
 """Chooses the engine for a spec: real sockets on this machine or on several hosts, with emulated
-ranks or a real library, or virtual time.
+ranks, a script or a real library, or virtual time.
 """
 
 from emucoll.errors import AlgorithmError
@@ -32,6 +32,10 @@ def _keep_failure(failed: RunResult, out: str | None) -> RunResult:
 
 def _run_in_its_world(spec: Spec, progress: Progress) -> RunResult:
     # Only the engine that is needed is imported: that of virtual time takes half a second.
+    if spec.script is not None:
+        from emucoll.harness.runtime.script.run import run as run_script
+
+        return run_script(spec, progress)
     if spec.library is not None:
         return _run_library(spec, progress)
     if spec.world == "virtual":

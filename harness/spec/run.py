@@ -172,7 +172,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """
     real: Literal["all", "one", "bootstrap"] | None = None
     """With a library, whether all ranks run it as processes, or one among impersonated ranks, or
-    all ranks in one process until their bootstrap is over.
+    all ranks in one process until their bootstrap is over. A script has `all` or None.
     """
     plan_file: LibraryPlan | None = None
     """If `plan` is a file, the content that the file had when the run started."""
@@ -184,6 +184,16 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """
     charge_cpu: bool = False
     """Whether the CPU time of a program's own code passes as virtual time."""
+    script: str | None = None
+    """The file or module of a torchrun script that the ranks run. Then `formation` is "script", and
+    `plan`, `allgather` and `record_bytes` are None.
+    """
+    script_args: tuple[str, ...] = ()
+    """The arguments of the script."""
+    real_ranks: tuple[int, ...] = ()
+    """The ranks that run the script, in ascending order. If there are none, emucoll chooses."""
+    until: str | None = None
+    """The function or line at which the ranks of a script stop."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into a base class such as RankFault. Convert each to its
@@ -202,13 +212,15 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def replays_exactly(self) -> bool:
         """Return whether every run of this spec has the same times and counts."""
-        return self.world == "virtual" and not self.charge_cpu and self.library is None
+        has_measured_cpu = self.charge_cpu or self.library is not None or self.script is not None
+        return self.world == "virtual" and not has_measured_cpu
 
     @property
     def label(self) -> str:
         """Return what runs, in a word or two, such as `nccl-2.27.7` or `tcpstore ring`."""
         allgather = "alone" if self.allgather == NO_ALLGATHER else self.allgather
-        return self.library or self.program or self.plan or f"{self.formation} {allgather}"
+        name = self.script or self.library or self.program or self.plan
+        return name or f"{self.formation} {allgather}"
 
     @property
     def has_revised_plan(self) -> bool:

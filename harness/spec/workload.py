@@ -1,4 +1,4 @@
-"""The interface of what the ranks run: a formation, a plan, a program or a real library.
+"""The interface of what the ranks run: a formation, a plan, a program, a script or a library.
 
 A `Spec` is the stored format, in which that choice is spread over several optional fields.
 `workloads.workload_of` derives a `Workload` from it. Code that treats the kinds differently asks
@@ -14,7 +14,7 @@ from emucoll.harness.spec.run import Spec
 from emucoll.plans.steps import Plan
 
 World: TypeAlias = Literal["loopback", "virtual"]
-Kind: TypeAlias = Literal["formation", "plan", "program", "library"]
+Kind: TypeAlias = Literal["formation", "plan", "program", "script", "library"]
 LIBRARY_METRIC_PREFIX = "library."
 RING_METRICS = ("formation_s", "transfers", "rounds", "wrong")
 """The metrics of ring formation and of AllGathers."""
@@ -22,7 +22,8 @@ _ONLY_FOR = {
     "channels": "--plan",
     "plan_revision": "--plan",
     "charge_cpu": "--program",
-    "real": "--library",
+    "real": "--library or --script",
+    **dict.fromkeys(("script_args", "real_ranks", "until"), "--script"),
 }
 """The options that configure one kind of workload, with the flag that chooses this kind."""
 
@@ -64,7 +65,7 @@ class Workload(ABC):
         """Return why the option of a spec's field does not apply, as sentences; None if it does."""
         if field in cls._refusals:
             return cls._refusals[field]
-        if _ONLY_FOR.get(field) in (None, f"--{cls.kind}"):
+        if field not in _ONLY_FOR or f"--{cls.kind}" in _ONLY_FOR[field].split():
             return None
         return f"It needs {_ONLY_FOR[field]}."
 
@@ -76,7 +77,7 @@ class Workload(ABC):
     @classmethod
     def has_metric(cls, name: str) -> bool:
         """Return whether a run can have this metric at all."""
-        return not name.startswith(LIBRARY_METRIC_PREFIX)
+        return not name.startswith((LIBRARY_METRIC_PREFIX, "script."))
 
     @classmethod
     @abstractmethod

@@ -7,9 +7,11 @@ from emucoll.harness.spec.library import LibraryWorkload
 from emucoll.harness.spec.library_bootstrap import BootstrapWorkload
 from emucoll.harness.spec.program import ProgramWorkload
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.script import ScriptWorkload
 from emucoll.harness.spec.workload import Workload
 
 WORKLOADS: tuple[type[Workload], ...] = (
+    ScriptWorkload,
     ProgramWorkload,
     LibraryWorkload,
     PlanWorkload,

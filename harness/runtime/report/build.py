@@ -10,10 +10,11 @@ from emucoll.harness.runtime.report.emulated import RunReporter
 from emucoll.harness.runtime.report.library import LibraryReporter
 from emucoll.harness.runtime.report.library_bootstrap import BootstrapReporter
 from emucoll.harness.runtime.report.program import ProgramReporter
+from emucoll.harness.runtime.report.script import ScriptReporter
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
 
-_REPORTERS = {"program": ProgramReporter, "library": LibraryReporter}
+_REPORTERS = {"program": ProgramReporter, "script": ScriptReporter, "library": LibraryReporter}
 
 
 def reporter_for(result: RunResult) -> RunReporter:

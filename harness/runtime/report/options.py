@@ -1,5 +1,7 @@
 """Describes the options that were in effect in a run."""
 
+import shlex
+
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.spec.groups import NEW_GROUP_INITS, format_groups
 from emucoll.harness.spec.layouts import describe_release
@@ -36,12 +38,15 @@ def describe_options(result: RunResult, spec: Spec) -> str:
         "group-callers": spec.group_callers if calls_new_group else None,
         "group-barrier": spec.group_barrier if calls_new_group else None,
         "external-ranks": ",".join(map(str, spec.external_ranks[:_MAX_EXTERNAL_RANKS_SHOWN])),
+        "real-ranks": ",".join(map(str, spec.real_ranks)),
+        "until": spec.until,
         "seed": spec.seed,
         "deadline": f"{spec.deadline_s:g}s",
     }
     flags = [f"--{name} {value}" for name, value in values.items() if value not in (None, "")]
     flags += [f"--inject {fault}" for fault in spec.inject]
     flags += ["--no-nvls"] * (not spec.nvls) + ["--charge-cpu"] * spec.charge_cpu
+    flags += ["--", shlex.join(spec.script_args)] if spec.script_args else []
     return " ".join([f"Options: {' '.join(flags)}.", *describe_release(spec.group_layout or "")])
 
 

@@ -112,8 +112,8 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--cluster NAME|FILE",
             "Cluster to simulate, which `--world virtual` requires. Give a name from "
-            "`emucoll clusters`, or your own cluster file. With `--real bootstrap`, the default is "
-            f"`{DEFAULT_CLUSTER}`.",
+            "`emucoll clusters`, or your own cluster file. With `--script` or `--real bootstrap`, "
+            f"the default is `{DEFAULT_CLUSTER}`.",
             only_in="virtual",
         ),
         Option(
@@ -250,6 +250,26 @@ RUN_OPTIONS: OptionGroups = {
     ],
     OWN_CODE: [
         Option(
+            "--script FILE|MODULE",
+            "Run your unchanged torchrun script on a few real ranks, and answer its collectives "
+            "for all other ranks. Put the script's own arguments at the end, after `--`.",
+            list_type=NAMES,
+        ),
+        # The command line gives these after `--`. Check files and Python use this option's key.
+        Option("--script-args ARG", "An argument of the script.", multiple=True, hidden=True),
+        Option(
+            "--until PLACE",
+            "Stop each rank of the script when it reaches a function or a line, such as "
+            "`train_step`, `Trainer.train_step` or `train.py:120`. By default, the script runs to "
+            "its end.",
+        ),
+        Option(
+            "--real-ranks LIST",
+            "Run the script on exactly these ranks, such as `0,5,1000-1003`. Rank 0 always runs. "
+            "By default, emucoll starts with two ranks, and adds more as collectives need them.",
+            RANKS,
+        ),
+        Option(
             "--program MODULE:FUNCTION",
             "Run your own Python function on every rank, instead of a formation and an AllGather. "
             "Its signature is `def f(store, rank, world_size)` or `async def f(rank, world_size)`.",
@@ -276,7 +296,7 @@ RUN_OPTIONS: OptionGroups = {
             "With `bootstrap`, all ranks and the root run until the bootstrap is over, in one "
             "process and in virtual time. "
             f"Default: `all` for up to {MAX_ALL_REAL_BY_DEFAULT} ranks or with --launcher, "
-            "and otherwise `one`.",
+            "and otherwise `one`. With --script, `all` runs every rank, on the real gloo.",
             click.Choice(["all", "one", "bootstrap"], case_sensitive=False),
         ),
     ],

@@ -13,6 +13,7 @@ from emucoll.harness.spec.workload import Workload
 from emucoll.harness.spec.workloads import WORKLOADS, workload_of
 
 CHOOSERS = {
+    "script": "--script tests.unit.programs.samples",
     "program": "--program tests.unit.programs.samples:barrier",
     "library": "--library libnccl_static.a",
     "plan": "--plan nccl-2.27.7",
@@ -36,6 +37,8 @@ VALUES = {
     "allgather": "ring",
     "plan_revision": "1",
     "real": "all",
+    "real_ranks": "3",
+    **dict.fromkeys(("script_args", "until"), "main"),
     "groups": "tp=8,dp=2",
     "group_init": "split",
     "group_callers": "members",
@@ -107,6 +110,8 @@ def test_worlds_agree_with_what_is_refused(workload: type[Workload]) -> None:
         flags = f"{CHOOSERS[workload.kind]} --world {world} {cluster}"
         if world in workload.worlds:
             assert parse(flags).world == world
+        elif world == "loopback":  # the default, which cannot be told from an option left out
+            assert parse(flags).world == "virtual"
         else:
             assert (refusal(flags) or "").startswith("--world does not apply")
 
@@ -116,7 +121,7 @@ def test_worlds_agree_with_what_is_refused(workload: type[Workload]) -> None:
     [
         ("formation", "--channels 2", "It needs --plan."),
         ("formation", "--plan-revision 1", "It needs --plan."),
-        ("plan", "--real all", "It needs --library."),
+        ("plan", "--real all", "It needs --library or --script."),
         ("plan", "--charge-cpu", "It needs --program."),
         ("plan", "--record-bytes 28", "A plan has its own formation"),
         ("program", "--steps 4", "The ranks run only the program"),

@@ -1,0 +1,143 @@
+"""What a user's torchrun script (`--script`) has done on its real ranks."""
+
+from typing import Literal, TypeAlias
+
+import msgspec
+
+Answer: TypeAlias = Literal["exact", "fitted", "guessed"]
+
+
+class ScriptLine(msgspec.Struct, frozen=True, kw_only=True):
+    """A line of your script, or of a package that it uses."""
+
+    location: str
+    """The line, as `file:line`."""
+    function: str
+    code: str | None = None
+    """The text of the line."""
+    user_location: str | None = None
+    """The line of your own code that led there. It is None if no code of yours was running."""
+
+
+class ScriptCollective(ScriptLine, frozen=True, kw_only=True):
+    """The calls of one collective that one line made with the same group and size."""
+
+    op: str
+    """The function of `torch.distributed`, such as `all_reduce` or `gather_object`."""
+    group: str
+    """The `kind` of the process group."""
+    group_size: int
+    bytes: int
+    """The size of one call's largest buffer. For a gather, that is the contributions of all ranks.
+    """
+    calls: int
+    """The most calls that one real rank made."""
+    answer: Answer
+    """The least reliable of the answers. `exact` means that all contributors ran. `fitted` means
+    that the contributions of the other ranks follow a rule, which held-out real ranks confirmed.
+    Any other answer is `guessed`. An answer is never better than those from which its
+    contributions were computed.
+    """
+    reason: str | None = None
+    """Why the answer is not exact."""
+    seconds: float | None = None
+    """The simulated time of these calls on the cluster."""
+
+
+class ScriptStoreCall(ScriptLine, frozen=True, kw_only=True):
+    """The requests of one type that one line sent to the store."""
+
+    op: str
+    """The method of the store, such as `get`."""
+    calls: int
+    """The most calls that one real rank made."""
+    requests: int
+    """The requests of all ranks. Ranks that did not run count like the real ranks apart from 0."""
+    bytes: int
+    """The keys and values of these requests and their replies."""
+    answer: Answer
+    """The least reliable of the answers, as for a collective."""
+    seconds: float | None = None
+    """The simulated time of these requests on the cluster."""
+
+
+class ScriptGroups(ScriptLine, frozen=True, kw_only=True):
+    """Process groups that one line created, and that have no rank in common."""
+
+    kind: str
+    """A name for these groups. It is their `group_desc` if they have one, or else made up."""
+    backend: str
+    """The backend, such as `nccl`, `gloo`, `cpu:gloo,cuda:nccl` or `fake`."""
+    init: Literal["new_group", "first_use", "split_group"]
+    """When PyTorch connects them: when they are created, when they are first used, or by splitting
+    the communicator of a parent group.
+    """
+    count: int
+    """The number of groups in the whole job."""
+    size: int
+    """The number of ranks in the largest group."""
+    is_used: bool
+    """True if a real rank called a collective on one of them."""
+    seconds: float | None = None
+    """The simulated time to connect them on the cluster."""
+
+
+class BusyLine(ScriptLine, frozen=True, kw_only=True):
+    """A line at which a real rank spent CPU time."""
+
+    rank: int
+    cpu_s: float
+    """The time in the line itself, without the Python functions that it called."""
+
+
+class RealRank(msgspec.Struct, frozen=True, kw_only=True):
+    """A rank that ran the script as a process. Its times are measured on this machine."""
+
+    rank: int
+    host: str
+    """The name of its emulated host."""
+    why: str
+    """The reason why this rank ran."""
+    cpu_s: float
+    """The CPU time of the script, without imports, GPU kernels and emucoll's own work."""
+    import_cpu_s: float
+    """The CPU time for importing installed packages, apart from `torch` itself."""
+    emulation_cpu_s: float
+    """The CPU time of emucoll's own work, and of computing on the CPU what a GPU would compute."""
+    peak_rss_bytes: int
+    """The peak resident memory on the host. It includes Python and PyTorch, but no GPU tensors."""
+    peak_gpu_bytes: int
+    """The peak size of all tensors on the emulated GPU."""
+    stopped_at: str | None = None
+    """The `file:line` at which `--until` stopped the rank. It is None if the script ended."""
+
+
+class ScriptResult(msgspec.Struct, frozen=True, kw_only=True):
+    """What your script did. Ranks that did not run are assumed to behave like the real ones."""
+
+    name: str
+    """The file or the module."""
+    torch_version: str
+    real_ranks: list[int]
+    """The ranks that ran as processes, in ascending order."""
+    cpu_s: float | None = None
+    """The largest `cpu_s` of a real rank. It is None if the run failed."""
+    peak_rss_bytes: int | None = None
+    """The largest `peak_rss_bytes` of a real rank. It is None if the run failed."""
+    peak_gpu_bytes: int | None = None
+    """The largest `peak_gpu_bytes` of a real rank. It is None if the run failed."""
+    ranks: list[RealRank] = []
+    """The real ranks that have finished."""
+    groups: list[ScriptGroups] = []
+    """The process groups in the order of their creation, beginning with the default group."""
+    collectives: list[ScriptCollective] = []
+    """Those of rank 0 in the order of their first call, and then those of the other real ranks."""
+    store_calls: list[ScriptStoreCall] = []
+    """The requests that Python code sent to the store. Those of NCCL and gloo are not listed."""
+    busy_lines: list[BusyLine] = []
+    """The five lines at which a real rank spent the most CPU time."""
+
+    @property
+    def calls(self) -> list[ScriptCollective | ScriptStoreCall]:
+        """Everything that has got an answer."""
+        return [*self.collectives, *self.store_calls]

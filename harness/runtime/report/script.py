@@ -1,0 +1,171 @@
+"""The report of a run of a user's torchrun script."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from emucoll.harness.formatting import format_bytes, format_duration, join_words, pluralize
+from emucoll.harness.report.model import Block, Missing, Section, Statement, Table, Text, labelled
+from emucoll.harness.results.script import ScriptLine, ScriptResult
+from emucoll.harness.runtime.report.emulated import RunReporter
+
+_NOTICEABLE_S = 0.05
+_MAX_ROWS = 200
+
+
+def name_line(line: ScriptLine) -> str:
+    """Return a line with the user's own line that led there, if that is another one."""
+    is_users = line.user_location in (None, line.location)
+    return line.location if is_users else f"{line.location} (from {line.user_location})"
+
+
+def _seconds(seconds: float | None) -> str | None:
+    return None if seconds is None else f"{seconds:.3f}"
+
+
+class ScriptReporter(RunReporter):
+    """Shows the real ranks, the groups, and how each collective was answered."""
+
+    @property
+    def _script(self) -> ScriptResult:
+        assert self.result.script is not None
+        return self.result.script
+
+    def describe_success(self) -> str:
+        stops = {rank.stopped_at for rank in self._script.ranks if rank.stopped_at}
+        end = f"until {join_words(sorted(stops))}" if stops else "to its end"
+        real, ranks = len(self._script.real_ranks), pluralize(self.spec.nranks, "rank")
+        which = f"all {ranks}" if real == self.spec.nranks else f"{real} of {ranks}"
+        return f"The script ran {end} on {which}."
+
+    def describe_work(self, where: str) -> str:
+        if self.result.script is None:
+            return f"emucoll tried to run {self.workload.describe()}."
+        script = self._script
+        text = f"emucoll ran {self.workload.describe()} with PyTorch {script.torch_version}"
+        if self.spec.real == "all":
+            return f"{text}. The real gloo carried its collectives."
+        answers = Counter(call.answer for call in script.calls)
+        counts = [
+            f"{answers[name]} {name}" for name in ("exact", "fitted", "guessed") if answers[name]
+        ]
+        return f"{text}." + (f" Its answers by line were {join_words(counts)}." if counts else "")
+
+    def describe_time(self, total_s: float) -> str:
+        return (
+            f"On the cluster {self.spec.cluster}, this would take {format_duration(total_s)} "
+            "(simulated, with the CPU time that was measured here)."
+        )
+
+    def highlights(self) -> list[Statement]:
+        script = self._script
+        busiest = max(script.ranks, key=lambda rank: rank.cpu_s)
+        cpu = format_duration(busiest.cpu_s)
+        texts = [f"Rank {busiest.rank} used the most CPU time, {cpu} (measured)."]
+        if script.busy_lines and (line := script.busy_lines[0]).cpu_s >= _NOTICEABLE_S:
+            texts[0] += (
+                f" The busiest line was {name_line(line)}, with {format_duration(line.cpu_s)}"
+            )
+            texts = [f"{texts[0]}:", line.code] if line.code else [f"{texts[0]}."]
+        memory = (
+            f"A rank needed up to {format_bytes(script.peak_rss_bytes)} on its host and "
+            f"{format_bytes(script.peak_gpu_bytes)} on its GPU."
+        )
+        return [*labelled("cpu", texts), Statement("memory", memory)]
+
+    def notes(self) -> Iterator[str]:
+        if self.result.script is not None and len(self._script.real_ranks) < self.spec.nranks:
+            yield (
+                "A rank that behaves unlike all real ranks is not seen. To run a certain rank, use "
+                "--real-ranks."
+            )
+
+    def describe_limits(self) -> str:
+        return "The time leaves out imports, GPU kernels, compilation, and waiting for files."
+
+    def own_section(self) -> Section | None:
+        if self.result.script is None:
+            return None
+        tables = (
+            self._ranks(),
+            self._groups(),
+            *self._collectives(),
+            self._store(),
+            self._busy_lines(),
+        )
+        return Section("script", "The script", tables)
+
+    def time_section(self, command: str) -> Section | Missing:
+        return super().time_section(command) if self.result.phases else Section("time", "Time", [])
+
+    def counts_section(self, command: str) -> Section:
+        return Section("counts", "Work and memory", [])
+
+    def _ranks(self) -> Block:
+        rows = [
+            (
+                *(rank.rank, rank.host, f"{rank.cpu_s:.2f}", f"{rank.import_cpu_s:.2f}"),
+                *(
+                    f"{rank.emulation_cpu_s:.2f}",
+                    rank.peak_rss_bytes,
+                    rank.peak_gpu_bytes,
+                    rank.why,
+                ),
+            )
+            for rank in self._script.ranks
+        ]
+        times = ("script\n(s)", "imports\n(s)", "emulation\n(s)")
+        head = ("real rank", "host", *times, "host peak\n(B)", "GPU peak\n(B)", "why")
+        return Table(head, rows, text_columns=2, extra_text_columns=("why",)).unless_empty()
+
+    def _groups(self) -> Block:
+        rows = [
+            (
+                *(groups.kind, groups.backend, groups.init, "yes" if groups.is_used else "no"),
+                *(groups.count, groups.size, _seconds(groups.seconds), name_line(groups)),
+            )
+            for groups in self._script.groups[:_MAX_ROWS]
+        ]
+        head = ("groups", "backend", "init", "used", "count", "size", "simulated\n(s)", "line")
+        return Table(head, rows, text_columns=4, extra_text_columns=("line",)).unless_empty()
+
+    def _collectives(self) -> list[Block]:
+        calls = self._script.collectives
+        rows = [
+            (
+                *(call.op, call.answer, call.group, call.group_size, call.calls, call.bytes),
+                *(_seconds(call.seconds), name_line(call)),
+            )
+            for call in calls[:_MAX_ROWS]
+        ]
+        head = ("collective", "answer", "group", "size", "calls", "bytes", "simulated\n(s)", "line")
+        guesses = {call.location: call.reason for call in calls if call.answer == "guessed"}
+        notes = [
+            f"The answer at {location} was guessed. {why}" for location, why in guesses.items()
+        ]
+        if len(calls) > _MAX_ROWS:
+            notes.append(f"--json lists all {len(calls):,} rows.")
+        table = Table(head, rows, text_columns=3, extra_text_columns=("line",)).unless_empty()
+        return [[table, *(Text(note, look="quiet") for note in notes)]] if table else []
+
+    def _store(self) -> Block:
+        rows = [
+            (
+                call.op,
+                call.answer,
+                call.calls,
+                call.requests,
+                call.bytes,
+                _seconds(call.seconds),
+                name_line(call),
+            )
+            for call in self._script.store_calls[:_MAX_ROWS]
+        ]
+        head = ("store", "answer", "calls", "requests", "bytes", "simulated\n(s)", "line")
+        return Table(head, rows, text_columns=2, extra_text_columns=("line",)).unless_empty()
+
+    def _busy_lines(self) -> Block:
+        lines = [line for line in self._script.busy_lines if line.cpu_s >= _NOTICEABLE_S]
+        rows = [(name_line(line), line.rank, f"{line.cpu_s:.2f}", line.code) for line in lines]
+        return Table(
+            ("busy line", "rank", "CPU\n(s)", "code"), rows, extra_text_columns=("code",)
+        ).unless_empty()

@@ -1,0 +1,97 @@
+"""Names the line to which a stack is attributed, and the user's own line that led there."""
+
+import importlib.util
+import linecache
+import os
+import re
+from functools import cache
+from pathlib import Path
+from typing import TypedDict
+
+from emucoll.harness.runtime.script.messages import Frame, Stack
+from emucoll.source_files import is_users_file
+
+_IN_PACKAGES = re.compile(r".*/(?:site|dist)-packages/(.+)")
+_PLUMBING = (
+    *("torch/distributed/distributed_c10d.py", "torch/distributed/c10d_logger.py"),
+    *("torch/distributed/_functional_collectives.py", "torch/distributed/checkpoint/utils.py"),
+    *("torch/_ops.py", "torch/_compile.py", "torch/_dynamo/eval_frame.py", "torch/overrides.py"),
+    *("torch/utils/_python_dispatch.py", "torch/utils/_device.py", "torch/autograd/graph.py"),
+    *("torch/autograd/__init__.py", "torch/_tensor.py"),
+)
+"""The files that only pass a collective on."""
+
+
+class LineFields(TypedDict):
+    """The fields of a `ScriptLine`."""
+
+    location: str
+    function: str
+    code: str | None
+    user_location: str | None
+
+
+@cache
+def _torch_folders() -> tuple[str, str]:
+    """Return the folder that holds PyTorch, and the part of it that is not the user's own. That is
+    all of it after `pip install --target`, and PyTorch alone in a checkout of its source.
+    """
+    spec = importlib.util.find_spec("torch")
+    package = Path(spec.origin if spec and spec.origin else "/torch/__init__.py").parent
+    is_target = any(package.parent.glob("torch-*.dist-info"))
+    return f"{package.parent}{os.sep}", f"{package.parent if is_target else package}{os.sep}"
+
+
+@cache
+def _path_in_package(file: str) -> str | None:
+    """Return the file of an installed package as it would be imported, and None for other files."""
+    if match := _IN_PACKAGES.fullmatch(file):
+        return match[1]
+    parent, installed = _torch_folders()
+    return file.removeprefix(parent) if file.startswith(installed) else None
+
+
+def is_users_own(file: str) -> bool:
+    """Return whether a file is neither Python's nor that of an installed package."""
+    return is_users_file(file) and not file.startswith("<") and not _path_in_package(file)
+
+
+def short_path(file: str) -> str:
+    """Return a package's file as it would be imported, and the user's from the working folder."""
+    if path := _path_in_package(file):
+        return path
+    relative = os.path.relpath(file) if os.path.isabs(file) else file
+    return file if relative.startswith("..") else relative
+
+
+def location_of(frame: Frame) -> str:
+    """Return `file:line`."""
+    return f"{short_path(frame.file)}:{frame.line}"
+
+
+def describe_line(stack: Stack) -> LineFields:
+    """Return the innermost line that is not in Python's own library."""
+    sources = (each for each in stack if not each.file.endswith("torch/_ops.py"))
+    frame = next(
+        (each for each in sources if is_users_file(each.file) and each.file[0] != "<"), None
+    )
+    frame = frame or next(iter(stack), Frame("(unknown)", 0, ""))
+    users = next((each for each in stack if is_users_own(each.file)), None)
+    return LineFields(
+        location=location_of(frame),
+        function=frame.function,
+        code=linecache.getline(frame.file, frame.line).strip() or None,
+        user_location=users and location_of(users),
+    )
+
+
+def describe_caller(stack: Stack) -> LineFields:
+    """Return the line that has called a function of `torch.distributed`."""
+    return describe_line(tuple(each for each in stack if not each.file.endswith(_PLUMBING)))
+
+
+def name_place(line: LineFields) -> str:
+    """Return a line for a sentence, such as `fsdp.py:20 (called from train.py:7)`."""
+    if line["user_location"] in (None, line["location"]):
+        return line["location"]
+    return f"{line['location']} (called from {line['user_location']})"

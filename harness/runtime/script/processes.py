@@ -1,0 +1,154 @@
+"""Starts, watches and ends the processes of the real ranks."""
+
+import os
+import pickle
+import re
+import socket
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import Any
+
+import psutil
+
+from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.runtime.script.messages import DUMP_SIGNAL, Fork, Frame, Job, Reap, Stack
+
+_SERVE = "from emucoll.harness.runtime.script.rank.server import serve; serve()"
+_VARIABLES = {
+    "TORCHDYNAMO_DISABLE": "1",  # compiled code would bypass the emulated GPU
+    "TORCH_COMPILE_DISABLE": "1",
+    "PYTORCH_JIT": "0",
+    "CUDA_VISIBLE_DEVICES": "",  # a real GPU may be in use
+    "GLOO_SOCKET_IFNAME": "lo",
+    "PYTHONUNBUFFERED": "1",
+}
+_IDLE_WINDOW_S, _IDLE_SHARE = 2.0, 0.05
+_DUMP_WAIT_S, _EXIT_WAIT_S = 1.0, 2.0
+_DUMPED_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+_OWN_FOLDER = os.path.dirname(os.path.abspath(__file__))
+
+
+class RankProcess:
+    """The coordinator's handle on one real rank."""
+
+    def __init__(self, pid: int, link: Connection, output: int, dump: int) -> None:
+        self.pid, self.link, self.output, self._dump = pid, link, output, dump
+        self._process = psutil.Process(pid)
+        self.rss_bytes, self.cpu_s, self.is_idle = 0, 0.0, False
+        self._window = time.monotonic(), 0.0
+
+    def measure(self) -> bool:
+        """Update the memory and the CPU time, and return whether the process still runs."""
+        try:
+            with self._process.oneshot():
+                status, times = self._process.status(), self._process.cpu_times()
+                self.rss_bytes = self._process.memory_info().rss
+        except psutil.NoSuchProcess:
+            return False
+        self.cpu_s, (since, cpu_before_s) = times.user + times.system, self._window
+        if (elapsed_s := time.monotonic() - since) > _IDLE_WINDOW_S:
+            is_sleeping = status == psutil.STATUS_SLEEPING
+            self.is_idle = is_sleeping and self.cpu_s - cpu_before_s < _IDLE_SHARE * elapsed_s
+            self._window = time.monotonic(), self.cpu_s
+        return bool(status != psutil.STATUS_ZOMBIE)
+
+    def wake(self) -> None:
+        """Note that the rank has got a reply."""
+        self.is_idle, self._window = False, (time.monotonic(), self.cpu_s)
+
+    def stack(self) -> Stack:
+        """Return where the rank's main thread is, or where it has crashed."""
+        start = os.fstat(self._dump).st_size if self.measure() else 0
+        with suppress(ProcessLookupError):
+            os.kill(self.pid, DUMP_SIGNAL)
+        give_up_at, size = time.monotonic() + _DUMP_WAIT_S, start
+        while time.monotonic() < give_up_at:
+            time.sleep(0.01)
+            before, size = size, os.fstat(self._dump).st_size
+            if start < size == before:
+                break
+        text = os.pread(self._dump, size - start, start).decode(errors="replace")
+        *_, main_thread = re.split(r"most recent call first", text)
+        frames = (
+            Frame(file, int(line), name) for file, line, name in _DUMPED_FRAME.findall(main_thread)
+        )
+        return tuple(f for f in frames if not f.file.startswith((_OWN_FOLDER, "<string>")))
+
+    def close(self) -> None:
+        """Close the descriptors."""
+        self.link.close()
+        os.close(self.output)
+        os.close(self._dump)
+
+
+class ForkServer:
+    """The process from which the real ranks are forked. Closing it ends all of them."""
+
+    def __init__(self, job: Job) -> None:
+        self.ranks: dict[int, RankProcess] = {}
+        self._errors = os.memfd_create("errors")
+        self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            self._server = subprocess.Popen(
+                [sys.executable, "-P", "-c", _SERVE, str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                stdout=self._errors,
+                stderr=self._errors,
+                pass_fds=[theirs.fileno()],
+                env={"OMP_NUM_THREADS": "1", **os.environ, **_VARIABLES},
+                start_new_session=True,  # Ctrl-C is for the coordinator
+            )
+        self._control.send(pickle.dumps(job))
+
+    def _ask(self, request: Fork | Reap, descriptors: list[int]) -> Any:
+        with suppress(ConnectionError):
+            socket.send_fds(self._control, [pickle.dumps(request)], descriptors)
+            if reply := self._control.recv(4096):
+                return pickle.loads(reply)
+        errors = os.pread(self._errors, 1 << 20, 0).decode(errors="replace").strip()
+        raise UsageError(
+            "emucoll could not prepare this installation of PyTorch for --script.\n"
+            + "\n".join(errors.splitlines()[-10:]),
+            error_code=ErrorCode.CANNOT_EMULATE,
+        )
+
+    def fork(self, rank: int, imports: tuple[str, ...]) -> RankProcess:
+        """Start a rank, after importing these modules for it and for all later ones."""
+        link, theirs = socket.socketpair()
+        (output, their_output), dump = os.pipe(), os.memfd_create("stacks")
+        try:
+            pid = self._ask(Fork(rank, imports), [theirs.fileno(), their_output, dump])
+        except BaseException:
+            link.close()
+            os.close(output)
+            os.close(dump)
+            raise
+        finally:
+            theirs.close()
+            os.close(their_output)
+        os.set_blocking(output, False)
+        self.ranks[rank] = RankProcess(pid, Connection(link.detach()), output, dump)
+        return self.ranks[rank]
+
+    def exit_status(self, rank: int) -> int:
+        """Return the status of a rank that has died. A signal gives its negative number."""
+        return int(self._ask(Reap(self.ranks[rank].pid), []))
+
+    def close(self) -> None:
+        """End all processes, including those that the script has started."""
+        self._control.close()
+        try:
+            self._server.wait(_EXIT_WAIT_S if self.ranks else 0)
+        except subprocess.TimeoutExpired:  # it is importing
+            with suppress(psutil.Error):
+                for child in psutil.Process(self._server.pid).children(recursive=True):
+                    with suppress(psutil.Error):
+                        child.kill()
+            self._server.kill()
+            self._server.wait()
+        for process in self.ranks.values():
+            process.close()
+        os.close(self._errors)

@@ -1,0 +1,248 @@
+"""Intercepts PyTorch's collective operators, and has the coordinator answer them.
+
+Every collective passes through an operator of the namespace `c10d`, whether it was called from
+Python, by DDP's C++ code or as a functional collective. The kernels here are registered for a
+dispatch key that comes before the backends, in every thread.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import _create_work_from_future
+
+from emucoll.harness.runtime.script.messages import Call, Grew, Reply, Trust
+from emucoll.harness.runtime.script.rank import buffers, combine
+from emucoll.harness.runtime.script.rank.frames import NotEmulated, current_stack
+from emucoll.harness.runtime.script.rank.groups import GROUPS, Group
+from emucoll.harness.runtime.script.rank.kernels import THREAD, tensors_in
+from emucoll.harness.runtime.script.rank.link import LINK
+from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY, is_on_gpu, trust_of
+from emucoll.harness.runtime.script.rank.objects import CURRENT, EVENTS, GATHERS, ObjectCall
+from emucoll.harness.runtime.script.rank.operators import OPERATORS, Collective, Tensors
+from emucoll.harness.spec.script import MAX_REAL_RANKS
+
+_KEY = torch._C.DispatchKey.BackendSelect
+_LATER_KEYS = torch._C._dispatch_keyset_full_after(_KEY)
+_LIBRARY = torch.library.Library("c10d", "IMPL")
+_BULK_ELEMENTS = 4096
+"""A tensor with more floats than this, not counting zeros, holds weights or gradients."""
+_FROM_ROOT, _TO_ROOT = ("broadcast", "scatter"), ("gather", "reduce")
+
+
+class _Exchange:
+    """One call of an operator on this rank."""
+
+    def __init__(self, group: Group, collective: Collective, is_async: bool) -> None:
+        self._group, self._collective, self._is_async = group, collective, is_async
+        self._size, self._within = len(group.members), CURRENT.call
+        self._event = self._within.event if self._within else next(EVENTS)
+        self._peer = None if collective.peer is None else int(group.members[collective.peer])
+        self._stack = current_stack()
+
+    def _count(self, inputs: Tensors, outputs: Tensors) -> int:
+        """Return the number of elements in the largest buffer, which the root may have alone."""
+        own = buffers.count_elements(inputs), buffers.count_elements(outputs)
+        if self._collective.op in ("gather", "scatter"):
+            return own[self._collective.op == "scatter"] * self._size
+        return max(own)
+
+    def describe(self, inputs: Tensors, outputs: Tensors) -> Call:
+        """Return the request for one part, without its data."""
+        group, collective, op = self._group, self._collective, self._collective.op
+        first = next(iter(inputs or outputs), None)
+        signature, nbytes = "", 0
+        if first is not None:
+            nbytes = sum(
+                self._count(*part) * (part[0] or part[1])[0].itemsize for part in collective.parts
+            )
+            count = "" if op == "all_to_all" else f"{self._count(inputs, outputs):,} × "
+            signature = f"{count}{first.dtype}".replace("torch.", "")
+            signature += f", {collective.reduction}" if collective.reduction else ""
+        channel = (op, self._peer, collective.tag) if op in ("send", "recv") else None
+        trusts = (*map(trust_of, inputs[:1] if self._within else inputs), THREAD.input_trust)
+        return Call(
+            stack=self._stack,
+            trust=Trust.GUESSED if collective.reduction == "premul_sum" else max(trusts),
+            group=group.key,
+            index=group.next_index(channel),
+            op=op,
+            label=self._within.name if self._within else op,
+            event=self._event,
+            backend=group.backend_for(first is None or is_on_gpu(first)),
+            nbytes=nbytes,
+            signature=signature,
+            peer=self._peer,
+            tag=collective.tag,
+            is_async=self._is_async,
+        )
+
+    def announce(self) -> None:
+        """Let the coordinator record and compare a call that the real gloo will carry."""
+        call = self.describe(*self._collective.parts[0])
+        call.awaits_reply = not self._is_async and call.op not in ("send", "recv")
+        LINK.ask(call)
+
+    def emulate(self) -> Any:
+        """Carry out the call, and return its `Work`."""
+        collective = self._collective
+        if collective.op == "recv":
+            outputs = collective.parts[0][1]
+            return _PendingReceive(self, self.describe([], outputs), outputs)
+        for inputs, outputs in collective.parts:
+            if self._within is not None and self._within.name in GATHERS:
+                self._gather_objects(self._within, inputs, outputs)
+            else:
+                self._exchange_tensors(inputs, outputs)
+        future = torch.futures.Future()
+        future.set_result([tensor for _, outputs in collective.parts for tensor in outputs])
+        return _create_work_from_future(future)
+
+    def _exchange_tensors(self, inputs: Tensors, outputs: Tensors) -> None:
+        call, is_root = self.describe(inputs, outputs), self._peer == LINK.rank
+        if call.op == "barrier":
+            LINK.ask(call)
+            return
+        contributes = is_root or call.op not in _FROM_ROOT
+        # Without a model, the root's data is guessed to be what the buffer holds already.
+        own = buffers.read(inputs if contributes else outputs)
+        call.is_bulk = own.dtype.kind == "f" and int(np.count_nonzero(own)) > _BULK_ELEMENTS
+        is_needless = call.is_bulk and self._size > MAX_REAL_RANKS and self._peer is None
+        call.payload = own if contributes and not is_needless else None
+        call.awaits_reply = call.op != "send"
+        self._find_columns(call, inputs, outputs)
+        reply = LINK.ask(call)
+        if call.awaits_reply and (is_root or call.op not in _TO_ROOT):
+            self.deliver(call, reply, own, outputs)
+
+    def _find_columns(self, call: Call, inputs: Tensors, outputs: Tensors) -> None:
+        """Set the part of each contribution that this rank receives, and check the sizes."""
+        size, position = self._size, self._group.position
+        sent, received = buffers.count_elements(inputs), buffers.count_elements(outputs)
+        lists = outputs if call.op in ("all_gather", "gather") else inputs
+        splits = self._collective.splits or [tensor.numel() for tensor in lists]
+        if len(splits) == size and len(set(splits)) > 1:
+            call.splits, start = splits, sum(splits[:position])
+            if call.op == "reduce_scatter":
+                call.columns = slice(start, start + received)
+        elif call.op in ("scatter", "reduce_scatter", "all_to_all"):
+            block = sent // size if call.op == "all_to_all" else received
+            call.columns = slice(position * block, (position + 1) * block)
+            if inputs and sent != block * size:
+                raise RuntimeError(
+                    f"{call.op}: the input has {sent} elements instead of {block * size}"
+                )
+        elif call.op in ("all_gather", "gather") and outputs and received != sent * size:
+            raise RuntimeError(
+                f"{call.op}: the output has {received} elements instead of {sent * size}"
+            )
+
+    def deliver(self, call: Call, reply: Reply, own: Any, outputs: Tensors) -> None:
+        """Write the answer into the outputs."""
+        members, columns = self._group.members, call.columns
+        if call.op in (*_FROM_ROOT, "recv"):
+            members = np.array([*reply.known] if reply.known else [int(call.peer or 0)])
+            columns = columns if reply.model is not None else None
+        elif (
+            call.splits is not None
+            and len(reply.known) < self._size
+            and call.op != "reduce_scatter"
+        ):
+            own = own[: max(1, len(own) // self._size)]
+        contributions = combine.Tensors(reply, members, own, columns)
+        reduction = self._collective.reduction
+        values = contributions.reduced(reduction) if reduction else contributions.concatenated()
+        buffers.write(outputs, values, reply.trust)
+        if self._within is not None:
+            LINK.has_read(reply.trust)
+
+    def _gather_objects(self, within: ObjectCall, inputs: Tensors, outputs: Tensors) -> None:
+        """The ranks gather the sizes of their pickles, and then the padded pickles."""
+        if within.gathered is None:
+            call = self.describe(inputs, outputs)
+            call.op, call.signature = within.name, ""
+            call.payload = own = buffers.read([within.pickled]).tobytes()
+            if within.name == "gather_object":
+                position = within.arguments.get("group_dst")
+                root = within.arguments.get("dst") or 0
+                call.peer = root if position is None else int(self._group.members[position])
+            predict, CURRENT.predict = CURRENT.predict, None
+            call.predicted = predict and predict()
+            reply = LINK.ask(call)
+            within.gathered = combine.Objects(reply, self._group.members, own)
+            buffers.write(outputs, within.gathered.sizes(), Trust.EXACT)
+            if call.peer in (None, LINK.rank):
+                LINK.has_read(reply.trust)
+            return
+        padded_bytes = inputs[0].nbytes
+        LINK.send(Grew(self._event, padded_bytes * self._size))
+        if not outputs:
+            return
+        if self._group.backend_for(on_gpu=False) == "nccl":
+            GPU_MEMORY.add(padded_bytes * self._size)
+            GPU_MEMORY.add(-padded_bytes * self._size)
+        buffer = memoryview(buffers.as_numpy(buffers.as_one(outputs)[0]))
+        for position, blob in enumerate(within.gathered):
+            buffer[position * padded_bytes : position * padded_bytes + len(blob)] = blob
+
+
+class _PendingReceive(dist.Work):  # type: ignore[misc]
+    """A rank may send after `irecv` and before `wait`, so only `wait` may block."""
+
+    waiting: set["_PendingReceive"] = set()  # noqa: RUF012
+    """C++ holds a `Work` without keeping its Python object alive."""
+
+    def __init__(self, exchange: _Exchange, call: Call, outputs: Tensors) -> None:
+        super().__init__()
+        self._exchange, self._call, self._outputs = exchange, call, outputs
+        self._source: int | None = None
+        self.waiting.add(self)
+
+    def wait(self, timeout: object = None) -> bool:
+        if self._source is None:
+            reply = LINK.ask(self._call)
+            with torch.utils._python_dispatch._disable_current_modes():
+                self._exchange.deliver(
+                    self._call, reply, buffers.read(self._outputs), self._outputs
+                )
+            self._source = int(str(reply.value))
+            self.waiting.discard(self)
+        return True
+
+    is_completed = wait
+
+    def _source_rank(self) -> int | None:
+        return self._source
+
+
+def _kernel(operator: Any, describe: Callable[..., Collective], keys: Any, *arguments: Any) -> Any:
+    schema = operator._schema
+    names = [argument.name for argument in schema.arguments]
+    place = names.index("process_group")
+    group = GROUPS.by_name.get(dist.ProcessGroup.unbox(arguments[place]).group_name)
+    if group is None or any(tensor.is_meta for tensor in list(tensors_in(arguments[:1]))[:1]):
+        return operator.redispatch(keys & _LATER_KEYS, *arguments)  # as for the backend "fake"
+    # An argument that has its default is left out, and that of `async_op` is True.
+    is_async = dict(zip(names, arguments, strict=False)).get("async_op", "async_op" in names)
+    exchange = _Exchange(group, describe(*arguments), is_async)
+    if group.gloo is None:
+        work = exchange.emulate().boxed()
+        return (None, work, (arguments[0], work))[len(schema.returns)]
+    exchange.announce()
+    try:
+        on_gloo = (*arguments[:place], group.gloo.boxed(), *arguments[place + 1 :])
+        return operator.redispatch(keys & _LATER_KEYS, *on_gloo)
+    except RuntimeError as error:
+        if "support" not in str(error) and "Cannot use" not in str(error):
+            raise
+        raise NotEmulated(f"--real all runs on gloo, which cannot do this: {error}") from error
+
+
+def install() -> None:
+    """Register the kernels."""
+    for name, describe in OPERATORS.items():
+        kernel = functools.partial(_kernel, getattr(torch.ops.c10d, name).default, describe)
+        _LIBRARY.impl(name, kernel, _KEY.name, with_keyset=True)

@@ -1,0 +1,220 @@
+"""What start-up code uses of `torch.cuda` and `torch.accelerator`, for hosts with H100 GPUs.
+
+Where possible, only the functions of PyTorch's C++ extension are supplied, so that the Python code
+above them runs unchanged.
+"""
+
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, Self
+
+import torch
+import torch.cuda.nccl
+
+from emucoll.harness.runtime.script.rank.frames import Replacements, refusal
+from emucoll.harness.runtime.script.rank.generators import GPU_GENERATOR, Generator
+from emucoll.harness.runtime.script.rank.link import LINK
+from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY
+
+_MEMORY_BYTES = 85_017_493_504
+_CUDA_VERSION, _NCCL_VERSION = "13.0", (2, 29, 7)
+_DO_NOTHING = (
+    *("_cuda_synchronize", "_cuda_emptyCache", "_cuda_ipc_collect", "_cuda_setMemoryFraction"),
+    *("_cuda_resetAccumulatedMemoryStats", "_cuda_attach_out_of_memory_observer", "_cuda_sleep"),
+    *("_cuda_record_memory_history", "_cuda_record_memory_history_legacy", "_host_emptyCache"),
+    *("_cuda_set_sync_debug_mode", "_cuda_isCurrentStreamCapturing", "_cuda_clearCublasWorkspaces"),
+    *("_accelerator_synchronizeDevice", "_accelerator_emptyCache", "_accelerator_emptyHostCache"),
+    *("_accelerator_resetAccumulatedStats", "_accelerator_setAllocatorSettings"),
+)
+
+
+class _Gpu:
+    """A rank uses one GPU at a time, so all its tensors are on the current one."""
+
+    def __init__(self) -> None:
+        self.index = 0
+        self.stream: Any = None
+
+    def exchange(self, index: int) -> int:
+        """Choose a GPU, and return the previous one."""
+        if index >= LINK.job.ranks_per_host:
+            raise RuntimeError(f"invalid device ordinal {index}")
+        previous, self.index = self.index, index if index >= 0 else self.index
+        return previous
+
+
+GPU = _Gpu()
+
+
+def gpu_device() -> Any:
+    """Return the current GPU as a `torch.device`."""
+    return torch.device("cuda", GPU.index)
+
+
+def _nothing(*_arguments: object, **_keywords: object) -> None:
+    pass
+
+
+class Event:
+    """All work is done at once, so an event has happened as soon as it is recorded."""
+
+    wait = synchronize = _nothing
+
+    def __init__(self, *_arguments: object, **_keywords: object) -> None:
+        self._recorded_at = 0.0
+
+    def record(self, stream: object = None) -> None:
+        """Note the time."""
+        self._recorded_at = time.perf_counter()
+
+    def query(self) -> bool:
+        """Return True."""
+        return True
+
+    def elapsed_time(self, end_event: Self) -> float:
+        """Return the milliseconds between two events."""
+        return (end_event._recorded_at - self._recorded_at) * 1000
+
+
+class Stream:
+    """A stream on which nothing is ever pending."""
+
+    wait_event = wait_stream = synchronize = _nothing
+    cuda_stream = stream_id = priority = 0
+    device_type = 1
+
+    def __init__(self, *_arguments: object, **_keywords: object) -> None:
+        self._previous: list[Stream] = []
+
+    @property
+    def device(self) -> Any:
+        """The current GPU."""
+        return gpu_device()
+
+    @property
+    def device_index(self) -> int:
+        """The index of the current GPU."""
+        return GPU.index
+
+    @staticmethod
+    def priority_range() -> tuple[int, int]:
+        """Return the lowest and the highest priority."""
+        return 0, -3
+
+    def record_event(self, event: Event | None = None) -> Event:
+        """Record an event, by default a new one, and return it."""
+        event = event or Event()
+        event.record()
+        return event
+
+    def query(self) -> bool:
+        """Return True."""
+        return True
+
+    def is_capturing(self) -> bool:
+        """Return False."""
+        return False
+
+    def __enter__(self) -> Self:
+        self._previous.append(GPU.stream)
+        GPU.stream = self
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        GPU.stream = self._previous.pop()
+
+
+def _device_properties(_index: int) -> SimpleNamespace:
+    return SimpleNamespace(
+        name="NVIDIA H100 80GB HBM3",
+        major=9,
+        minor=0,
+        total_memory=_MEMORY_BYTES,
+        multi_processor_count=132,
+        max_threads_per_multi_processor=2048,
+        regs_per_multiprocessor=65536,
+        shared_memory_per_block=49152,
+        shared_memory_per_block_optin=232448,
+        shared_memory_per_multiprocessor=233472,
+        L2_cache_size=52428800,
+        warp_size=32,
+        is_integrated=0,
+        is_multi_gpu_board=0,
+        gcnArchName="NVIDIA H100 80GB HBM3",
+        uuid=f"{LINK.rank // LINK.job.ranks_per_host:08}-0000-0000-0000-{GPU.index:012}",
+        pci_bus_id=GPU.index,
+        pci_device_id=0,
+        pci_domain_id=0,
+    )
+
+
+def _memory_stats(_index: int) -> dict[str, Any]:
+    """There is no caching allocator, so exactly what is allocated is reserved."""
+    used = {"current": GPU_MEMORY.allocated, "peak": GPU_MEMORY.peak_since_reset}
+    names = ("allocated_bytes", "active_bytes", "reserved_bytes", "requested_bytes")
+    stats: dict[str, Any] = {name: {"all": used} for name in names}
+    return defaultdict(int, stats, num_alloc_retries=0, num_ooms=0)
+
+
+def _reset_peak(_index: int) -> None:
+    GPU_MEMORY.peak_since_reset = GPU_MEMORY.allocated
+
+
+def _free_and_total_bytes(_device: object = None) -> tuple[int, int]:
+    return max(0, _MEMORY_BYTES - GPU_MEMORY.allocated), _MEMORY_BYTES
+
+
+def _set_stream(stream: Stream | None) -> None:
+    GPU.stream = stream or GPU.stream
+
+
+def install(replacements: Replacements) -> None:
+    """Make PyTorch believe that this host has a GPU for each rank."""
+    default_stream = GPU.stream = Stream()
+    extension: dict[str, Callable[..., Any]] = dict.fromkeys(_DO_NOTHING, _nothing)
+    for names, function in (
+        (("_cuda_getDevice", "_accelerator_getDeviceIndex"), lambda: GPU.index),
+        (("_cuda_setDevice", "_accelerator_setDeviceIndex"), GPU.exchange),
+        (("_accelerator_exchangeDevice", "_accelerator_maybeExchangeDevice"), GPU.exchange),
+        (("_get_accelerator", "_accelerator_getAccelerator"), lambda *_: torch.device("cuda")),
+        (("_cuda_memoryStats", "_accelerator_getDeviceStats"), _memory_stats),
+        (("_cuda_resetPeakMemoryStats", "_accelerator_resetPeakStats"), _reset_peak),
+        (("_accelerator_getMemoryInfo",), _free_and_total_bytes),
+        (("_accelerator_isAllocatorInitialized",), lambda: True),
+        (("_accelerator_getStream",), lambda _index: GPU.stream),
+        (("_accelerator_setStream",), _set_stream),
+    ):
+        extension |= dict.fromkeys(names, function)
+    for name, function in extension.items():
+        setattr(torch._C, name, function)
+
+    cuda = torch.cuda
+    cuda._initialized, cuda._get_device_properties = True, _device_properties
+    cuda.default_generators = (GPU_GENERATOR,) * LINK.job.ranks_per_host
+    torch.version.cuda = torch.version.cuda or _CUDA_VERSION
+    no_graphs = refusal("The script captures a CUDA graph, which needs a real GPU.")
+    # torch._dynamo requires different names to be different functions.
+    for name, replacement in {
+        "is_available": lambda: True,
+        "device_count": lambda: LINK.job.ranks_per_host,
+        "_exchange_device": GPU.exchange,
+        "_maybe_exchange_device": GPU.exchange,
+        "is_current_stream_capturing": lambda: False,
+        "mem_get_info": _free_and_total_bytes,
+        "memory_summary": lambda *_, **__: f"{GPU_MEMORY.allocated:,} bytes on an emulated GPU",
+        "get_allocator_backend": lambda: "native",
+        "Stream": Stream,
+        "ExternalStream": Stream,
+        "Event": Event,
+        "current_stream": lambda device=None: GPU.stream,
+        "default_stream": lambda device=None: default_stream,
+        "set_stream": _set_stream,
+    }.items():
+        replacements.set(cuda, name, replacement)
+    cuda.CUDAGraph.__new__ = no_graphs
+    torch.Stream, torch.Event, torch.Generator = Stream, Event, Generator
+    cuda.nccl.version = lambda: _NCCL_VERSION
+    calls = ("rangePushA", "rangePop", "rangeStartA", "rangeEnd", "markA")
+    cuda.nvtx._nvtx = SimpleNamespace(**dict.fromkeys(calls, _nothing))

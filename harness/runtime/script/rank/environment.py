@@ -1,0 +1,170 @@
+"""Gives a rank the variables that torchrun sets, and a host of its own. It also notices what the
+script does that a job of a few real ranks cannot answer.
+"""
+
+import builtins
+import functools
+import multiprocessing.process
+import os
+import platform
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from emucoll.harness.runtime.script.messages import Trust
+from emucoll.harness.runtime.script.rank.frames import (
+    NotEmulated,
+    Replacements,
+    refusal,
+    transparent,
+)
+from emucoll.harness.runtime.script.rank.link import LINK, OWN_RANKS
+from emucoll.hosts import HostMap, host_address, host_name, host_number
+
+_MASTER_PORT = 29500
+_real_stat, _real_listdir = os.stat, os.listdir
+
+
+def set_variables() -> None:
+    """Set the environment of this rank."""
+    job, rank = LINK.job, LINK.rank
+    hosts = HostMap(job.nranks, job.ranks_per_host)
+    host, neighbours = hosts.host_of(rank), hosts.beside(rank)
+    variables = {
+        **dict.fromkeys(("RANK", "ROLE_RANK"), rank),
+        **dict.fromkeys(("WORLD_SIZE", "ROLE_WORLD_SIZE"), job.nranks),
+        "LOCAL_RANK": rank - neighbours.start,
+        "LOCAL_WORLD_SIZE": len(neighbours),
+        "GROUP_RANK": host,
+        "GROUP_WORLD_SIZE": hosts.count,
+        "ROLE_NAME": "default",
+        "MASTER_ADDR": host_address(0),
+        "MASTER_PORT": _MASTER_PORT,
+        "TORCHELASTIC_RUN_ID": "none",
+        "TORCHELASTIC_RESTART_COUNT": 0,
+        "TORCHELASTIC_MAX_RESTARTS": 0,
+        "TORCHELASTIC_USE_AGENT_STORE": True,
+        "HOSTNAME": host_name(host),
+    }
+    os.environ.update({name: str(value) for name, value in variables.items()})
+    _name_host(host_name(host), hosts.count)
+
+
+def _name_host(name: str, count: int) -> None:
+    system, _, *rest = os.uname()
+    os.uname = lambda: os.uname_result((system, name, *rest))
+    platform._uname_cache = None  # type: ignore[attr-defined]
+    socket.gethostname = lambda: name
+    real_getfqdn = socket.getfqdn
+    socket.getfqdn = lambda host="": (  # type: ignore[assignment]
+        real_getfqdn(host) if host and host_number(host, count) is None else host or name
+    )
+
+    def resolving(real: Callable[..., Any]) -> Callable[..., Any]:
+        def resolve(host: Any, *arguments: Any, **keywords: Any) -> Any:
+            number = host_number(host, count)
+            return real(host if number is None else host_address(number), *arguments, **keywords)
+
+        return resolve
+
+    for function in ("gethostbyname", "getaddrinfo"):
+        setattr(socket, function, resolving(getattr(socket, function)))
+    socket.gethostbyname_ex = lambda host: (host, [], [socket.gethostbyname(host)])
+
+
+class Observer:
+    """Watches for child processes, and for a script that looks for the files of absent ranks."""
+
+    def __init__(self) -> None:
+        self.started_processes = 0
+        self._started_at = time.time()
+        self._searched_folders: set[str] = set()
+
+    def install(self, replacements: Replacements) -> None:
+        """Wrap the functions that start processes, look for files or wait for input."""
+        process_type = multiprocessing.process.BaseProcess
+        process_type.start = self._counting(process_type.start, lambda *_: True)  # type: ignore[method-assign]
+        subprocess.Popen.__init__ = self._counting(subprocess.Popen.__init__, _runs_python)  # type: ignore[method-assign]
+        spawning = sys.modules["torch.multiprocessing.spawn"]
+        start_processes = spawning.start_processes
+
+        @transparent
+        def start_only_helpers(*arguments: Any, **keywords: Any) -> Any:
+            if not dist.is_initialized():
+                raise NotEmulated(OWN_RANKS)
+            return start_processes(*arguments, **keywords)
+
+        replacements.set(torch.multiprocessing, "start_processes", start_only_helpers)
+        no_input = refusal("The script waits for input, which a rank does not have.")
+        builtins.input = sys.breakpointhook = no_input
+        os.stat = self._noting_misses(os.stat)
+        os.listdir = self._noting_listings(os.listdir)
+        os.scandir = self._noting_listings(os.scandir)
+
+    def _counting(self, start: Callable[..., Any], counts: Callable[..., bool]) -> Any:
+        @functools.wraps(start)
+        @transparent
+        def count_and_start(*arguments: Any, **keywords: Any) -> Any:
+            self.started_processes += counts(*arguments[1:2], *keywords.values())
+            return start(*arguments, **keywords)
+
+        return count_and_start
+
+    def _noting_misses(self, stat: Callable[..., Any]) -> Any:
+        @functools.wraps(stat)
+        @transparent
+        def stat_and_note(path: Any, **keywords: Any) -> Any:
+            try:
+                return stat(path, **keywords)
+            except FileNotFoundError:
+                self.note_missing(path)
+                raise
+
+        return stat_and_note
+
+    def _noting_listings(self, list_folder: Callable[..., Any]) -> Any:
+        @functools.wraps(list_folder)
+        @transparent
+        def note_and_list(path: Any = ".") -> Any:
+            if dist.is_initialized() and not isinstance(path, int) and self._has_new_files(path):
+                LINK.has_read(Trust.GUESSED)
+                self._searched_folders.add(os.fsdecode(path))
+            return list_folder(path)
+
+        return note_and_list
+
+    def note_missing(self, path: Any) -> None:
+        """Note that the script has looked for a file in vain."""
+        if dist.is_initialized() and isinstance(path, str | bytes | os.PathLike):
+            self._searched_folders.add(os.path.dirname(os.fsdecode(path)) or ".")
+
+    def _has_new_files(self, folder: Any) -> bool:
+        """Return whether a folder has several entries from this run, as if each rank made one."""
+        with suppress(OSError):
+            if _real_stat(folder).st_mtime >= self._started_at and not LINK.job.uses_gloo:
+                paths = (os.path.join(folder, name) for name in _real_listdir(folder))
+                return sum(_real_stat(path).st_mtime >= self._started_at for path in paths) > 1
+        return False
+
+    def doubt(self) -> str | None:
+        """Return why a failure may be due to the absent ranks' files."""
+        for folder in sorted(filter(self._has_new_files, self._searched_folders)):
+            return f"It has looked for files in {folder}, where only the real ranks have written."
+        return None
+
+
+def _runs_python(command: Any = "", *_options: object) -> bool:
+    words = (
+        os.fsdecode(command).split() if isinstance(command, str | bytes | os.PathLike) else command
+    )
+    return any(os.path.basename(str(word)).startswith(("python", "torchrun")) for word in words)
+
+
+OBSERVER = Observer()

@@ -1,0 +1,94 @@
+"""Decides whether an exception is the script's fault, or a limit of the emulation."""
+
+import re
+import traceback
+from collections.abc import Iterator
+from typing import Literal
+
+from emucoll.harness.runtime.script.messages import Failed, Frame
+from emucoll.harness.runtime.script.rank.environment import OBSERVER
+from emucoll.harness.runtime.script.rank.frames import NotEmulated, is_own
+from emucoll.harness.runtime.script.rank.groups import GROUPS
+from emucoll.harness.runtime.script.rank.link import LINK, OWN_RANKS
+
+_NEEDS_GPU = re.compile(
+    r"not compiled with CUDA|not linked with support for cuda|_cuda_\w+|libcuda|libnvidia|NVML"
+    r"|NVIDIA driver|CUDA (error|driver|runtime|backend|environment)|CUDA_HOME|'CUDA' backend"
+    r"|no CUDA GPUs|active drivers|dummy base class|accelerator|ATen_cuda|cudaError"
+    r"|nvcc|cpu tensor\?",
+    re.IGNORECASE,
+)
+_OUT_OF_MEMORY = re.compile(r"can't allocate memory|Cannot allocate memory|bad_alloc")
+_MAX_TRACEBACK_LINES = 60
+
+
+def _chain(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and its causes, including those that a checkpoint has gathered."""
+    pending, seen = [error], set()
+    while pending:
+        if id(each := pending.pop()) not in seen:
+            seen.add(id(each))
+            yield each
+            pending += filter(None, (each.__cause__, each.__context__))
+            if type(each).__name__ == "CheckpointException":
+                pending += [wrapped for wrapped, _ in each.failures.values()]  # type: ignore[attr-defined]
+
+
+def _summary(error: BaseException) -> str:
+    if isinstance(error, SystemExit):
+        return f"sys.exit({error.code!r})"
+    first_line = next(iter(str(error).strip().splitlines()), "")[:500]
+    return f"{type(error).__name__}: {first_line}".removesuffix(": ")
+
+
+def _blame(
+    error: BaseException,
+) -> tuple[Literal["script", "emulation", "environment", "memory"], str]:
+    for each in _chain(error):
+        if isinstance(each, NotEmulated):
+            return "emulation", str(each)
+        if isinstance(each, MemoryError) or _OUT_OF_MEMORY.search(str(each)):
+            return "memory", _summary(each)
+        lacking = getattr(each, "obj", None) if isinstance(each, AttributeError) else None
+        module = (lacking if isinstance(lacking, type) else type(lacking)).__module__
+        if module.startswith(__package__) or "FakeProcessGroup" in str(each):
+            return "emulation", f"emucoll's stand-in lacks what the script uses. {_summary(each)}"
+        if isinstance(each, ImportError):
+            return "environment", _summary(each)
+        if _NEEDS_GPU.search(str(each)):
+            return "emulation", f"The script needs a real GPU. {_summary(each)}"
+    if OBSERVER.started_processes and not GROUPS.created:
+        return "emulation", OWN_RANKS
+    return "script", _summary(error)
+
+
+def _doubt(error: BaseException) -> str | None:
+    for each in _chain(error):
+        if isinstance(each, FileNotFoundError):
+            OBSERVER.note_missing(each.filename)
+        elif isinstance(each, ConnectionError | TimeoutError) or "Address already" in str(each):
+            return "It uses sockets of its own, and all its ranks share this machine."
+    if NotEmulated.latest is not None:
+        return f"It has caught this error before: {NotEmulated.latest}"
+    return OBSERVER.doubt()
+
+
+def describe_failure(error: BaseException) -> Failed:
+    """Return the message about an exception that has ended the script."""
+    report = traceback.TracebackException.from_exception(error)
+    innermost = report.stack[-1]
+    report.stack[:] = [frame for frame in report.stack if not is_own(frame.filename)]
+    blame, what = _blame(error)
+    doubt = _doubt(error)
+    # The wrappers and the kernels only pass the script's calls on to PyTorch.
+    if is_own(innermost.filename) and innermost.filename.endswith(("combine.py", "buffers.py")):
+        doubt = "The exception was raised in emucoll's own code."
+    return Failed(
+        blame=blame,
+        what=what,
+        stack=tuple(Frame(f.filename, f.lineno or 0, f.name) for f in reversed(report.stack)),
+        traceback="".join(report.format()).splitlines()[-_MAX_TRACEBACK_LINES:],
+        trust=LINK.trust,
+        doubt=doubt,
+        groups=GROUPS.created,
+    )

@@ -1,0 +1,84 @@
+"""Tells the script's frames from emucoll's, and replaces functions wherever they were imported."""
+
+import os
+import sys
+from collections.abc import Callable
+from types import CodeType, FrameType
+from typing import Any, TypeVar
+
+from emucoll.harness.runtime.script.messages import Frame, Stack
+
+OWN_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
+TRANSPARENT: set[CodeType] = set()
+"""The code of emucoll's functions whose time is the script's, because they only pass a call on."""
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+class NotEmulated(RuntimeError):
+    """The script needs something that emucoll cannot provide."""
+
+    latest: str | None = None
+    """The newest message. A script may catch the exception, and fail later because of that."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        NotEmulated.latest = text
+
+
+def refusal(text: str) -> Callable[..., Any]:
+    """Return a function that raises NotEmulated."""
+
+    def refuse(*_arguments: object, **_keywords: object) -> None:
+        raise NotEmulated(text)
+
+    return refuse
+
+
+def transparent(function: Function) -> Function:
+    """Count the time in `function`, and in what it calls, as the script's own."""
+    TRANSPARENT.add(function.__code__)
+    return function
+
+
+def is_own(file: str) -> bool:
+    """Return whether a file is part of the emulation, or of what has started it."""
+    return file.startswith(OWN_FOLDER) or file in ("<frozen runpy>", "<string>")
+
+
+def stack_of(frame: FrameType | None) -> Stack:
+    """Return the frames that led to `frame`."""
+    frames = []
+    while frame is not None:
+        code = frame.f_code
+        if not is_own(code.co_filename):
+            frames.append(Frame(code.co_filename, frame.f_lineno or 0, code.co_name))
+        frame = frame.f_back
+    return tuple(frames)
+
+
+def current_stack() -> Stack:
+    """Return the frames of the script that led to this call."""
+    return stack_of(sys._getframe(1))
+
+
+class Replacements:
+    """Collects new values for names, which `apply` also sets in modules that imported the old."""
+
+    def __init__(self) -> None:
+        self._by_old_id: dict[int, tuple[object, object]] = {}
+
+    def set(self, owner: object, name: str, new: object) -> None:
+        """Replace a function or a class of a module."""
+        old = getattr(owner, name, None)
+        if callable(old):
+            self._by_old_id[id(old)] = old, new
+        setattr(owner, name, new)
+
+    def apply(self) -> None:
+        """Update the modules of PyTorch that have done `from … import`."""
+        for name, module in list(sys.modules.items()):
+            if name.partition(".")[0] == "torch" and not name.startswith(("torch._C", "torch._VF")):
+                names = getattr(module, "__dict__", {})
+                for key in [key for key, value in names.items() if id(value) in self._by_old_id]:
+                    names[key] = self._by_old_id[id(names[key])][1]

@@ -1,0 +1,300 @@
+"""Stands in for the backends NCCL and gloo, and records the process groups that are created.
+
+PyTorch's own code still creates each `ProcessGroup`. It gets a fake backend, which is never called
+because `collectives.py` intercepts the operators before they reach it.
+"""
+
+import functools
+import hashlib
+import inspect
+import itertools
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import FakeProcessGroup, FakeWork, ProcessGroupGloo
+from torch.distributed import distributed_c10d as c10d
+
+from emucoll.harness.runtime.script.fit.terms import Integers
+from emucoll.harness.runtime.script.messages import (
+    CreatedGroups,
+    GroupInit,
+    GroupKey,
+    Joined,
+    KindKey,
+)
+from emucoll.harness.runtime.script.rank.frames import (
+    NotEmulated,
+    Replacements,
+    current_stack,
+    transparent,
+)
+from emucoll.harness.runtime.script.rank.link import LINK
+from emucoll.harness.runtime.script.rank.store import EmulatedStore
+
+_NCCL_TIMEOUT = timedelta(minutes=10)
+
+
+@dataclass
+class Group:
+    """A process group of which this rank is a member."""
+
+    key: GroupKey
+    backend: str
+    members: Integers
+    position: int
+    gloo: Any
+    """With `--real all`, the process group that really carries the collectives."""
+    counters: Counter[object] = field(default_factory=Counter)
+
+    def next_index(self, channel: object = None) -> int:
+        """Return the number of earlier collectives, or of earlier messages on a channel."""
+        self.counters[channel] += 1
+        return self.counters[channel] - 1
+
+    def backend_for(self, on_gpu: bool) -> str:
+        """Return which library would carry a tensor."""
+        has_choice = "gloo" in self.backend and "nccl" in self.backend
+        return "nccl" if (on_gpu if has_choice else "nccl" in self.backend) else "gloo"
+
+
+class _Registry:
+    def __init__(self) -> None:
+        self.created: dict[KindKey, CreatedGroups] = {}
+        self.by_name: dict[str, Group] = {}
+        self.is_called_by_all = True
+        self._open_kinds: dict[KindKey, tuple[KindKey, Any]] = {}
+        self._joined: Counter[bytes] = Counter()
+
+    def note(
+        self,
+        ranks: Sequence[int] | Integers,
+        backend: str,
+        description: str | None,
+        init: GroupInit,
+    ) -> KindKey:
+        """Record that a group is created, and return its kind."""
+        first = KindKey(current_stack(), backend, description, 0)
+        kind, is_taken = self._open_kinds.get(first, (first._replace(occurrence=-1), None))
+        members = np.array(ranks, dtype=np.int32)
+        if is_taken is None or is_taken[members].any():
+            kind = kind._replace(occurrence=kind.occurrence + 1)
+            is_taken = np.zeros(LINK.job.nranks, dtype=np.bool_)
+            self._open_kinds[first] = kind, is_taken
+            self.created[kind] = CreatedGroups(init, self.is_called_by_all)
+        is_taken[members] = True
+        if LINK.rank == 0 or LINK.rank in members:
+            self.created[kind].sizes.append(len(members))
+            self.created[kind].members.frombytes(members.tobytes())
+        return kind
+
+    def join(self, process_group: Any, ranks: Sequence[int], kind: KindKey) -> None:
+        """Tell the coordinator about a group of this rank."""
+        if "nccl" not in kind.backend and "gloo" not in kind.backend:
+            return
+        members = np.array(ranks, dtype=np.int64)
+        digest = hashlib.blake2b(members.tobytes() + kind.backend.encode(), digest_size=12).digest()
+        key = GroupKey(digest, self._joined[digest])
+        self._joined[digest] += 1
+        LINK.send(Joined(key, kind, members))
+        position = process_group.rank()
+        gloo = _connect_gloo(key, position, len(members)) if LINK.job.uses_gloo else None
+        self.by_name[process_group.group_name] = Group(key, kind.backend, members, position, gloo)
+
+
+GROUPS = _Registry()
+
+
+def _connect_gloo(key: GroupKey, position: int, size: int) -> Any:
+    store = EmulatedStore(f"gloo {key}", is_scripts=False)
+    group, backend_type = dist.ProcessGroup(store, position, size), dist.ProcessGroup.GLOO
+    group._register_backend(
+        torch.device("cpu"), backend_type, ProcessGroupGloo(store, position, size)
+    )
+    group._set_default_backend(backend_type)
+    return group
+
+
+class _Options:
+    """Accepts whatever a script sets in `ProcessGroupNCCL.Options` or its `config`."""
+
+    def __init__(self, is_high_priority_stream: bool = False) -> None:
+        self.is_high_priority_stream, self._timeout = is_high_priority_stream, _NCCL_TIMEOUT
+        self.config = SimpleNamespace(min_ctas=None, max_ctas=None, cga_cluster_size=None)
+
+
+_BACKENDS: dict[Any, SimpleNamespace] = {}
+"""The attributes of each fake backend, which cannot have any of its own."""
+
+
+class _BackendType(type):
+    def __call__(
+        cls, _store: Any, rank: int, size: int, options: Any = None, timeout: Any = None
+    ) -> Any:
+        backend = FakeProcessGroup._create_internal(rank, size)
+        options = options or _Options()
+        options._timeout = timeout or options._timeout
+        _BACKENDS[backend] = SimpleNamespace(type=cls, options=options, splits=itertools.count())
+        return backend
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        is_fake = isinstance(instance, FakeProcessGroup)
+        return is_fake and instance in _BACKENDS and _BACKENDS[instance].type is cls
+
+
+class _Nccl(metaclass=_BackendType):
+    Options, NCCLConfig = _Options, SimpleNamespace
+
+
+class _Gloo(metaclass=_BackendType):
+    Options = _Options = _Options
+
+
+def _extend_fake_backend() -> None:
+    """Give the fake backend the members of NCCL's that PyTorch's Python code uses."""
+    own_options = FakeProcessGroup.options
+    FakeProcessGroup.options = property(
+        lambda self: _BACKENDS[self].options if self in _BACKENDS else own_options.__get__(self)
+    )
+    FakeProcessGroup.supports_splitting = property(lambda self: isinstance(self, _Nccl))
+    FakeProcessGroup.supports_coalescing = False
+    FakeProcessGroup.comm_split_count = lambda self: next(_BACKENDS[self].splits)
+    FakeProcessGroup._is_initialized = lambda self: True
+    for name in (
+        *("_set_sequence_number_for_group", "eager_connect_single_device", "set_timeout"),
+        *("perform_nocolor_split", "_set_default_timeout", "_add_ephemeral_timeout"),
+    ):
+        setattr(FakeProcessGroup, name, lambda *_arguments: None)
+    dist.ProcessGroup._start_coalescing = lambda *_arguments: None
+    dist.ProcessGroup._end_coalescing = lambda *_arguments: FakeWork()
+    dist.ProcessGroup.set_timeout = lambda *_arguments: None
+    dist.ProcessGroup._get_sequence_number_for_group = lambda self: GROUPS.by_name[
+        self.group_name
+    ].counters[None]
+    dist.ProcessGroup.split_group = _split
+
+
+def _split(parent: Any, ranks: Sequence[int], *, group_name: str, **keywords: Any) -> Any:
+    """Replace `ProcessGroup.split_group`. `ranks` are positions in the parent."""
+    if parent.rank() not in ranks:
+        return None
+    position, store = list(ranks).index(parent.rank()), parent.get_group_store()
+    group = dist.ProcessGroup(dist.PrefixStore(f"{group_name}/", store), position, len(ranks))
+    for device in keywords.get("device_types") or parent._device_types:
+        is_nccl = isinstance(parent._get_backend(device), _Nccl)
+        backend_type = dist.ProcessGroup.NCCL if is_nccl else dist.ProcessGroup.GLOO
+        create: Any = _Nccl if is_nccl else _Gloo
+        backend = create(store, position, len(ranks), keywords.get("opts"))
+        group._register_backend(device, backend_type, backend)
+        if is_nccl or len(group._device_types) == 1:
+            group._set_default_backend(backend_type)
+    group._set_group_name(group_name)
+    group._set_group_desc(keywords.get("group_desc") or "undefined")
+    return group
+
+
+@functools.cache
+def _backend_name(backend: str) -> str:
+    """Return `nccl`, `gloo` or `cpu:gloo,cuda:nccl`, also where the script has named none."""
+    by_device = c10d.BackendConfig(c10d.Backend(backend)).get_device_backend_map()
+    if len(set(by_device.values())) == 1:
+        return str(next(iter(by_device.values())))
+    return ",".join(f"{device}:{name}" for device, name in sorted(by_device.items()))
+
+
+def _recording_creation(create: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(create)
+    @transparent
+    def create_and_record(
+        size: int, rank: int, ranks: Any, backend: str, *rest: Any, **keywords: Any
+    ) -> Any:
+        kind = _note_creation(size, rank, ranks, backend, keywords)
+        group, store = create(size, rank, ranks, backend, *rest, **keywords)
+        if isinstance(group, dist.ProcessGroup):
+            GROUPS.join(group, ranks or range(size), kind)
+        return group, store
+
+    return create_and_record
+
+
+def _note_creation(
+    size: int, rank: int, ranks: Any, backend: str, keywords: dict[str, Any]
+) -> KindKey:
+    name = _backend_name(str(backend))
+    if not ranks and (rank, size) != (LINK.rank, LINK.job.nranks):
+        raise NotEmulated(
+            f"Rank {LINK.rank} of {LINK.job.nranks} calls init_process_group as rank {rank} of "
+            f"{size}. The script has to take both numbers from RANK and WORLD_SIZE."
+        )
+    if name in ("mpi", "ucc", "xccl"):
+        raise NotEmulated(f"The backend {name} is not emulated. Use nccl or gloo.")
+    init: GroupInit = "new_group"
+    if keywords.get("device_id") is not None and "nccl" in name:
+        # PyTorch splits the default group if that is bound to a device.
+        is_split = bool(ranks) and c10d._get_default_group().bound_device_id is not None
+        init = "split_group" if is_split else "new_group"
+    elif "nccl" in name:
+        init = "first_use"
+    return GROUPS.note(ranks or range(size), name, keywords.get("group_desc"), init)
+
+
+def _recording_callers(new_group: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(new_group)
+    @transparent
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        GROUPS.is_called_by_all = not keywords.get("use_local_synchronization")
+        try:
+            return new_group(*arguments, **keywords)
+        finally:
+            GROUPS.is_called_by_all = True
+
+    return call
+
+
+def _recording_split(split: Callable[..., Any]) -> Callable[..., Any]:
+    signature = inspect.signature(split)
+
+    @functools.wraps(split)
+    @transparent
+    def split_and_record(*arguments: Any, **keywords: Any) -> Any:
+        group = split(*arguments, **keywords)
+        _note_split(group, signature.bind(*arguments, **keywords).arguments)
+        return group
+
+    return split_and_record
+
+
+def _note_split(group: Any, given: dict[str, Any]) -> None:
+    parent = GROUPS.by_name[(given.get("parent_pg") or c10d._get_default_group()).group_name]
+    backend = _backend_name(str(given.get("backend") or parent.backend))
+    GROUPS.is_called_by_all = len(parent.members) == LINK.job.nranks
+    for positions in given["split_ranks"]:
+        ranks = parent.members[sorted(positions)]
+        kind = GROUPS.note(ranks, backend, given.get("group_desc"), "split_group")
+        if parent.position in positions:
+            GROUPS.join(group, dist.get_process_group_ranks(group), kind)
+    GROUPS.is_called_by_all = True
+
+
+def install(replacements: Replacements) -> None:
+    """Replace the backends, and wrap the functions that create groups."""
+    _extend_fake_backend()
+    c10d._NCCL_AVAILABLE = True
+    c10d.default_pg_nccl_timeout = dist.constants.default_pg_nccl_timeout = _NCCL_TIMEOUT
+    for module in (c10d, dist):
+        module.ProcessGroupNCCL, module.ProcessGroupGloo = _Nccl, _Gloo
+    torch._C._distributed_c10d.ProcessGroupNCCL = _Nccl
+    # With TORCH_DISTRIBUTED_DEBUG=DETAIL, this would connect a real gloo group.
+    c10d._create_process_group_wrapper = lambda wrapped_pg, **_keywords: wrapped_pg
+    for name, wrap in (
+        ("_new_process_group_helper", _recording_creation),
+        ("_new_group_with_tag", _recording_callers),
+        ("split_group", _recording_split),
+    ):
+        replacements.set(c10d, name, wrap(getattr(c10d, name)))

@@ -1,0 +1,154 @@
+"""Runs the script's operators on the CPU, and passes the marks of their inputs to their results."""
+
+import threading
+from collections.abc import Iterable, Iterator
+from functools import cache
+from typing import Any, NamedTuple
+
+import torch
+from torch._subclasses.fake_tensor import FakeTensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from emucoll.harness.runtime.script.messages import Trust
+from emucoll.harness.runtime.script.rank.frames import NotEmulated, transparent
+from emucoll.harness.runtime.script.rank.generators import draw_on_gpu
+from emucoll.harness.runtime.script.rank.link import LINK
+from emucoll.harness.runtime.script.rank.marks import mark, storage_of
+
+CPU = torch.device("cpu")
+
+
+class ThreadState(threading.local):
+    """What the Python side of a call knows, and the operator does not."""
+
+    wants_host = False
+    """True if the script has asked for the CPU by name. C++ names the CPU for any tensor."""
+    input_trust = Trust.EXACT
+    """That of a functional collective's input, which it copies without the marks."""
+
+
+THREAD = ThreadState()
+
+
+class _Traits(NamedTuple):
+    is_collective: bool
+    is_random: bool
+    reads_values: bool
+    """False for an operator such as `zeros_like`, which uses only its input's shape."""
+    reveals_values: bool
+    """True if the result is a Python number, or has a shape that depends on the values."""
+    written: tuple[tuple[int, str], ...]
+    """The position and the name of each argument that it changes."""
+
+
+@cache
+def _traits(operator: Any) -> _Traits:
+    name, tags = operator._schema.name.partition("::")[2], set(operator.tags)
+    arguments = enumerate(operator._schema.arguments)
+    return _Traits(
+        is_collective=operator.namespace == "c10d",
+        is_random=torch.Tag.nondeterministic_seeded in tags,
+        reads_values=not (name.endswith("_like") or name.startswith("new_")),
+        reveals_values=bool(
+            tags & {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
+        ),
+        written=tuple((i, a.name) for i, a in arguments if a.alias_info and a.alias_info.is_write),
+    )
+
+
+@cache
+def _has_own_dispatch(kind: Any) -> bool:
+    plain = torch._C._disabled_torch_dispatch_impl
+    return kind is not FakeTensor and kind.__torch_dispatch__ is not plain
+
+
+def tensors_in(values: Iterable[Any]) -> Iterator[Any]:
+    """Yield the tensors among an operator's arguments or results."""
+    for value in values:
+        if isinstance(value, torch.Tensor):
+            yield value
+        elif isinstance(value, list | tuple):
+            yield from tensors_in(value)
+
+
+class GpuMode(TorchDispatchMode):  # type: ignore[misc]
+    """Sees every operator of a thread, including those that C++ calls."""
+
+    supports_higher_order_operators = True
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # nothing is compiled, and skipping would import the compiler
+
+    def __torch_dispatch__(
+        self, operator: Any, types: Any, arguments: Any = (), keywords: Any = None
+    ) -> Any:
+        keywords = keywords or {}
+        if any(map(_has_own_dispatch, types)):
+            return NotImplemented  # a wrapper such as DTensor comes back with its inner tensors
+        if not hasattr(operator, "_schema") or (traits := _traits(operator)).is_collective:
+            return operator(*arguments, **keywords)
+
+        inputs = list(map(storage_of, tensors_in((*arguments, *keywords.values()))))
+        marks = [each for storage in inputs if (each := getattr(storage, "emucoll_marks", None))]
+        on_gpu = not THREAD.wants_host and any(each.is_on_gpu for each in marks)
+        trust = max((each.trust for each in marks if traits.reads_values), default=Trust.EXACT)
+        if (device := keywords.get("device")) is not None and device.type == "cuda":
+            on_gpu, keywords = True, {**keywords, "device": CPU}
+        if keywords.get("pin_memory"):
+            keywords = {**keywords, "pin_memory": False}
+
+        THREAD.input_trust = trust
+        if not on_gpu:
+            result = _run_on_host(operator, arguments, keywords)
+        elif traits.is_random and keywords.get("generator") is None:
+            with draw_on_gpu():
+                result = _run_on_gpu(operator, arguments, keywords)
+        else:
+            result = _run_on_gpu(operator, arguments, keywords)
+        THREAD.input_trust = Trust.EXACT
+        if on_gpu or trust:
+            _mark_results(traits, inputs, result, on_gpu, trust)
+            for position, name in traits.written:
+                changed = arguments[position] if position < len(arguments) else keywords.get(name)
+                for tensor in tensors_in((changed,)):
+                    # `set_` gives a tensor a new storage, which stays on the tensor's side.
+                    storage = storage_of(tensor)
+                    mark(storage, on_gpu=on_gpu and not _is_among(storage, inputs), trust=trust)
+        return result
+
+
+def _mark_results(
+    traits: _Traits, inputs: list[Any], result: Any, on_gpu: bool, trust: Trust
+) -> None:
+    if traits.reveals_values:
+        LINK.has_read(trust)
+    for tensor in tensors_in((result,)):
+        if not _is_among(storage := storage_of(tensor), inputs):
+            mark(storage, on_gpu=on_gpu, trust=trust)
+
+
+def _is_among(storage: Any, storages: list[Any]) -> bool:
+    return any(storage is other for other in storages)
+
+
+@transparent
+def _run_on_host(operator: Any, arguments: Any, keywords: Any) -> Any:
+    return operator(*arguments, **keywords)
+
+
+def _run_on_gpu(operator: Any, arguments: Any, keywords: Any) -> Any:
+    """A GPU would do this work, so its time is not the script's."""
+    try:
+        return operator(*arguments, **keywords)
+    except NotImplementedError as error:
+        raise NotEmulated(
+            f"The script needs a GPU kernel for {operator}, which the CPU does not have."
+        ) from error
+
+
+def enter_mode() -> None:
+    """Emulate the GPU in the current thread from now on."""
+    # Without this, `torch.tensor(…, device="cuda")` moves its data where no mode can see it.
+    torch._C._set_only_lift_cpu_tensors(True)
+    GpuMode().__enter__()

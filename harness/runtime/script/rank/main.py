@@ -1,0 +1,141 @@
+"""Runs the script in a newly forked rank, and reports how it ended."""
+
+import atexit
+import faulthandler
+import os
+import runpy
+import signal
+import sys
+import threading
+from contextlib import suppress
+from types import CodeType, ModuleType
+from typing import NoReturn
+
+import numpy as np
+import torch
+
+from emucoll.harness.runtime.script.messages import DUMP_SIGNAL, Failed, Finished, Frame
+from emucoll.harness.runtime.script.rank import (
+    collectives,
+    cuda,
+    environment,
+    groups,
+    objects,
+    store,
+    tensors,
+)
+from emucoll.harness.runtime.script.rank.environment import OBSERVER
+from emucoll.harness.runtime.script.rank.errors import describe_failure
+from emucoll.harness.runtime.script.rank.frames import Replacements, current_stack, transparent
+from emucoll.harness.runtime.script.rank.generators import GPU_GENERATOR
+from emucoll.harness.runtime.script.rank.kernels import enter_mode
+from emucoll.harness.runtime.script.rank.link import LINK, exit_process
+from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY
+from emucoll.harness.runtime.script.rank.meter import METER
+from emucoll.harness.runtime.script.rank.until import Breakpoint
+from emucoll.harness.spec.script import script_file
+
+
+def install() -> None:
+    """Replace NCCL, gloo, the stores and CUDA. This is the same for all ranks."""
+    replacements = Replacements()
+    for module in (cuda, tensors, groups, objects, store):
+        module.install(replacements)
+    OBSERVER.install(replacements)
+    collectives.install()
+    replacements.apply()
+
+
+def run_rank(stop_at: Breakpoint | None, dump_descriptor: int) -> NoReturn:
+    """Run the script as the rank that `LINK` is connected as."""
+    faulthandler.enable(dump_descriptor, all_threads=False)
+    faulthandler.register(DUMP_SIGNAL, dump_descriptor, all_threads=True)
+    environment.set_variables()
+    # Processes that are started one by one have different random numbers.
+    torch.default_generator.seed()
+    GPU_GENERATOR.seed()
+    np.random.seed()
+    LINK.stop, os._exit = _finish, _exit
+    enter_mode()
+    METER.start(GPU_MEMORY.resident_bytes)
+    try:
+        _execute(stop_at)
+    except BaseException as error:
+        if not LINK.is_rank:
+            raise
+        _end_with(describe_failure(error))
+    _finish(None)
+
+
+def _load(stop_at: Breakpoint | None) -> tuple[CodeType, ModuleType]:
+    """Return the script's code and its module, as `python FILE` or `python -m MODULE` would."""
+    script, module = LINK.job.script, ModuleType("__main__")
+    if (file := script_file(script)) is None:
+        sys.path.insert(0, os.getcwd())
+        name, spec, code = runpy._get_module_details(script)  # type: ignore[attr-defined]
+        path, module.__spec__, module.__package__ = spec.origin, spec, spec.parent
+        sys.argv = [path, *LINK.job.arguments]
+    else:
+        name, path = file.stem, os.path.abspath(file)
+        sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
+        code = compile(file.read_bytes(), path, "exec", dont_inherit=True)
+        sys.argv = [script, *LINK.job.arguments]
+    module.__file__ = path
+    if stop_at is not None:
+        stop_at.prefer(path)
+        code = stop_at.compile(path, name) or code
+    return code, module
+
+
+@transparent
+def _execute(stop_at: Breakpoint | None) -> None:
+    code, module = _load(stop_at)
+    sys.modules["__main__"] = module
+    try:
+        exec(code, vars(module))
+    except SystemExit as exit_request:
+        if exit_request.code not in (None, 0):
+            raise
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+
+
+def _exit(status: int) -> NoReturn:
+    """Replace `os._exit`, after which the rank could not report."""
+    if not LINK.is_rank:
+        exit_process(status)
+    if status == 0:
+        _finish(None)
+    what, stack = f"os._exit({status})", current_stack()
+    _end_with(Failed(blame="script", what=what, stack=stack, traceback=[], trust=LINK.trust))
+
+
+def _finish(stopped_at: Frame | None) -> NoReturn:
+    METER.stop()
+    _end_with(
+        Finished(
+            cpu_s=METER.cpu_s,
+            import_cpu_s=METER.import_cpu_s,
+            emulation_cpu_s=METER.emulation_cpu_s,
+            peak_rss_bytes=METER.peak_rss_bytes,
+            peak_gpu_bytes=GPU_MEMORY.peak,
+            samples=METER.samples,
+            groups=groups.GROUPS.created,
+            stopped_at=stopped_at,
+            trust=LINK.trust,
+            started_processes=OBSERVER.started_processes,
+        )
+    )
+
+
+def _end_with(message: Finished | Failed) -> NoReturn:
+    if not LINK.is_rank:
+        exit_process(0)
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):
+            stream.flush()
+    LINK.send(message)
+    # Other ranks may still be receiving from this one's gloo.
+    while LINK.job.uses_gloo:
+        signal.pause()
+    exit_process(0)

@@ -1,0 +1,114 @@
+"""The marks of a tensor's storage: whether it is on the GPU, and how far to trust it."""
+
+import ctypes
+import os
+from typing import Any
+
+import numpy as np
+import torch
+
+from emucoll.harness.runtime.script.messages import Trust
+
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_LARGE_BYTES, _RECOUNT_BYTES = 1 << 20, 16 << 20
+_untyped_storage = torch._C.TensorBase.untyped_storage
+_mincore = ctypes.CDLL(None).mincore
+_mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)
+
+
+class GpuMemory:
+    """Counts the bytes of the storages that are on the emulated GPU."""
+
+    def __init__(self) -> None:
+        self.allocated = self.peak = self.peak_since_reset = 0
+        self.large: dict[int, tuple[int, int]] = {}
+        """The address and the size of each large storage, by the id of its marks."""
+        self._untouched = 0
+        self._counted_at = (0, 0)
+
+    def add(self, nbytes: int) -> None:
+        """Count an allocation, or a release if `nbytes` is negative."""
+        self.allocated += nbytes
+        self.peak_since_reset = max(self.peak_since_reset, self.allocated)
+        self.peak = max(self.peak, self.allocated)
+
+    def resident_bytes(self, rss_bytes: int) -> int:
+        """Return how much of the process's resident memory would be on the GPU. A tensor takes no
+        host memory until it is written, so the kernel is asked about the large ones.
+        """
+        rss_before, allocated_before = self._counted_at
+        if abs(rss_bytes - rss_before) + abs(self.allocated - allocated_before) > _RECOUNT_BYTES:
+            self._counted_at = rss_bytes, self.allocated
+            self._untouched = sum(_untouched_bytes(*each) for each in list(self.large.values()))
+        return max(0, self.allocated - self._untouched)
+
+
+def _untouched_bytes(address: int, nbytes: int) -> int:
+    pages = np.zeros(nbytes // _PAGE_BYTES, dtype=np.uint8)
+    _mincore(address - address % _PAGE_BYTES, len(pages) * _PAGE_BYTES, pages.ctypes.data)
+    return (len(pages) - int(np.count_nonzero(pages))) * _PAGE_BYTES
+
+
+GPU_MEMORY = GpuMemory()
+
+
+class Marks:
+    """An attribute of a storage. PyTorch keeps that for as long as the storage lives."""
+
+    __slots__ = ("is_on_gpu", "trust", "_counted_bytes")
+
+    def __init__(self) -> None:
+        self.is_on_gpu, self.trust, self._counted_bytes = False, Trust.EXACT, 0
+
+    def count(self, address: int, nbytes: int) -> None:
+        """Bring the GPU's memory up to date with the storage's size."""
+        GPU_MEMORY.add(nbytes - self._counted_bytes)
+        self._counted_bytes = nbytes
+        if nbytes >= _LARGE_BYTES:
+            GPU_MEMORY.large[id(self)] = address, nbytes
+        else:
+            GPU_MEMORY.large.pop(id(self), None)
+
+    def __del__(self) -> None:
+        if self._counted_bytes:
+            self.count(0, 0)
+
+
+def storage_of(tensor: Any) -> Any:
+    """Return the storage that holds a tensor's elements; None if it has none, or is not real."""
+    while hasattr(type(tensor), "__tensor_flatten__"):  # a wrapper, such as DTensor
+        tensor = getattr(tensor, tensor.__tensor_flatten__()[0][0])
+    try:
+        storage = _untyped_storage(tensor)
+    except (NotImplementedError, RuntimeError):  # a sparse tensor
+        return None
+    return storage
+
+
+def marks_of(tensor: Any) -> Marks | None:
+    """Return the marks of a tensor's storage, if it has any."""
+    return getattr(storage_of(tensor), "emucoll_marks", None)
+
+
+def is_on_gpu(tensor: Any) -> bool:
+    """Return whether the script believes a tensor to be on the GPU."""
+    marks = marks_of(tensor)
+    return marks is not None and marks.is_on_gpu
+
+
+def trust_of(tensor: Any) -> Trust:
+    """Return the trust of the least reliable answer from which a tensor was computed."""
+    marks = marks_of(tensor)
+    return Trust.EXACT if marks is None else marks.trust
+
+
+def mark(storage: Any, *, on_gpu: bool = False, trust: Trust = Trust.EXACT) -> None:
+    """Move a storage to the GPU, or lower its trust, or both."""
+    if storage is None or torch._C.StorageBase.device.__get__(storage).type != "cpu":
+        return
+    if (marks := getattr(storage, "emucoll_marks", None)) is None:
+        marks = storage.emucoll_marks = Marks()
+    marks.trust = max(marks.trust, trust)
+    marks.is_on_gpu |= on_gpu
+    if marks.is_on_gpu:
+        marks.count(storage.data_ptr(), storage.nbytes())

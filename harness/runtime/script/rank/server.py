@@ -1,0 +1,93 @@
+"""The process that imports PyTorch once, forks the real ranks, and cleans up after them.
+
+It ends when its control socket closes, so nothing is left even if emucoll itself is killed.
+"""
+
+import atexit
+import ctypes
+import importlib
+import os
+import pickle
+import socket
+import sys
+from contextlib import suppress
+from importlib.machinery import SourceFileLoader
+from types import CodeType, ModuleType
+from typing import Any
+
+import psutil
+
+from emucoll.harness.runtime.script.messages import Fork, Reap
+from emucoll.harness.runtime.script.rank.frames import transparent
+from emucoll.harness.runtime.script.rank.link import LINK, exit_process
+from emucoll.harness.runtime.script.rank.until import Breakpoint
+from emucoll.harness.spec.script import parse_until
+
+_PR_SET_CHILD_SUBREAPER = 36
+_MAX_MESSAGE_BYTES = 1 << 22
+_CHECKPOINT_WRITERS = "torch.distributed.checkpoint.filesystem"
+
+
+def _watch_imports(stop_at: Breakpoint | None) -> None:
+    get_code, exec_module = SourceFileLoader.get_code, SourceFileLoader.exec_module
+
+    def get_code_with_stop(loader: Any, name: str) -> CodeType | None:
+        return (stop_at and stop_at.compile(loader.path, name)) or get_code(loader, name)
+
+    @transparent
+    def execute_and_extend(loader: Any, module: ModuleType) -> None:
+        exec_module(loader, module)
+        if module.__name__ == _CHECKPOINT_WRITERS:
+            from emucoll.harness.runtime.script.rank import checkpoints
+
+            checkpoints.install(module)
+
+    SourceFileLoader.get_code = get_code_with_stop  # type: ignore[method-assign,assignment]
+    SourceFileLoader.exec_module = execute_and_extend  # type: ignore[method-assign,assignment]
+
+
+def _end_descendants() -> None:
+    while descendants := psutil.Process().children(recursive=True):
+        for process in descendants:
+            with suppress(psutil.Error):
+                process.kill()
+        with suppress(ChildProcessError):
+            os.wait()
+
+
+def serve() -> None:
+    """Serve the coordinator's requests. The only argument is the descriptor of the socket."""
+    control = socket.socket(fileno=int(sys.argv[1]))
+    control.set_inheritable(False)
+    # Processes that a rank has started become children of this one when the rank ends.
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    LINK.job = pickle.loads(control.recv(_MAX_MESSAGE_BYTES))
+    stop_at = None if LINK.job.until is None else Breakpoint(parse_until(LINK.job.until))
+    _watch_imports(stop_at)
+    from emucoll.harness.runtime.script.rank import main
+
+    main.install()
+    atexit._clear()  # a rank runs the script's exit handlers, and none of these
+    with suppress(ConnectionError):
+        while (received := socket.recv_fds(control, 4096, 3))[0]:
+            request: Fork | Reap = pickle.loads(received[0])
+            if isinstance(request, Reap):
+                _, status = os.waitpid(request.pid, 0)
+                control.send(pickle.dumps(os.waitstatus_to_exitcode(status)))
+                continue
+            for name in request.imports:
+                importlib.import_module(name)
+            link, output, dump = received[1]
+            if (pid := os.fork()) == 0:
+                control.close()
+                for descriptor in received[1]:
+                    os.set_inheritable(descriptor, False)
+                for standard_stream in (1, 2):
+                    os.dup2(output, standard_stream)
+                LINK.connect(request.rank, link)
+                main.run_rank(stop_at, dump)
+            for descriptor in received[1]:
+                os.close(descriptor)
+            control.send(pickle.dumps(pid))
+    _end_descendants()
+    exit_process(0)

@@ -1,0 +1,266 @@
+"""Makes Python code see the marked tensors on the GPU, although C++ sees them on the CPU."""
+
+import ctypes
+import functools
+import gc
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.utils._device
+
+from emucoll.harness.runtime.script.rank.cuda import GPU, gpu_device
+from emucoll.harness.runtime.script.rank.frames import Replacements, transparent
+from emucoll.harness.runtime.script.rank.kernels import CPU, THREAD, enter_mode
+from emucoll.harness.runtime.script.rank.link import LINK
+from emucoll.harness.runtime.script.rank.marks import is_on_gpu, mark, storage_of, trust_of
+
+_Base = torch._C.TensorBase
+_parse_to = torch._C._nn._parse_to
+_FACTORIES = (
+    *("empty", "zeros", "ones", "full", "rand", "randn", "randint"),
+    *("empty_like", "zeros_like", "ones_like", "full_like", "rand_like", "randn_like"),
+    *("randint_like", "empty_strided", "scalar_tensor", "arange", "linspace", "logspace", "eye"),
+    *("randperm", "normal", "tril_indices", "triu_indices", "tensor"),
+)
+_FACTORY_METHODS = ("new_empty", "new_zeros", "new_ones", "new_full", "new_tensor")
+_READERS = ("tolist", "numpy", "__float__", "__int__", "__index__")
+"""The methods that hand a tensor's values to Python without calling an operator."""
+_LEGACY_TYPES = "Float Double Half BFloat16 Long Int Short Char Byte Bool".split()  # noqa: SIM905
+_TP_NEW = 65
+"""The number of a type's constructor in CPython's stable interface."""
+
+
+def install(replacements: Replacements) -> None:
+    """Replace what creates a tensor on a device, moves it, or asks where it is."""
+    torch.utils._device._device_constructors()  # caches the originals, which C++ passes to modes
+    for name in _FACTORIES:
+        setattr(torch, name, _with_device(getattr(torch, name)))
+    for name in ("as_tensor", "asarray"):
+        setattr(torch, name, _converting(getattr(torch, name)))
+    for name in _FACTORY_METHODS:
+        setattr(torch.Tensor, name, _with_device(getattr(_Base, name)))
+    for name in _READERS:
+        setattr(torch.Tensor, name, _reading(getattr(_Base, name)))
+    for name, member in vars(_TensorMembers).items():
+        if not name.startswith("__"):
+            setattr(torch.Tensor, name, member)
+    for name in _LEGACY_TYPES:
+        setattr(torch.cuda, f"{name}Tensor", _legacy_type(name))
+    torch._C._nn._parse_to = _parse_to_with_index
+    torch.serialization.register_package(0, lambda _storage: None, _load_to_gpu)
+    _count_resized_storages()
+    _accept_index_as_device()
+    _enter_mode_in_new_threads()
+    _autocast_on_cpu()
+    replacements.set(torch.utils.data._utils.pin_memory, "pin_memory", lambda data, *_: data)
+
+
+def _named_device(device: Any) -> Any:
+    """C++ cannot look up the current GPU, so a GPU gets its index here."""
+    if isinstance(device, int):
+        return torch.device("cuda", device)
+    device = torch.device(device)
+    return gpu_device() if device.type == "cuda" and device.index is None else device
+
+
+def _with_device(factory: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(factory)
+    @transparent
+    def create(*arguments: Any, **keywords: Any) -> Any:
+        if keywords.get("pin_memory"):
+            keywords["pin_memory"] = False
+        if keywords.get("device") is None:
+            return factory(*arguments, **keywords)
+        keywords["device"] = _named_device(keywords["device"])
+        THREAD.wants_host = keywords["device"].type == "cpu"
+        try:
+            return factory(*arguments, **keywords)
+        finally:
+            THREAD.wants_host = False
+
+    return create
+
+
+def _converting(convert: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(convert)
+    @transparent
+    def create(*arguments: Any, device: Any = None, **keywords: Any) -> Any:
+        tensor = convert(*arguments, **keywords)
+        return tensor if device is None else tensor.to(device)
+
+    return create
+
+
+def _reading(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    @transparent
+    def read(tensor: Any, *arguments: Any, **keywords: Any) -> Any:
+        LINK.has_read(trust_of(tensor))
+        return method(tensor, *arguments, **keywords)
+
+    return read
+
+
+def _parse_to_with_index(*arguments: Any, **keywords: Any) -> Any:
+    if arguments and isinstance(arguments[0], torch.Tensor):
+        arguments = (arguments[0].device, arguments[0].dtype, *arguments[1:])
+    elif arguments and isinstance(arguments[0], int | str | torch.device):
+        arguments = (_named_device(arguments[0]), *arguments[1:])
+    if keywords.get("device") is not None:
+        keywords["device"] = _named_device(keywords["device"])
+    return _parse_to(*arguments, **keywords)
+
+
+class _TensorMembers:
+    """The members that are added to `torch.Tensor`, where they hide those of its C++ base."""
+
+    @property
+    def device(self) -> Any:
+        return gpu_device() if is_on_gpu(self) else _Base.device.__get__(self)
+
+    @property
+    def is_cuda(self) -> bool:
+        return bool(self.device.type == "cuda")
+
+    @property
+    def is_cpu(self) -> bool:
+        return bool(self.device.type == "cpu")
+
+    def get_device(self) -> int:
+        return GPU.index if is_on_gpu(self) else -1
+
+    @transparent
+    def to(self, *arguments: Any, copy: bool = False, **keywords: Any) -> Any:
+        device, dtype, _, layout = _parse_to_with_index(*arguments, **keywords)
+        options = {} if layout is None else {"memory_format": layout}
+        if device is None or device.type == self.device.type:
+            return _Base.to(self, dtype=dtype, copy=copy, **options)
+        THREAD.wants_host = device.type == "cpu"
+        try:
+            return _Base.to(self, device=device, dtype=dtype, copy=True, **options)
+        finally:
+            THREAD.wants_host = False
+
+    @transparent
+    def cuda(self, device: Any = None, non_blocking: bool = False, **keywords: Any) -> Any:
+        return self.to("cuda" if device is None else device, **keywords)
+
+    @transparent
+    def cpu(self, **keywords: Any) -> Any:
+        return self.to(CPU, **keywords) if is_on_gpu(self) else _Base.cpu(self, **keywords)
+
+    @transparent
+    def type(self, dtype: Any = None, *arguments: Any, **keywords: Any) -> Any:
+        if dtype is None:
+            name = _Base.type(self)
+            return name.replace("torch.", "torch.cuda.") if is_on_gpu(self) else name
+        if (name := getattr(dtype, "legacy_name", dtype)) and str(name).startswith("torch.cuda."):
+            return _Base.type(self, name.replace("cuda.", "")).cuda()
+        return _Base.type(self, dtype, *arguments, **keywords)
+
+    def pin_memory(self, device: Any = None) -> Any:
+        return self
+
+    def is_pinned(self, device: Any = None) -> bool:
+        return False
+
+    def record_stream(self, stream: Any) -> None:
+        pass
+
+    @staticmethod
+    def _make_wrapper_subclass(*arguments: Any, **keywords: Any) -> Any:
+        """A wrapper that C++ saw on a GPU would make autograd look for one."""
+        if keywords.get("device") is not None and torch.device(keywords["device"]).type == "cuda":
+            keywords["device"] = CPU
+        return _Base._make_wrapper_subclass(*arguments, **keywords)
+
+
+def _legacy_type(name: str) -> type:
+    """Return the replacement of a class such as `torch.cuda.FloatTensor`."""
+    on_cpu = getattr(torch, f"{name}Tensor")
+
+    class Constructor(type):
+        dtype, is_cuda, legacy_name = on_cpu.dtype, True, f"torch.cuda.{name}Tensor"
+
+        def __call__(cls, *arguments: Any, device: Any = None) -> Any:
+            return on_cpu(*arguments).cuda()
+
+        def __instancecheck__(cls, instance: object) -> bool:
+            return isinstance(instance, on_cpu) and is_on_gpu(instance)
+
+    return Constructor(f"{name}Tensor", (), {})
+
+
+def _load_to_gpu(storage: Any, location: str) -> Any:
+    """Serve `torch.load` with `map_location="cuda"`, or of a file that a real GPU has saved."""
+    if not location.startswith("cuda"):
+        return None
+    mark(storage, on_gpu=True)
+    return storage
+
+
+def _count_resized_storages() -> None:
+    """FSDP frees and allocates its gathered parameters by resizing their storage."""
+    resize = torch.UntypedStorage.resize_
+
+    def resize_and_count(storage: Any, nbytes: int) -> Any:
+        resize(storage, nbytes)
+        mark(storage)
+        return storage
+
+    torch.UntypedStorage.resize_ = resize_and_count
+    deep_copy = torch.Tensor.__deepcopy__
+
+    @transparent
+    def copy_with_marks(tensor: Any, memo: dict[int, object]) -> Any:
+        copied = deep_copy(tensor, memo)
+        mark(storage_of(copied), on_gpu=is_on_gpu(tensor), trust=trust_of(tensor))
+        return copied
+
+    torch.Tensor.__deepcopy__ = copy_with_marks
+
+
+def _accept_index_as_device() -> None:
+    """Let `torch.device(0)` mean the first GPU. A build without CUDA rejects that.
+
+    The type is immutable, and a stand-in would fail wherever PyTorch looks the type up in a table.
+    So its constructor slot gets the function that CPython uses for a class with `__new__`.
+    """
+    get_slot = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_int)(
+        ("PyType_GetSlot", ctypes.pythonapi)
+    )
+    original = get_slot(torch.device, _TP_NEW)
+    construct = ctypes.PYFUNCTYPE(*[ctypes.py_object] * 4)(original)
+
+    class WithConstructor:
+        def __new__(cls, *arguments: Any, **keywords: Any) -> Any:
+            is_index = len(arguments) == 1 and isinstance(arguments[0], int)
+            return construct(cls, ("cuda", *arguments) if is_index else arguments, keywords)
+
+    constructor = staticmethod(transparent(WithConstructor.__new__))
+    words = (ctypes.c_void_p * (type.__basicsize__ // 16)).from_address(id(torch.device))
+    gc.get_referents(vars(torch.device))[0]["__new__"] = constructor
+    words[list(words).index(original)] = get_slot(WithConstructor, _TP_NEW)
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(torch.device))
+
+
+def _enter_mode_in_new_threads() -> None:
+    bootstrap = threading.Thread._bootstrap_inner  # type: ignore[attr-defined]
+
+    @transparent
+    def bootstrap_with_gpu(thread: threading.Thread) -> None:
+        enter_mode()
+        bootstrap(thread)
+
+    threading.Thread._bootstrap_inner = bootstrap_with_gpu  # type: ignore[attr-defined]
+
+
+def _autocast_on_cpu() -> None:
+    initialize = torch.autocast.__init__
+
+    def initialize_for_cpu(self: Any, device_type: str, *arguments: Any, **keywords: Any) -> None:
+        initialize(self, "cpu" if device_type == "cuda" else device_type, *arguments, **keywords)
+
+    torch.autocast.__init__ = initialize_for_cpu

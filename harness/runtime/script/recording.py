@@ -1,0 +1,91 @@
+"""What the real ranks of a script have done, before it is summarized or simulated."""
+
+from dataclasses import dataclass, field
+
+from emucoll.harness.runtime.script.fit.terms import Integers
+from emucoll.harness.runtime.script.messages import (
+    CreatedGroups,
+    Finished,
+    GroupKey,
+    KindKey,
+    Stack,
+    Trust,
+)
+
+
+@dataclass
+class Verdict:
+    """The quality of one answer. A rank that starts later may still refute it."""
+
+    trust: Trust = Trust.EXACT
+    reason: str | None = None
+
+
+@dataclass(slots=True)
+class Event:
+    """One call of a collective, of `send` or of `recv`."""
+
+    op: str
+    stack: Stack
+    group: GroupKey
+    backend: str
+    """`nccl` or `gloo`, also in a group that has both."""
+    nbytes: int
+    verdicts: list[Verdict] = field(default_factory=list)
+
+
+@dataclass
+class StoreUse:
+    """The requests of one type that a rank has made with one stack."""
+
+    calls: int = 0
+    nbytes: int = 0
+    trust: Trust = Trust.EXACT
+
+
+@dataclass
+class RankRecording:
+    """What one real rank has done."""
+
+    why: str
+    events: dict[int, Event] = field(default_factory=dict)
+    """In the order of the calls."""
+    store_uses: dict[tuple[str, Stack], StoreUse] = field(default_factory=dict)
+    finished: Finished | None = None
+    path_cpu_s: float = 0.0
+    """The script's CPU time on the longest path to the rank's latest call. That path passes from
+    one rank to another where the second waits for the first.
+    """
+
+
+@dataclass
+class Recording:
+    """What all real ranks have done."""
+
+    nranks: int
+    torch_version: str
+    ranks: dict[int, RankRecording] = field(default_factory=dict)
+    """In the order in which they started, beginning with rank 0."""
+    kinds: dict[KindKey, CreatedGroups] = field(default_factory=dict)
+    """In the order of their creation. The first is the default group."""
+    members: dict[GroupKey, Integers] = field(default_factory=dict)
+    """The groups that have a real member."""
+    kind_of: dict[GroupKey, KindKey] = field(default_factory=dict)
+    has_guessed: bool = False
+    is_refuted: bool = False
+    """True if a rank that started later has contradicted a fitted answer."""
+
+    @property
+    def has_absent_ranks(self) -> bool:
+        """Whether some ranks do not run."""
+        return len(self.ranks) < self.nranks
+
+    def add_kinds(self, kinds: dict[KindKey, CreatedGroups]) -> None:
+        """Keep for each kind the view of the rank that knows the most groups."""
+        for key, groups in kinds.items():
+            if key not in self.kinds or len(groups.sizes) > len(self.kinds[key].sizes):
+                self.kinds[key] = groups
+
+    def final_trust(self, trust: Trust) -> Trust:
+        """After a refutation, any fitted answer may have been computed from the wrong one."""
+        return Trust.GUESSED if self.is_refuted and trust == Trust.FITTED else trust

@@ -1,0 +1,242 @@
+"""Summarizes a script's recording by the lines of its source."""
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from typing import get_args
+
+from msgspec.structs import replace
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.exit_codes import OK, USAGE
+from emucoll.harness.formatting import pluralize
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.schema import RunError, RunResult, RunWarning
+from emucoll.harness.results.script import (
+    Answer,
+    BusyLine,
+    RealRank,
+    ScriptCollective,
+    ScriptGroups,
+    ScriptResult,
+    ScriptStoreCall,
+)
+from emucoll.harness.runtime.script.failure import ScriptStopped
+from emucoll.harness.runtime.script.lines import describe_caller, describe_line, location_of
+from emucoll.harness.runtime.script.messages import KindKey, Stack, Trust
+from emucoll.harness.runtime.script.recording import Event, Recording, Verdict
+from emucoll.harness.spec.run import Spec
+from emucoll.hosts import host_name
+
+_ANSWERS: tuple[Answer, ...] = get_args(Answer)
+_BUSY_LINES = 5
+_AFTER_REFUTATION = "A rank that ran later has contradicted this or an earlier fitted answer."
+
+
+def build_result(
+    spec: Spec, recording: Recording, stopped: ScriptStopped | None, progress: Progress
+) -> RunResult:
+    """Return the result of a run, which `stopped` has ended early unless it is None."""
+    result = RunResult(
+        kind="simulated",
+        spec=spec,
+        environment=read_environment("virtual"),
+        seed=spec.seed,
+        ok=stopped is None,
+        exit_code=OK,
+        nranks=spec.nranks,
+        script=summarize(spec, recording, has_finished=stopped is None),
+    )
+    assert result.script is not None
+    if stopped is not None:
+        result.error, result.exit_code = stopped.explain(recording)
+    elif (error := _own_ranks(recording)) is not None:
+        result.ok, result.error, result.exit_code = False, error, USAGE
+    else:
+        result.warnings = list(_warnings(spec, recording, result.script))
+        result.total_s = max(rank.path_cpu_s for rank in recording.ranks.values())
+    return result
+
+
+def _started_processes(recording: Recording) -> int:
+    return max(
+        rank.finished.started_processes for rank in recording.ranks.values() if rank.finished
+    )
+
+
+def _own_ranks(recording: Recording) -> RunError | None:
+    """A launcher would otherwise pass, although nothing has tested the ranks that it starts."""
+    if recording.kinds or not _started_processes(recording):
+        return None
+    return RunError(
+        code=ErrorCode.CANNOT_EMULATE,
+        what="The script has started processes, but has not created a process group itself.",
+        next="Give --script the code that each rank runs, as you would give it to torchrun.",
+    )
+
+
+def _warnings(spec: Spec, recording: Recording, script: ScriptResult) -> Iterator[RunWarning]:
+    if not recording.kinds:
+        text = "No real rank has called init_process_group, so no communicator was tested."
+        yield RunWarning(code="no-process-group", text=text)
+    if spec.until is not None and not any(rank.stopped_at for rank in script.ranks):
+        text = f"No real rank reached --until {spec.until}, so the script ran to its end."
+        yield RunWarning(code="until-not-reached", text=text)
+    if count := _started_processes(recording):
+        text = (
+            f"A rank has started {pluralize(count, 'process')}. Child processes have no emulated "
+            "GPU of their own, and their time and memory are not counted."
+        )
+        yield RunWarning(code="script-processes", text=text)
+    calls = script.calls
+    if lines := list(dict.fromkeys(call.location for call in calls if call.answer == "guessed")):
+        more = f" and {pluralize(len(lines) - 1, 'other line')}" if len(lines) > 1 else ""
+        text = (
+            f"The answers at {lines[0]}{more} were guessed. What the script computes from them may "
+            "differ in a real job."
+        )
+        yield RunWarning(code="guessed-answers", text=text)
+
+
+def summarize(spec: Spec, recording: Recording, has_finished: bool) -> ScriptResult:
+    """Return what the script has done, without the times on a cluster."""
+    ranks = list(_real_ranks(spec, recording))
+    names = name_kinds(recording)
+    script = ScriptResult(
+        name=spec.label,
+        torch_version=recording.torch_version,
+        real_ranks=sorted(recording.ranks),
+        ranks=ranks,
+        groups=list(_groups(recording, names)),
+        collectives=_collectives(recording, names),
+        store_calls=_store_calls(recording),
+        busy_lines=_busy_lines(recording),
+    )
+    if not has_finished:
+        return script
+    return replace(
+        script,
+        cpu_s=max(rank.cpu_s for rank in ranks),
+        peak_rss_bytes=max(rank.peak_rss_bytes for rank in ranks),
+        peak_gpu_bytes=max(rank.peak_gpu_bytes for rank in ranks),
+    )
+
+
+def _real_ranks(spec: Spec, recording: Recording) -> Iterator[RealRank]:
+    hosts = spec.host_map
+    for rank, record in sorted(recording.ranks.items()):
+        if (finished := record.finished) is not None:
+            yield RealRank(
+                rank=rank,
+                host=host_name(hosts.host_of(rank)),
+                why=record.why,
+                cpu_s=finished.cpu_s,
+                import_cpu_s=finished.import_cpu_s,
+                emulation_cpu_s=finished.emulation_cpu_s,
+                peak_rss_bytes=finished.peak_rss_bytes,
+                peak_gpu_bytes=finished.peak_gpu_bytes,
+                stopped_at=finished.stopped_at and location_of(finished.stopped_at),
+            )
+
+
+def name_kinds(recording: Recording) -> dict[KindKey, str]:
+    """Return a different name for each kind of groups."""
+    names: dict[KindKey, str] = {}
+    counts: Counter[str] = Counter()
+    for kind in dict.fromkeys((*recording.kinds, *recording.kind_of.values())):
+        name = re.sub(r"\s+", "_", kind.description or "group").replace("default_pg", "world")
+        counts[name] += 1
+        names[kind] = name if counts[name] == 1 else f"{name}-{counts[name]}"
+    return names
+
+
+def _groups(recording: Recording, names: dict[KindKey, str]) -> Iterator[ScriptGroups]:
+    events = (event for rank in recording.ranks.values() for event in rank.events.values())
+    used = {recording.kind_of[event.group] for event in events}
+    for kind, created in recording.kinds.items():
+        if size := max(created.sizes, default=0):
+            yield ScriptGroups(
+                **describe_caller(kind.stack),
+                kind=names[kind],
+                backend=kind.backend,
+                init=created.init,
+                count=len(created.sizes) if created.is_called_by_all else recording.nranks // size,
+                size=size,
+                is_used=kind in used,
+            )
+
+
+def _worst(recording: Recording, event: Event) -> Verdict:
+    verdict = max(event.verdicts, key=lambda each: each.trust, default=Verdict())
+    if (trust := recording.final_trust(verdict.trust)) > verdict.trust:
+        return Verdict(trust, _AFTER_REFUTATION)
+    return verdict
+
+
+def _collectives(recording: Recording, names: dict[KindKey, str]) -> list[ScriptCollective]:
+    rows: dict[tuple[object, ...], ScriptCollective] = {}
+    callers = {}
+    for record in recording.ranks.values():
+        calls: Counter[tuple[object, ...]] = Counter()
+        for event in record.events.values():
+            if event.stack not in callers:
+                callers[event.stack] = describe_caller(event.stack)
+            line, verdict = callers[event.stack], _worst(recording, event)
+            kind, size = names[recording.kind_of[event.group]], len(recording.members[event.group])
+            key = (event.op, line["location"], line["user_location"], kind, size, event.nbytes)
+            calls[key] += 1
+            row = rows.get(key) or ScriptCollective(
+                **line,
+                op=event.op,
+                group=kind,
+                group_size=size,
+                bytes=event.nbytes,
+                calls=0,
+                answer="exact",
+            )
+            if verdict.trust > _ANSWERS.index(row.answer):
+                row = replace(row, answer=_ANSWERS[verdict.trust], reason=verdict.reason)
+            rows[key] = replace(row, calls=max(row.calls, calls[key]))
+    return list(rows.values())
+
+
+def _store_calls(recording: Recording) -> list[ScriptStoreCall]:
+    """Each real rank apart from rank 0 stands for an equal share of all ranks apart from rank 0."""
+    share = (recording.nranks - 1) / max(1, len(recording.ranks) - 1)
+    rows: dict[tuple[object, ...], ScriptStoreCall] = {}
+    for rank, record in recording.ranks.items():
+        weight = share if rank else 1
+        for (op, stack), use in record.store_uses.items():
+            line = describe_caller(stack)
+            row = rows.get(key := (op, line["location"], line["user_location"])) or ScriptStoreCall(
+                **line, op=op, calls=0, requests=0, bytes=0, answer="exact"
+            )
+            trust = max(Trust(_ANSWERS.index(row.answer)), recording.final_trust(use.trust))
+            rows[key] = replace(
+                row,
+                calls=max(row.calls, use.calls),
+                requests=row.requests + use.calls * weight,
+                bytes=row.bytes + use.nbytes * weight,
+                answer=_ANSWERS[trust],
+            )
+    return [
+        replace(row, requests=round(row.requests), bytes=round(row.bytes)) for row in rows.values()
+    ]
+
+
+def _busy_lines(recording: Recording) -> list[BusyLine]:
+    busiest: dict[str, BusyLine] = {}
+    for rank, record in recording.ranks.items():
+        samples = record.finished.samples if record.finished else {}
+        totals: Counter[str] = Counter()
+        heaviest: dict[str, Stack] = {}
+        for stack, sample in sorted(samples.items(), key=lambda item: item[1].cpu_s):
+            location = describe_line(stack)["location"]
+            totals[location] += sample.cpu_s  # type: ignore[assignment]
+            heaviest[location] = stack
+        for location, cpu_s in totals.most_common(_BUSY_LINES):
+            if location not in busiest or cpu_s > busiest[location].cpu_s:
+                line = describe_line(heaviest[location])
+                busiest[location] = BusyLine(**line, rank=rank, cpu_s=cpu_s)
+    return sorted(busiest.values(), key=lambda line: -line.cpu_s)[:_BUSY_LINES]

@@ -1,0 +1,120 @@
+"""The real ranks of a run: which ones start, what they wait for, and whether more can be added."""
+
+import os
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from emucoll.harness.runtime.script.messages import Reply, Request, Trust
+from emucoll.harness.runtime.script.processes import ForkServer
+from emucoll.harness.runtime.script.recording import RankRecording, Recording
+from emucoll.harness.spec.run import Spec
+
+MAX_CHOSEN_RANKS = 24
+_GOLDEN_SECTION = 0.618
+
+
+def first_ranks(spec: Spec) -> dict[int, str]:
+    """Return the ranks that a run starts with, each with the reason."""
+    if spec.real == "all":
+        return dict.fromkeys(range(spec.nranks), "--real all")
+    if spec.real_ranks:
+        return dict.fromkeys(spec.real_ranks, "--real-ranks")
+    # Such a rank is neither the first nor the last along any likely axis.
+    typical = min(int(spec.nranks * _GOLDEN_SECTION) // 8 * 8 + 5, spec.nranks - 1)
+    return {0: "the first rank"} | ({typical: "a typical rank"} if typical else {})
+
+
+class Roster:
+    """Knows for each real rank the requests that it awaits a reply to."""
+
+    def __init__(
+        self,
+        spec: Spec,
+        server: ForkServer,
+        recording: Recording,
+        memory_limit: int,
+        on_start: Callable[[int], None],
+    ) -> None:
+        self.recording, self.memory_limit = recording, memory_limit
+        self.waiting: dict[int, dict[int, Request]] = {}
+        self.can_grow = not (spec.real or spec.real_ranks)
+        """False once a new rank could no longer be given all earlier answers."""
+        self.ends_at = time.monotonic() + spec.deadline_s
+        self._server, self._on_start = server, on_start
+        self._imports: dict[str, None] = {}
+        self._cpu_s: dict[int, float] = {}
+
+    def start(self, rank: int, why: str) -> None:
+        """Start a rank. It runs the script from its beginning."""
+        self._server.fork(rank, tuple(self._imports))
+        self.recording.ranks[rank], self.waiting[rank] = RankRecording(why), {}
+        self._on_start(rank)
+
+    def add(self, wanted: Iterable[int], why: str) -> bool:
+        """Start as many of these ranks as the memory and the deadline allow. Return whether any."""
+        ranks = [rank for rank in wanted if rank not in self.recording.ranks]
+        if not (self.can_grow and ranks):
+            return False
+        processes = self._server.ranks.values()
+        largest_bytes = max(process.rss_bytes for process in processes)
+        free_bytes = self.memory_limit - sum(process.rss_bytes for process in processes)
+        catch_up_s = max(process.cpu_s for process in processes) / len(os.sched_getaffinity(0))
+        # Half of what is left is kept for the rest of the script.
+        room = min(
+            MAX_CHOSEN_RANKS - len(self.recording.ranks),
+            free_bytes // 2 // max(1, largest_bytes),
+            int((self.ends_at - time.monotonic()) / 2 / max(catch_up_s, 0.01)),
+        )
+        for rank in ranks[: max(0, room)]:
+            self.start(rank, why)
+        return room > 0
+
+    def receive(self, rank: int, request: Request) -> None:
+        """Note a request, and the CPU time that has passed before it."""
+        self._imports |= dict.fromkeys(request.heavy_imports)
+        self.advance(rank, request.cpu_s)
+        if request.awaits_reply:
+            self.waiting[rank][request.serial] = request
+
+    def advance(self, rank: int, cpu_s: float) -> None:
+        """Add the rank's newest CPU time to its path."""
+        self.recording.ranks[rank].path_cpu_s += cpu_s - self._cpu_s.get(rank, 0.0)
+        self._cpu_s[rank] = cpu_s
+
+    def path_cpu_s(self, rank: int) -> float:
+        """Return the CPU time on the longest path to the rank's latest request."""
+        return self.recording.ranks[rank].path_cpu_s
+
+    def reply(self, rank: int, reply: Reply, path_cpu_s: float = 0.0) -> None:
+        """Answer a request, if the rank awaits that. `path_cpu_s` is the path of its cause."""
+        record = self.recording.ranks[rank]
+        record.path_cpu_s = max(record.path_cpu_s, path_cpu_s)
+        self.recording.has_guessed |= reply.trust == Trust.GUESSED
+        if self.waiting[rank].pop(reply.serial, None) is not None:
+            process = self._server.ranks[rank]
+            process.wake()
+            with suppress(ConnectionError):  # its death is noticed elsewhere
+                process.link.send(reply)
+
+    @property
+    def running(self) -> list[int]:
+        """The ranks that have not finished."""
+        return [rank for rank, record in self.recording.ranks.items() if record.finished is None]
+
+    def is_stopped(self, rank: int) -> bool:
+        """Return whether `--until` has stopped a real rank."""
+        finished = self.recording.ranks[rank].finished
+        return finished is not None and finished.stopped_at is not None
+
+    def is_blocked(self, rank: int) -> bool:
+        """Return whether the rank's main thread awaits a reply."""
+        return any(request.blocks_main_thread for request in self.waiting[rank].values())
+
+    def is_idle(self, rank: int) -> bool:
+        """Return whether the rank has hardly used the CPU since its last reply, for a while."""
+        return self._server.ranks[rank].is_idle
+
+    def is_settled(self) -> bool:
+        """Return whether waiting would bring no further contributions."""
+        return all(self.is_blocked(rank) or self.is_idle(rank) for rank in self.running)

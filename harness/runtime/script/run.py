@@ -1,0 +1,108 @@
+"""Carries out a spec with `--script`."""
+
+import ast
+import re
+import resource
+from contextlib import closing, suppress
+from functools import partial
+from typing import NamedTuple
+
+from emucoll.errors import UsageError
+from emucoll.harness.exit_codes import USAGE
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.saving import lock_directory, try_save
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.stacks import Stacks
+from emucoll.harness.results.storage import prepare_directory, save
+from emucoll.harness.runtime.library.limits import free_memory
+from emucoll.harness.runtime.preflight.machine import read_machine
+from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
+from emucoll.harness.runtime.script.coordinator import Coordinator
+from emucoll.harness.runtime.script.failure import ScriptStopped
+from emucoll.harness.runtime.script.fit.population import JobShape
+from emucoll.harness.runtime.script.messages import Job
+from emucoll.harness.runtime.script.processes import ForkServer
+from emucoll.harness.runtime.script.recording import Recording
+from emucoll.harness.runtime.script.result import build_result
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.script import installed_torch, parse_until, script_file
+
+_USABLE_SHARE_OF_MEMORY = 0.85
+_MAX_NUMBERS = 16
+_NO_STACKS = "A script is running. When its deadline passes, the error says where its ranks are."
+
+
+class Outcome(NamedTuple):
+    """What the real ranks have done, and why they were stopped, if they were."""
+
+    recording: Recording
+    stopped: ScriptStopped | None
+
+
+def run(spec: Spec, progress: Progress) -> RunResult:
+    """Run the spec and return its result. Raises UsageError if the run is impossible; every other
+    failure is described in the result.
+    """
+    stacks = offer_stacks(lambda answer: answer(Stacks(unavailable=_NO_STACKS)))
+    with lock_directory(spec.out), stacks:
+        if spec.out is not None:
+            installed_torch()  # so that an impossible run leaves an earlier result alone
+            prepare_directory(spec.out)
+        result = build_result(spec, *record(spec, progress), progress)
+        if (out := spec.out) is not None and not try_save(result, partial(save, result, {}, out)):
+            result.exit_code = result.exit_code or USAGE
+        return result
+
+
+def record(spec: Spec, progress: Progress) -> Outcome:
+    """Run the script on its real ranks. Raises UsageError if that is impossible."""
+    assert spec.script is not None and isinstance(spec.ranks_per_host, int)
+    recording, source = Recording(spec.nranks, installed_torch()), _parse_script(spec)
+    shape = JobShape(spec.nranks, spec.ranks_per_host, _numbers_in(source, spec.script_args))
+    uses_gloo = spec.real == "all"
+    job = Job(
+        spec.script, spec.script_args, spec.until, spec.nranks, spec.ranks_per_host, uses_gloo
+    )
+    with closing(ForkServer(job)) as server:
+        try:
+            Coordinator(spec, server, recording, shape, _memory_limit(), progress).run()
+        except ScriptStopped as stopped:
+            return Outcome(recording, stopped)
+    return Outcome(recording, None)
+
+
+def _parse_script(spec: Spec) -> ast.Module | None:
+    """Return the syntax tree of a file, after checking that it has the line of `--until`."""
+    if (file := script_file(spec.label)) is None:
+        return None
+    try:
+        tree = ast.parse(file.read_bytes(), str(file))
+    except OSError as error:
+        raise UsageError(f"--script {file}: {error.strerror}") from None
+    except (SyntaxError, ValueError) as error:
+        raise UsageError(f"--script {file} is not valid Python: {error}") from None
+    until = parse_until(spec.until) if spec.until else None
+    if until and until.line and until.file in (None, file.name, str(file)):
+        last_line = tree.body[-1].end_lineno or 0 if tree.body else 0
+        if until.line > last_line:
+            raise UsageError(f"--until {spec.until}: the code of {file} ends at line {last_line}")
+    return tree
+
+
+def _numbers_in(source: ast.Module | None, arguments: tuple[str, ...]) -> tuple[int, ...]:
+    """Return the larger integers that the user has written, which rules may then contain."""
+    numbers = [int(digits) for digits in re.findall(r"\d{1,12}", " ".join(arguments))]
+    nodes = ast.walk(source) if source else ()
+    numbers += [n.value for n in nodes if isinstance(n, ast.Constant) and type(n.value) is int]
+    return tuple(dict.fromkeys(number for number in numbers if 1 < number < 2**48))[:_MAX_NUMBERS]
+
+
+def _memory_limit() -> int:
+    """Linux ignores `ulimit -m`, so it can serve to give the real ranks less than is free."""
+    limits = [2**62]
+    if (free_bytes := free_memory(read_machine())) is not None:
+        limits.append(int(free_bytes * _USABLE_SHARE_OF_MEMORY))
+    with suppress(OSError):
+        if (soft_limit := resource.getrlimit(resource.RLIMIT_RSS)[0]) > 0:
+            limits.append(soft_limit)
+    return min(limits)

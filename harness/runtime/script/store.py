@@ -1,0 +1,287 @@
+"""The stores of a script's job. What absent ranks would write is fitted to the real ranks' writes,
+when a real rank wants to read it.
+"""
+
+import pickle
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple, TypeAlias
+
+import numpy as np
+
+from emucoll.harness.runtime.script.fit.objects import Listed, Templates
+from emucoll.harness.runtime.script.fit.population import JobShape
+from emucoll.harness.runtime.script.fit.search import FEWEST_SAMPLES
+from emucoll.harness.runtime.script.fit.terms import Integers
+from emucoll.harness.runtime.script.messages import Reply, Stack, StoreRequest, Trust
+from emucoll.harness.runtime.script.recording import StoreUse, Verdict
+from emucoll.harness.runtime.script.roster import Roster
+from emucoll.harness.runtime.script.sampling import Fitted, Site, predicts, refute
+
+_NUMBERS = re.compile(r"[0-9a-f]{8,}|\d+")
+_NO_WRITE = pickle.dumps(None)
+_Key: TypeAlias = tuple[str, str]
+"""The name of a store, and a key in it."""
+
+
+class _Entry(NamedTuple):
+    value: bytes
+    trust: Trust
+    """That of the value. A key can be fitted although its value is guessed."""
+    key_trust: Trust = Trust.EXACT
+    path_cpu_s: float = 0.0
+
+
+@dataclass(eq=False)
+class _Write:
+    """The same `set`, `add` or `append` on all ranks that make it."""
+
+    op: str
+    keys: Site
+    values: Site
+    has_pickles: bool
+    trust: Trust = Trust.EXACT
+    absent: Integers | None = None
+    """The ranks for which the write was made from the models, once that has happened."""
+    fitted: list[Fitted] = field(default_factory=list)
+    counts: dict[int, int] = field(default_factory=dict)
+    """What `add` has returned to the absent ranks."""
+
+
+def _pattern(key: _Key) -> str:
+    return _NUMBERS.sub("#", "/".join(key))
+
+
+class Stores:
+    """Answers at once what the real ranks have written. The rest waits for `answer`."""
+
+    def __init__(self, roster: Roster, shape: JobShape) -> None:
+        self._roster, self._recording, self._shape = roster, roster.recording, shape
+        self._entries: dict[_Key, _Entry] = {}
+        self._writes: dict[tuple[Stack, str, int], _Write] = {}
+        self._occurrences: Counter[tuple[int, Stack, str]] = Counter()
+        self._unapplied: dict[str, dict[_Write, None]] = defaultdict(dict)
+        """By the pattern of their key, the writes that have not been made for the absent ranks."""
+        self._pending: list[tuple[int, StoreRequest]] = []
+
+    def receive(self, rank: int, request: StoreRequest) -> None:
+        """Take a rank's request."""
+        self._count(rank, request, sum(map(len, (*request.keys, *request.values))), calls=1)
+        if request.op in ("set", "append"):
+            for key, value in zip(request.keys, request.values, strict=True):
+                if not self._was_made(rank, request, key, value) or request.op == "set":
+                    path_cpu_s = self._roster.path_cpu_s(rank)
+                    entry = _Entry(value, request.trust, path_cpu_s=path_cpu_s)
+                    self._write(request.op, (request.store, key), entry)
+        elif request.amount and (made := self._was_made(rank, request, request.keys[0], b"")):
+            self._reply(rank, request, made.counts[rank], made.trust)
+        else:
+            self._pending.append((rank, request))
+        self._serve()
+
+    def _count(self, rank: int, request: StoreRequest, nbytes: int, calls: int = 0) -> StoreUse:
+        uses = self._recording.ranks[rank].store_uses if request.is_scripts else {}
+        use = uses.setdefault((request.op, request.stack), StoreUse())
+        use.calls, use.nbytes = use.calls + calls, use.nbytes + nbytes
+        return use
+
+    def _was_made(self, rank: int, request: StoreRequest, key: str, value: bytes) -> _Write | None:
+        """Sample a write. Return it if it was already made for this rank, before that started."""
+        if not self._recording.has_absent_ranks:
+            return None
+        self._occurrences[rank, request.stack, request.op] += 1
+        name = request.stack, request.op, self._occurrences[rank, request.stack, request.op]
+        if name not in self._writes:
+            sites = Site(self._shape), Site(self._shape)
+            self._writes[name] = _Write(request.op, *sites, _is_pickle(value))
+        write = self._writes[name]
+        samples = (
+            pickle.dumps((request.store, key, request.amount)),
+            value
+            if write.has_pickles and _is_pickle(value)
+            else pickle.dumps(value.decode("latin-1")),
+        )
+        if write.absent is None:
+            write.keys.samples[rank], write.values.samples[rank] = samples
+            write.trust = max(write.trust, request.trust)
+            self._unapplied[_pattern((request.store, key))][write] = None
+            return None
+        if rank not in write.absent:
+            return None
+        for fitted, sample in zip(write.fitted, samples, strict=True):
+            if (
+                fitted.model
+                and fitted.evidence.is_confirmed
+                and not predicts(fitted.model, rank, sample)
+            ):
+                refute(Verdict(), rank, self._roster)
+        return write if write.op != "add" or rank in write.counts else None
+
+    def _write(self, op: str, key: _Key, entry: _Entry) -> _Entry:
+        if op != "set" and (old := self._entries.get(key)):
+            value = (
+                old.value + entry.value
+                if op == "append"
+                else b"%d" % (_number(old.value) + int(entry.value))
+            )
+            trust, path_cpu_s = max(old.trust, entry.trust), max(old.path_cpu_s, entry.path_cpu_s)
+            entry = _Entry(value, trust, min(old.key_trust, entry.key_trust), path_cpu_s)
+        self._entries[key] = entry
+        return entry
+
+    def _keys(self, request: StoreRequest) -> list[_Key]:
+        return [(request.store, key) for key in request.keys]
+
+    def _needed_writes(self, request: StoreRequest) -> list[_Write]:
+        """Return the absent ranks' writes that could change the reply."""
+        if not self._recording.has_absent_ranks or request.op in ("compare_set", "delete_key"):
+            return []
+        if request.op == "list_keys":
+            return [write for writes in self._unapplied.values() for write in writes]
+        return [
+            write
+            for key in self._keys(request)
+            for write in self._unapplied.get(_pattern(key), ())
+            if write.op != "set" or key not in self._entries
+        ]
+
+    def _serve(self) -> None:
+        """Answer the requests that can be answered now. One of them may free another."""
+        while served := next((each for each in self._pending if self._try(*each)), None):
+            self._pending = [each for each in self._pending if each is not served]
+
+    def _try(self, rank: int, request: StoreRequest) -> bool:
+        if self._needed_writes(request):
+            return False
+        op, keys = request.op, self._keys(request)
+        entries = [self._entries[key] for key in keys if key in self._entries]
+        is_complete = len(entries) == len(keys)
+        if not is_complete and (
+            op in ("get", "wait") or (op == "check" and self._recording.has_absent_ranks)
+        ):
+            return False
+        value: object = is_complete
+        if op == "get":
+            value = [entry.value for entry in entries]
+            self._count(rank, request, sum(len(entry.value) for entry in entries))
+        elif op == "add":
+            added = _Entry(b"%d" % request.amount, request.trust if request.amount else Trust.EXACT)
+            entries = [
+                self._write(
+                    "add", keys[0], added._replace(path_cpu_s=self._roster.path_cpu_s(rank))
+                )
+            ]
+            value = int(entries[0].value)
+        elif op == "compare_set":
+            expected, desired = request.values
+            value = entries[0].value if entries else expected
+            if (entries[0].value if entries else b"") == expected:
+                value = self._write("set", keys[0], _Entry(desired, request.trust)).value
+        elif op == "delete_key":
+            self._entries.pop(keys[0], None)
+        elif op == "list_keys":
+            found = {
+                key: each for (store, key), each in self._entries.items() if store == request.store
+            }
+            value, entries = list(found), list(found.values())
+        reads_values = op in ("get", "add", "compare_set")
+        trusts = (entry.trust if reads_values else entry.key_trust for entry in entries)
+        path_cpu_s = max((entry.path_cpu_s for entry in entries), default=0.0)
+        self._reply(rank, request, value, max(trusts, default=Trust.EXACT), path_cpu_s)
+        return True
+
+    def _reply(
+        self, rank: int, request: StoreRequest, value: object, trust: Trust, path_cpu_s: float = 0.0
+    ) -> None:
+        use = self._count(rank, request, 0)
+        use.trust = max(use.trust, trust)
+        self._roster.reply(rank, Reply(request.serial, trust, value=value), path_cpu_s)
+
+    def questions(self) -> Iterator[tuple[int, tuple[int, StoreRequest]]]:
+        """Yield the waiting requests, with how early in the script they are."""
+        return ((pending[1].serial, pending) for pending in list(self._pending))
+
+    def answer(self, pending: tuple[int, StoreRequest]) -> bool:
+        """Make the absent ranks' writes that a request needs, or start ranks that will show them.
+        Return False if there are none.
+        """
+        rank, request = pending
+        if writes := self._needed_writes(request):
+            if not self._start_ranks(writes[0], request.stack):
+                self._apply(writes[0])
+                self._serve()
+            return True
+        if request.op != "check":
+            return False
+        self._pending.remove(pending)
+        has_enough = len(self._recording.ranks) >= FEWEST_SAMPLES
+        self._reply(rank, request, False, Trust.FITTED if has_enough else Trust.GUESSED)
+        return True
+
+    def _start_ranks(self, write: _Write, stack: Stack) -> bool:
+        everyone = np.arange(self._recording.nranks)
+        write.keys.contributors[None] = everyone
+        write.keys.forget_fit()  # a rank that had no write may have made it since
+        write.keys.samples = {
+            r: write.keys.samples.get(r, _NO_WRITE) for r in self._recording.ranks
+        }
+        keys = write.keys.fit(self._roster)
+        if write.keys.start_ranks(keys.evidence.wanted, self._roster, stack):
+            return True
+        assert isinstance(keys.model, Listed | Templates)
+        writers = everyone[keys.model.sizes(everyone) != len(_NO_WRITE)]
+        write.values.contributors[None] = np.union1d(writers, list(write.values.samples))
+        write.values.forget_fit()
+        values = write.values.fit(self._roster)
+        write.fitted = [keys, values]
+        return write.values.start_ranks(values.evidence.wanted, self._roster, stack)
+
+    def _apply(self, write: _Write) -> None:
+        """Make a write for all absent ranks. They come before the real ranks that still wait."""
+        for writes in self._unapplied.values():
+            writes.pop(write, None)
+        write.absent = np.setdiff1d(write.values.contributors[None], list(self._recording.ranks))
+        keys, values = write.fitted
+        assert isinstance(keys.model, Listed | Templates)
+        assert isinstance(values.model, Listed | Templates)
+        key_trust = max(keys.verdict.trust, write.trust)
+        write.trust = max(key_trust, values.verdict.trust)
+        blobs = keys.model.pickles(write.absent), values.model.pickles(write.absent)
+        for rank, key_blob, value in zip(write.absent.tolist(), *blobs, strict=True):
+            store, key, amount = pickle.loads(key_blob)
+            if write.op == "add":
+                entry = self._write(
+                    "add", (store, key), _Entry(b"%d" % amount, write.trust, key_trust)
+                )
+                write.counts[rank] = int(entry.value)
+            elif write.op == "append" or (store, key) not in self._entries:
+                value = value if write.has_pickles else pickle.loads(value).encode("latin-1")
+                self._write(write.op, (store, key), _Entry(value, write.trust, key_trust))
+
+    def give_up(self) -> bool:
+        """End the earliest wait for a key, when nothing else can happen. Return whether any did."""
+        if not self._pending:
+            return False
+        rank, request = min(self._pending, key=lambda pending: pending[1].serial)
+        key = next(key for key in self._keys(request) if key not in self._entries)[1]
+        numbers = [int(number) for number in re.findall(r"\d{1,9}", key)][-1:]
+        named = [number for number in numbers if number < self._recording.nranks]
+        if self._roster.add(named, f"named in the store's key {key}"):
+            return True
+        self._pending.remove((rank, request))
+        trust = Trust.GUESSED if self._recording.has_absent_ranks else Trust.EXACT
+        should_stop = any(map(self._roster.is_stopped, self._recording.ranks))
+        self._count(rank, request, 0).trust = Trust.EXACT if should_stop else trust
+        reply = Reply(request.serial, trust, value=key, has_timed_out=True, should_stop=should_stop)
+        self._roster.reply(rank, reply)
+        return True
+
+
+def _is_pickle(value: bytes) -> bool:
+    return value[:2] in (b"\x80\x04", b"\x80\x05") and value.endswith(b".")
+
+
+def _number(value: bytes) -> int:
+    return int(value) if value.lstrip(b"-").isdigit() else 0

@@ -1,0 +1,48 @@
+"""Runs emucoll with the real PyTorch, for the tests of `--script`."""
+
+import os
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from tests.cli.command import CHECKOUT, Commands, Ended
+from tests.interop.fetch import FetchError, fetch_torch
+
+PREAMBLE = """\
+import os, socket, torch, torch.distributed as dist
+dist.init_process_group("nccl")
+rank, n = dist.get_rank(), dist.get_world_size()
+"""
+"""The three lines with which `Scripts.write` begins a script."""
+
+
+def torch_environment(*paths: Path) -> dict[str, str]:
+    """Return the variables with which PyTorch and these folders can be imported."""
+    try:
+        folders = (*paths, fetch_torch(), CHECKOUT)
+    except FetchError as error:
+        pytest.skip(str(error))
+    return {"PYTHONPATH": os.pathsep.join(map(str, folders))}
+
+
+class Scripts:
+    """Writes scripts into a folder, and runs commands there that must leave nothing behind."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder / "work"
+        self.folder.mkdir()
+        self.commands = Commands(folder)
+
+    def write(self, body: str, name: str = "train.py", preamble: str = PREAMBLE) -> str:
+        (self.folder / name).write_text(preamble + textwrap.dedent(body).lstrip("\n"))
+        return name
+
+    def command(self, command: str, *arguments: object, **popen: object) -> Ended:
+        # PyTorch would create this folder in TMPDIR, which has to stay empty.
+        environment = torch_environment() | {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "cache")}
+        popen = {"cwd": self.folder, "env": environment} | popen
+        return self.commands(command, "--json", "--quiet", *arguments, **popen)
+
+    def run(self, body: str, *options: object, np: int = 1024) -> Ended:
+        return self.command("run", "-np", np, "--script", self.write(body), *options)
