@@ -110,6 +110,11 @@ class ScriptWorkload(Workload):
 
     @classmethod
     def fill_in(cls, fields: dict[str, Any]) -> None:
+        if fields["launch"] is not None:
+            raise UsageError(
+                f"--launcher does not apply to {cls.noun}. {cls.refusal('launch')}",
+                error_code=ErrorCode.UNSUPPORTED_OPTION,
+            )
         fields["formation"], fields["world"] = FORMATION, "virtual"
         fields["cluster"] = fields["cluster"] or DEFAULT_CLUSTER
         fields["script_args"] = tuple(fields["script_args"])
