@@ -10,6 +10,7 @@ import weakref
 from typing import Self
 
 from emucoll import libc
+from emucoll.memory_file import create_memory_file
 from emucoll.wire.address import Buffer
 
 MIN_BYTES = 512 * 1024
@@ -26,7 +27,7 @@ class TableFile(mmap.mmap):
     @classmethod
     def create(cls, size: int) -> Self:
         """Return `size` zero bytes. Raises OSError."""
-        descriptor = os.memfd_create("records")
+        descriptor = create_memory_file("records")
         try:
             _grow_in_huge_pages(descriptor, size)
             file = cls(descriptor, size)

@@ -34,6 +34,7 @@ from emucoll.harness.runtime.rpc import host_messages, messages
 from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.rpc.join_token import HEARTBEAT_S, HOST_PREFIX, LEASE_S, JoinToken
 from emucoll.loading import look_in
+from emucoll.memory_file import create_memory_file
 
 if TYPE_CHECKING:  # workers are forked from this process, and need none of it
     from emucoll.harness.runtime.library.processes import RankProcesses
@@ -59,7 +60,7 @@ class Host:
         self._source_address = ""
         """The first address of this host's ranks, from which connections to others are probed."""
         self._listen_overflows = listen_overflows()
-        self._records_file = os.memfd_create("records")
+        self._records_file = create_memory_file("records")
         """A file in memory, from which this host's workers read the addresses of all ranks."""
         self._end_reason: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
 

@@ -17,6 +17,7 @@ from emucoll.harness.runtime.library import events
 from emucoll.harness.runtime.library.build import PROGRAM, Build
 from emucoll.harness.runtime.library.environment import process_environment
 from emucoll.harness.runtime.library.stacks import name_frames
+from emucoll.memory_file import create_memory_file
 
 MAX_LOG_BYTES = 8 << 20
 """Of a longer log, the beginning and the end are kept."""
@@ -48,7 +49,7 @@ class RankProcesses:
         self._loop = asyncio.get_running_loop()
         self._processes: dict[str, _Process] = {}
         self._shared_memory: list[str] = []
-        self._topology = os.memfd_create("topology")
+        self._topology = create_memory_file("topology")
         os.write(self._topology, topology_xml.encode())
         self._environment = process_environment(
             variables, build.folder, build.cuda_version, interface, self._topology
@@ -87,7 +88,7 @@ class RankProcesses:
 
     def _start(self, name: str, start: events.Start) -> None:
         channel, childs_end = socket.socketpair()
-        log = os.memfd_create("log")
+        log = create_memory_file("log")
         try:
             with childs_end:
                 popen = subprocess.Popen(

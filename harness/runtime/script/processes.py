@@ -15,6 +15,7 @@ import psutil
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.runtime.script.messages import DUMP_SIGNAL, Fork, Frame, Job, Reap, Stack
+from emucoll.memory_file import create_memory_file
 
 _SERVE = "from emucoll.harness.runtime.script.rank.server import serve; serve()"
 _VARIABLES = {
@@ -89,7 +90,7 @@ class ForkServer:
 
     def __init__(self, job: Job) -> None:
         self.ranks: dict[int, RankProcess] = {}
-        self._errors = os.memfd_create("errors")
+        self._errors = create_memory_file("errors")
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             self._server = subprocess.Popen(
@@ -118,7 +119,7 @@ class ForkServer:
     def fork(self, rank: int, imports: tuple[str, ...]) -> RankProcess:
         """Start a rank, after importing these modules for it and for all later ones."""
         link, theirs = socket.socketpair()
-        (output, their_output), dump = os.pipe(), os.memfd_create("stacks")
+        (output, their_output), dump = os.pipe(), create_memory_file("stacks")
         try:
             pid = self._ask(Fork(rank, imports), [theirs.fileno(), their_output, dump])
         except BaseException:

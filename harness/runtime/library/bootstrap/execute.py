@@ -27,6 +27,7 @@ from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.harness.spec.topology import Topology
 from emucoll.hosts import HostMap
+from emucoll.memory_file import create_memory_file
 from emucoll.sim.cost import Costs
 
 SPIN_S = 10
@@ -167,7 +168,7 @@ class Runner:
 
 
 def _memory_file() -> BinaryIO:
-    return open(os.memfd_create("bootstrap"), "r+b")
+    return open(create_memory_file("bootstrap"), "r+b")
 
 
 def _read_lines(pipe: int, end: float) -> Iterator[bytes]:

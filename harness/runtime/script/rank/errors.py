@@ -12,7 +12,7 @@ from emucoll.harness.runtime.script.rank.groups import GROUPS
 from emucoll.harness.runtime.script.rank.link import LINK, OWN_RANKS
 
 _NEEDS_GPU = re.compile(
-    r"not compiled with CUDA|not linked with support for cuda|_cuda_\w+|libcuda|libnvidia|NVML"
+    r"not compiled with CUDA|not linked with support for cuda|\b_cuda_\w+|libcuda|libnvidia|NVML"
     r"|NVIDIA driver|CUDA (error|driver|runtime|backend|environment)|CUDA_HOME|'CUDA' backend"
     r"|no CUDA GPUs|active drivers|dummy base class|accelerator|ATen_cuda|cudaError"
     r"|nvcc|cpu tensor\?",
