@@ -13,8 +13,8 @@ from fnmatch import fnmatchcase
 
 from emucoll import api
 from emucoll.harness.report.text import render_full
+from emucoll.harness.scaling.check.failures import ALL_RUNS_GATE
 from emucoll.harness.scaling.check.report import build_report
-from emucoll.harness.scaling.check.run import ALL_RUNS_GATE
 from emucoll.harness.scaling.check.schema import GateResult
 
 TRAILER = "Accept-Regression"

@@ -12,7 +12,7 @@ from emucoll import api
 from emucoll.errors import ErrorCode
 from emucoll.harness.results.codec import from_json, to_json
 from emucoll.harness.results.failures import failure_result
-from emucoll.harness.scaling.check.run import _lacks_feature
+from emucoll.harness.scaling.check.failures import lacks_feature
 from tests.cli.command import Commands
 from tests.cli.in_process import in_process
 from tests.installed import CHECKOUT
@@ -107,7 +107,7 @@ def test_results_of_other_releases_open_without_a_known_code() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "what", "lacks_feature"),
+    ("code", "what", "is_lacking"),
     [
         ("unknown-formation", "in any words", True),
         ("import-failed", "importing it failed: ValueError: the table has no rows", False),
@@ -118,10 +118,10 @@ def test_results_of_other_releases_open_without_a_known_code() -> None:
     ],
 )
 def test_check_tells_a_missing_feature_from_a_broken_base(
-    code: str | None, what: str, lacks_feature: bool
+    code: str | None, what: str, is_lacking: bool
 ) -> None:
     document = json.loads(to_json(failure_result(what)))
     del document["error"]["code"]
     if code is not None:
         document["error"]["code"] = code
-    assert _lacks_feature(from_json(json.dumps(document).encode())) is lacks_feature
+    assert lacks_feature(from_json(json.dumps(document).encode())) is is_lacking
