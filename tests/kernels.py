@@ -7,10 +7,10 @@ processes would all begin with the same work, of many seconds.
 import numpy as np
 
 from emucoll.harness.runtime.processes.compiled_loops import LOOPS, load_engine
+from emucoll.harness.runtime.simulation.times import Task, make_setting
 from emucoll.harness.scaling.project.simulate import simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.tasks import make_run_spec, make_setting
-from emucoll.harness.scaling.project.times import Task
+from emucoll.harness.scaling.project.tasks import make_run_spec
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.plans import PLANS
 from emucoll.plans.local import compiled, split_sort

@@ -16,9 +16,10 @@ from emucoll.harness.runtime.result.assemble import OUTSIDE
 from emucoll.harness.runtime.simulation import plan as played
 from emucoll.harness.runtime.simulation.run import run_on_cluster
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.simulation.times import make_setting
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.tasks import make_run_spec, make_setting
+from emucoll.harness.scaling.project.tasks import make_run_spec
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.skew import UniformSkew

@@ -14,11 +14,11 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.simulation import vectorized_formations
 from emucoll.harness.runtime.simulation.run import run_on_cluster
+from emucoll.harness.runtime.simulation.times import make_setting
 from emucoll.harness.scaling.profile.simulate import simulate_breakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.project.projection import project
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.tasks import make_setting
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from tests.agreement.commands import emucoll_run

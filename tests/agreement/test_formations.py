@@ -15,8 +15,9 @@ from emucoll.formation.nccl import NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.runtime.simulation import vectorized_formations as formations
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.simulation.times import make_setting
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.tasks import make_run_spec, make_setting
+from emucoll.harness.scaling.project.tasks import make_run_spec
 from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.harness.spec.profiles.jitter import Jitter
 from emucoll.harness.spec.resolved import resolve

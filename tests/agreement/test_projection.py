@@ -11,13 +11,13 @@ from msgspec.structs import replace
 
 from emucoll import api
 from emucoll.collectives.rings import Ring
+from emucoll.harness.runtime.simulation.times import Task, make_setting
 from emucoll.harness.scaling.project import projection as engine
 from emucoll.harness.scaling.project.command_lines import ett_command
 from emucoll.harness.scaling.project.projection import project, project_init_s
 from emucoll.harness.scaling.project.simulate import Simulators, simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.tasks import make_run_spec, make_setting
-from emucoll.harness.scaling.project.times import Task
+from emucoll.harness.scaling.project.tasks import make_run_spec
 from emucoll.harness.scaling.project.uncertainty import (
     exclusive_times,
     phase_factors,

@@ -9,9 +9,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
+from emucoll.harness.runtime.simulation.groups import GroupProjection
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.phases import GroupPhase
-from emucoll.harness.scaling.project.groups import GroupProjection
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec

@@ -28,6 +28,7 @@ from emucoll.harness.results.schema import RunError, RunFailed, RunWarning
 from emucoll.harness.results.storage import RUN_FOLDER
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import plan_warnings
+from emucoll.harness.runtime.simulation.times import make_setting
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.run import follow_causes
@@ -82,7 +83,6 @@ from emucoll.harness.scaling.profile.source_lines import plan_locations, users_f
 from emucoll.harness.scaling.profile.spec import BUDGET_S, ProfileSpec, Progress, check_profile
 from emucoll.harness.scaling.profile.wording import Wording
 from emucoll.harness.scaling.project.assemble import list_inputs
-from emucoll.harness.scaling.project.tasks import make_setting
 from emucoll.harness.scaling.project.uncertainty import with_values
 from emucoll.harness.spec.plan_file import content_of
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts

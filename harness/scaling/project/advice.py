@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.errors import UsageError
+from emucoll.harness.runtime.simulation.times import Task, Times
 from emucoll.harness.scaling.project.changes import (
     MIN_SHARE,
     Change,
@@ -20,7 +21,6 @@ from emucoll.harness.scaling.project.command_lines import project_command, run_c
 from emucoll.harness.scaling.project.schema import Advice
 from emucoll.harness.scaling.project.simulate import Simulators
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.times import Task, Times
 from emucoll.harness.spec.run import Spec
 
 

@@ -5,7 +5,8 @@ from typing import TypeAlias
 
 from emucoll.harness.results.analysis.exact_growth import fit_exact_growth
 from emucoll.harness.results.phases import left_out_phases
-from emucoll.harness.scaling.project.groups import KindFigures
+from emucoll.harness.runtime.simulation.groups import KindFigures
+from emucoll.harness.runtime.simulation.times import Times
 from emucoll.harness.scaling.project.held_out_error import (
     evidence_parts,
 )
@@ -20,7 +21,6 @@ from emucoll.harness.scaling.project.schema import (
 from emucoll.harness.scaling.project.spec import (
     ProjectSpec,
 )
-from emucoll.harness.scaling.project.times import Times
 from emucoll.harness.scaling.project.uncertainty import (
     PhaseFactors,
     phase_time_per_sample,

@@ -14,10 +14,10 @@ import numpy as np
 
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
 from emucoll.harness.formatting import join_words
+from emucoll.harness.runtime.simulation.times import Task, Times
 from emucoll.harness.scaling.project.carried import release_of
 from emucoll.harness.scaling.project.overflow import first_overflow
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.times import Task, Times
 from emucoll.harness.spec.group_members import first_uneven_kind, members_by_size
 from emucoll.harness.spec.group_plan import default_group_init
 from emucoll.harness.spec.groups import Grid, GroupKind

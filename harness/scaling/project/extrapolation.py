@@ -13,7 +13,7 @@ from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.dry_run import MAX_MESSAGES
 from emucoll.harness.results.analysis.exact_growth import MIN_SIZES, predict_growth_factor
 from emucoll.harness.results.phases import AFTER_LAST, WAIT_FOR_LAST
-from emucoll.harness.scaling.project.times import Task, Times
+from emucoll.harness.runtime.simulation.times import Task, Times
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.hosts import host_sizes

@@ -19,6 +19,7 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.exact_growth import predict_growth_factor
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.runtime.simulation.times import Task, Times
 from emucoll.harness.scaling.project.advice import first_job
 from emucoll.harness.scaling.project.carried import release_of
 from emucoll.harness.scaling.project.command_lines import format_run_command
@@ -27,7 +28,6 @@ from emucoll.harness.scaling.project.schema import FAILS_WARNING, Failure
 from emucoll.harness.scaling.project.simulate import simulate_all_ranks
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import roots_at_size, skew_at_size
-from emucoll.harness.scaling.project.times import Task, Times
 from emucoll.harness.scaling.project.verdict import describe_failure
 from emucoll.harness.spec.job_settings import (
     StoreTimeout,

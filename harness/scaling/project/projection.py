@@ -21,6 +21,7 @@ from emucoll.harness.results.phases import NCCL_INIT_PHASES
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import group_warnings, plan_warnings
+from emucoll.harness.runtime.simulation.times import Times
 from emucoll.harness.scaling.project.advice import advise
 from emucoll.harness.scaling.project.assemble import (
     PlanAndSize,
@@ -59,7 +60,6 @@ from emucoll.harness.scaling.project.tasks import (
     make_task,
     with_retries_enforced,
 )
-from emucoll.harness.scaling.project.times import Times
 from emucoll.harness.scaling.project.uncertainty import (
     PhaseFactors,
     is_uncertain,

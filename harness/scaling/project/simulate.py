@@ -3,19 +3,12 @@
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-import msgspec
-import numpy as np
-
-from emucoll.errors import EmucollError, HarnessError
+from emucoll.errors import EmucollError
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
-from emucoll.harness.runtime.ranks.state import START_SKEW
-from emucoll.harness.runtime.result.assemble import OUTSIDE
-from emucoll.harness.runtime.simulation.run import run_on_cluster
-from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.simulation.groups import GroupProjection
+from emucoll.harness.runtime.simulation.times import Task, Times, time_all_ranks
 from emucoll.harness.scaling.project.extrapolation import extrapolate
-from emucoll.harness.scaling.project.groups import GroupProjection
-from emucoll.harness.scaling.project.times import Task, Times
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.resolved import resolve
 
@@ -85,44 +78,4 @@ def simulate_all_ranks(task: Task) -> Times:
     """Simulate the communicator of all ranks, without process groups."""
     if task.extrapolate_from:
         return extrapolate(task, simulate_all_ranks)
-    spec = msgspec.structs.replace(task.spec, groups=(), group_init=None)
-    resolved = with_calibrated_phases(resolve(spec), task.setting.init_s)
-    leads_s: list[float] = []
-    allgather_s = None
-
-    def note_ends(simulator: VirtualRun) -> None:
-        nonlocal allgather_s
-        if task.spec.groups:
-            ends_s = simulator.ends_s()
-            leads_s.extend((ends_s.max() - ends_s).tolist())
-        if spec.plan is None and resolved.plan.gathers:
-            allgather_s = _time_after_last_start(simulator, resolved.plan.gathers[-1].phase)
-
-    result = run_on_cluster(resolved, task.setting, on_success=note_ends)
-    if not result.ok or result.total_s is None:
-        reason = "the reason is unknown" if result.error is None else result.error.what
-        raise HarnessError(
-            f"the simulation of {task.spec.label} with {task.spec.nranks:,} ranks failed: {reason}"
-        )
-    # Leave out what is not a part of the ranks' own time, except for the start skew, without which
-    # the phases would not add up to the total.
-    phases = [
-        msgspec.structs.replace(phase, within=None) if phase.name == START_SKEW else phase
-        for phase in result.phases
-        if phase.within != OUTSIDE or phase.name == START_SKEW
-    ]
-    return Times(
-        total_s=result.total_s,
-        phases={phase.name: phase.mean_s or 0.0 for phase in phases},
-        within={phase.name: phase.within for phase in phases},
-        longest_s={phase.name: phase.max_s or 0.0 for phase in phases},
-        leads_s=leads_s,
-        allgather_s=allgather_s,
-    )
-
-
-def _time_after_last_start(simulator: VirtualRun, last_phase: str) -> float:
-    """Return the ranks' mean time in the run's last phase after the last rank has begun it."""
-    ends_s, trace = simulator.ends_s(), simulator.trace
-    begins_s = ends_s - np.frombuffer(trace.wall[trace.phase(last_phase)])
-    return float(np.maximum(ends_s - begins_s.max(), 0.0).mean())
+    return time_all_ranks(task)

@@ -6,6 +6,7 @@ from dataclasses import replace
 import msgspec
 
 from emucoll.collectives.dry_run import MAX_MESSAGES
+from emucoll.harness.runtime.simulation.times import Task, make_setting
 from emucoll.harness.runtime.validation import check_group_options, check_root_count, validate_run
 from emucoll.harness.scaling.project.extrapolation import (
     MAX_SAMPLE_MESSAGES,
@@ -17,12 +18,11 @@ from emucoll.harness.scaling.project.spec import (
     ProjectSpec,
     assign_hosts,
 )
-from emucoll.harness.scaling.project.times import Task
 from emucoll.harness.spec.calibrated import cluster_defaults
 from emucoll.harness.spec.group_plan import default_group_init
 from emucoll.harness.spec.layouts import Layout, make_group_kinds, scalable_layout
 from emucoll.harness.spec.plan_file import content_of, load_plan
-from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, Setting, find_cluster
+from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.run import check as check_run
@@ -107,15 +107,6 @@ def _stand_in_sizes(plan: str, run: Spec, spec: ProjectSpec, cluster: Cluster) -
     # The sizes that only serve the growth and the interval are not worth minutes either.
     limit = MAX_MESSAGES if run.nranks in spec.n else MAX_SAMPLE_MESSAGES
     return sizes_to_extrapolate_from(run) if has_too_many_messages(run, limit) else ()
-
-
-def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
-    """Return the simulator's setting for ranks on `hosts` of the cluster. All AllGathers are
-    vectorized, whatever their size, and nothing but times is recorded. Descriptors and the store's
-    timeout do not limit the simulation.
-    """
-    limits = replace(cluster.limits, nofile=None, store_timeout_s=None)
-    return replace(cluster.setting(hosts), vectorize_above=0, times_only=True, limits=limits)
 
 
 def check_runs(spec: ProjectSpec, cluster: Cluster) -> None:

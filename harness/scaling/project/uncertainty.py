@@ -8,7 +8,7 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.harness.scaling.project.times import Times
+from emucoll.harness.runtime.simulation.times import Times
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.profiles.job_keys import INIT_KINDS
 from emucoll.harness.spec.profiles.loader import Value

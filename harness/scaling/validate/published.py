@@ -20,6 +20,7 @@ sample.
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
+from emucoll.harness.runtime.simulation.times import Times
 from emucoll.harness.scaling.project.projection import MAX_SAMPLED_RANKS
 from emucoll.harness.scaling.project.published import (
     PLAN_BY_SYSTEM,
@@ -35,7 +36,6 @@ from emucoll.harness.scaling.project.published import (
 from emucoll.harness.scaling.project.simulate import Simulators, simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import make_task
-from emucoll.harness.scaling.project.times import Times
 from emucoll.harness.scaling.project.uncertainty import (
     exclusive_times,
     quantile_interval,

@@ -7,13 +7,13 @@ import pytest
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.results.codec import decode, to_json
+from emucoll.harness.runtime.simulation.groups import GROUP_PHASES
 from emucoll.harness.scaling.profile import known_bottlenecks as known
 from emucoll.harness.scaling.profile.options import parse_profile_spec
 from emucoll.harness.scaling.profile.phases import GroupPhase
 from emucoll.harness.scaling.profile.run import add_findings, simulated_evidence
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import check_profile
-from emucoll.harness.scaling.project.groups import GROUP_PHASES
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.skew import UniformSkew
 from tests.agreement.test_computed_path import assert_same_path

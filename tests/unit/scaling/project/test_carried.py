@@ -10,10 +10,10 @@ from emucoll import api
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.simulation import vectorized_formations
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.simulation.times import make_setting
 from emucoll.harness.scaling.project.projection import project, project_init_s
 from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.tasks import make_setting
 from emucoll.harness.spec.layouts import parse_grouping
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve

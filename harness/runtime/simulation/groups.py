@@ -17,7 +17,11 @@ import numpy as np
 
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
 from emucoll.harness.runtime.simulation.cluster import local_work_seconds
-from emucoll.harness.scaling.project.communicators import Communicator, Communicators, SimilarGroups
+from emucoll.harness.runtime.simulation.communicators import (
+    Communicator,
+    Communicators,
+    SimilarGroups,
+)
 from emucoll.harness.spec.group_members import first_of_equal_rows
 from emucoll.harness.spec.group_plan import group_phase_name
 from emucoll.harness.spec.groups import GroupKind

@@ -1,0 +1,109 @@
+"""A simulation of which only the times are wanted, and its result."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from emucoll.errors import HarnessError
+from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.runtime.result.assemble import OUTSIDE
+from emucoll.harness.runtime.simulation.groups import KindFigures
+from emucoll.harness.runtime.simulation.run import run_on_cluster
+from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.spec.calibrated import with_calibrated_phases
+from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, Setting
+from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import Spec
+
+
+class Times(NamedTuple):
+    """The result of one run, in seconds."""
+
+    total_s: float
+    """The time until the last rank has finished."""
+    phases: dict[str, float]
+    """The mean time of each phase over the ranks, including phases within others."""
+    within: dict[str, str | None]
+    """The phase that contains each phase, or None."""
+    groups: tuple[KindFigures, ...] = ()
+    groups_s: float = 0.0
+    """The part of `total_s` that the process groups add."""
+    has_failed: bool = False
+    longest_s: Mapping[str, float] = {}
+    """The longest time of any rank in each phase of the communicator of all ranks."""
+    leads_s: Sequence[float] = ()
+    """How long before the last rank each one has that communicator, if groups follow it."""
+    allgather_s: float | None = None
+    """Without a plan, a rank's mean time in the AllGather after the last rank has begun it."""
+    extrapolated_from: tuple[int, ...] = ()
+    """See `Task.extrapolate_from`."""
+
+
+class Task(NamedTuple):
+    """One run, and the cluster on which it is simulated."""
+
+    spec: Spec
+    setting: Setting
+    all_ranks: Times | None = None
+    """The times of the communicator of all ranks, if they are known already."""
+    may_fail: bool = False
+    """Whether a failure is a result (`Times.has_failed`), and no error."""
+    extrapolate_from: tuple[int, ...] = ()
+    """The sizes at which the AllGather is simulated instead, because it has too many messages."""
+
+
+def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
+    """Return the simulator's setting for ranks on `hosts` of the cluster. All AllGathers are
+    vectorized, whatever their size, and nothing but times is recorded. Descriptors and the store's
+    timeout do not limit the simulation.
+    """
+    limits = replace(cluster.limits, nofile=None, store_timeout_s=None)
+    return replace(cluster.setting(hosts), vectorize_above=0, times_only=True, limits=limits)
+
+
+def time_all_ranks(task: Task) -> Times:
+    """Simulate the communicator of all ranks in full. Raises HarnessError if that fails."""
+    spec = msgspec.structs.replace(task.spec, groups=(), group_init=None)
+    resolved = with_calibrated_phases(resolve(spec), task.setting.init_s)
+    leads_s: list[float] = []
+    allgather_s = None
+
+    def note_ends(simulator: VirtualRun) -> None:
+        nonlocal allgather_s
+        if task.spec.groups:
+            ends_s = simulator.ends_s()
+            leads_s.extend((ends_s.max() - ends_s).tolist())
+        if spec.plan is None and resolved.plan.gathers:
+            allgather_s = _time_after_last_start(simulator, resolved.plan.gathers[-1].phase)
+
+    result = run_on_cluster(resolved, task.setting, on_success=note_ends)
+    if not result.ok or result.total_s is None:
+        reason = "the reason is unknown" if result.error is None else result.error.what
+        raise HarnessError(
+            f"the simulation of {task.spec.label} with {task.spec.nranks:,} ranks failed: {reason}"
+        )
+    # Leave out what is not a part of the ranks' own time, except for the start skew, without which
+    # the phases would not add up to the total.
+    phases = [
+        msgspec.structs.replace(phase, within=None) if phase.name == START_SKEW else phase
+        for phase in result.phases
+        if phase.within != OUTSIDE or phase.name == START_SKEW
+    ]
+    return Times(
+        total_s=result.total_s,
+        phases={phase.name: phase.mean_s or 0.0 for phase in phases},
+        within={phase.name: phase.within for phase in phases},
+        longest_s={phase.name: phase.max_s or 0.0 for phase in phases},
+        leads_s=leads_s,
+        allgather_s=allgather_s,
+    )
+
+
+def _time_after_last_start(simulator: VirtualRun, last_phase: str) -> float:
+    """Return the ranks' mean time in the run's last phase after the last rank has begun it."""
+    ends_s, trace = simulator.ends_s(), simulator.trace
+    begins_s = ends_s - np.frombuffer(trace.wall[trace.phase(last_phase)])
+    return float(np.maximum(ends_s - begins_s.max(), 0.0).mean())
