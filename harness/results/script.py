@@ -5,6 +5,9 @@ from typing import Literal, TypeAlias
 import msgspec
 
 Answer: TypeAlias = Literal["exact", "fitted", "guessed"]
+SCRIPT_CPU, CONNECT, GROUPS = "script", "store.connect", "groups"
+COLLECTIVES, STORE_REQUESTS = "collectives", "store.requests"
+"""The phases of a script. The first is its measured CPU time, and the others are simulated."""
 
 
 class ScriptLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,7 +44,7 @@ class ScriptCollective(ScriptLine, frozen=True, kw_only=True):
     reason: str | None = None
     """Why the answer is not exact."""
     seconds: float | None = None
-    """The simulated time of these calls on the cluster."""
+    """The simulated time of these calls on the cluster, for the real rank that made the most."""
 
 
 class ScriptStoreCall(ScriptLine, frozen=True, kw_only=True):
@@ -79,7 +82,9 @@ class ScriptGroups(ScriptLine, frozen=True, kw_only=True):
     is_used: bool
     """True if a real rank called a collective on one of them."""
     seconds: float | None = None
-    """The simulated time to connect them on the cluster."""
+    """The simulated time to connect them on the cluster. It does not include the CPU time of the
+    calls that create them, which is part of the script's own.
+    """
 
 
 class BusyLine(ScriptLine, frozen=True, kw_only=True):

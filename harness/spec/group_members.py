@@ -7,7 +7,7 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.harness.spec.groups import Axis, Grid, GroupKind, Listed
+from emucoll.harness.spec.groups import Axis, Grid, GroupKind, Listed, Mesh
 
 Integers: TypeAlias = npt.NDArray[np.int64]
 
@@ -31,6 +31,36 @@ def members_by_size(kind: GroupKind) -> Iterator[tuple[Integers, Integers]]:
     for size, stride in across:
         members = (stride * np.arange(size)[:, None, None] + members).reshape(-1, kind.size)
     yield np.arange(kind.count), members
+
+
+def axes_of(offsets: Integers) -> tuple[Axis, ...] | None:
+    """Return the axes of the grid that has these points in this order, beginning with 0. Return
+    None if they are no grid. For example, 0, 1, 8, 9 have the axes (2, 1) and (2, 8).
+    """
+    axes = []
+    while len(offsets) > 1:
+        stride = int(offsets[1] - offsets[0])
+        breaks = np.flatnonzero(np.diff(offsets) != stride)
+        size = int(breaks[0]) + 1 if len(breaks) else len(offsets)
+        if stride <= 0 or len(offsets) % size:
+            return None
+        if (np.diff(offsets.reshape(-1, size)) != stride).any():
+            return None
+        axes.append(Axis(size, stride))
+        offsets = offsets[::size]
+    return None if offsets[0] else tuple(axes)
+
+
+def kind_of_members(name: str, groups: Sequence[Integers]) -> Mesh | Listed:
+    """Return the kind that has these groups in any order, as a mesh if they form one."""
+    if len(set(map(len, groups))) == 1:
+        members = np.array(groups)
+        members = members[np.argsort(members[:, 0])]
+        within, across = axes_of(members[0]), axes_of(members[:, 0])
+        are_shifted = (members - members[:, :1] == members[0]).all()
+        if are_shifted and within is not None and across is not None:
+            return Mesh(name=name, within=within, across=across)
+    return Listed(name=name, groups=tuple(tuple(ranks.tolist()) for ranks in groups))
 
 
 def first_of_equal_rows(table: Integers) -> Integers:

@@ -86,6 +86,11 @@ def installed_torch() -> str:
     return version
 
 
+def plan_of_torch(version: str) -> str:
+    """Return the name of the plan for a version of PyTorch such as `2.13.0+cpu`."""
+    return f"pytorch-{'.'.join(version.split('.')[:2])}"
+
+
 class ScriptWorkload(Workload):
     """Some ranks are processes that run the script, and emucoll answers for the others."""
 

@@ -4,18 +4,70 @@ from collections import Counter
 from collections.abc import Iterator
 
 from emucoll.harness.formatting import format_bytes, format_duration, join_words, pluralize
-from emucoll.harness.report.model import Block, Missing, Section, Statement, Table, Text, labelled
-from emucoll.harness.results.script import ScriptLine, ScriptResult
+from emucoll.harness.report.model import (
+    Block,
+    Missing,
+    Row,
+    Section,
+    Statement,
+    Table,
+    Text,
+    labelled,
+)
+from emucoll.harness.results.phases import largest_phase
+from emucoll.harness.results.script import (
+    COLLECTIVES,
+    CONNECT,
+    GROUPS,
+    SCRIPT_CPU,
+    STORE_REQUESTS,
+    ScriptLine,
+    ScriptResult,
+)
 from emucoll.harness.runtime.report.emulated import RunReporter
 
 _NOTICEABLE_S = 0.05
 _MAX_ROWS = 200
+_PHASES = {
+    SCRIPT_CPU: "the script's own CPU time",
+    CONNECT: "connecting to the store",
+    GROUPS: "connecting the process groups",
+    COLLECTIVES: "running the collectives",
+    STORE_REQUESTS: "serving the script's requests to the store",
+}
+LIMITS_OF_TIME = (
+    "The time leaves out imports, GPU kernels, compilation, waiting for files, and NCCL's work on "
+    "GPUs and NICs. Collectives are charged the latency and bandwidth of the cluster's TCP "
+    "network, so large tensors would be faster over NVLink or RDMA."
+)
 
 
 def name_line(line: ScriptLine) -> str:
     """Return a line with the user's own line that led there, if that is another one."""
     is_users = line.user_location in (None, line.location)
     return line.location if is_users else f"{line.location} (from {line.user_location})"
+
+
+def describe_phase(name: str) -> str:
+    """Return what happens in a top-level phase of a script, in a few words."""
+    return _PHASES.get(name, "waiting for the last rank to start")
+
+
+def describe_slowest_line(script: ScriptResult, phase: str) -> str | None:
+    """Return a sentence that names the slowest row of a simulated phase, if that has rows."""
+    rows: list[tuple[str, ScriptLine, float | None]] = []
+    if phase == GROUPS:
+        rows += (
+            (f"the {row.backend} groups {row.kind}", row, row.seconds) for row in script.groups
+        )
+    elif phase == COLLECTIVES:
+        rows += ((f"the calls of {row.op}", row, row.seconds) for row in script.collectives)
+    elif phase == STORE_REQUESTS:
+        rows += ((f"the calls of {row.op}", row, row.seconds) for row in script.store_calls)
+    if not rows:
+        return None
+    what, line, seconds = max(rows, key=lambda row: row[2] or 0.0)
+    return f"The slowest are {what} at {name_line(line)}, with {format_duration(seconds or 0.0)}."
 
 
 def _seconds(seconds: float | None) -> str | None:
@@ -51,10 +103,24 @@ class ScriptReporter(RunReporter):
         return f"{text}." + (f" Its answers by line were {join_words(counts)}." if counts else "")
 
     def describe_time(self, total_s: float) -> str:
+        text = f"On the cluster {self.spec.cluster}, this would take {format_duration(total_s)}."
+        phases = self.result.phases
+        cpu_s = sum(phase.mean_s or 0.0 for phase in phases if phase.kind == "measured")
         return (
-            f"On the cluster {self.spec.cluster}, this would take {format_duration(total_s)} "
-            "(simulated, with the CPU time that was measured here)."
+            f"{text} Of that, {format_duration(cpu_s)} is the script's CPU time (measured here), "
+            f"and {format_duration(total_s - cpu_s)} is communication (simulated)."
         )
+
+    def _longest(self) -> list[Statement]:
+        phase, total_s = largest_phase(self.result), self.result.total_s
+        if phase is None or not phase.mean_s or not total_s:
+            return []
+        text = (
+            f"The largest part is {describe_phase(phase.name)}, with "
+            f"{format_duration(phase.mean_s)} or {phase.mean_s / total_s:.0%} ({phase.kind})."
+        )
+        line = describe_slowest_line(self._script, phase.name)
+        return [Statement("longest", f"{text} {line}" if line else text)]
 
     def highlights(self) -> list[Statement]:
         script = self._script
@@ -70,7 +136,7 @@ class ScriptReporter(RunReporter):
             f"A rank needed up to {format_bytes(script.peak_rss_bytes)} on its host and "
             f"{format_bytes(script.peak_gpu_bytes)} on its GPU."
         )
-        return [*labelled("cpu", texts), Statement("memory", memory)]
+        return [*self._longest(), *labelled("cpu", texts), Statement("memory", memory)]
 
     def notes(self) -> Iterator[str]:
         if self.result.script is not None and len(self._script.real_ranks) < self.spec.nranks:
@@ -80,7 +146,7 @@ class ScriptReporter(RunReporter):
             )
 
     def describe_limits(self) -> str:
-        return "The time leaves out imports, GPU kernels, compilation, and waiting for files."
+        return LIMITS_OF_TIME
 
     def own_section(self) -> Section | None:
         if self.result.script is None:
@@ -96,6 +162,15 @@ class ScriptReporter(RunReporter):
 
     def time_section(self, command: str) -> Section | Missing:
         return super().time_section(command) if self.result.phases else Section("time", "Time", [])
+
+    def time_table(self) -> Block:
+        rows: list[Row] = [
+            (phase.name, _seconds(phase.mean_s), phase.kind, describe_phase(phase.name))
+            for phase in self.result.phases
+        ]
+        rows.append(("total", _seconds(self.result.total_s), "", ""))
+        head = ("phase", "time\n(s)", "kind", "what")
+        return Table(head, rows, extra_text_columns=head[-2:])
 
     def counts_section(self, command: str) -> Section:
         return Section("counts", "Work and memory", [])

@@ -1,5 +1,7 @@
 """What the real ranks of a script have done, before it is summarized or simulated."""
 
+import re
+from collections import Counter
 from dataclasses import dataclass, field
 
 from emucoll.harness.runtime.script.fit.terms import Integers
@@ -39,6 +41,8 @@ class StoreUse:
     """The requests of one type that a rank has made with one stack."""
 
     calls: int = 0
+    keys: int = 0
+    key_bytes: int = 0
     nbytes: int = 0
     trust: Trust = Trust.EXACT
 
@@ -79,6 +83,21 @@ class Recording:
     def has_absent_ranks(self) -> bool:
         """Whether some ranks do not run."""
         return len(self.ranks) < self.nranks
+
+    def ranks_like(self, rank: int) -> float:
+        """Return for how many ranks a real one stands. Rank 0 stands only for itself."""
+        return (self.nranks - 1) / (len(self.ranks) - 1) if rank else 1
+
+    def name_kinds(self) -> dict[KindKey, str]:
+        """Return a different name for each kind of groups, which can be part of a phase's name."""
+        names: dict[KindKey, str] = {}
+        counts: Counter[str] = Counter()
+        for kind in dict.fromkeys((*self.kinds, *self.kind_of.values())):
+            name = re.sub(r"[\s.]+", "_", kind.description or "group")
+            name = name.replace("default_pg", "world")
+            counts[name] += 1
+            names[kind] = name if counts[name] == 1 else f"{name}-{counts[name]}"
+        return names
 
     def add_kinds(self, kinds: dict[KindKey, CreatedGroups]) -> None:
         """Keep for each kind the view of the rank that knows the most groups."""

@@ -1,6 +1,5 @@
 """Summarizes a script's recording by the lines of its source."""
 
-import re
 from collections import Counter
 from collections.abc import Iterator
 from typing import get_args
@@ -12,8 +11,9 @@ from emucoll.harness.exit_codes import OK, USAGE
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.schema import RunError, RunResult, RunWarning
+from emucoll.harness.results.schema import Phase, RunError, RunResult, RunWarning
 from emucoll.harness.results.script import (
+    SCRIPT_CPU,
     Answer,
     BusyLine,
     RealRank,
@@ -22,10 +22,12 @@ from emucoll.harness.results.script import (
     ScriptResult,
     ScriptStoreCall,
 )
+from emucoll.harness.runtime.script.cluster_time import ClusterTime
 from emucoll.harness.runtime.script.failure import ScriptStopped
 from emucoll.harness.runtime.script.lines import describe_caller, describe_line, location_of
 from emucoll.harness.runtime.script.messages import KindKey, Stack, Trust
 from emucoll.harness.runtime.script.recording import Event, Recording, Verdict
+from emucoll.harness.runtime.simulation.times import Times
 from emucoll.harness.spec.run import Spec
 from emucoll.hosts import host_name
 
@@ -38,6 +40,11 @@ def build_result(
     spec: Spec, recording: Recording, stopped: ScriptStopped | None, progress: Progress
 ) -> RunResult:
     """Return the result of a run, which `stopped` has ended early unless it is None."""
+    error = None if stopped else _own_ranks(recording)
+    cluster = None
+    if stopped is None and error is None:
+        progress.step("simulating the cluster", 0.0, detail="", time_left_s=None)
+        cluster = ClusterTime(spec, recording)
     result = RunResult(
         kind="simulated",
         spec=spec,
@@ -46,17 +53,26 @@ def build_result(
         ok=stopped is None,
         exit_code=OK,
         nranks=spec.nranks,
-        script=summarize(spec, recording, has_finished=stopped is None),
+        script=summarize(spec, recording, has_finished=stopped is None, cluster=cluster),
     )
     assert result.script is not None
     if stopped is not None:
         result.error, result.exit_code = stopped.explain(recording)
-    elif (error := _own_ranks(recording)) is not None:
+    elif cluster is None:
         result.ok, result.error, result.exit_code = False, error, USAGE
     else:
-        result.warnings = list(_warnings(spec, recording, result.script))
-        result.total_s = max(rank.path_cpu_s for rank in recording.ranks.values())
+        result.warnings = [*script_warnings(spec, recording, result.script), *cluster.warnings]
+        result.total_s = result.mean_total_s = cluster.times.total_s
+        result.phases = _phases(cluster.times)
     return result
+
+
+def _phases(times: Times) -> list[Phase]:
+    return [
+        Phase(name=name, mean_s=seconds, kind="measured" if name == SCRIPT_CPU else "simulated")
+        for name, seconds in times.phases.items()
+        if times.within[name] is None
+    ]
 
 
 def _started_processes(recording: Recording) -> int:
@@ -76,7 +92,8 @@ def _own_ranks(recording: Recording) -> RunError | None:
     )
 
 
-def _warnings(spec: Spec, recording: Recording, script: ScriptResult) -> Iterator[RunWarning]:
+def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> Iterator[RunWarning]:
+    """Yield the warnings about what the script has done."""
     if not recording.kinds:
         text = "No real rank has called init_process_group, so no communicator was tested."
         yield RunWarning(code="no-process-group", text=text)
@@ -99,18 +116,20 @@ def _warnings(spec: Spec, recording: Recording, script: ScriptResult) -> Iterato
         yield RunWarning(code="guessed-answers", text=text)
 
 
-def summarize(spec: Spec, recording: Recording, has_finished: bool) -> ScriptResult:
-    """Return what the script has done, without the times on a cluster."""
+def summarize(
+    spec: Spec, recording: Recording, has_finished: bool, cluster: ClusterTime | None = None
+) -> ScriptResult:
+    """Return what the script has done. Without `cluster`, the rows have no simulated times."""
     ranks = list(_real_ranks(spec, recording))
-    names = name_kinds(recording)
+    names = recording.name_kinds()
     script = ScriptResult(
         name=spec.label,
         torch_version=recording.torch_version,
         real_ranks=sorted(recording.ranks),
         ranks=ranks,
-        groups=list(_groups(recording, names)),
-        collectives=_collectives(recording, names),
-        store_calls=_store_calls(recording),
+        groups=list(_groups(recording, names, cluster)),
+        collectives=_collectives(recording, names, cluster),
+        store_calls=_store_calls(recording, cluster),
         busy_lines=_busy_lines(recording),
     )
     if not has_finished:
@@ -140,18 +159,9 @@ def _real_ranks(spec: Spec, recording: Recording) -> Iterator[RealRank]:
             )
 
 
-def name_kinds(recording: Recording) -> dict[KindKey, str]:
-    """Return a different name for each kind of groups."""
-    names: dict[KindKey, str] = {}
-    counts: Counter[str] = Counter()
-    for kind in dict.fromkeys((*recording.kinds, *recording.kind_of.values())):
-        name = re.sub(r"\s+", "_", kind.description or "group").replace("default_pg", "world")
-        counts[name] += 1
-        names[kind] = name if counts[name] == 1 else f"{name}-{counts[name]}"
-    return names
-
-
-def _groups(recording: Recording, names: dict[KindKey, str]) -> Iterator[ScriptGroups]:
+def _groups(
+    recording: Recording, names: dict[KindKey, str], cluster: ClusterTime | None
+) -> Iterator[ScriptGroups]:
     events = (event for rank in recording.ranks.values() for event in rank.events.values())
     used = {recording.kind_of[event.group] for event in events}
     for kind, created in recording.kinds.items():
@@ -164,6 +174,7 @@ def _groups(recording: Recording, names: dict[KindKey, str]) -> Iterator[ScriptG
                 count=len(created.sizes) if created.is_called_by_all else recording.nranks // size,
                 size=size,
                 is_used=kind in used,
+                seconds=cluster.groups_s(kind) if cluster else None,
             )
 
 
@@ -174,11 +185,14 @@ def _worst(recording: Recording, event: Event) -> Verdict:
     return verdict
 
 
-def _collectives(recording: Recording, names: dict[KindKey, str]) -> list[ScriptCollective]:
+def _collectives(
+    recording: Recording, names: dict[KindKey, str], cluster: ClusterTime | None
+) -> list[ScriptCollective]:
     rows: dict[tuple[object, ...], ScriptCollective] = {}
     callers = {}
     for record in recording.ranks.values():
         calls: Counter[tuple[object, ...]] = Counter()
+        seconds: dict[tuple[object, ...], float] = {}
         for event in record.events.values():
             if event.stack not in callers:
                 callers[event.stack] = describe_caller(event.stack)
@@ -197,22 +211,26 @@ def _collectives(recording: Recording, names: dict[KindKey, str]) -> list[Script
             )
             if verdict.trust > _ANSWERS.index(row.answer):
                 row = replace(row, answer=_ANSWERS[verdict.trust], reason=verdict.reason)
+            if cluster is not None:
+                seconds[key] = seconds.get(key, 0.0) + cluster.event_s(event)
+                row = replace(row, seconds=max(row.seconds or 0.0, seconds[key]))
             rows[key] = replace(row, calls=max(row.calls, calls[key]))
     return list(rows.values())
 
 
-def _store_calls(recording: Recording) -> list[ScriptStoreCall]:
-    """Each real rank apart from rank 0 stands for an equal share of all ranks apart from rank 0."""
-    share = (recording.nranks - 1) / max(1, len(recording.ranks) - 1)
+def _store_calls(recording: Recording, cluster: ClusterTime | None) -> list[ScriptStoreCall]:
+    unlisted_s = cluster.store_s() if cluster else {}
     rows: dict[tuple[object, ...], ScriptStoreCall] = {}
     for rank, record in recording.ranks.items():
-        weight = share if rank else 1
+        weight = recording.ranks_like(rank)
         for (op, stack), use in record.store_uses.items():
             line = describe_caller(stack)
             row = rows.get(key := (op, line["location"], line["user_location"])) or ScriptStoreCall(
                 **line, op=op, calls=0, requests=0, bytes=0, answer="exact"
             )
             trust = max(Trust(_ANSWERS.index(row.answer)), recording.final_trust(use.trust))
+            if (op, stack) in unlisted_s:  # the time of all ranks counts once
+                row = replace(row, seconds=(row.seconds or 0.0) + unlisted_s.pop((op, stack)))
             rows[key] = replace(
                 row,
                 calls=max(row.calls, use.calls),

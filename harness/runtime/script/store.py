@@ -68,7 +68,9 @@ class Stores:
 
     def receive(self, rank: int, request: StoreRequest) -> None:
         """Take a rank's request."""
-        self._count(rank, request, sum(map(len, (*request.keys, *request.values))), calls=1)
+        use = self._count(rank, request, sum(map(len, (*request.keys, *request.values))), calls=1)
+        use.keys += len(request.keys)
+        use.key_bytes += sum(map(len, request.keys))
         if request.op in ("set", "append"):
             for key, value in zip(request.keys, request.values, strict=True):
                 if not self._was_made(rank, request, key, value) or request.op == "set":

@@ -133,7 +133,7 @@ class Communicators:
         name = kind.name if isinstance(groups.formation, NcclRoot) else None
         shape = name, extent, len(hosts), is_in_one_rack
         if shape not in self._by_shape:
-            self._by_shape[shape] = self._prepare(extent, self._setting.hosts[list(members)])
+            self._by_shape[shape] = self.prepare(extent, self._setting.hosts[list(members)])
         return self._by_shape[shape]
 
     def colors_s(self) -> float:
@@ -148,7 +148,7 @@ class Communicators:
         simulated = play(schedule, schedule.rounds(n), SPLIT_INFO_BYTES, starts_s, costs, latencies)
         return float(simulated.finish.max())
 
-    def _prepare(self, extent: Extent, hosts: Hosts) -> Communicator:
+    def prepare(self, extent: Extent, hosts: Hosts) -> Communicator:
         """Return the communicator of a group whose members are on `hosts`, as a job of its own."""
         groups, n = self._resolved.groups, extent.nranks
         # A group whose ring forms by a split or through a store is simulated with NCCL's roots all

@@ -12,11 +12,15 @@ from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.result.assemble import OUTSIDE
 from emucoll.harness.runtime.simulation.groups import KindFigures
 from emucoll.harness.runtime.simulation.run import run_on_cluster
+from emucoll.harness.runtime.simulation.script_job import ScriptJob
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, Setting
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+
+DEADLINE_S = 1e9
+"""The deadline of simulated runs, in virtual seconds: so long that none reaches it."""
 
 
 class Times(NamedTuple):
@@ -53,6 +57,8 @@ class Task(NamedTuple):
     """Whether a failure is a result (`Times.has_failed`), and no error."""
     extrapolate_from: tuple[int, ...] = ()
     """The sizes at which the AllGather is simulated instead, because it has too many messages."""
+    script: ScriptJob | None = None
+    """What a script does, whose default group `spec` describes."""
 
 
 def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
@@ -62,6 +68,19 @@ def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
     """
     limits = replace(cluster.limits, nofile=None, store_timeout_s=None)
     return replace(cluster.setting(hosts), vectorize_above=0, times_only=True, limits=limits)
+
+
+def group_phases(kinds: Sequence[KindFigures]) -> tuple[dict[str, float], dict[str, str | None]]:
+    """Return the seconds of the phases `groups`, `groups.KIND` and `groups.KIND.PART`, and the
+    phase within which each lies.
+    """
+    phases = {"groups": 0.0}
+    for kind in kinds:
+        name = f"groups.{kind.kind}"
+        phases[name] = kind.seconds
+        phases["groups"] += phases[name]
+        phases |= {f"{name}.{part}": seconds for part, seconds in kind.parts_s.items()}
+    return phases, {name: name.rpartition(".")[0] or None for name in phases}
 
 
 def time_all_ranks(task: Task) -> Times:

@@ -11,8 +11,9 @@ from emucoll.collectives import CoroutineAllGather
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
+from emucoll.harness.runtime.simulation.times import DEADLINE_S
 from emucoll.harness.runtime.validation import validate_run
-from emucoll.harness.scaling.project.spec import DEADLINE_S, check_range
+from emucoll.harness.scaling.project.spec import check_range
 from emucoll.harness.spec.faults import Injection, as_kind
 from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
 from emucoll.harness.spec.launch import Launch, reject_attach

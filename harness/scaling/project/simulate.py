@@ -7,7 +7,7 @@ from emucoll.errors import EmucollError
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.runtime.simulation.groups import GroupProjection
-from emucoll.harness.runtime.simulation.times import Task, Times, time_all_ranks
+from emucoll.harness.runtime.simulation.times import Task, Times, group_phases, time_all_ranks
 from emucoll.harness.scaling.project.extrapolation import extrapolate
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.resolved import resolve
@@ -56,15 +56,7 @@ def simulate(task: Task) -> Times:
     with pause_gc():
         resolved = with_calibrated_phases(resolve(task.spec), task.setting.init_s)
         groups_s, kinds = GroupProjection(resolved, task.setting).run(times.leads_s)
-    # Add the phases "groups", "groups.KIND" and "groups.KIND.PART", for kinds such as tp and dp.
-    phases = {"groups": 0.0}
-    for kind in kinds:
-        name = f"groups.{kind.kind}"
-        phases[name] = kind.seconds
-        phases["groups"] += phases[name]
-        phases |= {f"{name}.{part}": seconds for part, seconds in kind.parts_s.items()}
-    # A phase lies within the one whose name is its prefix: "groups.tp" within "groups".
-    within = {name: name.rpartition(".")[0] or None for name in phases}
+    phases, within = group_phases(kinds)
     return times._replace(
         total_s=times.total_s + groups_s,
         phases=times.phases | phases,

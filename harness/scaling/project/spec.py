@@ -26,8 +26,6 @@ NAMED_ORDERS = ("host", "rack", "random")
 """The rank orders that have a name. `assign_hosts` explains them."""
 MAX_SIZES, MAX_DRAWS = 32, 10_000
 """The largest accepted numbers of sizes and of samples (--draws)."""
-DEADLINE_S = 1e9
-"""The deadline of simulated runs, in virtual seconds: so long that none reaches it."""
 _RUN_DEFAULTS = Spec(nranks=1)
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import msgspec
 
 from emucoll.collectives.dry_run import MAX_MESSAGES
-from emucoll.harness.runtime.simulation.times import Task, make_setting
+from emucoll.harness.runtime.simulation.times import DEADLINE_S, Task, make_setting
 from emucoll.harness.runtime.validation import check_group_options, check_root_count, validate_run
 from emucoll.harness.scaling.project.extrapolation import (
     MAX_SAMPLE_MESSAGES,
@@ -14,7 +14,6 @@ from emucoll.harness.scaling.project.extrapolation import (
     sizes_to_extrapolate_from,
 )
 from emucoll.harness.scaling.project.spec import (
-    DEADLINE_S,
     ProjectSpec,
     assign_hosts,
 )

@@ -14,12 +14,11 @@ from scipy.optimize import brentq
 
 from emucoll.harness.formatting import format_seconds
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.simulation.times import make_setting
+from emucoll.harness.runtime.simulation.times import DEADLINE_S, make_setting
 from emucoll.harness.runtime.state_machine import Interruption
 from emucoll.harness.scaling.calibrate.logs.findings import Findings, describe_ranks
 from emucoll.harness.scaling.calibrate.logs.job import HOW_TO_LOG, LoggedInit
 from emucoll.harness.scaling.calibrate.logs.skew import arrivals_s
-from emucoll.harness.scaling.project.spec import DEADLINE_S
 from emucoll.harness.spec.profiles.clusters import Cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec

@@ -1,0 +1,61 @@
+"""What all ranks of a script ask of a cluster, in a form that can be simulated on any cluster."""
+
+from typing import Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from emucoll.harness.spec.groups import Listed, Mesh
+
+Connecting: TypeAlias = Literal["default", "nccl", "split", "gloo", "none"]
+"""`default` is NCCL's communicator of the default group, `nccl` is any other new communicator, and
+`split` is one that is split off the default group. Unused and fake groups have `none`.
+"""
+
+
+class Connection(msgspec.Struct, frozen=True, kw_only=True):
+    """How one library connects one kind of groups. A kind with two backends has two of these."""
+
+    kind: str
+    groups: Mesh | Listed
+    how: Connecting
+    splits: int = 0
+    """The calls of `ncclCommSplit` in which all ranks take part. With `device_id=`, each call of
+    `new_group` is one, whereas `split_group` makes all groups of a kind at once.
+    """
+    is_used: bool = True
+
+
+class Transfer(NamedTuple):
+    """One call of a collective, of `send` or of `recv`."""
+
+    op: str
+    backend: str
+    size: int
+    hosts: int
+    """The number of hosts on which the group lies."""
+    nbytes: int
+    """The size of the largest buffer."""
+
+
+class StoreLoad(NamedTuple):
+    """The requests of one type that all ranks make from one place in the code."""
+
+    op: str
+    most_calls: int
+    """The calls of the rank that makes the most."""
+    calls: float
+    keys: float
+    key_bytes: float
+    nbytes: float
+    """The keys and values of the requests and their replies."""
+
+
+class ScriptJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A script as a job of all its ranks."""
+
+    cpu_s: float
+    """The measured CPU time on the longest path through the real ranks."""
+    connections: tuple[Connection, ...] = ()
+    transfers: tuple[tuple[tuple[Transfer, int], ...], ...] = ()
+    """For each real rank, its different calls and how often it has made each."""
+    store_loads: tuple[StoreLoad, ...] = ()
