@@ -74,6 +74,7 @@ _REQUIREMENTS = {
     _POLICY: _Requirements({}, ("__call__",)),
 }
 """The attributes and methods that an object of each kind must have."""
+_USE_SCRIPT = "\nTo run a whole torchrun script, use --script FILE."
 
 
 _folder = ""
@@ -188,7 +189,10 @@ def find_program(path: str) -> Program:
 
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
-        raise UsageError(f"program {path!r}: expected package.module:function, as in mine:main")
+        hint = _USE_SCRIPT if path.endswith(".py") or os.path.isfile(path) else ""
+        raise UsageError(
+            f"program {path!r}: expected package.module:function, as in mine:main{hint}"
+        )
     # Import with the patches in place, so that what the module binds at import is emulated too.
     with emulate(path), (first_import := FirstImport(module_name)).watching():
         module = _import_module("program", path, module_name)
@@ -299,7 +303,7 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
     if is_file or not all(part.isidentifier() for part in module_name.split(".")):
         raise UsageError(
             f"{kind} {path}: {module_name!r} is not a module name: expected package.module:name, "
-            "without a path or .py"
+            f"without a path or .py{_USE_SCRIPT if kind == 'program' else ''}"
         )
     try:
         with redirect_stdout(sys.stderr):  # stdout is for results
@@ -321,6 +325,9 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
 
 def _import_failed(kind: str, path: str, error: BaseException) -> UsageError:
     message = f"{kind} {path}: {describe_failure('importing it', error)}"
+    functions = {frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)}
+    if kind == "program" and "init_process_group" in functions:
+        message += _USE_SCRIPT
     return UsageError(message, error_code=ErrorCode.IMPORT_FAILED)
 
 

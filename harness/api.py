@@ -25,6 +25,7 @@ from emucoll.code_cache import describe_ignored_files
 from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.report.progress import Callback
 from emucoll.harness.results.schema import RunFailed, RunResult
+from emucoll.harness.scaling.check.defaults import WORKLOAD_OPTIONS, check_subject, default_check
 from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
 from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.scaling.check.spec import CheckSpec
@@ -66,7 +67,7 @@ __all__ = [
 ]
 
 Function = Callable[..., object]
-Option = str | Path | int | float | bool | Function | Sequence[str | Path | int | Function]
+Option = str | Path | int | float | bool | Function | Sequence[str | Path | float | Function]
 Operand = str | Path | RunResult | SweepResult
 Progress = Callable[[str, float, str], None]
 """The type of the argument `progress`. It is a function that emucoll calls at most twice a second.
@@ -76,8 +77,9 @@ It receives the name of the stage, the completed share from 0 to 1, and a descri
 
 def specs(**options: Option) -> list[Spec]:
     """Return a spec for every combination of the options. You can give several values for `np`,
-    `plan`, `formation`, `allgather`, `record_bytes`, `library` and `program`. A program is either a
-    function at the top level of a module, or a name of the form `module:function`.
+    `plan`, `formation`, `allgather`, `record_bytes`, `library`, `program` and `script`. A program
+    is either a function at the top level of a module, or a name of the form `module:function`.
+    `script_args` is a list of arguments, or one string that is split as by a shell.
 
         grid = specs(np=[64, 128], allgather=["ring", "bruck"], steps=2)
         assert len(grid) == 4
@@ -288,26 +290,38 @@ def _load_runs(operand: Operand) -> "Runs":
 
 
 def check(
-    file: str | Path | CheckSpec,
+    file: str | Path | CheckSpec | None = None,
     base: str | None = None,
     force: bool = False,
     progress: Progress | None = None,
-    **hosts: Option,
+    **options: Option,
 ) -> CheckResult:
     """Run a check file, as `emucoll check` does. The result's `verdict` is `pass`, `fail` or
     `inconclusive`. `base` is the git revision to compare with. Without `base`, the check compares
     with the stored baseline, and skips measured times unless you set `force`. To use several hosts,
-    pass `launcher` and its related options.
+    pass `launcher` and its related options. In place of a file, you can name a workload, such as
+    `script="train.py"` with `script_args`, `until`, `real_ranks` and `np`. It gets the default
+    gates, and needs `base`.
 
         result = check("checks/mine.toml", base="main")
         failed = [gate.name for gate in result.gates if gate.verdict == "fail"]
     """
     from emucoll.harness.scaling.check.run import check as run_check
+    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
 
     _warn_of_untrusted_code_cache()
-    check_spec = file if isinstance(file, CheckSpec) else read_check(str(file))
+    keys = {"np": "nranks", **{option.key: option.key for option in WORKLOAD_OPTIONS}}
+    named = _with_named_programs(options)
+    workload = {keys[name]: value for name, value in named.items() if name in keys}
+    hosts = {name: value for name, value in options.items() if name not in keys}
     if unknown := sorted(hosts.keys() - set(launch.OPTIONS)):
         raise UsageError(f"unknown option {unknown[0]!r}: expected {', '.join(launch.OPTIONS)}")
+    check_subject(file is not None, workload, has_revision=base is not None)
+    if file is None:
+        with importing_from_working_tree():
+            check_spec = default_check(workload)
+    else:
+        check_spec = file if isinstance(file, CheckSpec) else read_check(str(file))
     # A spec of one rank is made only to parse the options about hosts.
     check_spec = check_spec.on_hosts(specs(np=1, **hosts)[0].launch)
     baseline = load_baseline(check_spec, baseline_path(check_spec.file)) if base is None else None

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
 
 class Emucoll:
-    """The value of the fixture `emucoll`. A run that fails makes the test fail, with the reason."""
+    """The value of the fixture `emucoll`. A run that fails makes the test fail, with the reason.
+    If a limit of emucoll stops a script, the test is skipped instead.
+    """
 
     def run(self, **options: "Option") -> "RunResult":
         """Run one spec and return its result. The options are those of `emucoll.api.spec`.
@@ -38,10 +40,13 @@ class Emucoll:
         """
         from emucoll.harness import api
         from emucoll.harness.report.failure import render_failure
+        from emucoll.harness.results.failures import has_met_limit
 
         results = []
         for spec in api.specs(**options):
             result = api.run(spec)
+            if has_met_limit(result):
+                pytest.skip(render_failure(result))
             if not result.ok:
                 pytest.fail(render_failure(result), pytrace=False)
             results.append(result)

@@ -36,8 +36,8 @@ from emucoll.programs.watchdog import paused
 
 _USE_THE_STORE = "it blocks in C++; use the `store` that the program is given"
 _NO_GROUPS = (
-    "process groups are written in C++ and are global to a process, so end the program before it "
-    "creates one. `emucoll run --plan pytorch` models their start-up"
+    "process groups are written in C++ and are global to a process. Run code that creates one as "
+    "a torchrun script, with `emucoll run --script FILE`"
 )
 _WORKERS_KEY, _WORKERS_POLL_S = b"init/", 0.01
 """Where a TCPStore's clients count themselves, and how often its master looks."""
@@ -68,7 +68,8 @@ def _patch(patches: Patches) -> None:
             patches.method(getattr(distributed, name), "__init__", refusal)
     patches.rebind(
         Redirect(getattr(distributed, name), refuse(f"torch.distributed.{name}", _NO_GROUPS))
-        for name in ("init_process_group", "new_group")
+        for name in ("init_process_group", "new_group", "split_group", "init_device_mesh")
+        if hasattr(distributed, name)
     )
 
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-from collections.abc import Mapping
 from typing import Any, Literal
 
 import click
@@ -16,7 +15,7 @@ from emucoll.harness.results.failures import interrupted_result
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import check_file_writable, save_file
 from emucoll.harness.scaling.check.ci_formats import render_annotations, render_junit
-from emucoll.harness.scaling.check.defaults import WORKLOAD_OPTIONS, default_check
+from emucoll.harness.scaling.check.defaults import WORKLOAD_OPTIONS, check_subject, default_check
 from emucoll.harness.scaling.check.report import build_report
 from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.scaling.check.verdict import explain_verdict
@@ -89,6 +88,8 @@ def check(
 
         # Compare a program with the branch main, using the default gates.
         emucoll check --program mine:main --base main
+        # Do the same for a training script, until its first step.
+        emucoll check --script train.py --until train_step --base main -- --tp 8
         # Use the runs and gates of a file.
         emucoll check checks/premerge.toml --base main
         # Store a baseline for later checks without --base.
@@ -96,7 +97,8 @@ def check(
 
     The exit code is 1 if a gate fails, a run fails, or the working tree does not build. It is 2 if
     the base does not build, or if either version cannot load its own code. It is 4 if the check is
-    inconclusive, because the measurements were too noisy or there was nothing to compare.
+    inconclusive, because the measurements were too noisy, there was nothing to compare, or emucoll
+    could not finish a script.
 
     For a guide, see docs/guides/gate-pull-requests.md.
     """
@@ -121,7 +123,7 @@ def check(
     invocation.on_failure = report_failure
     progress = invocation.progress
     workload = {option.key: options.pop(option.key) for option in WORKLOAD_OPTIONS}
-    _check_subject(file, workload, base, update)
+    check_subject(file is not None, workload, has_revision=base is not None and not update)
     # Reading the runs imports the user's modules, of which an installed copy may be old or absent.
     with importing_from_working_tree():
         spec = default_check(workload) if file is None else read_check(file)
@@ -167,25 +169,6 @@ def check(
     is_in_github_actions = os.environ.get("GITHUB_ACTIONS") == "true"
     annotations = render_annotations(result) if is_in_github_actions else ""
     return Output(result, report, _EXIT_CODE_BY_VERDICT[verdict], stderr=annotations)
-
-
-def _check_subject(
-    file: str | None, workload: Mapping[str, str | None], base: str | None, update: bool
-) -> None:
-    """Raise UsageError unless the command has either a file, or a workload and a revision."""
-    flag = next((f"--{name}" for name, value in workload.items() if value is not None), None)
-    if file is not None and flag is not None:
-        raise UsageError(f"{flag} replaces the check file. Leave out one of them.")
-    if file is None and flag is None:
-        raise UsageError(
-            "there is nothing to check\nGive a check FILE, or name your code with --program, "
-            "--formation, --allgather or --library."
-        )
-    if file is None and (base is None or update):
-        raise UsageError(
-            f"a check with {flag} needs a revision to compare with\nAdd one, as in --base main. A "
-            "stored baseline needs a check file."
-        )
 
 
 def _save_reports(

@@ -153,7 +153,6 @@ _INSTEAD_OF_PROGRAM = {
         "This command checks the models of emucoll's own algorithms. Run the program with and "
         "without --world virtual, and give both results to `emucoll compare`."
     ),
-    "check": 'Write program = "module:function" under [[runs]] in the check file.',
     "compare": (
         "Compare two results of `emucoll run --program … --out DIR`. To compare two revisions, use "
         '--runs FILE, with program = "module:function" in that file.'
@@ -165,6 +164,23 @@ _INSTEAD_OF_PROGRAM = {
     ),
 }
 """What to do instead, by the command that was given `--program`."""
+_INSTEAD_OF_SCRIPT = {
+    "validate": (
+        "This command checks the models of emucoll's own algorithms. To check its answers to a "
+        "script, run a few ranks with and without --real all, and use `emucoll compare`."
+    ),
+    "compare": (
+        "Compare two results of `emucoll run --script … --out DIR`. To compare two revisions, use "
+        "`emucoll check --script … --base REF`."
+    ),
+    "report": "Run `emucoll run --script … --out DIR`, and then `emucoll report DIR`.",
+    "export": "A script's run has no trace. For its flame graph, use `emucoll profile --script`.",
+}
+_INSTEAD = {
+    "--program": (_INSTEAD_OF_PROGRAM, "Use run, sweep, profile or doctor."),
+    "--script": (_INSTEAD_OF_SCRIPT, "Use run, sweep, profile, project, check or doctor."),
+}
+"""For each option, the advice by command, and that for all other commands."""
 
 
 def run_command() -> socket.socket:
@@ -183,10 +199,10 @@ def run_command() -> socket.socket:
     except click.Abort:  # what click makes of a KeyboardInterrupt
         raise KeyboardInterrupt from None
     except click.ClickException as error:
-        if isinstance(error, click.NoSuchOption) and error.option_name == "--program" and error.ctx:
-            name = error.ctx.command_path.partition(" ")[2]
-            advice = _INSTEAD_OF_PROGRAM.get(name, "Use run, sweep, profile or doctor.")
-            what = f"{error.ctx.command_path} has no option --program"
+        if isinstance(error, click.NoSuchOption) and error.option_name in _INSTEAD and error.ctx:
+            by_command, otherwise = _INSTEAD[error.option_name]
+            advice = by_command.get(error.ctx.command_path.partition(" ")[2], otherwise)
+            what = f"{error.ctx.command_path} has no option {error.option_name}"
             fail(failure_result(what, code=ErrorCode.UNKNOWN_OPTION, next=advice))
         if "--json" in own_arguments(sys.argv):
             is_unknown = isinstance(error, click.NoSuchOption)

@@ -104,7 +104,8 @@ class Command(DocumentedCommand):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Give the words after `--` to the script, if there is one."""
         own = own_arguments(args)
-        if any(word.partition("=")[0] == "--script" for word in own):
+        takes_arguments = any(param.name == "script_args" for param in self.params)
+        if takes_arguments and any(word.partition("=")[0] == "--script" for word in own):
             args = [*own, *(f"--script-args={word}" for word in args[len(own) + 1 :])]
         return super().parse_args(ctx, args)
 

@@ -4,10 +4,10 @@ cost.
 
 from typing import Any
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.exit_codes import OK, USAGE
-from emucoll.harness.formatting import format_bytes, format_duration, join_words
+from emucoll.harness.formatting import format_bytes, format_duration, join_words, pluralize
 from emucoll.harness.report.model import Section, Statement
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import DoctorResult, Estimate, Limit, RunWarning
@@ -20,7 +20,10 @@ from emucoll.harness.runtime.validation import check_killed_workers, validate_ru
 from emucoll.harness.spec.options.run import SHARED_OPTIONS, common_groups_first, make_spec
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.script import installed_torch
 from emucoll.harness.spec.workloads import workload_of
+
+_SCRIPT_BYTES_PER_RANK = 200 * 2**20
 
 
 @command(DoctorResult, common_groups_first(SHARED_OPTIONS), spec_type=Spec)
@@ -37,6 +40,8 @@ def doctor(invocation: Invocation, **options: Any) -> Output:
     """
     spec = make_spec(options)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
+    if spec.script is not None:
+        return _examine_script(spec)
     if not workload_of(spec).uses_workers:
         return _examine_library(spec)
     if spec.world == "virtual":
@@ -156,6 +161,38 @@ def _examine_library(spec: Spec) -> Output:
     verdict = [
         Statement("OK", "The library can be linked, and the run fits this machine."),
         Statement("cost", f"The run needs {join_words([limit.because for limit in limits])}."),
+    ]
+    return Output(result, build_report(result, verdict))
+
+
+def _examine_script(spec: Spec) -> Output:
+    """See that PyTorch is installed and that the script is valid Python, and compare the memory of
+    the first real ranks with what is free. Raises UsageError.
+    """
+    from emucoll.harness.runtime.script.run import memory_limit, parse_script
+
+    version = installed_torch()
+    parse_script(spec)
+    real_ranks = spec.nranks if spec.real else len(spec.real_ranks) or min(2, spec.nranks)
+    have, need = memory_limit(), real_ranks * _SCRIPT_BYTES_PER_RANK
+    because = (
+        f"Python and PyTorch need about {format_bytes(need)} of memory for "
+        f"{pluralize(real_ranks, 'real rank')}, and {format_bytes(have)} are available."
+    )
+    if need > have:
+        raise UsageError(f"{because}\nRun fewer real ranks.", error_code=ErrorCode.DOES_NOT_FIT)
+    limit = Limit(
+        name="memory", have=have, need=need, because=because, fits=True, severity="refuse"
+    )
+    result = _make_result(spec, fits=True, limits=[limit], warnings=[])
+    verdict = [
+        Statement("OK", f"The script can start, with PyTorch {version}."),
+        Statement("cost", because),
+        Statement(
+            "next",
+            "Only a run can show the memory of the script's own data, and whether emucoll can "
+            "emulate all that it does.",
+        ),
     ]
     return Output(result, build_report(result, verdict))
 

@@ -28,6 +28,7 @@ _FILTERS = [
     Option("--formation F,…", "Include only runs with these formations.", NAMES),
     Option("--allgather A,…", "Include only runs with these AllGathers.", NAMES),
     Option("--program P,…", "Include only runs of these programs.", NAMES),
+    Option("--script S,…", "Include only runs of these scripts.", NAMES),
 ]
 _RUNS_OPTIONS = [_DIRECTORY, *_FILTERS, Option("--failed", "Include only runs that failed.")]
 _HISTORY_OPTIONS = [

@@ -10,7 +10,7 @@ from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
 from emucoll.harness.cli.forkserver import start_fork_server_for
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching
 from emucoll.harness.cli.output import add_remarks, try_save_with_chart
-from emucoll.harness.exit_codes import OK, USAGE, WRONG
+from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE, WRONG
 from emucoll.harness.scaling.sweep.schema import SweepResult
 from emucoll.harness.scaling.sweep.spec import SweepSpec
 from emucoll.harness.scaling.sweep.store import DEFAULT_FOLDER
@@ -42,9 +42,9 @@ def sweep(
     """Run many sizes and algorithms, and show how their cost grows.
 
     A sweep accepts the options of `emucoll run`. You can give comma-separated lists to -np,
-    --formation, --allgather, --record-bytes, --plan, --program and --library, and the sweep runs
-    every combination. It needs at least five sizes to report growth. It can have at most 100,000
-    runs, including repeats.
+    --formation, --allgather, --record-bytes, --plan, --program, --script and --library, and the
+    sweep runs every combination. It needs at least five sizes to report growth. It can have at most
+    100,000 runs, including repeats.
 
         emucoll sweep -np 16..256 --formation tcpstore,nccl-root
 
@@ -52,7 +52,8 @@ def sweep(
     its keys, such as `np = [256, 1024]`.
 
     Each run is saved as soon as it ends, so you can continue an interrupted sweep with --resume. If
-    a run fails, the other runs still take place and the exit code is 1.
+    a run fails, the other runs still take place and the exit code is 1. It is 4 if only limits of
+    emucoll have stopped a script.
 
     For details, see docs/topics/results.md.
     """
@@ -61,6 +62,7 @@ def sweep(
     from emucoll.harness.results.storage import SWEEP_CHART_FILE, check_writable
     from emucoll.harness.scaling.sweep.report import build_report
     from emucoll.harness.scaling.sweep.run import sweep as run_sweep
+    from emucoll.harness.scaling.sweep.verdict import is_undecided
 
     progress = invocation.progress
     seed, out = options["seed"], options["out"] or DEFAULT_FOLDER
@@ -84,7 +86,7 @@ def sweep(
             lambda detail, share, left_s: progress.step("sweep", share, detail, left_s),
         )
         add_remarks(result)  # warnings about the options, which are saved with the result
-        exit_code = OK if result.ok else WRONG
+        exit_code = OK if result.ok else UNDECIDED if is_undecided(result.points) else WRONG
         is_saved = try_save_with_chart(result, out, SWEEP_CHART_FILE)
         if not is_saved and exit_code == OK:  # a failed run matters more than an unwritable --out
             exit_code = USAGE

@@ -1,9 +1,9 @@
-"""Builds the results of commands that failed before anything ran."""
+"""Builds the results of commands that failed before anything ran, and classifies failures."""
 
 import msgspec
 
 from emucoll.errors import AlgorithmError, EmucollError, ErrorCode
-from emucoll.harness.exit_codes import INTERRUPTED, USAGE, exit_code_for_error
+from emucoll.harness.exit_codes import INTERRUPTED, UNDECIDED, USAGE, exit_code_for_error
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
 from emucoll.harness.spec.run import Spec
@@ -66,3 +66,11 @@ def failure_from_exception(error: EmucollError, spec: Spec | None = None) -> Run
     """Return the result of a run that `error` has ended before anything ran."""
     failed = failure_result(str(error), exit_code=exit_code_for_error(error), spec=spec)
     return msgspec.structs.replace(failed, error=error_from_exception(error))
+
+
+def has_met_limit(result: RunResult) -> bool:
+    """Return whether a limit of emucoll has ended a script, which may well be correct."""
+    if result.script is None or result.error is None:
+        return False
+    limits = (ErrorCode.CANNOT_EMULATE, ErrorCode.DOES_NOT_FIT)
+    return result.exit_code == UNDECIDED or result.error.code in limits

@@ -7,7 +7,7 @@ first, and only within these by the text of the line.
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -16,11 +16,32 @@ from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunResult
 
 
+class SourceLine(Protocol):
+    """What the lines of programs and of scripts have in common."""
+
+    @property
+    def operation(self) -> str:
+        """The call that the line makes."""
+
+    @property
+    def function(self) -> str:
+        """The function that contains the line."""
+
+    @property
+    def location(self) -> str:
+        """The line, as `file:line`."""
+
+    @property
+    def code(self) -> str | None:
+        """The text of the line."""
+
+
 class Quantity(NamedTuple):
     """What a line contributes to a metric."""
 
     name: str
-    of: Callable[[ProgramCall], float]
+    of: Callable[[Any], float]
+    """It takes a line of the workload that the quantity belongs to."""
     unit: str = ""
 
 
@@ -109,15 +130,15 @@ class LineChange(msgspec.Struct, frozen=True, kw_only=True):
 
 def changed_lines(
     quantity: Quantity,
-    base: Sequence[ProgramCall],
-    candidate: Sequence[ProgramCall],
+    base: Sequence[SourceLine],
+    candidate: Sequence[SourceLine],
     allowed_ratio: float = 1.0,
 ) -> list[LineChange]:
     """Return where the candidate differs from `allowed_ratio` times the base, the largest rise
     first.
     """
 
-    def total(calls: Iterable[ProgramCall]) -> float:
+    def total(calls: Iterable[SourceLine]) -> float:
         return sum(map(quantity.of, calls))
 
     def rise(sides: _Sides) -> float:
@@ -147,13 +168,13 @@ def changed_lines(
 
 
 class _Sides(NamedTuple):
-    base: Sequence[ProgramCall]
-    candidate: Sequence[ProgramCall]
+    base: Sequence[SourceLine]
+    candidate: Sequence[SourceLine]
 
 
 def _group(sides: _Sides, attribute: str) -> list[_Sides]:
     """Split both sides by the value of one attribute of their calls."""
-    groups = defaultdict[object, tuple[list[ProgramCall], list[ProgramCall]]](lambda: ([], []))
+    groups = defaultdict[object, tuple[list[SourceLine], list[SourceLine]]](lambda: ([], []))
     for index, calls in enumerate(sides):
         for call in calls:
             groups[getattr(call, attribute)][index].append(call)

@@ -141,6 +141,8 @@ class ScriptResult(msgspec.Struct, frozen=True, kw_only=True):
     """The requests that Python code sent to the store. Those of NCCL and gloo are not listed."""
     busy_lines: list[BusyLine] = []
     """The five lines at which a real rank spent the most CPU time."""
+    files: list[str] = []
+    """The script and the modules that real ranks have imported, apart from installed packages."""
 
     @property
     def calls(self) -> list[ScriptCollective | ScriptStoreCall]:

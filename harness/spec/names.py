@@ -7,6 +7,7 @@ from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.spec.plan_file import is_plan_file
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.script import script_file
 from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.loading import is_path
 from emucoll.plans import PLANS
@@ -38,4 +39,5 @@ def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str)
 def user_modules(spec: Spec) -> list[str]:
     """Return the modules that a spec names for the user's own code, as in `module:name`."""
     names = (spec.program, spec.plan, spec.formation, spec.allgather)
-    return [name.partition(":")[0] for name in names if name and is_path(name)]
+    modules = [name.partition(":")[0] for name in names if name and is_path(name)]
+    return modules if spec.script is None or script_file(spec.script) else [spec.script]

@@ -13,7 +13,7 @@ from emucoll.harness.formatting import join_words
 from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.run import Spec, is_utf8
 from emucoll.harness.spec.user_text import quoted
-from emucoll.harness.spec.workload import RING_METRICS, Metrics, Workload
+from emucoll.harness.spec.workload import Metrics, Workload
 
 FORMATION = "script"
 KNOWN_RELEASES = ("2.13", "2.14")
@@ -99,8 +99,10 @@ class ScriptWorkload(Workload):
         main="total_s",
         main_subject="The time",
         fitted=("total_s", "script.", "store.requests"),
+        counts=("script.groups", "script.collectives", "script.collective_bytes", "store.requests"),
     )
     uses_workers = False
+    time_error_s = 0.25  # one garbage collection among PyTorch's objects takes about 0.1 s
     profile_sizes = (256, 512, 1024, 2048, 4096)
 
     @classmethod
@@ -111,7 +113,7 @@ class ScriptWorkload(Workload):
 
     @classmethod
     def has_metric(cls, name: str) -> bool:
-        return name.startswith("script.") or (name not in RING_METRICS and super().has_metric(name))
+        return name.startswith("script.") or name in ("total_s", "store.requests") or "*" in name
 
     @classmethod
     def fill_in(cls, fields: dict[str, Any]) -> None:
@@ -189,7 +191,8 @@ class ScriptWorkload(Workload):
     def identity(self, others: Collection[Spec]) -> str:
         spec = self.spec
         differs = any(o.script == spec.script and o.script_args != spec.script_args for o in others)
-        return shlex.join((spec.label, *spec.script_args)) if differs else spec.label
+        name = shlex.join((spec.label, *spec.script_args)) if differs else spec.label
+        return f"{name} (all real)" if spec.real else name
 
     @property
     def short_label(self) -> str:

@@ -8,7 +8,10 @@ from emucoll.harness.spec.library import MAX_ALL_REAL_BY_DEFAULT
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
 
-_IN_THE_LABEL = ("plan", "plan_file", "formation", "allgather", "library", "real", "program")
+_IN_THE_LABEL = (
+    *("plan", "plan_file", "formation", "allgather", "library", "real", "program"),
+    *("script", "script_args"),
+)
 
 
 def series_key(spec: Spec) -> Spec:

@@ -37,6 +37,8 @@ class Metrics(NamedTuple):
     """Its name as the subject of a sentence."""
     fitted: tuple[str, ...]
     """Those whose growth a sweep fits. A name that ends in a dot stands for all that begin so."""
+    counts: tuple[str, ...] = ("requests", "messages", "bytes", "connections")
+    """The main counts, for a user who has named one that the workload lacks."""
 
 
 class Workload(ABC):
@@ -54,6 +56,8 @@ class Workload(ABC):
     """
     profile_sizes: ClassVar[tuple[int, ...]] = (128, 256, 512, 1024, 2048)
     """The numbers of ranks that `profile` runs by default."""
+    time_error_s: ClassVar[float] = 0.0
+    """By how much the measured times of equal runs may differ, however short they are."""
     _refusals: ClassVar[Mapping[str, str]] = {}
     """Why an option does not apply, or what to use instead, by the name of its field in a spec."""
 

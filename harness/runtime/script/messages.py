@@ -197,6 +197,7 @@ class Finished:
     peak_gpu_bytes: int
     samples: dict[Stack, Sample]
     groups: dict[KindKey, CreatedGroups]
+    module_files: tuple[str, ...] = ()
     stopped_at: Frame | None
     trust: Trust
     started_processes: int

@@ -1,5 +1,6 @@
 """Summarizes a script's recording by the lines of its source."""
 
+import os
 from collections import Counter
 from collections.abc import Iterator
 from typing import get_args
@@ -24,7 +25,13 @@ from emucoll.harness.results.script import (
 )
 from emucoll.harness.runtime.script.cluster_time import ClusterTime
 from emucoll.harness.runtime.script.failure import ScriptStopped
-from emucoll.harness.runtime.script.lines import describe_caller, describe_line, location_of
+from emucoll.harness.runtime.script.lines import (
+    describe_caller,
+    describe_line,
+    is_users_own,
+    location_of,
+    short_path,
+)
 from emucoll.harness.runtime.script.messages import KindKey, Stack, Trust
 from emucoll.harness.runtime.script.recording import Event, Recording, Verdict
 from emucoll.harness.runtime.simulation.times import Times
@@ -131,6 +138,7 @@ def summarize(
         collectives=_collectives(recording, names, cluster),
         store_calls=_store_calls(recording, cluster),
         busy_lines=_busy_lines(recording),
+        files=_own_files(recording),
     )
     if not has_finished:
         return script
@@ -241,6 +249,12 @@ def _store_calls(recording: Recording, cluster: ClusterTime | None) -> list[Scri
     return [
         replace(row, requests=round(row.requests), bytes=round(row.bytes)) for row in rows.values()
     ]
+
+
+def _own_files(recording: Recording) -> list[str]:
+    finished = (rank.finished for rank in recording.ranks.values() if rank.finished)
+    files = {file for each in finished for file in each.module_files}
+    return sorted(short_path(file) for file in files if is_users_own(file) and os.path.isfile(file))
 
 
 def _busy_lines(recording: Recording) -> list[BusyLine]:

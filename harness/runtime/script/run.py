@@ -57,7 +57,7 @@ def run(spec: Spec, progress: Progress) -> RunResult:
 def record(spec: Spec, progress: Progress) -> Outcome:
     """Run the script on its real ranks. Raises UsageError if that is impossible."""
     assert spec.script is not None and isinstance(spec.ranks_per_host, int)
-    recording, source = Recording(spec.nranks, installed_torch()), _parse_script(spec)
+    recording, source = Recording(spec.nranks, installed_torch()), parse_script(spec)
     shape = JobShape(spec.nranks, spec.ranks_per_host, _numbers_in(source, spec.script_args))
     uses_gloo = spec.real == "all"
     job = Job(
@@ -65,13 +65,13 @@ def record(spec: Spec, progress: Progress) -> Outcome:
     )
     with closing(ForkServer(job)) as server:
         try:
-            Coordinator(spec, server, recording, shape, _memory_limit(), progress).run()
+            Coordinator(spec, server, recording, shape, memory_limit(), progress).run()
         except ScriptStopped as stopped:
             return Outcome(recording, stopped)
     return Outcome(recording, None)
 
 
-def _parse_script(spec: Spec) -> ast.Module | None:
+def parse_script(spec: Spec) -> ast.Module | None:
     """Return the syntax tree of a file, after checking that it has the line of `--until`."""
     if (file := script_file(spec.label)) is None:
         return None
@@ -97,8 +97,10 @@ def _numbers_in(source: ast.Module | None, arguments: tuple[str, ...]) -> tuple[
     return tuple(dict.fromkeys(number for number in numbers if 1 < number < 2**48))[:_MAX_NUMBERS]
 
 
-def _memory_limit() -> int:
-    """Linux ignores `ulimit -m`, so it can serve to give the real ranks less than is free."""
+def memory_limit() -> int:
+    """Return the bytes that the real ranks may use. Linux ignores `ulimit -m`, so it can serve to
+    give them less than is free.
+    """
     limits = [2**62]
     if (free_bytes := free_memory(read_machine())) is not None:
         limits.append(int(free_bytes * _USABLE_SHARE_OF_MEMORY))

@@ -8,6 +8,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.program import ProgramCall
+from emucoll.harness.results.script_lines import LineCost
 from emucoll.harness.scaling.check.records import RunRecord
 from emucoll.harness.scaling.check.schema import (
     Baseline,
@@ -28,7 +29,13 @@ def to_baseline_run(record: RunRecord, patterns: Sequence[str]) -> BaselineRun:
     calls = [
         [_for_baseline(call, record.run) for call in repeat] for repeat in record.calls.candidate
     ]
-    return BaselineRun(words=record.run.words, metrics=metrics, calls=calls)
+    lines = [[*map(_without_folders, repeat)] for repeat in record.script_lines.candidate]
+    return BaselineRun(words=record.run.words, metrics=metrics, calls=calls, script_lines=lines)
+
+
+def _without_folders(line: LineCost) -> LineCost:
+    location = os.path.basename(line.location) if os.path.isabs(line.location) else line.location
+    return msgspec.structs.replace(line, location=location, user_location=None)
 
 
 def _for_baseline(call: ProgramCall, run: Run) -> ProgramCall:
@@ -65,6 +72,7 @@ def load_as_base(
             raise UsageError(f"the baseline has no run {' '.join(record.run.words)!r}\n{advice}")
         stored = stored_run.metrics
         record.calls.base.extend(stored_run.calls)
+        record.script_lines.base.extend(stored_run.script_lines)
         if has_corrected_plan(baseline, record.run):
             words = (*record.run.words, "--plan-revision", str(baseline.plan_revision))
             record.run = msgspec.structs.replace(record.run, words=words)

@@ -36,6 +36,7 @@ from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.failures import (
     failed_build,
     files_missing_in_base,
+    judge_limits,
     judge_no_run_failed,
     nothing_compared,
     reject_impossible_runs,
@@ -50,8 +51,10 @@ from emucoll.harness.scaling.check.schema import (
     GateResult,
     LoadedFiles,
 )
+from emucoll.harness.scaling.check.script_sources import check_same_stop, have_same_files
+from emucoll.harness.scaling.check.scripts import blame_script_line, remove_varying_lines
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate
-from emucoll.harness.scaling.check.unchecked import describe_unchecked
+from emucoll.harness.scaling.check.unchecked import describe_scripts, describe_unchecked
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
     count_changed_files,
@@ -136,9 +139,11 @@ class Checker:
         for record, by_tree in zip(records, results, strict=True):
             for tree, result in by_tree.items():
                 self.libraries.verify(tree, record.run, result)
-            record.add(
-                None if self._base is None else by_tree[self._base], by_tree[self._candidate]
-            )
+            base = None if self._base is None else by_tree[self._base]
+            if base is not None:
+                folders = [tree.folder for tree in self._side_by_side.trees]
+                check_same_stop(base, by_tree[self._candidate], folders)
+            record.add(base, by_tree[self._candidate])
 
     def evaluate_gates(self) -> list[GateResult]:
         """Build the libraries, make all runs, and return the results of all gates. Raises
@@ -161,10 +166,12 @@ class Checker:
             if not record.run.is_simulated and record in self.records:
                 self.run_once(record)
                 self._skip_if_not_impersonated(record)
+                self._skip_larger_if_stopped(record)
         reject_impossible_runs(self.records, self._side_by_side.trees[0])
         judged = [(gate, result) for gate in self._spec.gates for result in self._judge(gate)]
         # Judging has repeated some runs, and a repeat may have failed.
         results = [judge_no_run_failed(self.records), *(result for _, result in judged)]
+        results += judge_limits(self.records)
         results = self._with_gates_at_target(results)
         # New runs beside old ones may go without a base. But a base that can make none of the runs,
         # as after a module was renamed, would let any regression through.
@@ -182,19 +189,33 @@ class Checker:
         error = failure.error if failure and self._spec.has_default_gates else None
         if error is None or error.code != ErrorCode.CANNOT_IMPERSONATE:
             return
-        later = self.records[self.records.index(record) :]
-        dropped = [other for other in later if other.series == record.series]
-        self.records = [other for other in self.records if other not in dropped]
+        self._drop_series(self.records[self.records.index(record) :], record.series)
         side = "candidate" if record.failure else "base"
         self._skipped.append(
             f"The runs with --real one were skipped from {record.run.spec.nranks:,} ranks on, "
             f"because emucoll cannot impersonate the other ranks for the {side}: {error.cause}."
         )
 
+    def _skip_larger_if_stopped(self, record: RunRecord) -> None:
+        """Drop the larger runs of a script that has not finished. Each may take long to fail."""
+        if record.run.spec.script is None or not record.has_stopped:
+            return
+        nranks = record.run.spec.nranks
+        larger = [other for other in self.records if other.run.spec.nranks > nranks]
+        if self._drop_series(larger, record.series):
+            self._skipped.append(f"{record.series} was not run with more than {nranks:,} ranks.")
+
+    def _drop_series(self, records: Sequence[RunRecord], series: str) -> bool:
+        """Leave those of `records` that belong to a series out. Return whether there were any."""
+        dropped = [record for record in records if record.series == series]
+        self.records = [record for record in self.records if record not in dropped]
+        return bool(dropped)
+
     def describe_unchecked(self, gates: Sequence[GateResult]) -> list[str]:
         """Return what the runs that were made, and these judged gates, could not have noticed."""
         made = msgspec.structs.replace(self._spec, runs=tuple(each.run for each in self.records))
-        return [*self._skipped, *describe_unchecked(made, gates)]
+        scripts = [record.script for record in self.records if record.script is not None]
+        return [*self._skipped, *describe_unchecked(made, gates), *describe_scripts(scripts, made)]
 
     def _with_gates_at_target(self, results: list[GateResult]) -> list[GateResult]:
         """Profile the user's code in both revisions, and add the gates on the profiles."""
@@ -230,7 +251,9 @@ class Checker:
         if gate.kind == "projection":
             return [record for record in records if record.run.is_simulated]
         if gate.kind == "time":
-            measured = by_series(record for record in records if not record.run.is_simulated)
+            measured = by_series(
+                record for record in records if not (record.run.is_simulated or record.undecided)
+            )
             return [max(group, key=attrgetter("run.spec.nranks")) for group in measured.values()]
         return records
 
@@ -304,16 +327,15 @@ class Checker:
         # A simulated run would give the same values again.
         measured = [record for record in group if not record.run.is_simulated]
         calls = {record.run.spec.nranks: record.calls for record in group if record.calls.candidate}
+        lines = {record.run.spec.nranks: record.script_lines for record in group if record.script}
         while True:
-            series, counted_calls, left_out = (
-                self._collect_values(metric, group),
-                calls,
-                list[str](),
-            )
+            series = self._collect_values(metric, group)
+            series, counted_lines, left_out = remove_varying_lines(series, lines)
+            counted_calls = calls
             if calls and measured:
                 series, counted_calls, left_out = remove_timing(gate, series, calls)
             result = judge(gate, series)
-            has_failed = any(record.failure is not None for record in group)
+            has_failed = any(record.has_stopped for record in group)
             limit = max_repeats[result.verdict]
             may_vary = left_out or any(record.has_retries for record in group)
             if may_vary and result.verdict != "pass" and is_count(metric):
@@ -321,6 +343,8 @@ class Checker:
             due = [record for record in measured if len(record.candidate) < limit]
             if has_failed or not due:
                 self._timing_dependent |= dict.fromkeys(left_out)
+                if result.verdict == "fail" and lines:
+                    return blame_script_line(gate, result, counted_lines)
                 is_to_blame = calls and result.verdict == "fail"
                 return blame_line(gate, result, counted_calls) if is_to_blame else result
             for record in due:
@@ -356,6 +380,15 @@ class Checker:
         base = None if self._base is None else files[self._base]
         return LoadedFiles(base=base, candidate=files[self._candidate])
 
+    def _has_run_same_script(self) -> bool:
+        loaded, tops = self.loaded_files(), [tree.top for tree in self._side_by_side.trees]
+        return (
+            all(record.script for record in self.records)
+            and bool(loaded.base)
+            and loaded.base == loaded.candidate
+            and have_same_files(tops, loaded.candidate)
+        )
+
     def warnings(self) -> list[RunWarning]:
         """Return the warnings about what was checked, and about comparisons that were left out."""
         texts: dict[str, str] = {}  # by the warning's code
@@ -386,9 +419,13 @@ class Checker:
         if self._timing_dependent:
             texts["timing-dependent"] = (
                 f"The counts of {', '.join(self._timing_dependent)} depend on timing, so the gates "
-                "leave out retries and calls whose number varies. To gate all calls, use "
-                'world = "virtual" without charge-cpu, which repeats exactly.'
+                "leave out retries and calls whose number varies."
             )
+            if any(run.spec.program for run in self._spec.runs):
+                texts["timing-dependent"] += (
+                    ' To gate all calls, use world = "virtual" without charge-cpu, which repeats '
+                    "exactly."
+                )
         if missing := ", ".join(self._missing_in_base):
             texts["new-metrics"] = (
                 f"These metrics were skipped because the base lacks them: {missing}."
@@ -405,6 +442,11 @@ class Checker:
         if self._base and self._base.revision == self._candidate.revision and not changed:
             texts["same-code"] = (
                 "The base and the candidate are the same commit, so they cannot differ."
+            )
+        elif self._has_run_same_script():
+            texts["same-code"] = (
+                "The script and the modules that it imports from this repository are the same on "
+                "both sides. Only other files, such as a configuration, can have made a difference."
             )
         if self._base and self._runs_made and not self.loaded_files().candidate:
             texts["no-own-code"] = (

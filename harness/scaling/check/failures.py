@@ -11,10 +11,12 @@ from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.records import RunRecord
 from emucoll.harness.scaling.check.schema import (
     COMPARISON_GATE,
+    EMULATION_GATE,
     GateResult,
 )
 from emucoll.harness.scaling.check.worktrees import Tree
 from emucoll.harness.spec.named_files import named_files
+from emucoll.harness.spec.script import script_file
 
 ALL_RUNS_GATE = "every run ends well"
 """The name of the gate that every check has beside those in its file."""
@@ -59,15 +61,19 @@ def _is_new_run(record: RunRecord, base_failure: RunResult, base_tree: Tree) -> 
     or a file that the candidate adds.
     """
     # A library that the base cannot run is an error, whatever the message's words.
-    if record.uses_workers and lacks_feature(base_failure):
+    if record.run.spec.library is None and lacks_feature(base_failure):
         return True
     return base_failure.exit_code == USAGE and bool(files_missing_in_base(record, base_tree))
 
 
 def files_missing_in_base(record: RunRecord, base_tree: Tree) -> list[str]:
-    """Return those of a run's cluster, plan and groups files that the base does not have."""
+    """Return those of a run's cluster, plan, groups and script files that the base lacks."""
     folder = base_tree.folder
-    return [file for file in named_files(record.run.spec) if not (folder / file).exists()]
+    files = named_files(record.run.spec)
+    # The base's own spec is missing if it has rejected the run, so the candidate names the file.
+    if record.script is not None and script_file(record.script.name) is not None:
+        files.append(record.script.name)
+    return [file for file in files if not (folder / file).exists()]
 
 
 def judge_no_run_failed(records: Sequence[RunRecord]) -> GateResult:
@@ -88,6 +94,28 @@ def judge_no_run_failed(records: Sequence[RunRecord]) -> GateResult:
         bound=0,
         note=f"{count} failed. The first was {failures[0]}" if failures else None,
     )
+
+
+def judge_limits(records: Sequence[RunRecord]) -> list[GateResult]:
+    """Return an inconclusive gate if a limit of emucoll has ended a run, and else nothing."""
+    stopped = [(record, record.undecided) for record in records if record.undecided is not None]
+    if not stopped:
+        return []
+    first, result = stopped[0]
+    side = "base" if first.is_undecided_in_base else "candidate"
+    ranks = pluralize(first.run.spec.nranks, "rank")
+    return [
+        GateResult(
+            name=EMULATION_GATE,
+            kind="exact",
+            verdict="inconclusive",
+            metric="unfinished",
+            of="all runs",
+            candidate=len(stopped),
+            bound=0,
+            note=f"The {side} did not finish {first.series} with {ranks}. {first.explain(result)}",
+        )
+    ]
 
 
 def failed_build(failure: BuildFailed) -> GateResult:

@@ -25,7 +25,7 @@ from emucoll.harness.results.analysis.growth import (
     effective_exponent,
     fit_growth,
 )
-from emucoll.harness.results.metrics import COUNTS, LIBRARY_COUNTS
+from emucoll.harness.results.metrics import COUNTS, LIBRARY_COUNTS, SCRIPT_COUNTS
 from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import BASE_GROWTH, Gate
 
@@ -95,13 +95,13 @@ def judge(gate: Gate, series: MetricSeries) -> GateResult:
 
 def _highest_allowed(gate: Gate, base: float | None) -> float:
     """Return the highest value that the gate allows. It has an absolute bound (`at_most`), a bound
-    relative to the base's value `base` (`above_base`: 0.01 is 1 % more), or both; the lower
-    applies.
+    relative to the base's value `base` (`above_base`: 0.01 is 1 % more, to which `slack` is
+    added), or both; the lower applies.
     """
     bounds = [] if gate.at_most is None else [gate.at_most]
     if gate.above_base is not None:
         assert base is not None
-        bounds.append(base * (1 + gate.above_base))
+        bounds.append(base * (1 + gate.above_base) + gate.slack)
     return min(bounds)
 
 
@@ -146,7 +146,7 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     too_fast = list(TERMS)[list(TERMS).index(allowed) + 1 :]  # TERMS go from slow to fast
 
     is_count = result.metric.rpartition(".")[2] in COUNTS  # such as `ranks.messages`
-    if is_count or result.metric in LIBRARY_COUNTS:
+    if is_count or result.metric in (*LIBRARY_COUNTS, *SCRIPT_COUNTS):
         # Retries only add to a count, so the lowest repeat is the true one.
         counts = [min(repeats) for repeats in values]
         exact = _fit_counts(rank_counts, counts)
@@ -247,7 +247,11 @@ def _judge_measured(
         bound=bound,
         pairs=len(candidate),
     )
-    if base_median == 0:  # there is no ratio to it, so it is judged like a count
+    # Values far below the slack may be 0, or differ by any factor. Adding it to all of them keeps
+    # such noise from widening the interval.
+    slack = gate.slack
+    base, candidate, bound = base + slack, candidate + slack, bound + slack
+    if base_median == 0 and not slack:  # there is no ratio to it, so it is judged like a count
         return _judge_counted(gate, {nranks: sizes[nranks]}, result)
     # Estimate log(candidate / base), or log(candidate / bound) if there is no base, as the sum of
     # the means of `log_samples`. Unpaired runs are two independent samples.
@@ -255,12 +259,15 @@ def _judge_measured(
         log_samples, log_limit = [np.log(candidate / bound)], 0.0
     else:
         log_samples = [np.log(candidate / base)] if in_pairs else [np.log(candidate), -np.log(base)]
-        log_limit = float(np.log(bound / base_median))
+        log_limit = float(np.log(bound / (base_median + slack)))
     if min(map(len, log_samples)) < MIN_PAIRS:
         return replace(result, note=f"A decision needs at least {MIN_PAIRS} repeats.")
     low, mean, high = _confidence_interval(log_samples)
-    if base_median is not None:
-        ratio, lowest, highest = np.exp([mean, low, high]).tolist()
+    if base_median:
+        ratios = np.exp([mean, low, high])
+        if slack:
+            ratios = np.maximum(0, ratios * (base_median + slack) - slack) / base_median
+        ratio, lowest, highest = ratios.tolist()
         result = replace(result, ratio=ratio, low=lowest, high=highest)
     if low > log_limit:
         return replace(result, verdict="fail")

@@ -99,6 +99,17 @@ class ImportAudit:
         elif not is_version_module(module):  # all checkouts may share a generated _version.py
             self._check_third_party(module, file)
 
+    def record_script(self, file: str) -> None:
+        """Record the real path of a script that has run. Raises UsageError if it is the working
+        tree's, although another checkout was to run.
+        """
+        if self.rules.is_in_other_checkout(file):
+            raise UsageError(
+                f"the script of {self._name} is a link to {file}, so both sides would run the "
+                "same file\nName that file itself."
+            )
+        self.record("loaded", "__main__", file)
+
     def _record_missing_module(self, module: str, file: str) -> None:
         """Note that the checkout lacks `module`, whose `file` exists only outside it. That is fine
         if the module was added or removed by another revision.

@@ -10,9 +10,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
+from emucoll.harness.formatting import join_words
 from emucoll.harness.results.analysis.growth import MIN_SIZES, TERMS
 from emucoll.harness.results.codec import decode
-from emucoll.harness.results.metrics import TIMERS, expand_metric_name, is_count
+from emucoll.harness.results.metrics import SCRIPT_METRICS, TIMERS, expand_metric_name, is_count
 from emucoll.harness.scaling.check.schema import Baseline
 from emucoll.harness.scaling.check.spec import (
     BASE_GROWTH,
@@ -39,7 +40,7 @@ _GATES_EXAMPLE = 'exact = ["messages", "bytes"], or law, projection or time'
 """What a gate's table may hold, as error messages show it."""
 _FILE_KEYS = ("runs", "gates", "repeat", "profile")
 """The keys at the top level of a check file."""
-_GATE_KEYS = (*KINDS, "of", "at-most", "per-rank", "above-base")
+_GATE_KEYS = (*KINDS, "of", "at-most", "per-rank", "above-base", "slack")
 """The keys of a gate's table."""
 _DEFAULT_ABOVE_BASE: dict[GateKind, float] = {"exact": 0.0, "projection": 0.01, "time": 0.1}
 """How far a candidate may be above its base if the gate gives no bound, as a share of the base's
@@ -155,8 +156,23 @@ def _parse_gate(table: Mapping[str, Any], runs: Sequence[Run]) -> Gate:
     if not isinstance(per_rank, bool):
         raise UsageError(f"per-rank is {per_rank!r}: expected true or false")
     gate = _with_bounds(Gate(kind=kind, metrics=metrics, of=run_name, per_rank=per_rank), table)
-    _check_gate_fits_runs(gate, [run for run in runs if run_name in (None, run.name)])
-    return gate
+    own_runs = [run for run in runs if run_name in (None, run.name)]
+    _check_gate_fits_runs(gate, own_runs)
+    return replace(gate, slack=_parse_slack(gate, table.get("slack"), own_runs))
+
+
+def _parse_slack(gate: Gate, given: object, runs: Sequence[Run]) -> float:
+    """Return a gate's slack. By default, it is the error with which its runs measure seconds."""
+    if given is not None:
+        if gate.above_base is None:
+            raise UsageError("slack applies only to a gate with above-base")
+        if (slack := _parse_bound(gate.metrics[0], given, "slack")) < 0:
+            raise UsageError(f"slack is {given!r}: expected 0 or more")
+        return slack
+    if gate.kind != "time" or gate.above_base is None:
+        return 0.0
+    workloads = (workload_of(run.spec) for run in runs)
+    return min(each.time_error_s for each in workloads if any(map(each.has_metric, gate.metrics)))
 
 
 def _parse_metrics(given: object) -> tuple[str, ...]:
@@ -195,12 +211,12 @@ def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
     return replace(gate, above_base=share, at_most=bound)
 
 
-def _parse_bound(metric: str, given: object) -> float:
+def _parse_bound(metric: str, given: object, key: str = "at-most") -> float:
     """Parse a gate's `at-most` as a time, a size or a plain number, as the metric's name implies.
     Raises UsageError.
     """
     if isinstance(given, bool) or not isinstance(given, str | int | float):
-        raise UsageError(f"at-most is {given!r}: expected a value")
+        raise UsageError(f"{key} is {given!r}: expected a value")
     if metric.endswith("_s") or metric.startswith(TIMERS):  # seconds
         return float(parse_time(str(given)))
     is_size = "bytes_per" in metric or metric.endswith("_bytes")
@@ -209,7 +225,7 @@ def _parse_bound(metric: str, given: object) -> float:
         return float(parse_size(text))
     if has_dotted_thousands(text):  # not refused, since a bound per rank may well be 2.125
         remark(
-            f"at-most {text} is read as {parse_number(text):g}, because a point separates decimals."
+            f"{key} {text} is read as {parse_number(text):g}, because a point separates decimals."
         )
     return parse_number(text)
 
@@ -231,11 +247,19 @@ def _check_gate_fits_runs(gate: Gate, runs: Sequence[Run]) -> None:
             continue
         if name.startswith(LIBRARY_METRIC_PREFIX):
             raise UsageError(f"{name} needs runs with a library")
+        if name in SCRIPT_METRICS:
+            raise UsageError(f"{name} needs runs with a script")
+        metrics = workloads[0].metrics
         raise UsageError(
-            f"{workloads[0].noun} has no {name}. Its counts are requests, messages, bytes and "
-            f"connections, and its time is {workloads[0].metrics.main}."
+            f"{workloads[0].noun} has no {name}. Its counts are {join_words(metrics.counts)}, and "
+            f"its time is {metrics.main}."
         )
     if gate.kind == "projection" and not any(run.is_simulated for run in runs):
+        if any(run.spec.script for run in runs):
+            raise UsageError(
+                "the times of a script include measured CPU time and vary from run to run. Put "
+                "them in a time gate."
+            )
         if any(run.spec.charge_cpu for run in runs):
             raise UsageError(
                 "with charge-cpu, the times include measured CPU time and vary from run to run. "

@@ -28,7 +28,7 @@ BEYOND_TIMING = 2.0
 """A count that varies is judged all the same if the candidate's lowest is more than this many times
 the base's highest.
 """
-_Site = tuple[str, str]
+Site = tuple[str, str]
 """An operation, and the function that calls it."""
 
 
@@ -56,7 +56,7 @@ def remove_timing(gate: Gate, series: MetricSeries, calls: dict[int, Calls]) -> 
         return SteadyCounts(series, calls, [])
     if not gate.needs_base:
         calls = {nranks: Calls([], sides.candidate) for nranks, sides in calls.items()}
-    varying = {site for sides in calls.values() for site in _varying_sites(quantity, sides)}
+    varying = {site for sides in calls.values() for site in _varying_calls(quantity, sides)}
     left_out = {
         f"{call.operation} at {call.location}": None
         for sides in calls.values()
@@ -89,7 +89,7 @@ def remove_timing(gate: Gate, series: MetricSeries, calls: dict[int, Calls]) -> 
     return SteadyCounts(steady_series, steady_calls, list(left_out))
 
 
-def _site(call: ProgramCall) -> _Site:
+def _site(call: ProgramCall) -> Site:
     return call.operation, call.function
 
 
@@ -102,9 +102,12 @@ def _without_retries(call: ProgramCall) -> ProgramCall:
     return replace(call, retries=0, **{name: round(getattr(call, name) * share) for name in names})
 
 
-def _varying_sites(quantity: Quantity, sides: Calls) -> set[_Site]:
-    """Return the sites whose counts differ between the repeats of a side, retries aside."""
-    base, candidate = ([_count_by_site(quantity, run) for run in runs] for runs in sides)
+def _varying_calls(quantity: Quantity, sides: Calls) -> set[Site]:
+    return varying_sites(*([_count_by_site(quantity, run) for run in runs] for runs in sides))
+
+
+def varying_sites(base: Sequence[Counter[Site]], candidate: Sequence[Counter[Site]]) -> set[Site]:
+    """Return the sites whose counts differ between the repeats of a side."""
     varying = set()
     for site in {site for counts in (*base, *candidate) for site in counts}:
         in_base, in_candidate = ({counts[site] for counts in runs} for runs in (base, candidate))
@@ -114,11 +117,16 @@ def _varying_sites(quantity: Quantity, sides: Calls) -> set[_Site]:
     return varying
 
 
-def _count_by_site(quantity: Quantity, run: Sequence[ProgramCall]) -> Counter[_Site]:
-    counts = Counter[_Site]()
+def _count_by_site(quantity: Quantity, run: Sequence[ProgramCall]) -> Counter[Site]:
+    counts = Counter[Site]()
     for call in run:
         counts[_site(call)] += round(quantity.of(_without_retries(call)))
     return counts
+
+
+def allowed_growth(result: GateResult, smaller: int, larger: int) -> float:
+    """Return the factor by which a `law` gate lets its metric grow between two sizes."""
+    return float((larger / smaller) ** effective_exponent(str(result.bound), [smaller, larger]))
 
 
 def blame_line(gate: Gate, result: GateResult, calls: Mapping[int, Calls]) -> GateResult:
@@ -131,7 +139,7 @@ def blame_line(gate: Gate, result: GateResult, calls: Mapping[int, Calls]) -> Ga
     base, candidate = calls[result.nranks]
     if gate.grows is not None:
         smaller, largest = sorted(calls)[-2:]
-        allowed = (largest / smaller) ** effective_exponent(str(result.bound), [smaller, largest])
+        allowed = allowed_growth(result, smaller, largest)
         changes = changed_lines(quantity, calls[smaller].candidate[-1], candidate[-1], allowed)
         sizes = f" at {smaller:,} ranks", f" at {largest:,}"
     else:

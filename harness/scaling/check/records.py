@@ -3,12 +3,18 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from emucoll.harness.exit_codes import HARNESS
+from emucoll.harness.formatting import as_sentence
+from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.metrics import (
     Metric,
     extract_metrics,
 )
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.script import ScriptResult
+from emucoll.harness.results.script_lines import line_costs
 from emucoll.harness.scaling.check.programs import Calls
+from emucoll.harness.scaling.check.scripts import ScriptLines
 from emucoll.harness.scaling.check.spec import CheckSpec, Run
 from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.workloads import workload_of
@@ -31,10 +37,24 @@ class RunRecord:
     """The base's first failed result."""
     calls: Calls = field(default_factory=lambda: Calls([], []))
     """A program's calls by line, which belong to the metrics of `base` and `candidate`."""
+    script_lines: ScriptLines = field(default_factory=lambda: ScriptLines([], []))
+    """The same for a script."""
+    script: ScriptResult | None = None
+    """What a script did in the candidate's latest successful run."""
+    undecided: RunResult | None = None
+    """The first result of either side that a limit of emucoll has ended."""
+    is_undecided_in_base: bool = False
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether a repeat of this run could not change its outcome."""
+        return self.failure is not None or self.undecided is not None
 
     @property
     def has_retries(self) -> bool:
-        """Whether a program has polled or lost races, in a run that does not replay exactly."""
+        """Whether the code has polled or lost races, in a run that does not replay exactly."""
+        if self.script is not None:
+            return any(call.op == "check" for call in self.script.store_calls)
         calls = (call for side in self.calls for repeat in side for call in repeat)
         return not self.run.is_simulated and any(call.retries for call in calls)
 
@@ -49,6 +69,9 @@ class RunRecord:
         assert error is not None
         # Outside the workers, the evidence is only a log, which says less than the cause.
         detail = error.evidence if self.uses_workers else error.cause or error.evidence
+        if failure.script is not None:  # these errors are whole sentences
+            parts = (error.what, error.evidence, error.cause)
+            return " ".join(as_sentence(part) for part in parts if part)
         return error.what if detail is None else f"{error.what.rstrip('.')}: {detail}"
 
     def add(self, base: RunResult | None, candidate: RunResult) -> None:
@@ -56,9 +79,19 @@ class RunRecord:
         candidate failed, the base's result is dropped. `base` is None if no revision runs as the
         base.
         """
-        if not candidate.ok:
+        if not candidate.ok and not _is_limit_of_emucoll(candidate, base):
             self.failure = self.failure or candidate
             return
+        is_base_limited = base is not None and _is_limit_of_emucoll(base, candidate)
+        if not candidate.ok or is_base_limited:
+            if self.undecided is None:
+                self.undecided = base if candidate.ok else candidate
+                self.is_undecided_in_base = candidate.ok
+            return
+        self.script = candidate.script
+        for lines, result in zip(self.script_lines, (base, candidate), strict=True):
+            if result is not None and result.ok and result.script is not None:
+                lines.append(line_costs(result.script))
         self.candidate.append(extract_metrics(candidate))
         for side, result in zip(self.calls, (base, candidate), strict=True):
             if result is not None and result.program is not None:
@@ -67,6 +100,14 @@ class RunRecord:
             self.base.append(extract_metrics(base))
         elif base is not None:
             self.base_failure = self.base_failure or base
+
+
+def _is_limit_of_emucoll(result: RunResult, other_side: RunResult | None) -> bool:
+    """Return whether a script's run has failed in a way that says nothing about the change."""
+    if result.script is not None and result.exit_code == HARNESS:
+        # A deadline or a lost process counts against the change unless both sides end so.
+        return other_side is not None and other_side.exit_code == HARNESS
+    return has_met_limit(result)
 
 
 def name_runs(spec: CheckSpec) -> list[str]:

@@ -89,13 +89,16 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
         for record in checker.records:
             # Only the runs of time gates have noise, and need several samples.
             for _ in range(BASELINE_REPEATS if record in checker.timed_records else 1):
-                checker.run_once(record)
+                if not record.has_stopped:
+                    checker.run_once(record)
             while (
-                record.has_retries and not record.failure and len(record.candidate) < TIMING_REPEATS
+                record.has_retries
+                and not record.has_stopped
+                and len(record.candidate) < TIMING_REPEATS
             ):
                 checker.run_once(record)
-            if record.failure is not None:
-                reason = record.explain(record.failure)
+            if (failure := record.failure or record.undecided) is not None:
+                reason = record.explain(failure)
                 raise UsageError(f"cannot save a baseline, because a run failed\n{reason}")
             runs.append(to_baseline_run(record, patterns))
     return Baseline(

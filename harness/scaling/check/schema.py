@@ -9,6 +9,7 @@ import msgspec
 from emucoll.harness.results.metrics import Metric
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import Document
+from emucoll.harness.results.script_lines import LineCost
 from emucoll.harness.scaling.check.spec import CheckSpec, GateKind
 from emucoll.plans.revisions import FIRST_REVISION
 
@@ -16,6 +17,8 @@ CheckVerdict: TypeAlias = Literal["pass", "fail", "inconclusive"]
 """A gate is inconclusive if noise hides whether it holds, or if there is nothing to compare."""
 COMPARISON_GATE = "something is compared with the base"
 """The name of the inconclusive gate that a check gets if it has left out all its comparisons."""
+EMULATION_GATE = "emucoll can finish every run"
+"""The name of the inconclusive gate that a check gets if a limit of emucoll has ended a script."""
 
 
 class GateResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +30,7 @@ class GateResult(msgspec.Struct, frozen=True, kw_only=True):
     """The metric and the name of the runs, such as `ranks.messages of tcpstore ring`."""
     kind: GateKind
     verdict: CheckVerdict
-    """A gate is `inconclusive` if there is too much noise, or nothing to compare with."""
+    """A gate is `inconclusive` after too much noise, a limit of emucoll, or without a base."""
     metric: str
     of: str
     """The name of the runs."""
@@ -58,7 +61,7 @@ class GateResult(msgspec.Struct, frozen=True, kw_only=True):
     output: str | None = None
     """If a `build` command failed, the last lines that it printed."""
     location: str | None = None
-    """If the gate failed for a program, the line that added most to the metric, as `file:line`."""
+    """If a program or a script failed the gate, the `file:line` that added most to the metric."""
 
 
 class LoadedFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,6 +120,8 @@ class BaselineRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The calls of a program, with one list for each time that the run was made. This key can be
     absent.
     """
+    script_lines: list[list[LineCost]] = []
+    """The same for the lines of a script."""
 
 
 class Baseline(Document, kw_only=True, tag="emucoll.baseline/1"):

@@ -81,6 +81,8 @@ class Gate(msgspec.Struct, frozen=True, kw_only=True):
     """How far the candidate may exceed the base, as a fraction. For example, 0.01 allows
     1 % more.
     """
+    slack: float = 0.0
+    """An amount that the candidate may need on top of `above_base`, in the metric's own unit."""
 
     @property
     def needs_base(self) -> bool:

@@ -14,7 +14,12 @@ from emucoll.harness.formatting import (
 )
 from emucoll.harness.report.model import Statement, labelled
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.scaling.check.schema import COMPARISON_GATE, CheckResult, GateResult
+from emucoll.harness.scaling.check.schema import (
+    COMPARISON_GATE,
+    EMULATION_GATE,
+    CheckResult,
+    GateResult,
+)
 
 _OUTCOMES = {"pass": "passed", "fail": "failed", "inconclusive": "could not be decided"}
 
@@ -55,6 +60,12 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
         if result.base is None:
             file = "the check's file" if result.spec is None else result.spec.file
             advice = f"Fix what made the gates fail. If a limit is too strict, raise it in {file}."
+    elif _has_met_limit(result):
+        code = ErrorCode.UNDECIDED
+        advice = (
+            "Stop the script earlier with --until, or use fewer ranks. `emucoll run --script` "
+            "shows the whole error."
+        )
     elif _has_compared_nothing(result):
         code = ErrorCode.NOTHING_TO_COMPARE
         advice = (
@@ -81,7 +92,8 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
 def _describe_outcome(result: CheckResult) -> str:
     total = len(result.gates)
     gates = pluralize(total, "gate")
-    verdicts = [gate.verdict for gate in result.gates if gate.name != COMPARISON_GATE]
+    not_noisy = (COMPARISON_GATE, EMULATION_GATE)
+    verdicts = [gate.verdict for gate in result.gates if gate.name not in not_noisy]
     failed, noisy = verdicts.count("fail"), verdicts.count("inconclusive")
     sentences = [f"{failed:,} of {gates} failed."] if failed else []
     if noisy:
@@ -92,6 +104,8 @@ def _describe_outcome(result: CheckResult) -> str:
             sentences.append(f"{subject} could not be decided.")
         else:
             sentences.append(f"{subject} {'was' if noisy == 1 else 'were'} too noisy to decide.")
+    if _has_met_limit(result):
+        sentences.append("emucoll could not finish the script, so it cannot judge all runs.")
     if _has_compared_nothing(result):
         sentences.append("Nothing could be compared with the base.")
     if not sentences:
@@ -100,6 +114,10 @@ def _describe_outcome(result: CheckResult) -> str:
         skipped = pluralize(result.left_out, "comparison")
         sentences.append(f"emucoll skipped {skipped} for which the base has no value.")
     return " ".join(sentences)
+
+
+def _has_met_limit(result: CheckResult) -> bool:
+    return any(gate.name == EMULATION_GATE for gate in result.gates)
 
 
 def _has_compared_nothing(result: CheckResult) -> bool:

@@ -29,12 +29,14 @@ from emucoll.harness.scaling.check.core_swapping import partition_cores, rotate_
 from emucoll.harness.scaling.check.forkserver_client import ForkServer
 from emucoll.harness.scaling.check.git import git, last_line
 from emucoll.harness.scaling.check.loaded_files import ImportAudit
+from emucoll.harness.scaling.check.script_sources import with_located_script
 from emucoll.harness.scaling.check.sources import Checkout, Repository
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.profiles.clusters import MAX_BLOCKS_BY_EVENTS
+from emucoll.harness.spec.script import script_file
 from emucoll.harness.spec.workloads import workload_of
 
 Result = TypeVar("Result", RunResult, ProfileResult)
@@ -227,8 +229,9 @@ class SideBySide:
             pending = []
             servers, core_sets = self._idle_servers(trees), partition_cores(len(runs))
             for server, cores, (tree, arguments) in zip(servers, core_sets, runs, strict=True):
+                words = with_located_script(arguments, self.imports[tree].rules)
                 with postpone_signals():
-                    run = _PendingRun(server, tree, self._environment(tree), arguments, cores)
+                    run = _PendingRun(server, tree, self._environment(tree), words, cores)
                     pending.append(stack.enter_context(closing(run)))
             # The runs' processes descend from the servers. This returns when all runs have ended,
             # or at once if there are too few cores.
@@ -245,6 +248,9 @@ class SideBySide:
         expected_hosts = {tree: self.imports[tree].hosts_started for tree in trees}
         for tree, result in zip(trees, results, strict=True):
             expected_hosts[tree] += len(result.hosts) if result.ok else 0
+            # A script's file is executed, so the hook does not see it.
+            if result.script is not None and script_file(result.script.name) is not None:
+                self.imports[tree].record_script(str((tree.folder / result.script.name).resolve()))
         for tree, expected in expected_hosts.items():
             audit = self.imports[tree]
             audit.read_logs(self._hook_folders[tree])

@@ -27,12 +27,12 @@ from emucoll.harness.results.forward_compatibility import NOT_KNOWN
 from emucoll.harness.results.metrics import Kind, Metric, extract_metrics
 from emucoll.harness.results.program_lines import (
     QUANTITY_BY_COUNT,
-    TRAFFIC,
     LineChange,
     changed_lines,
     depends_on_timing,
 )
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
+from emucoll.harness.results.script_lines import traffic_by_line
 from emucoll.harness.scaling.compare.operands import Pair, Runs
 from emucoll.harness.scaling.compare.schema import CompareResult, LineRow, Operand, Row
 from emucoll.harness.scaling.compare.significance import MIN_PAIRS, MIN_RUNS, compare_samples
@@ -165,11 +165,11 @@ def _collect_metrics(runs: Sequence[RunResult]) -> dict[str, list[Metric]]:
 
 
 def changed_traffic(base: RunResult, candidate: RunResult) -> list[LineChange]:
-    """Return the source lines whose traffic differs, if both runs are of programs."""
-    if base.program is None or candidate.program is None:
+    """Return the source lines whose traffic differs between two programs or two scripts."""
+    (of_base, before), (quantities, after) = traffic_by_line(base), traffic_by_line(candidate)
+    if of_base != quantities:
         return []
-    calls = base.program.calls, candidate.program.calls
-    return [change for quantity in TRAFFIC for change in changed_lines(quantity, *calls)]
+    return [change for quantity in quantities for change in changed_lines(quantity, before, after)]
 
 
 def _compare_configuration(

@@ -1,4 +1,4 @@
-"""Finds the user's own modules that a program, a formation, an AllGather or a plan imports.
+"""Finds the user's own modules that a program, a script, an algorithm or a plan imports.
 
 The source is read and not run, because an import inside a function happens only in the workers.
 """
@@ -15,11 +15,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from emucoll import harness
+from emucoll.harness.spec.script import script_file
 from emucoll.programs.patching import namespace
 from emucoll.source_files import is_users_file
 
 _HARNESS_FOLDER = os.path.dirname(harness.__file__) + os.sep
 """In a checkout of emucoll, this folder is not inside the package's."""
+_CONFIGURATIONS = (".toml", ".yaml", ".yml", ".py")
+"""An argument with another ending, such as `.json`, may well be a file that the script writes."""
 _IMPORT_FUNCTIONS = ("import_module", "__import__")
 
 
@@ -50,6 +53,16 @@ def own_modules(roots: Iterable[str]) -> dict[str, str]:
             files[name] = file
             pending += _imports_in(file, package=name if folders else parent)
     return files
+
+
+def script_inputs(script: str, arguments: Iterable[str]) -> list[str]:
+    """Return the files of a script that are known before it runs: its own, the configurations
+    among its arguments, and the one that has PyTorch's version.
+    """
+    values = (argument.rpartition("=")[2] for argument in arguments)
+    configurations = (value for value in values if value.endswith(_CONFIGURATIONS))
+    files = (script_file(script), _locate("torch.version").file, *configurations)
+    return [str(file) for file in files if file is not None and os.path.isfile(file)]
 
 
 def loaded_own_modules(names: Iterable[str]) -> dict[str, str]:

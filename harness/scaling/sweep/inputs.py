@@ -18,11 +18,11 @@ import msgspec
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import join_words, pluralize, printable
-from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.storage import check_writable, save_file
 from emucoll.harness.runtime.library.build import file_digest
 from emucoll.harness.runtime.library.environment import users_files
-from emucoll.harness.scaling.sweep.imports import loaded_own_modules, own_modules
+from emucoll.harness.scaling.sweep.imports import loaded_own_modules, own_modules, script_inputs
 from emucoll.harness.scaling.sweep.spec import Point
 from emucoll.harness.scaling.sweep.store import HOW_TO_COMPARE, HOW_TO_RESUME, RunLibrary
 from emucoll.harness.spec.named_files import cluster_files
@@ -53,16 +53,21 @@ class _Sources(NamedTuple):
     cluster: str | None
     root: str
     has_library: bool
+    script: str | None
+    script_args: tuple[str, ...]
 
     @classmethod
     def of(cls, spec: Spec) -> "_Sources":
-        return cls(tuple(user_modules(spec)), spec.cluster, spec.root, spec.library is not None)
+        modules, has_library = tuple(user_modules(spec)), spec.library is not None
+        return cls(modules, spec.cluster, spec.root, has_library, spec.script, spec.script_args)
 
     def read(self) -> list[InputFile]:
         """Return the files as they are now. Raises UsageError for a broken cluster file."""
         paths = [*cluster_files(self.cluster), *(users_files() if self.has_library else ())]
         if self.root.startswith("libnccl:"):
             paths += filter(os.path.isfile, [self.root.removeprefix("libnccl:")])
+        if self.script is not None:
+            paths += script_inputs(self.script, self.script_args)
         by_path = {os.path.normpath(path): path for path in paths}
         return _read_files(by_path | own_modules(self.modules))
 
@@ -79,7 +84,8 @@ class SweptInputs:
             for sources in self._files
         }
         """The modules that were seen to be imported, since the source may not have their names."""
-        for sources in {_Sources.of(spec) for spec in specs if spec.world == "virtual"}:
+        in_this_process = (spec for spec in specs if spec.world == "virtual" and not spec.script)
+        for sources in set(map(_Sources.of, in_this_process)):
             _reject_stale_modules(self._files[sources])
 
     def check_stored(self, points: Sequence[Point]) -> list[RunWarning]:
@@ -121,11 +127,21 @@ class SweptInputs:
         known_modules = set(sys.modules)
         yield
         sources = _Sources.of(point.spec)
-        if sources.modules:  # in virtual time, the ranks have run in this process
+        if (
+            sources.modules and not sources.script
+        ):  # in virtual time, the ranks have run in this process
             imported = loaded_own_modules(sys.modules.keys() - known_modules)
             self._computed_imports[sources] += _read_files(imported)
         if self._all_files(point.spec) != saved:
             self._save(point)
+
+    def add_script_files(self, spec: Spec, result: RunResult) -> None:
+        """Note the files that a script's ranks have imported. Only a run can tell them."""
+        known = {file.path for file in self._all_files(spec)}
+        new = result.script.files if result.script else []
+        self._computed_imports[_Sources.of(spec)] += _read_files(
+            {path: path for path in new if path not in known}
+        )
 
     def describe_change(self, spec: Spec) -> str | None:
         """Return which files of a run have changed since the sweep started; None if none has."""

@@ -34,8 +34,8 @@ def _stored_runs_table(head: tuple[str, ...], runs: Sequence[StoredRun]) -> Tabl
 
 
 def _runs_table(head: tuple[str, ...], rows: Sequence[Row], runs: Sequence[StoredRun]) -> Table:
-    """Return a table of runs, without the time of ring formation if all are of programs."""
-    if runs and all(run.program for run in runs):
+    """Return a table of runs, without the time of ring formation if none forms a ring."""
+    if runs and all(run.program or run.script for run in runs):
         column = head.index("formation")
         head = (*head[:column], *head[column + 1 :])
         rows = [(*row[:column], *row[column + 1 :]) for row in rows]
@@ -45,7 +45,7 @@ def _runs_table(head: tuple[str, ...], rows: Sequence[Row], runs: Sequence[Store
 def _describe_run(run: StoredRun) -> str:
     if run.library is not None:
         return f"{run.library} real {run.real}"
-    return run.program or run.plan or f"{run.formation} {run.allgather}"
+    return run.script or run.program or run.plan or f"{run.formation} {run.allgather}"
 
 
 def _history_row(run: PastRun) -> Row:

@@ -46,6 +46,12 @@ _LAYOUTS: dict[Kind, _Layout] = {
             *("ranks.cpu_s", "store.cpu_s", "rss_bytes_per_rank"),
         )
     ),
+    "script": _Layout(
+        (
+            *("total_s", "script.cpu_s", "script.peak_rss_bytes", "script.groups"),
+            *("script.collectives", "script.collective_bytes", "store.requests"),
+        )
+    ),
     # Of NCCL's timers, these grow the most. Libraries are swept to compare two builds.
     "library": _Layout(
         (
@@ -74,6 +80,12 @@ _HEADINGS = {
     "ranks.connections": "connections",
     "ranks.bytes": "ranks sent\n(B)",
     "store.bytes": "store sent\n(B)",
+    "store.requests": "store\nrequests",
+    "script.cpu_s": "CPU\n(s/rank)",
+    "script.peak_rss_bytes": "memory\n(MiB/rank)",
+    "script.groups": "groups",
+    "script.collectives": "collectives",
+    "script.collective_bytes": "their size\n(B)",
     "library.chain": "longest\nchain",
     "library.root_descriptors": "root's\ndescriptors",
     "library.cpu_s": "CPU\n(s/rank)",
@@ -83,11 +95,15 @@ _HEADINGS = {
     "library.timers.rest": "rest\n(s)",
     "library.peak_rss_bytes": "memory\n(MiB/rank)",
 }
-_DIVISORS = {"rss_bytes_per_rank": 1024, "library.peak_rss_bytes": 1024**2}
+_DIVISORS = {
+    "rss_bytes_per_rank": 1024,
+    "library.peak_rss_bytes": 1024**2,
+    "script.peak_rss_bytes": 1024**2,
+}
 """What a metric is divided by to be in the unit of its heading, where that is not 1."""
 _END_HEADINGS = ("smallest\nrun", "largest\nrun")
 _MAX_LINES_SHOWN = 6
-"""The most rows about the lines of one program."""
+"""The most rows about the lines of one program or script."""
 
 
 def build_report(result: SweepResult) -> Report:
@@ -207,7 +223,7 @@ def _growth_table(fits: Sequence[Law], by_metric: bool) -> Table | None:
 
 
 def _lines_table(lines: Sequence[LineLaw], series: str) -> Block:
-    """Return the lines of one program whose traffic grows fastest, and the code of the first."""
+    """Return the lines of one series whose traffic grows fastest, and the code of the first."""
     shown = [line for line in lines if line.of == series][:_MAX_LINES_SHOWN]
     fastest = shown[0]
     if len(fastest.sizes) < MIN_SIZES:

@@ -34,13 +34,21 @@ from emucoll.harness.scaling.sweep.spec import (
 )
 from emucoll.harness.scaling.sweep.store import HOW_TO_RESUME, RunLibrary
 from emucoll.harness.scaling.sweep.verdict import explain_failures
+from emucoll.harness.spec.script import installed_torch
 from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.revisions import CORRECTIONS, CURRENT_REVISION
 
-_PROGRAM_WARNINGS = ("uncounted-sockets", "shared-globals", "cpu-not-charged")
-"""The warnings of a run that change how a program's growth is read."""
+_CODE_WARNINGS = (
+    "uncounted-sockets",
+    "shared-globals",
+    "cpu-not-charged",
+    "guessed-answers",
+    "no-process-group",
+    "until-not-reached",
+)
+"""The warnings of a run that change how the growth of a program or a script is read."""
 
 OnProgress = Callable[[str, float, float | None], None]
 """A function that receives the name of the current run, the share of the sweep that is done (0 to
@@ -100,6 +108,8 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
 
 def _check_simulated_runs(spec: SweepSpec) -> None:
     """Raise UsageError for options that virtual time rejects, before a run is stored as failed."""
+    if any(run_spec.script for run_spec in spec.runs):
+        installed_torch()
     if simulated := [run_spec for run_spec in spec.runs if run_spec.world == "virtual"]:
         # Imported only now, since the simulator takes half a second to import.
         from emucoll.harness.runtime.simulation.run import check_virtual_options
@@ -179,6 +189,7 @@ def _run_all(
         progress(detail, done_ranks / total_ranks, left_s)
         with inputs.recording(point):
             result = _run_point(point, library)
+            inputs.add_script_files(point.spec, result)
         if (change := inputs.describe_change(point.spec)) is not None:
             prepare_directory(library.folder(point.id))
             raise UsageError(
@@ -254,7 +265,7 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
         warning.code: warning
         for result in results.values()
         for warning in result.warnings
-        if warning.code in _PROGRAM_WARNINGS
+        if warning.code in _CODE_WARNINGS
     }.values()
     if switch := explain_real_switch(point.spec for point in results):
         warnings.append(RunWarning(code="real-switch", text=switch))
@@ -300,7 +311,7 @@ def _select_metrics(wanted: Sequence[str], available: Collection[str]) -> Iterat
 
 
 def _fit_all_lines(spec: SweepSpec, results: Mapping[Point, RunResult]) -> list[LineLaw]:
-    """Fit the growth of the lines of each series. Only programs have lines."""
+    """Fit the growth of the lines of each series. Only programs and scripts have lines."""
     names = series_names(spec.runs)
     runs_by_series: dict[str, list[RunResult]] = {}
     for point, result in results.items():

@@ -38,7 +38,7 @@ class Law(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LineLaw(Law, frozen=True, kw_only=True):
-    """How the requests, bytes or connections of one line of a program grow."""
+    """How a count of one line of a program or a script grows, such as its requests or bytes."""
 
     location: str
     """The line, as `file:line`."""
@@ -64,7 +64,7 @@ class SweepResult(Document, kw_only=True, tag="emucoll.sweep/1"):
     laws: list[Law] = msgspec.field(default_factory=list)
     """The growth of each metric."""
     lines: list[LineLaw] = msgspec.field(default_factory=list)
-    """The busiest lines of each program, starting with the line that grows fastest."""
+    """The busiest lines of each program or script, starting with the line that grows fastest."""
 
 
 class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,6 +96,8 @@ class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
     """The value of `--real`."""
     program: str | None = None
     """The value of `--program`."""
+    script: str | None = None
+    """The value of `--script`."""
 
 
 class Commit(msgspec.Struct, frozen=True, kw_only=True):

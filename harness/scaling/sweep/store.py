@@ -203,6 +203,7 @@ def index_entry(run_id: str, repeat: int, result: RunResult) -> StoredRun:
         library=spec.library,
         real=spec.real,
         program=spec.program,
+        script=spec.script,
     )
 
 

@@ -1,13 +1,14 @@
 """The verdict of a sweep: whether its runs worked, how they grow, and what the largest took."""
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import as_sentence, format_duration, join_words, pluralize
 from emucoll.harness.report.model import Statement
 from emucoll.harness.results.analysis.growth import CONSTANT, MIN_SIZES
+from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.metrics import extract_metrics
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.runtime.failure.injected_faults import REMOVE_FAULTS
@@ -37,8 +38,9 @@ def build_verdict(
     # Not `result.error`, which an earlier release may have worded.
     if (error := explain_failures(spec, runs)) is not None:
         causes = (as_sentence(text) for text in (error.evidence, error.cause) if text)
+        label = "UNCLEAR" if error.code == ErrorCode.UNDECIDED else "FAILED"
         return [
-            Statement("FAILED", error.what, is_failure=True),
+            Statement(label, error.what, is_failure=True),
             Statement("cause", " ".join(causes)),
             *growth,
             Statement("next", error.next or "", has_path=True),
@@ -47,6 +49,12 @@ def build_verdict(
     span = f"{sizes[0]:,} to " if len(sizes) > 1 else ""
     count = "The run" if len(runs) == 1 else f"All {len(runs):,} runs"
     return [Statement("OK", f"{count} of {span}{pluralize(sizes[-1], 'rank')} succeeded."), *growth]
+
+
+def is_undecided(runs: Iterable[RunResult]) -> bool:
+    """Return whether runs have failed, but only because of emucoll's limits with scripts."""
+    failed = [run for run in runs if not run.ok]
+    return bool(failed) and all(map(has_met_limit, failed))
 
 
 def explain_failures(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> RunError | None:
@@ -62,10 +70,13 @@ def explain_failures(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> RunErr
     )
     if error is not None and error.next == REMOVE_FAULTS:
         remedy = "To avoid the failure, run the sweep without --inject."
+    count = f"{len(failed):,} of {pluralize(len(runs), 'run')}"
+    code, what = ErrorCode.RUNS_FAILED, f"{count} failed. The smallest failed run is"
+    if is_undecided(runs.values()):
+        code, what = ErrorCode.UNDECIDED, f"emucoll could not finish {count}. The smallest is"
     return RunError(
-        code=ErrorCode.RUNS_FAILED,
-        what=f"{len(failed):,} of {pluralize(len(runs), 'run')} failed. The smallest failed run is "
-        f"{smallest.spec.label} with {pluralize(smallest.spec.nranks, 'rank')}.",
+        code=code,
+        what=f"{what} {smallest.spec.label} with {pluralize(smallest.spec.nranks, 'rank')}.",
         evidence=None if error is None else error.what,
         cause=None if error is None else error.cause,
         next=f"For the details, run `emucoll show {smallest.id} --in {shlex.quote(spec.out)}`. "

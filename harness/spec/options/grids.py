@@ -3,6 +3,7 @@ TOML file, or of a call of the Python API. Every combination of the lists' value
 """
 
 import math
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -217,6 +218,8 @@ def _split_values(option: Option, written_key: str, value: object) -> Sequence[_
     is_whole_number = option.type is COUNT or option.type is SIZE
     as_text = count_as_text if is_whole_number else str
     texts = [as_text(item) for item in (value if isinstance(value, list | tuple) else [value])]
+    if option.key == "script_args" and isinstance(value, str):
+        return [_split_like_a_shell(written_key, value)]
     if option.list_type is None:
         # On the command line such a list is a repeated option, or one text with commas.
         return [tuple(texts) if option.multiple else ",".join(texts)]
@@ -229,6 +232,13 @@ def _split_values(option: Option, written_key: str, value: object) -> Sequence[_
     return parts
 
 
+def _split_like_a_shell(written_key: str, text: str) -> tuple[str, ...]:
+    try:
+        return tuple(shlex.split(text))
+    except ValueError as error:
+        raise UsageError(f"{written_key} is {quoted(text)}: {str(error).lower()}") from None
+
+
 def _to_arguments(run: Mapping[str, _RawValue]) -> tuple[str, ...]:
     """Return the options of one run as arguments of `emucoll run`."""
     arguments: list[str] = []
@@ -239,6 +249,8 @@ def _to_arguments(run: Mapping[str, _RawValue]) -> tuple[str, ...]:
         elif value is False:
             # This is the negative flag, such as --no-record. A plain switch has none.
             arguments += _CLICK_OPTIONS[key].secondary_opts
+        elif key == "script_args":  # a word such as `--` or `--json` must not stand alone
+            arguments += (f"{flag}={text}" for text in value)
         else:
             texts = (value,) if isinstance(value, str) else value  # a tuple repeats the option
             for text in texts:

@@ -121,11 +121,19 @@ def _finish(stopped_at: Frame | None) -> NoReturn:
             peak_gpu_bytes=GPU_MEMORY.peak,
             samples=METER.samples,
             groups=groups.GROUPS.created,
+            module_files=_module_files(),
             stopped_at=stopped_at,
             trust=LINK.trust,
             started_processes=OBSERVER.started_processes,
         )
     )
+
+
+def _module_files() -> tuple[str, ...]:
+    # An attribute of a lazy module would import it, so only the namespaces are read.
+    modules = (each for each in list(sys.modules.values()) if issubclass(type(each), ModuleType))
+    files = (object.__getattribute__(module, "__dict__").get("__file__") for module in modules)
+    return tuple(file for file in files if isinstance(file, str))
 
 
 def _end_with(message: Finished | Failed) -> NoReturn:

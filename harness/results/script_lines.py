@@ -1,0 +1,86 @@
+"""Traces the metrics of a script's run to the lines that cause them."""
+
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+
+from emucoll.harness.results.program_lines import TRAFFIC, Quantity, SourceLine
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.script import ScriptLine, ScriptResult
+
+
+class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What one line of a script adds to the metrics with one operation."""
+
+    operation: str
+    """A collective, a method of the store, `new_group` for any creation of process groups, or
+    `computation`.
+    """
+    location: str
+    """The line, as `file:line`."""
+    function: str
+    code: str | None = None
+    """The text of the line."""
+    user_location: str | None = None
+    """The line of your own code that led there."""
+    groups: int = 0
+    collectives: int = 0
+    collective_bytes: int = 0
+    requests: int = 0
+    cpu_s: float = 0.0
+    """The measured CPU time of a real rank."""
+    simulated_s: float = 0.0
+    """The simulated time on the cluster."""
+
+
+SCRIPT_QUANTITY_BY_COUNT = {
+    "script.groups": Quantity("groups", attrgetter("groups")),
+    "script.collectives": Quantity("calls", attrgetter("collectives")),
+    "script.collective_bytes": Quantity("bytes", attrgetter("collective_bytes")),
+    "store.requests": Quantity("requests", attrgetter("requests")),
+}
+"""The counts that are sums over the lines."""
+SCRIPT_TRAFFIC = tuple(SCRIPT_QUANTITY_BY_COUNT.values())
+SCRIPT_QUANTITY_BY_METRIC = {
+    **SCRIPT_QUANTITY_BY_COUNT,
+    "script.cpu_s": Quantity("CPU time", attrgetter("cpu_s"), "s"),
+    "total_s": Quantity("time", lambda line: line.cpu_s + line.simulated_s, "s"),
+}
+
+
+def traffic_by_line(result: RunResult) -> tuple[Sequence[Quantity], Sequence[SourceLine]]:
+    """Return what is counted for each line of a run's program or script, and those lines."""
+    if result.script is not None:
+        return SCRIPT_TRAFFIC, line_costs(result.script)
+    return ((), ()) if result.program is None else (TRAFFIC, result.program.calls)
+
+
+def line_costs(script: ScriptResult) -> list[LineCost]:
+    """Return the script's groups, collectives, requests and busy lines in one form."""
+    return list(_line_costs(script))
+
+
+def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
+    for groups in script.groups:
+        yield _cost(groups, "new_group", groups.seconds, groups=groups.count)
+    for call in script.collectives:
+        nbytes = call.calls * call.bytes
+        yield _cost(call, call.op, call.seconds, collectives=call.calls, collective_bytes=nbytes)
+    for request in script.store_calls:
+        yield _cost(request, request.op, request.seconds, requests=request.requests)
+    for busy in script.busy_lines:
+        yield _cost(busy, "computation", None, cpu_s=busy.cpu_s)
+
+
+def _cost(line: ScriptLine, operation: str, simulated_s: float | None, **amounts: Any) -> LineCost:
+    return LineCost(
+        operation=operation,
+        location=line.location,
+        function=line.function,
+        code=line.code,
+        user_location=line.user_location,
+        simulated_s=simulated_s or 0.0,
+        **amounts,
+    )
