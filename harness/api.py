@@ -237,6 +237,9 @@ def project(
     The result is `ok` even if the job would fail to start. Its `fails` lists the sizes at which
     that happens. Raises UsageError if an option is missing or wrong, Undecided if a plan uses an
     algorithm that `emucoll validate` has not checked, and HarnessError if a simulation fails.
+
+    With `script` and `script_args`, your torchrun script replaces `plan` and `groups`. If it
+    fails, the `result` of the exception RunFailed has its error.
     """
     _reject_running_loop("project")
     _warn_of_untrusted_code_cache()
@@ -254,7 +257,7 @@ def project(
         reporter.step("project", share, detail, time_left_s=None)
 
     with lock_directory(project_spec.out):
-        result = run_projection(project_spec, show_progress)
+        result = run_projection(project_spec, show_progress, script_progress=reporter)
         try_save_with_chart(result, project_spec.out, PROJECTION_FILE)
     return result
 

@@ -29,10 +29,13 @@ def project(invocation: Invocation, **options: Any) -> Output:
         # Include the process groups of a Megatron job.
         emucoll project -np 1024 --cluster h100-roce-16k \
             --plan pytorch-2.13 --groups megatron:tp=8,pp=4
+        # Take the groups and the collectives from your own script.
+        emucoll project -np 1024 --cluster h100-roce-16k \
+            --script train.py --until train_step -- --tp 8
 
     The exit code is 0 even if the job would fail to start. It is 1 if your own AllGather delivers
     wrong data, and 3 if the simulation failed. It is 4 if a plan uses an algorithm that
-    `emucoll validate` has not checked.
+    `emucoll validate` has not checked. A script that fails gives the exit code of `emucoll run`.
 
     For a guide, see docs/guides/predict-your-start-up.md.
     """
@@ -45,7 +48,9 @@ def project(invocation: Invocation, **options: Any) -> Output:
     invocation.known_fields = {"spec": spec, "seed": spec.seed}  # for the JSON of a failure
     with lock_directory(spec.out):
         result = run_projection(
-            spec, lambda stage, share: progress.step(stage, share, detail="", time_left_s=None)
+            spec,
+            lambda stage, share: progress.step(stage, share, detail="", time_left_s=None),
+            script_progress=progress,
         )
         add_remarks(result)  # warnings about the options, which are saved with the result
         try_save_with_chart(result, spec.out, PROJECTION_FILE)

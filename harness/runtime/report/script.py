@@ -58,7 +58,7 @@ def describe_slowest_line(script: ScriptResult, phase: str) -> str | None:
     rows: list[tuple[str, ScriptLine, float | None]] = []
     if phase == GROUPS:
         rows += (
-            (f"the {row.backend} groups {row.kind}", row, row.seconds) for row in script.groups
+            (f"the groups {row.kind} ({row.backend})", row, row.seconds) for row in script.groups
         )
     elif phase == COLLECTIVES:
         rows += ((f"the calls of {row.op}", row, row.seconds) for row in script.collectives)
@@ -151,14 +151,7 @@ class ScriptReporter(RunReporter):
     def own_section(self) -> Section | None:
         if self.result.script is None:
             return None
-        tables = (
-            self._ranks(),
-            self._groups(),
-            *self._collectives(),
-            self._store(),
-            self._busy_lines(),
-        )
-        return Section("script", "The script", tables)
+        return ScriptTables(self.result.script).section()
 
     def time_section(self, command: str) -> Section | Missing:
         return super().time_section(command) if self.result.phases else Section("time", "Time", [])
@@ -174,6 +167,24 @@ class ScriptReporter(RunReporter):
 
     def counts_section(self, command: str) -> Section:
         return Section("counts", "Work and memory", [])
+
+
+class ScriptTables:
+    """The tables about what a script has done."""
+
+    def __init__(self, script: ScriptResult) -> None:
+        self._script = script
+
+    def section(self) -> Section:
+        """Return the section with all tables."""
+        tables = (
+            self._ranks(),
+            self._groups(),
+            *self._collectives(),
+            self._store(),
+            self._busy_lines(),
+        )
+        return Section("script", "The script", tables)
 
     def _ranks(self) -> Block:
         rows = [

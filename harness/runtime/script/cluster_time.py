@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple
 
 import msgspec
@@ -28,6 +28,7 @@ from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.script import plan_of_torch
 from emucoll.sim.limits import DEFAULT_NOFILE, is_store_call
 
+COLLECTIVE_TIMEOUT = "collective-timeout"
 _TIMEOUTS_S = {"nccl": 600.0, "gloo": 1800.0}
 """PyTorch's default timeouts of a collective."""
 
@@ -54,30 +55,39 @@ def simulated_costs(spec: Spec, recording: Recording) -> list[SimulatedCost]:
 class ClusterTime:
     """The simulation of a script that has finished. What cannot be simulated is left out."""
 
-    def __init__(self, spec: Spec, recording: Recording) -> None:
+    def __init__(
+        self, spec: Spec, recording: Recording, known: tuple[Task, Times] | None = None
+    ) -> None:
+        """`known` is the script's simulation and its result, if the caller has made it already."""
         assert spec.cluster is not None
         self._recording, self._cluster = recording, find_cluster(spec.cluster, spec.nranks)
         plan = plan_of_torch(recording.torch_version)
-        task = _make_task(spec, plan, self._cluster)
+        task = known[0] if known else _make_task(spec, plan, self._cluster)
         self._run, self._costs = resolve(task.spec), task.setting.costs
-        self._recorded = recorded = RecordedJob(recording, task.setting.hosts)
-        self._transfer_s = cache(lambda transfer: transfer_s(transfer, self._costs))
+        self._recorded, self._names = (
+            RecordedJob(recording, task.setting.hosts),
+            recording.name_kinds(),
+        )
+        self._transfer_s = cache(partial(transfer_s, costs=self._costs))
         self.warnings = plan_warnings(plan, None, spec.nranks) if recording.kinds else []
+        self.times = known[1] if known else self._simulate(task)
+        self.warnings += (
+            RunWarning(code="fails", text=f"{text} The reported times ignore this limit.")
+            for text in (*self._lack_of_descriptors(), *self._store_timeout())
+        )
+        self.warnings += self._collective_timeout()
+
+    def _simulate(self, task: Task) -> Times:
+        job = self._recorded.job
         try:
-            self.times: Times = time_script(task._replace(script=recorded.job))
+            return time_script(task._replace(script=job))
         except (EmucollError, MemoryError) as error:
             text = (
                 "The time leaves out connecting to the store and the process groups, because "
                 f"emucoll could not simulate them: {str(error) or 'it ran out of memory'}."
             )
             self.warnings.append(RunWarning(code="groups-not-simulated", text=text))
-            job = msgspec.structs.replace(recorded.job, connections=())
-            self.times = time_script(task._replace(script=job))
-        self._names = recording.name_kinds()
-        self.warnings += (
-            RunWarning(code="fails", text=f"{text} The reported times ignore this limit.")
-            for text in (*self._lack_of_descriptors(), *self._timeouts())
-        )
+            return time_script(task._replace(script=msgspec.structs.replace(job, connections=())))
 
     def groups_s(self, kind: KindKey) -> float | None:
         """Return the time to connect a kind of groups, or None if that was left out."""
@@ -124,7 +134,7 @@ class ClusterTime:
                     f"{open_files_setting(needed)} before torchrun starts."
                 )
 
-    def _timeouts(self) -> Iterator[str]:
+    def _store_timeout(self) -> Iterator[str]:
         times, timeout = self.times, store_timeout_of(self._run, "pytorch.store")
         timeout_s = self._cluster.limits.store_timeout_s or timeout.default_s
         meshes = {each.kind for each in self._recorded.job.connections if each.how == "gloo"}
@@ -140,14 +150,17 @@ class ClusterTime:
                 f"which times out after {timeout_s:g} s (limits.store_timeout). Raise "
                 f"{timeout.setting}{queue}."
             )
+
+    def _collective_timeout(self) -> Iterator[RunWarning]:
         transfers = {transfer for calls in self._recorded.job.transfers for transfer, _ in calls}
         late = [each for each in transfers if self._transfer_s(each) > _TIMEOUTS_S[each.backend]]
         if slowest := max(late, key=self._transfer_s, default=None):
-            yield (
+            text = (
                 f"On the cluster, one call of {slowest.op} would take "
                 f"{format_duration(self._transfer_s(slowest))}. Unless its group has a longer "
                 f"timeout, {slowest.backend} gives up after {_TIMEOUTS_S[slowest.backend]:g} s."
             )
+            yield RunWarning(code=COLLECTIVE_TIMEOUT, text=text)
 
 
 def _make_task(spec: Spec, plan: str, cluster: Cluster) -> Task:

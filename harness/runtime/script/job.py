@@ -69,7 +69,7 @@ class RecordedJob:
             for event in rank.events.values():
                 way = "pairs" if _has_own_communicator(event) else event.backend
                 used[way].add(recording.kind_of[event.group])
-        is_bound = False
+        is_bound, with_real_members = False, set(recording.kind_of.values())
         for kind, created in recording.kinds.items():
             if not created.sizes:
                 continue
@@ -89,7 +89,8 @@ class RecordedJob:
             yield Connection(kind=name, groups=groups, how=how, splits=splits, is_used=is_used)
             if "gloo" in kind.backend and groups.size > 1:
                 groups = kind_of_members(name, members)
-                yield Connection(kind=name, groups=groups, how="gloo", is_used=kind in used["gloo"])
+                is_used = kind in used["gloo"] or kind not in with_real_members
+                yield Connection(kind=name, groups=groups, how="gloo", is_used=is_used)
 
 
 def _is_called_from(stack: Stack, function: str) -> bool:

@@ -47,7 +47,7 @@ def build_result(
     spec: Spec, recording: Recording, stopped: ScriptStopped | None, progress: Progress
 ) -> RunResult:
     """Return the result of a run, which `stopped` has ended early unless it is None."""
-    error = None if stopped else _own_ranks(recording)
+    error = None if stopped else own_ranks_error(recording)
     cluster = None
     if stopped is None and error is None:
         progress.step("simulating the cluster", 0.0, detail="", time_left_s=None)
@@ -88,8 +88,8 @@ def _started_processes(recording: Recording) -> int:
     )
 
 
-def _own_ranks(recording: Recording) -> RunError | None:
-    """A launcher would otherwise pass, although nothing has tested the ranks that it starts."""
+def own_ranks_error(recording: Recording) -> RunError | None:
+    """Refuse a launcher, which would pass although nothing has tested the ranks that it starts."""
     if recording.kinds or not _started_processes(recording):
         return None
     return RunError(

@@ -23,6 +23,7 @@ class Connection(msgspec.Struct, frozen=True, kw_only=True):
     `new_group` is one, whereas `split_group` makes all groups of a kind at once.
     """
     is_used: bool = True
+    """False if the real members have not called a collective through this library."""
 
 
 class Transfer(NamedTuple):

@@ -6,7 +6,7 @@ overlap as they do in a projection of `--groups`.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -57,7 +57,7 @@ def time_script(task: Task) -> Times:
         phases[CONNECT] = min(connect_s, all_ranks.total_s - skew_s)
         default_s = all_ranks.total_s - skew_s - phases[CONNECT]
         with pause_gc():
-            kinds = _time_kinds(task, job.connections, _default_group(task, all_ranks, default_s))
+            kinds = _time_kinds(task, job.connections, all_ranks, default_s)
     of_groups, within = group_phases(kinds)
     phases |= of_groups
     phases[COLLECTIVES] = max((transfers_s(calls, costs) for calls in job.transfers), default=0.0)
@@ -90,9 +90,11 @@ def _default_group(task: Task, all_ranks: Times, seconds: float) -> KindFigures:
 
 
 def _time_kinds(
-    task: Task, connections: Sequence[Connection], default: KindFigures
+    task: Task, connections: Sequence[Connection], all_ranks: Times, default_s: float
 ) -> list[KindFigures]:
-    """Return the figures of each kind. Their seconds are what they add to the job's time."""
+    """Return the figures of each kind. Their seconds are what they add to the job's time.
+    `default_s` is the part of `all_ranks` that NCCL's communicator takes.
+    """
     shapes = [_shape_of(task, connection) for connection in connections]
     # Splits cannot be simulated together with new communicators, but gloo's groups go with both.
     has_splits = any(shape.how == "split" for shape in shapes)
@@ -102,9 +104,14 @@ def _time_kinds(
             is_split = has_splits and shape.how != "nccl"
             batches["split_group" if is_split else "new_group"].setdefault(shape, connection)
     by_shape: dict[_Shape, KindFigures] = {}
+    leads_s = all_ranks.leads_s if any(shape.how == "default" for shape in shapes) else ()
     for init, batch in batches.items():
-        figures = _simulate_together(task, init, list(batch.values()))
-        by_shape |= zip(batch, figures, strict=True)
+        pending = list(batch)
+        while together := pending[:_MAX_KINDS_AT_ONCE]:
+            figures = _simulate_together(task, init, [batch[shape] for shape in together], leads_s)
+            by_shape |= zip(together, figures, strict=True)
+            pending, leads_s = pending[_MAX_KINDS_AT_ONCE:], ()
+    default = _default_group(task, all_ranks, default_s)
     colors_s = 0.0
     if any(connection.splits for connection in connections):
         colors_s = Communicators(resolve(task.spec), task.setting).colors_s()
@@ -127,25 +134,25 @@ def _shape_of(task: Task, connection: Connection) -> _Shape:
 
 
 def _simulate_together(
-    task: Task, init: GroupInit, connections: Sequence[Connection]
-) -> Iterator[KindFigures]:
+    task: Task, init: GroupInit, connections: Sequence[Connection], leads_s: Sequence[float]
+) -> list[KindFigures]:
     """Simulate these kinds on one store, and divide the last rank's time among them."""
     # The script has already spent the CPU time of its calls of `new_group`.
     free_calls = {**task.setting.loops_s, **dict.fromkeys(NEW_GROUP_S, 0.0)}
     setting = replace(task.setting, loops_s=free_calls)
-    for first in range(0, len(connections), _MAX_KINDS_AT_ONCE):
-        batch = connections[first : first + _MAX_KINDS_AT_ONCE]
-        groups = tuple(_kind_to_simulate(each, f"kind{index}") for index, each in enumerate(batch))
-        spec = msgspec.structs.replace(task.spec, groups=groups, group_init=init)
-        run = with_calibrated_phases(resolve(spec), setting.init_s)
-        total_s, kinds = GroupProjection(run, setting).run()
-        # The figures are means over all ranks, which would hide a slow kind that has few members.
-        kinds = [
-            kind if each.how == "split" else _scaled(kind, spec.nranks / sum(each.groups.sizes))
-            for each, kind in zip(batch, kinds, strict=True)
-        ]
-        means_s = sum(kind.seconds for kind in kinds)
-        yield from (_scaled(kind, total_s / means_s if means_s else 0.0) for kind in kinds)
+    groups = tuple(
+        _kind_to_simulate(each, f"kind{index}") for index, each in enumerate(connections)
+    )
+    spec = msgspec.structs.replace(task.spec, groups=groups, group_init=init)
+    run = with_calibrated_phases(resolve(spec), setting.init_s)
+    total_s, kinds = GroupProjection(run, setting).run(leads_s)
+    # The figures are means over all ranks, which would hide a slow kind that has few members.
+    kinds = [
+        kind if each.how == "split" else _scaled(kind, spec.nranks / sum(each.groups.sizes))
+        for each, kind in zip(connections, kinds, strict=True)
+    ]
+    means_s = sum(kind.seconds for kind in kinds)
+    return [_scaled(kind, total_s / means_s if means_s else 0.0) for kind in kinds]
 
 
 def _kind_to_simulate(connection: Connection, name: str) -> GroupKind:

@@ -92,7 +92,7 @@ def time_all_ranks(task: Task) -> Times:
 
     def note_ends(simulator: VirtualRun) -> None:
         nonlocal allgather_s
-        if task.spec.groups:
+        if task.spec.groups or task.script:
             ends_s = simulator.ends_s()
             leads_s.extend((ends_s.max() - ends_s).tolist())
         if spec.plan is None and resolved.plan.gathers:

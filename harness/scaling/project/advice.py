@@ -19,6 +19,7 @@ from emucoll.harness.scaling.project.changes import (
 )
 from emucoll.harness.scaling.project.command_lines import project_command, run_command
 from emucoll.harness.scaling.project.schema import Advice
+from emucoll.harness.scaling.project.script_changes import propose_script_changes
 from emucoll.harness.scaling.project.simulate import Simulators
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.run import Spec
@@ -48,7 +49,10 @@ def advise(
     job = first_job(spec)
     trials = _Trials(job, times, prepare, simulators)
     worthwhile_s = MIN_SHARE * times.total_s
-    proposed = [[change] for change in propose_changes(job, trials.base, times)]
+    changes = propose_changes(job, trials.base, times)
+    if trials.base.script is not None:
+        changes += propose_script_changes(trials.base.script)
+    proposed = [[change] for change in changes]
     best_by_topic: dict[str, _Trial] = {}
     for trial in trials.run(proposed, lambda share: progress("trying changes", share)):
         if times.total_s - trial.total_s >= worthwhile_s:
@@ -62,7 +66,7 @@ def advise(
             setting="\n".join(change.setting for change in trial.changes),
             command=project_command(trial.job),
             check=None
-            if trial.task.extrapolate_from
+            if trial.task.extrapolate_from or trial.task.script
             else run_command(trial.job, trial.task.spec, trial.total_s),
             plan=job.names[0],
             n=job.n[0],
@@ -119,7 +123,10 @@ class _Trials:
                 task = self._prepare(job)
             except UsageError:  # such as --used-groups with a release that has no lazy groups
                 continue
-            if _without_groups(task.spec) == _without_groups(self.base.spec):
+            if task.script is not None:
+                for edit in filter(None, (change.edit for change in changes)):
+                    task = task._replace(script=task.script and edit(task.script))
+            elif _without_groups(task.spec) == _without_groups(self.base.spec):
                 task = task._replace(all_ranks=self._all_ranks)
             prepared.append((changes, job, task._replace(may_fail=True)))
         results = self._simulators.simulate_all(

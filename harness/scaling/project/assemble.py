@@ -79,7 +79,7 @@ def project_plan(
     return ProjectedPlan(
         groups=groups,
         group_init=(spec.group_init or default_group_init(None if plan in spec.pairs else plan))
-        if groups
+        if groups and spec.script is None
         else None,
         dominant_kind=max(groups, key=lambda group: group.seconds).kind if groups else None,
         name=plan,
@@ -90,7 +90,7 @@ def project_plan(
         held_out_error=max(errors, default=None),
         largest_phase=max(leaf_phases, key=lambda name: times.phases[name]),
         phases=phases,
-        left_out=left_out_phases(times.phases),
+        left_out=left_out_phases(times.phases if spec.script is None else times.longest_s),
         allgather_s=times.allgather_s,
         extrapolated_from=list(times.extrapolated_from),
     )

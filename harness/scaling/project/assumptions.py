@@ -24,6 +24,8 @@ def _of_job(spec: ProjectSpec, run: Resolved) -> Iterator[str]:
     if run.spec.plan is None:
         if spec.record_bytes is None and run.plan.gathers:
             yield f"records of {format_size(run.plan.gathers[0].record_bytes)}"
+    elif spec.script is not None:
+        yield "the ranks that did not run behave like the real ones"
     elif not spec.groups:
         yield "no process groups"
     if run.spec.group_init == "first_use" and spec.used_groups is None:

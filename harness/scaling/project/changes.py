@@ -5,7 +5,7 @@ Sources of the settings: NCCL's src/bootstrap.cc and src/misc/socket.cc from 2.2
 distributed_c10d.py, and those of `emucoll.harness.spec.job_settings`.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -14,6 +14,7 @@ import numpy as np
 
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
 from emucoll.harness.formatting import join_words
+from emucoll.harness.runtime.simulation.script_job import ScriptJob
 from emucoll.harness.runtime.simulation.times import Task, Times
 from emucoll.harness.scaling.project.carried import release_of
 from emucoll.harness.scaling.project.overflow import first_overflow
@@ -67,6 +68,8 @@ class Change(NamedTuple):
     """The new values of the job's ProjectSpec."""
     adds_roots: bool = False
     """Whether the plan gets `+multiroot`, whichever release another change makes it."""
+    edit: Callable[[ScriptJob], ScriptJob] | None = None
+    """Returns what a script would do after the user has changed its code."""
 
     def goes_with(self, other: "Change") -> bool:
         """Return whether a job can have both changes."""
@@ -85,6 +88,8 @@ def apply_changes(job: ProjectSpec, changes: Sequence[Change]) -> ProjectSpec:
 def propose_changes(job: ProjectSpec, task: Task, times: Times) -> list[Change]:
     """Return the changes that may shorten `job`, whose simulation `task` took `times`."""
     run, somaxconn = resolve(task.spec), task.setting.costs.somaxconn
+    if task.script is not None:  # its own code decides the rest
+        return list(_longer_queue(job, run, somaxconn))
     return [
         *_longer_queue(job, run, somaxconn),
         *_other_roots(job, run, times),

@@ -22,7 +22,8 @@ from emucoll.harness.spec.skew import format_skew
 def project_command(job: ProjectSpec) -> str:
     """Return the command line of `emucoll project` that has all options of `job`."""
     words = (word for _, option in _options(job) for word in option)
-    return shlex.join(["emucoll", "project", *words])
+    of_script = ["--", *job.script_args] if job.script_args else []
+    return shlex.join(["emucoll", "project", *words, *of_script])
 
 
 def ett_command(job: ProjectSpec) -> str | None:
@@ -72,9 +73,13 @@ def _options(job: ProjectSpec) -> Iterator[tuple[str, list[str]]]:
     for field in msgspec.structs.fields(job):
         name, value = field.name, getattr(job, field.name)
         flag = "-np" if name == "n" else f"--{name.replace('_', '-')}"
-        if value == field.default or name == "groups_text":
+        if value == field.default or name in ("groups_text", "script_args"):
             continue
-        if name == "groups":
+        if name == "plan" and job.script is not None:  # it follows from the installed PyTorch
+            continue
+        if name == "deadline_s":
+            yield name, ["--deadline", f"{value:g}s"]
+        elif name == "groups":
             written = str(value) if isinstance(value, Layout) else format_groups(value)
             yield name, [flag, job.groups_text or written]
         elif name == "start_skew":

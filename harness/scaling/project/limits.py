@@ -365,6 +365,8 @@ class _Job:
         has_listed_groups = spec.groups and self._layout is None
         if limit.key not in _LIFTED or has_listed_groups or spec.rank_order != "host":
             return None
+        if spec.script is not None:  # a script may not work at that size, and no limit ends its run
+            return None
         if self._by_size[self._largest].extrapolated_from:  # `run` would refuse the AllGather
             return None
         changes: dict[str, object] = {

@@ -4,8 +4,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from emucoll.errors import UsageError
-from emucoll.harness.scaling.project.spec import ProjectSpec
+import msgspec
+
+from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.scaling.project.spec import SCRIPT_FIELDS, ProjectSpec
 from emucoll.harness.spec.layouts import parse_grouping
 from emucoll.harness.spec.options.keywords import parse_keywords
 from emucoll.harness.spec.options.option import (
@@ -13,15 +15,21 @@ from emucoll.harness.spec.options.option import (
     COUNTS,
     NAMES,
     SIZE,
+    TIME,
     Option,
     OptionGroups,
     ParsedType,
 )
 from emucoll.harness.spec.options.run import OUTPUT, PROCESS_GROUPS, RUN_OPTIONS, options_of_run
+from emucoll.harness.spec.script import ScriptWorkload, installed_torch, plan_of_torch
 from emucoll.loading import look_in_working_folder
 
 # The commands of the advice repeat --groups, so its text is kept beside the groups.
 _GROUPS_AND_TEXT = ParsedType("groups", lambda text: (parse_grouping(text), text))
+_DECIDED_BY_SCRIPT = (
+    *("plan", "formation", "allgather", "record_bytes"),
+    *("groups", "group_init", "group_callers", "group_barrier", "used_groups"),
+)
 PROJECT_OPTIONS: OptionGroups = {
     "Job and cluster": [
         Option(
@@ -59,6 +67,16 @@ PROJECT_OPTIONS: OptionGroups = {
         if option.key == "groups"
         else option
         for option in RUN_OPTIONS[PROCESS_GROUPS]
+    ],
+    "Your script, in place of --plan and --groups": [
+        *options_of_run("script", "script_args", "until", "real_ranks"),
+        Option(
+            "--deadline T",
+            "Time limit for each run of the script. Default: as for `emucoll run`.",
+            TIME,
+            dest="deadline_s",
+            rare=True,
+        ),
     ],
     OUTPUT: [
         Option(
@@ -121,4 +139,20 @@ def make_project_spec(options: Mapping[str, Any]) -> ProjectSpec:
     look_in_working_folder()  # lets the user's own module:name be imported from there
     fields = dict(options)
     fields["groups"], fields["groups_text"] = options.get("groups", ((), None))
-    return ProjectSpec(**fields)
+    spec = ProjectSpec(**fields)
+    _refuse_misplaced(spec)
+    if spec.script is None:
+        return spec
+    return msgspec.structs.replace(spec, plan=(plan_of_torch(installed_torch()),))
+
+
+def _refuse_misplaced(spec: ProjectSpec) -> None:
+    """Raise UsageError for an option that needs a script, or that a script replaces."""
+    default = ProjectSpec(n=spec.n, cluster=spec.cluster)
+    flags = {option.name: option.flag for group in PROJECT_OPTIONS.values() for option in group}
+    for name in SCRIPT_FIELDS if spec.script is None else _DECIDED_BY_SCRIPT:
+        if getattr(spec, name) != getattr(default, name):
+            why = "needs --script"
+            if spec.script is not None:
+                why = f"does not apply to a script. {ScriptWorkload.refusal(name)}"
+            raise UsageError(f"{flags[name]} {why}", error_code=ErrorCode.UNSUPPORTED_OPTION)

@@ -16,12 +16,14 @@ from functools import partial
 import numpy as np
 
 from emucoll.errors import AlgorithmError
+from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.phases import NCCL_INIT_PHASES
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import group_warnings, plan_warnings
-from emucoll.harness.runtime.simulation.times import Times
+from emucoll.harness.runtime.simulation.script_job import ScriptJob
+from emucoll.harness.runtime.simulation.times import Task, Times
 from emucoll.harness.scaling.project.advice import advise
 from emucoll.harness.scaling.project.assemble import (
     PlanAndSize,
@@ -127,12 +129,14 @@ def project(
     progress: Callable[[str, float], None] = lambda *_: None,
     *,
     detailed: bool = True,
+    script_progress: Progress | None = None,
 ) -> ProjectResult:
     """Project all plans of `spec` to all its sizes.
 
     `progress` receives the current stage and the share of it that is done, from 0 to 1. With
     `detailed` False, the extra simulations for complexities, sensitivities and advice are skipped.
-    Raises UsageError, Undecided.
+    `script_progress` shows the runs of a script. Raises UsageError, Undecided, and RunFailed if a
+    script fails.
     """
     spec = with_default_plan(spec)
     check(spec)
@@ -141,12 +145,24 @@ def project(
     check_runs(spec, cluster)
     order_warnings = rank_order_warnings(spec)
     sizes = _sizes_for_growth(spec) if detailed else sorted(spec.n)
+    recorded = None
+    if spec.script is not None:
+        # Imported here, so that other projections start without the code that runs scripts.
+        from emucoll.harness.scaling.project.script import RecordedScript
+
+        recorded = RecordedScript(spec, cluster, script_progress or Progress(enabled=False))
+    script_of_size = recorded.job_of_size if recorded else lambda _: None
+    largest = spec.names[0], max(spec.n)
+
+    def prepare(job: ProjectSpec) -> Task:
+        return checked_task(job)._replace(script=script_of_size(job.n[0]))
+
     with _explain_other_sizes(spec), Simulators() as simulators:
-        simulations = _Simulations(spec, cluster, simulators, progress)
+        simulations = _Simulations(spec, cluster, simulators, progress, script_of_size)
         nominal, sampled, sensitivities = simulations.run(sizes, detailed)
         failures = simulations.failures(nominal) if detailed else []
         advice, together = (
-            advise(spec, nominal[spec.names[0], max(spec.n)], checked_task, simulators, progress)
+            advise(spec, nominal[largest], prepare, simulators, progress)
             if spec.advice and detailed
             else ([], None)
         )
@@ -157,7 +173,11 @@ def project(
             project_plan(spec, plan, n, by_size, sampled.get((plan, n)), validations.evidence)
             for n in spec.n
         ]
-    first_run = make_run_spec(spec.names[0], max(spec.n), spec, cluster)
+    first_run = make_run_spec(*largest, spec, cluster)
+    script, script_warnings = None, list[RunWarning]()
+    if recorded is not None:
+        task = make_task(*largest, spec, cluster)
+        script, script_warnings = recorded.summarize(task, nominal[largest])
     return ProjectResult(
         kind="projected",
         spec=spec,
@@ -166,6 +186,7 @@ def project(
         ok=True,
         warnings=[
             *failure_warnings(spec, failures),
+            *script_warnings,
             *order_warnings,
             *_extrapolation_warnings(plans),
             *_warnings(spec, cluster, validations),
@@ -186,6 +207,7 @@ def project(
         grounds=validations.evidence,
         published=published_points(spec.plan),
         assumptions=list_assumptions(spec, resolve(first_run), cluster),
+        script=script,
     )
 
 
@@ -239,7 +261,7 @@ def _sizes_for_growth(spec: ProjectSpec) -> list[int]:
             largest // layout.min_nranks // 2**halvings for halvings in range(MIN_SIZES_TO_FIT)
         )
         return sorted({*spec.n, *(count * layout.min_nranks for count in replicas if count > 1)})
-    if spec.groups:  # groups from a file exist at one size only
+    if spec.groups or spec.script:  # a file has groups of one size, and a script may refuse others
         return sorted(spec.n)
     # A rank alone on the last host slows a whole ring, so where --ranks-per-host is a
     # pattern of unequal hosts, the added sizes are multiples of its period.
@@ -262,6 +284,7 @@ class _Simulations:
     cluster: Cluster
     simulators: Simulators
     progress: Callable[[str, float], None]
+    script_of_size: Callable[[int], ScriptJob | None]
 
     def run(
         self, sizes: Sequence[int], detailed: bool
@@ -271,7 +294,7 @@ class _Simulations:
         of each such value if `detailed`.
         """
         spec, largest = self.spec, max(self.spec.n)
-        samples = sample_clusters(self.cluster, spec.draws, spec.seed)
+        samples = sample_clusters(self.cluster, spec.draws, spec.seed, spec.script is not None)
         raised = self._raise_each_value() if spec.draws and detailed else {}
         # Large sizes take the factors of a smaller one, which is cheaper to simulate.
         stand_ins = {n: _sampling_size(n, spec.groups) for n in spec.n} if spec.draws else {}
@@ -287,11 +310,19 @@ class _Simulations:
         for plan in spec.names:
             for n, stand_in in stand_ins.items():
                 unchanged, *varied = results[plan, stand_in]
-                sampled[plan, n] = phase_factors(unchanged, varied[: spec.draws])
+                sampled[plan, n] = self._factors(nominal[plan, n], unchanged, varied[: spec.draws])
                 if n == largest and raised:
-                    factors = phase_factors(unchanged, varied[spec.draws :])
+                    factors = self._factors(nominal[plan, n], unchanged, varied[spec.draws :])
                     sensitivities += _sensitivities(plan, n, nominal[plan, n], raised, factors)
         return nominal, sampled, sensitivities
+
+    def _factors(self, times: Times, unchanged: Times, varied: Sequence[Times]) -> PhaseFactors:
+        """Return the factors for the phases of `times`, from the runs at a smaller size."""
+        factors = phase_factors(unchanged, varied)
+        if self.spec.script is None:
+            return factors
+        # A script may create some kinds of groups only in a large job.
+        return dict.fromkeys(times.phases, np.ones(len(varied))) | factors
 
     def _raise_each_value(self) -> dict[str, Cluster]:
         """Return for each uncertain value the cluster in which it alone is a little higher."""
@@ -302,13 +333,15 @@ class _Simulations:
                 {**values, key: value._replace(value=value.value * (1 + _VALUE_CHANGE))},
             )
             for key, value in values.items()
-            if is_uncertain(key, value)
+            if is_uncertain(key, value, has_batches=self.spec.script is not None)
         }
 
     def failures(self, nominal: dict[PlanAndSize, Times]) -> list[Failure]:
         """Return the ways in which the first plan fails. `nominal` has its times so far."""
         spec, first = self.spec, self.spec.names[0]
         by_size = {n: times for (plan, n), times in nominal.items() if plan == first}
+        if (script := self.script_of_size(max(spec.n))) is not None and not script.connections:
+            return []  # it needs neither the store nor NCCL
         simulated_ranks = sum(by_size) + spec.draws * _sampling_size(max(spec.n), spec.groups)
         task_of_size = partial(make_task, first, spec=spec, cluster=self.cluster)
         # Searching for the sizes may add a fifth to the ranks that are simulated anyway.
@@ -321,8 +354,11 @@ class _Simulations:
         meanwhile.
         """
         runs = [(plan, n) for n in sorted(clusters, reverse=True) for plan in self.spec.names]
+        scripts = {n: self.script_of_size(n) for n in clusters}
         tasks = [
-            make_task(plan, n, self.spec, cluster) for plan, n in runs for cluster in clusters[n]
+            make_task(plan, n, self.spec, cluster)._replace(script=scripts[n])
+            for plan, n in runs
+            for cluster in clusters[n]
         ]
         # Only the number of finished runs is known. They are taken to be the smallest.
         ranks_done = np.cumsum([task.spec.nranks for task in reversed(tasks)])

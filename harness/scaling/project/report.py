@@ -15,7 +15,9 @@ from emucoll.harness.report.terminal import WIDTH
 from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, NOT_ENOUGH_SIZES
 from emucoll.harness.results.phases import AFTER_LAST, GPU_PHASES
 from emucoll.harness.results.schema import GLOO_WARNING, NAMES_WARNING
+from emucoll.harness.results.script import SCRIPT_CPU
 from emucoll.harness.results.storage import PROJECTION_FILE
+from emucoll.harness.runtime.report.script import LIMITS_OF_TIME, ScriptTables
 from emucoll.harness.scaling.project.schema import (
     FAILS_WARNING,
     ProjectedPlan,
@@ -66,9 +68,14 @@ def build_report(result: ProjectResult) -> Report:
         title="Initialization (projected)",
         verdict=verdict(result),
         setup=list(_describe_setup(result)),
-        sections=[_advice_section(result), _failures_section(result), _numbers_section(result)],
+        sections=[
+            _advice_section(result),
+            _failures_section(result),
+            ScriptTables(result.script).section() if result.script else None,
+            _numbers_section(result),
+        ],
         inputs=result.inputs,
-        limits=_LIMITS,
+        limits=_LIMITS if result.script is None else f"{LIMITS_OF_TIME} {_LIMITS}",
         saved=describe_saving(result, None if spec is None else spec.out, PROJECTION_FILE),
         routine_warnings=_ROUTINE_WARNINGS,
     )
@@ -83,7 +90,14 @@ def _describe_setup(result: ProjectResult) -> Iterator[str]:
     if (spec := result.spec) is None:
         yield result.cluster or ""
         return
-    yield "All times come from simulations. No rank ran on a real cluster."
+    if result.script is None:
+        yield "All times come from simulations. No rank ran on a real cluster."
+    else:
+        yield (
+            f"The script {result.script.name} ran with PyTorch {result.script.torch_version} on a "
+            "few real ranks. The phase `script` is its CPU time, which was measured on this "
+            "machine. All other times come from simulations."
+        )
     yield f"The cluster is {spec.cluster} ({result.cluster})."
     options = [f"--rank-order {spec.rank_order}"]
     if spec.ranks_per_host is not None:
@@ -267,10 +281,12 @@ def _phases_table(plan: ProjectedPlan, is_folded: bool) -> Table:
         times = _format_times(phase.seconds, phase.low_s, phase.high_s)
         share = phase.seconds / plan.total_s if plan.total_s else 0.0
         rows.append((indent + phase.name, *times, f"{share:.1%}", phase.law))
+    is_script = any(phase.name == SCRIPT_CPU for phase in plan.phases)
+    meaning = "`script` is measured, and the others are simulated" if is_script else "mean per rank"
     return Table(
         ("phase", "seconds", "low", "high", "share", "growth"),
         rows,
-        caption=f"Phases of {describe_job(plan)} (mean per rank)",
+        caption=f"Phases of {describe_job(plan)} ({meaning})",
         extra_text_columns=("growth",),
         is_folded=is_folded,
     )
@@ -296,7 +312,7 @@ def _groups_table(plan: ProjectedPlan) -> Block:
     caption = f"Process groups of {describe_job(plan)}"
     return [
         Table(head, rows, text_columns=2, caption=caption, is_folded=True),
-        Text(_describe_groups(plan), "quiet"),
+        Text(_describe_groups(plan), "quiet") if plan.group_init else None,
     ]
 
 

@@ -9,6 +9,7 @@ from typing import ClassVar
 import msgspec
 
 from emucoll.harness.results.schema import Document
+from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.inputs import Input
 
@@ -21,7 +22,7 @@ class ProjectedPhase(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     seconds: float
-    """The mean time over the ranks."""
+    """The mean time over the ranks. For a script, it is what the phase adds to the total."""
     low_s: float | None = None
     """The lower end of the 90 % interval. It is None with `--draws 0`."""
     high_s: float | None = None
@@ -79,9 +80,9 @@ class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The longest phase, among the phases that contain no other phase."""
     phases: list[ProjectedPhase]
     groups: list[ProjectedGroups] = []
-    """With `--groups`, one entry for each kind of process group."""
+    """With `--groups` or `--script`, one entry for each kind of process group."""
     group_init: str | None = None
-    """How the groups are initialized, as in `--group-init`."""
+    """How the groups are initialized, as in `--group-init`. It is None for a script."""
     dominant_kind: str | None = None
     """The kind of process group that takes longest."""
     left_out: list[str] = []
@@ -250,3 +251,5 @@ class ProjectResult(Document, kw_only=True, tag="emucoll.project/1"):
     """Published times for systems that correspond to these plans."""
     assumptions: list[str] = msgspec.field(default_factory=list)
     """The defaults on which the answer for the first plan depends, each in a few words."""
+    script: ScriptResult | None = None
+    """With `--script`, what the script did at the largest size."""

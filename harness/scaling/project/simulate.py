@@ -7,6 +7,7 @@ from emucoll.errors import EmucollError
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.runtime.simulation.groups import GroupProjection
+from emucoll.harness.runtime.simulation.script_times import time_script
 from emucoll.harness.runtime.simulation.times import Task, Times, group_phases, time_all_ranks
 from emucoll.harness.scaling.project.extrapolation import extrapolate
 from emucoll.harness.spec.calibrated import with_calibrated_phases
@@ -50,6 +51,8 @@ def simulate(task: Task) -> Times:
             return simulate(task._replace(may_fail=False))
         except EmucollError:
             return Times(0.0, {}, {}, has_failed=True)
+    if task.script is not None:
+        return time_script(task)
     times = task.all_ranks or simulate_all_ranks(task)
     if not task.spec.groups:
         return times

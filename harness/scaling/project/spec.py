@@ -26,6 +26,7 @@ NAMED_ORDERS = ("host", "rack", "random")
 """The rank orders that have a name. `assign_hosts` explains them."""
 MAX_SIZES, MAX_DRAWS = 32, 10_000
 """The largest accepted numbers of sizes and of samples (--draws)."""
+SCRIPT_FIELDS = ("script", "script_args", "until", "real_ranks", "deadline_s")
 _RUN_DEFAULTS = Spec(nranks=1)
 
 
@@ -76,6 +77,15 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether changes to the job are tried."""
     start_skew: StartSkew | None = None
     """The distribution of the ranks' start times. None: as the cluster has it."""
+    script: str | None = None
+    """This and the next three are as in a run's spec. With a script, `plan` is that of the
+    installed PyTorch.
+    """
+    script_args: tuple[str, ...] = ()
+    until: str | None = None
+    real_ranks: tuple[int, ...] = ()
+    deadline_s: float | None = None
+    """The time limit for each run of the script. None: as in a run."""
 
     @property
     def pairs(self) -> dict[str, Spec]:
@@ -112,7 +122,8 @@ def check(spec: ProjectSpec) -> None:
     if not spec.names:
         raise UsageError(
             "--plan is missing: expected plans, as in --plan ncclx,nccl-2.30.7, or AllGathers, as "
-            "in --allgather ring-bidir,recursive-doubling"
+            "in --allgather ring-bidir,recursive-doubling, or your training script, as in "
+            "--script train.py"
         )
     check_sampling(spec.n, spec.draws, spec.seed)
     check_range("--channels", spec.channels, 1, MAX_CHANNELS)

@@ -24,13 +24,18 @@ PhaseFactors: TypeAlias = dict[str, Array]
 """By phase, the factor by which each variant of the cluster changes the phase's exclusive time."""
 
 
-def is_uncertain(key: str, value: Value) -> bool:
-    """Return whether a value of a cluster profile has a range and influences a simulation."""
+def is_uncertain(key: str, value: Value, has_batches: bool = False) -> bool:
+    """Return whether a value of a cluster profile has a range and influences a simulation.
+    `has_batches` is True for a script, whose requests to the store may have many keys.
+    """
     section = key.partition(".")[0]  # `cpu` of `cpu.connect`
-    return value.low < value.high and section in _SIMULATED_SECTIONS
+    is_simulated = section in _SIMULATED_SECTIONS or (has_batches and section == "store")
+    return value.low < value.high and is_simulated
 
 
-def sample_clusters(cluster: Cluster, count: int, seed: int) -> list[Cluster]:
+def sample_clusters(
+    cluster: Cluster, count: int, seed: int, has_batches: bool = False
+) -> list[Cluster]:
     """Return `count` copies of the cluster whose uncertain values are sampled from their ranges
     (see `quantile`), independently of each other.
 
@@ -40,7 +45,7 @@ def sample_clusters(cluster: Cluster, count: int, seed: int) -> list[Cluster]:
     rng = random.Random(f"project {seed}")
     samples = [dict(cluster.profile.values) for _ in range(count)]
     for key, value in cluster.profile.values.items():
-        if is_uncertain(key, value):
+        if is_uncertain(key, value, has_batches):
             for values, probability in zip(samples, _stratified_sample(count, rng), strict=True):
                 values[key] = quantile(value, probability)
     return [with_values(cluster, values) for values in samples]

@@ -7,6 +7,8 @@ from msgspec.structs import replace
 from emucoll.harness.formatting import format_duration, join_words, pluralize
 from emucoll.harness.report.model import Statement, Table, labelled
 from emucoll.harness.results.schema import GLOO_WARNING, NAMES_WARNING, Document
+from emucoll.harness.results.script import SCRIPT_CPU
+from emucoll.harness.runtime.report.script import describe_slowest_line
 from emucoll.harness.scaling.project.command_lines import ett_command
 from emucoll.harness.scaling.project.schema import Advice, Failure, ProjectedPlan, ProjectResult
 
@@ -34,6 +36,7 @@ def verdict(result: ProjectResult) -> list[Statement]:
     statements += hang_statements(result)
     time = _describe_time(result, plan, fails=bool(statements))
     statements.append(Statement("time", time, table=_comparison(result)))
+    statements += _describe_script(result, plan)
     statements += _compare_allgathers(result, plan)
     best = result.advice[:_MAX_ADVICE]
     statements += labelled("advice", (_describe_advice(advice, plan) for advice in best))
@@ -64,7 +67,8 @@ def main_plan(result: ProjectResult) -> ProjectedPlan:
 
 def _describe_time(result: ProjectResult, plan: ProjectedPlan, fails: bool) -> str:
     verb = "would otherwise start" if fails else "starts"
-    text = f"{plan.name} {verb} {pluralize(plan.n, 'rank')} in {format_duration(plan.total_s)}"
+    name = plan.name if result.script is None else result.script.name
+    text = f"{name} {verb} {pluralize(plan.n, 'rank')} in {format_duration(plan.total_s)}"
     how = "extrapolated" if plan.extrapolated_from else "projected"
     if plan.low_s is None or plan.high_s is None:
         text += f" ({how})"
@@ -82,6 +86,23 @@ def _describe_time(result: ProjectResult, plan: ProjectedPlan, fails: bool) -> s
         which = "" if len(rivals) == 1 else ", the fastest of the others,"
         text += f" {best.name}{which} takes {best.total_s / plan.total_s:.3g} times as long."
     return text
+
+
+def _describe_script(result: ProjectResult, plan: ProjectedPlan) -> list[Statement]:
+    """Say which part of a script's time is measured, and which line is the slowest."""
+    if result.script is None:
+        return []
+    outer_s = {phase.name: phase.seconds for phase in plan.phases if phase.within is None}
+    text = (
+        f"Of that time, {format_duration(outer_s[SCRIPT_CPU])} is the script's CPU time (measured "
+        f"here). The rest is simulated with the plan {plan.name}."
+    )
+    longest = max(outer_s, key=outer_s.__getitem__)
+    if longest == SCRIPT_CPU:
+        text += " To find the lines that take this time, use `emucoll profile --script`."
+    elif line := describe_slowest_line(result.script, longest):
+        text += f" {line}"
+    return [Statement("script", text)]
 
 
 def _differ_only_in_allgather(plans: Sequence[ProjectedPlan]) -> bool:
