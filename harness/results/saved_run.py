@@ -80,6 +80,8 @@ def check_ranks_recorded(run: RecordedRun, requested: Sequence[int]) -> None:
 
 def explain_no_recording(result: RunResult) -> str:
     """Return the reason why a run has no recording, and how to get one."""
+    if result.script is not None:
+        return "a script's ranks are not traced. `emucoll profile --script` draws a flame graph"
     if result.spec is not None and not result.spec.record:
         return "it was made with --no-record. Run again without that option"
     if result.error is not None:

@@ -108,6 +108,18 @@ def fetch_framework(layout: str) -> Path:
     return _fetch_module(requirement, module, cache_folder() / "frameworks" / requirement, "3.12")
 
 
+def fetch_megatron(version: str) -> Path:
+    """A folder with the whole package `megatron` of this release of Megatron Core: 10 MB.
+
+    Installed once, into the cache. Raises FetchError.
+    """
+    folder = cache_folder() / "megatron" / version
+    # Releases up to 0.16 have no wheel for the newest Python, and their extension is not needed.
+    options = ("--no-deps", "--python-version", "3.11", "--only-binary", ":all:")
+    _install_once(folder, *options, f"megatron-core=={version}")
+    return folder
+
+
 TORCHFT = ("torchft==0.2.0", "torchft-nightly==2026.10.26")
 """The releases whose messages we know."""
 

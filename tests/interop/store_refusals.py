@@ -22,6 +22,8 @@ def _trainers_store() -> dist.TCPStore:
 CALLS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "init": ("init_process_group", lambda s: init_process_group("gloo", store=s)),
     "new_group": ("new_group", lambda s: dist.new_group([0])),
+    "mesh": ("emucoll run --script", lambda s: dist.init_device_mesh("cpu", (2,))),
+    "own_mesh": ("emucoll run --script", lambda s: dist.DeviceMesh("cpu", [0, 1])),
     "hash": ("HashStore", lambda s: HashStore()),
     "file": ("FileStore", lambda s: dist.FileStore("unused", 2)),
     "file_subclass": ("FileStore", lambda s: OwnFileStore("unused", 2)),

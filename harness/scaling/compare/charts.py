@@ -15,6 +15,7 @@ from emucoll.harness.report.phase_colours import Colours, phase_colours
 from emucoll.harness.results.environment import environment_differences
 from emucoll.harness.results.metrics import (
     LIBRARY_METRICS,
+    SCRIPT_METRICS,
     Metric,
     extract_metrics,
     is_common_metric,
@@ -56,8 +57,9 @@ def two_runs_page(a: Side, b: Side) -> Page:
         _metrics_section(a.result, b.result),
     ]
     for letter, side in (("A", a), ("B", b)):
-        ranks = ranks_section(side.result, side.recording, colours, side.command)
-        sections.append(_label_section(letter, ranks))
+        if side.result.script is None:  # a script's ranks are never traced
+            ranks = ranks_section(side.result, side.recording, colours, side.command)
+            sections.append(_label_section(letter, ranks))
     return Page("Two runs", sections)
 
 
@@ -135,9 +137,8 @@ def _phase_means(run: RunResult) -> dict[str, Metric]:
 def _metrics_section(a: RunResult, b: RunResult) -> Section:
     """Return the totals, counts and memory of both runs."""
     metrics_a, metrics_b = extract_metrics(a), extract_metrics(b)
-    names = [
-        name for name in metrics_a | metrics_b if is_common_metric(name) or name in LIBRARY_METRICS
-    ]
+    own = (*LIBRARY_METRICS, *SCRIPT_METRICS)
+    names = [name for name in metrics_a | metrics_b if is_common_metric(name) or name in own]
     table = _ratio_table("metric", names, metrics_a, metrics_b)
     note = (
         "Counts are exact, but measured times vary from run to run. To tell a change from noise, "

@@ -18,7 +18,7 @@ _MARKS = {"worse": "+", "better": "-", "noise": "~", "same": " "}
 """The mark in front of a row, by verdict."""
 _WHOLE_RUN_METRICS = (
     *("total_s", "formation_s", "ranks.", "root.", "store.", "rss_", "peak_"),
-    *("library.cpu_s", "library.peak_"),
+    *("library.cpu_s", "library.peak_", "script.cpu_s", "script.peak_"),
 )
 """Prefixes of the metrics that describe a whole run and not one of its phases."""
 _MAX_LINES_SHOWN, _MAX_NAMES = 4, 4

@@ -6,6 +6,7 @@ the two are compared even if they differ, for example an old and a new formation
 """
 
 import os
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Literal
@@ -303,7 +304,8 @@ def _operand(role: Literal["base", "candidate"], runs: Runs, is_revision: bool) 
     has.
     """
     labels = {
-        run.spec.label + ("" if run.library is None else f" ({describe_build(run.library)})")
+        " ".join((run.spec.label, *map(shlex.quote, run.spec.script_args)))
+        + ("" if run.library is None else f" ({describe_build(run.library)})")
         for run in runs.points
         if run.spec is not None
     }

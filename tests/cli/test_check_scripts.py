@@ -1,0 +1,234 @@
+"""`emucoll check` on made-up results of a script, which need no PyTorch."""
+
+import itertools
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import pytest
+from msgspec.structs import replace
+
+from emucoll import api
+from emucoll.errors import ErrorCode
+from emucoll.harness.results.schema import RunError, RunResult
+from emucoll.harness.results.script import (
+    BusyLine,
+    RealRank,
+    ScriptCollective,
+    ScriptResult,
+    ScriptStoreCall,
+)
+from emucoll.harness.scaling.check.worktrees import SideBySide, Tree
+from tests.cli.command import Ended
+from tests.cli.in_process import in_process
+from tests.repositories import commit, write
+
+Side: TypeAlias = Callable[[int], RunResult]
+"""Makes the result of one side for a number of ranks."""
+Check: TypeAlias = Callable[..., Ended]
+DEFAULT = ("--script", "train.py", "--base", "main")
+FILE = """
+[[runs]]
+np = "64..1024"
+script = "train.py"
+script-args = "--name 'a, b'"
+
+[[gates]]
+{gate}
+"""
+
+
+def ran(cpu_s: float = 0.0, **fields: Any) -> RunResult:
+    script = ScriptResult(
+        name="train.py",
+        torch_version="2.13.0",
+        real_ranks=[0, 5],
+        cpu_s=cpu_s,
+        peak_rss_bytes=200 << 20,
+        peak_gpu_bytes=0,
+        **fields,
+    )
+    return RunResult(kind="simulated", ok=True, exit_code=0, total_s=cpu_s, script=script)
+
+
+def failed(exit_code: int, code: ErrorCode) -> Side:
+    error = RunError(code=code, what="It stopped.")
+    return lambda _: replace(ran(), ok=False, exit_code=exit_code, error=error)
+
+
+def collective(op: str, line: int, nbytes: int, **fields: Any) -> ScriptCollective:
+    fields = {"calls": 1, "answer": "exact", "group": "world", "group_size": 2} | fields
+    return ScriptCollective(op=op, location=f"lib.py:{line}", function="f", bytes=nbytes, **fields)
+
+
+def broadcasts(_: int) -> RunResult:
+    return ran(collectives=[collective("broadcast", 3, 10_000)])
+
+
+def gathers(n: int) -> RunResult:
+    gather = collective("gather", 9, 10_000 * n, user_location="train.py:2", answer="guessed")
+    return ran(collectives=[collective("broadcast", 4, 10_000), gather])
+
+
+@pytest.fixture
+def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Check:
+    commit(tmp_path, {"train.py": "first()\nsecond()\n"})
+
+    def run_check(base: Side, candidate: Side, *arguments: str) -> Ended:
+        def run(_: SideBySide, runs: Sequence[tuple[Tree, Sequence[str]]]) -> list[RunResult]:
+            results = []
+            for tree, words in runs:
+                nranks = int(words[words.index("-np") + 1])
+                until = words[words.index("--until") + 1] if "--until" in words else None
+                spec = replace(api.spec(np=nranks, script="train.py"), until=until)
+                side = candidate if tree.top == tmp_path.resolve() else base
+                results.append(replace(side(nranks), spec=spec))
+            return results
+
+        monkeypatch.setattr(SideBySide, "run", run)
+        return in_process("check", "--json", *(arguments or DEFAULT), cwd=tmp_path)
+
+    return run_check
+
+
+def not_passed(ended: Ended) -> dict[str, dict[str, Any]]:
+    return {gate["metric"]: gate for gate in ended.document["gates"] if gate["verdict"] != "pass"}
+
+
+def test_new_gather_fails_at_its_line_and_its_removal_passes(check: Check) -> None:
+    ended = check(broadcasts, gathers)
+    ((metric, gate),) = not_passed(ended).items()
+    assert (ended.exit_code, metric, gate["location"]) == (1, "script.collective_bytes", "lib.py:9")
+    assert "train.py:2" in gate["note"]
+    assert any("lib.py:9 were guessed" in text for text in ended.document["not_checked"])
+    assert any("--real-ranks" in text for text in ended.document["not_checked"])
+    assert check(gathers, broadcasts).exit_code == 0
+
+
+def test_noise_in_short_times_passes(check: Check) -> None:
+    base_s, candidate_s = itertools.cycle([0.0, 0.004, 0.0]), itertools.cycle([0.03, 0.0, 0.012])
+    assert check(lambda _: ran(next(base_s)), lambda _: ran(next(candidate_s))).exit_code == 0
+
+
+def test_slow_loop_fails_at_its_line(check: Check) -> None:
+    def busy(**seconds: float) -> Side:
+        lines = [
+            BusyLine(location=f"{name}.py:1", function=name, rank=0, cpu_s=cpu_s)
+            for name, cpu_s in seconds.items()
+        ]
+        return lambda _: ran(sum(seconds.values()), busy_lines=lines)
+
+    gate = not_passed(check(busy(old=3.0), busy(old=3.0, new=2.0)))["script.cpu_s"]
+    assert (gate["verdict"], gate["location"]) == ("fail", "new.py:1")
+    assert gate["ratio"] == pytest.approx(5 / 3)
+
+
+def test_polling_does_not_fail_a_gate(check: Check) -> None:
+    def polls(*counts: int) -> Side:
+        calls = itertools.cycle(counts)
+        line: dict[str, Any] = {"location": "lib.py:1", "function": "f", "bytes": 0, "calls": 1}
+        return lambda n: ran(
+            store_calls=[
+                ScriptStoreCall(op="check", requests=n * next(calls), answer="exact", **line)
+            ]
+        )
+
+    ended = check(polls(20, 40, 25), polls(45, 50, 60))
+    assert (ended.exit_code, "timing-dependent" in ended.warnings) == (0, True)
+    assert check(polls(20, 40, 25), polls(450, 500, 600)).exit_code == 1
+
+
+@pytest.mark.parametrize(
+    ("base", "candidate", "exit_code"),
+    [
+        (broadcasts, failed(2, ErrorCode.CANNOT_EMULATE), 4),
+        (failed(2, ErrorCode.DOES_NOT_FIT), broadcasts, 4),
+        (broadcasts, failed(4, ErrorCode.UNDECIDED), 4),
+        (failed(3, ErrorCode.DEADLINE), failed(3, ErrorCode.DEADLINE), 4),
+        (broadcasts, failed(3, ErrorCode.DEADLINE), 1),
+        (broadcasts, failed(1, ErrorCode.RANK_RAISED), 1),
+        (failed(1, ErrorCode.RANK_RAISED), broadcasts, 2),
+    ],
+)
+def test_limit_of_emucoll_is_neither_a_regression_nor_a_pass(
+    check: Check, base: Side, candidate: Side, exit_code: int
+) -> None:
+    assert check(base, candidate).exit_code == exit_code
+
+
+def test_smaller_size_judges_a_candidate_whose_larger_size_does_not_fit(check: Check) -> None:
+    too_large = failed(2, ErrorCode.DOES_NOT_FIT)
+    ended = check(broadcasts, lambda n: gathers(n) if n < 1000 else too_large(n))
+    assert ended.exit_code == 1
+    assert not_passed(ended)["script.collective_bytes"]["nranks"] == 512
+
+
+def test_line_of_until_must_be_the_same_code(check: Check, tmp_path: Path) -> None:
+    numbers = dict.fromkeys(("cpu_s", "import_cpu_s", "emulation_cpu_s"), 0.0)
+    sizes: dict[str, Any] = {"peak_rss_bytes": 0, "peak_gpu_bytes": 0, **numbers}
+    rank = RealRank(rank=0, host="a", why="", stopped_at="train.py:2", **sizes)
+
+    def stops(_: int) -> RunResult:
+        return ran(ranks=[rank])
+
+    assert check(stops, stops, *DEFAULT, "--until", "2").exit_code == 0
+    assert check(stops, broadcasts, *DEFAULT, "--until", "second").exit_code == 2
+    write(tmp_path, {"train.py": "new()\nfirst()\nsecond()\n"})
+    assert "other code" in check(stops, stops, *DEFAULT, "--until", "2").error["what"]
+
+
+def test_baseline_and_growth_name_the_line(check: Check, tmp_path: Path) -> None:
+    gates = 'exact = "script.collective_bytes"\n[[gates]]\nlaw = "script.collective_bytes"'
+    write(tmp_path, {"check.toml": FILE.format(gate=f'{gates}\nat-most = "log n"')})
+    assert check(broadcasts, broadcasts, "check.toml", "--update").exit_code == 0
+    assert check(broadcasts, broadcasts, "check.toml").exit_code == 0
+    ended = check(broadcasts, gathers, "check.toml")
+    assert ended.document["spec"]["runs"][0]["spec"]["script_args"] == ["--name", "a, b"]
+    failures = [gate for gate in ended.document["gates"] if gate["verdict"] == "fail"]
+    assert [(gate["kind"], gate["location"]) for gate in failures] == [
+        ("exact", "lib.py:9"),
+        ("law", "lib.py:9"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("gate", "cause"),
+    [
+        ('exact = "messages"', "script.collectives"),
+        ('projection = "total_s"', "time gate"),
+        ('exact = "script.groups"\nat-most = 3\nslack = 1', "only to a gate with above-base"),
+    ],
+)
+def test_gate_that_cannot_work_is_refused(
+    check: Check, tmp_path: Path, gate: str, cause: str
+) -> None:
+    write(tmp_path, {"check.toml": FILE.format(gate=gate)})
+    ended = check(broadcasts, broadcasts, "check.toml", "--base", "main")
+    assert ended.exit_code == 2
+    assert cause in ended.error["what"]
+
+
+def test_python_checks_a_script_without_a_file(
+    check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check(broadcasts, gathers)  # which leaves the made-up runs in place
+    monkeypatch.chdir(tmp_path)
+    result = api.check(script=Path("train.py"), script_args=["-x", 1], np=[256], base="main")
+    assert result.verdict == "fail" and result.spec is not None
+    assert [(run.spec.nranks, run.spec.script_args) for run in result.spec.runs] == [
+        (256, ("-x", "1"))
+    ]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("run", "-np", "4", "--program", "train.py"),
+        ("run", "-np", "4", "--program", "tools/train.py:main"),
+        ("report", "--script", "train.py"),
+        ("compare", "--script", "train.py", "--", "x"),
+    ],
+)
+def test_wrong_option_points_to_the_right_command(arguments: tuple[str, ...]) -> None:
+    error = in_process(arguments[0], "--json", *arguments[1:]).error
+    assert "--script" in (error["next"] or error["evidence"])

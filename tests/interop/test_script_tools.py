@@ -1,0 +1,156 @@
+"""`check`, `sweep` and the pytest plugin with real scripts."""
+
+import shutil
+import site
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cli.command import Ended
+from tests.interop.fetch import FetchError, fetch_megatron
+from tests.interop.script_runs import PREAMBLE, Scripts, torch_environment
+from tests.repositories import commit, pip_install, project_file, write
+
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(1200)]
+
+ARGUMENTS = ["a,b", "c d", "--json", "--", "--script", ""]
+TRAIN = f"""{PREAMBLE}import importlib, sys
+assert sys.argv[1:] == {ARGUMENTS!r}
+importlib.import_module("mine." + "setup").agree()
+"""
+SETUP = """\
+import torch, torch.distributed as dist
+def agree():
+    dist.all_reduce(torch.zeros({floats}))
+"""
+CHECK = """
+[[runs]]
+np = 64
+script = "{script}"
+script-args = {arguments}
+real-ranks = [0, 9]
+
+[[gates]]
+exact = ["script.groups", "script.collective_bytes"]
+"""
+
+
+def gates_by_metric(ended: Ended) -> dict[str, dict[str, Any]]:
+    return {gate["metric"]: gate for gate in ended.document["gates"]}
+
+
+@pytest.mark.parametrize("how", ["on the path", pytest.param("editable", marks=pytest.mark.full)])
+def test_each_side_runs_its_own_script_and_modules(tmp_path: Path, how: str) -> None:
+    scripts = Scripts(tmp_path)
+    top = scripts.folder
+    files = {
+        "pyproject.toml": project_file("src/mine", finder=True),
+        "check.toml": CHECK.format(script=top / "tools/train.py", arguments=ARGUMENTS),
+        "tools/train.py": f"{TRAIN}dist.new_group([0, 1])\n",
+        "src/mine/__init__.py": "",
+        "src/mine/setup.py": SETUP.format(floats=7),
+    }
+    commit(top, files)
+    path = top / "src"
+    if how == "editable":
+        path = tmp_path / "site"
+        pip_install("--prefix", tmp_path / "prefix", "--editable", top)
+        (packages,) = site.getsitepackages([str(tmp_path / "prefix")])[:1]
+        write(path, {"sitecustomize.py": f"import site; site.addsitedir({packages!r})\n"})
+    write(top, {"tools/train.py": TRAIN, "src/mine/setup.py": SETUP.format(floats=5)})
+    environment = torch_environment(path) | {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "cache")}
+    ended = scripts.command("check", "check.toml", "--base", "main", env=environment)
+    assert ended.exit_code == 0, ended.document
+    values = {
+        name: (gate["base"], gate["candidate"]) for name, gate in gates_by_metric(ended).items()
+    }
+    assert values["script.groups"] == (2, 1)
+    assert values["script.collective_bytes"] == (7 * 4, 5 * 4)
+    loaded = ["src/mine/__init__.py", "src/mine/setup.py", "tools/train.py"]
+    assert ended.document["loaded"] == {"base": loaded, "candidate": loaded}
+
+
+def test_sweep_does_not_resume_after_an_edit_of_an_imported_module(tmp_path: Path) -> None:
+    scripts = Scripts(tmp_path)
+    files = {"train.py": TRAIN, "mine/setup.py": SETUP.format(floats=7)}
+    write(scripts.folder, files)
+
+    def sweep(sizes: str) -> Ended:
+        options = ("-np", sizes, "--script", "train.py", "--real-ranks", "0,1", "--resume")
+        return scripts.command("sweep", *options, "--", *ARGUMENTS)
+
+    first = sweep("16")
+    assert first.exit_code == 0, first.document
+    for name, text in files.items():
+        write(scripts.folder, {**files, name: f"{text}# an edit\n"})
+        error = sweep("16,32").error
+        assert (error["code"], error["what"].split()[0]) == ("input-changed", name)
+    write(scripts.folder, files)
+    assert sweep("16").document["points"] == first.document["points"]
+
+
+PLUGIN_TESTS = """
+from pathlib import Path
+
+def test_growth(emucoll):
+    runs = emucoll.runs(np="16..256", script=Path("train.py"), script_args="--floats '3'")
+    assert [run.script.collectives[0].bytes for run in runs] == [12 * run.nranks for run in runs]
+    assert emucoll.law("script.collective_bytes", runs).law == "n"
+
+def test_failure(emucoll):
+    emucoll.run(np=16, script="train.py", script_args=["--floats", "many"])
+"""
+
+
+@pytest.mark.full
+def test_plugin_runs_scripts(tmp_path: Path) -> None:
+    train = f"{PREAMBLE}import sys\ndist.all_reduce(torch.zeros(n * int(sys.argv[2])))\n"
+    write(tmp_path, {"train.py": train, "test_mine.py": PLUGIN_TESTS})
+    command = [sys.executable, "-m", "pytest", "-q", "test_mine.py"]
+    ended = subprocess.run(
+        command, cwd=tmp_path, env=torch_environment(), capture_output=True, text=True, check=False
+    )
+    assert "1 failed, 1 passed" in ended.stdout, ended.stdout
+    assert "train.py:5" in ended.stdout
+
+
+SAVE = f"""{PREAMBLE}
+from megatron.core.dist_checkpointing.validation import _validate_common_state_dict
+_validate_common_state_dict({{"args": {{f"option_{{i}}": f"value_{{i}}" for i in range(600)}}}})
+"""
+VALIDATION = "megatron/core/dist_checkpointing/validation.py"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("base", "candidate", "verdict"), [("0.14.0", "0.13.1", "fail"), ("0.13.1", "0.14.0", "pass")]
+)
+def test_default_gates_judge_megatrons_gather_of_the_common_state(
+    tmp_path: Path, base: str, candidate: str, verdict: str
+) -> None:
+    """Up to 0.13, rank 0 gathers every rank's arguments before a save (Megatron-LM #1707)."""
+    scripts = Scripts(tmp_path)
+    package = scripts.folder / "megatron"
+    for version in (base, candidate):
+        shutil.rmtree(package, ignore_errors=True)
+        try:
+            shutil.copytree(fetch_megatron(version) / "megatron", package)
+        except FetchError as error:
+            pytest.skip(str(error))
+        commit(scripts.folder, {"save.py": SAVE, ".gitignore": "__pycache__\ncache\n"})
+    options = ("--json", "--quiet", "--script", "save.py", "--base", "HEAD~")
+    environment = torch_environment() | {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "cache")}
+    with scripts.commands.start("check", *options, cwd=scripts.folder, env=environment) as running:
+        ended = running.end(within_s=1100)
+    assert ended.document["verdict"] == verdict, ended.document
+    if verdict == "fail":
+        gates = gates_by_metric(ended)
+        failed = {metric for metric, gate in gates.items() if gate["verdict"] == "fail"}
+        assert {"script.collective_bytes", "script.cpu_s", "script.peak_rss_bytes"} <= failed
+        lines = (package.parent / VALIDATION).read_text().splitlines()
+        file, _, number = gates["script.collective_bytes"]["location"].partition(":")
+        assert file == VALIDATION
+        assert "gather_object(common_state_dict" in lines[int(number) - 1]
