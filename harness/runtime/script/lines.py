@@ -51,9 +51,15 @@ def _path_in_package(file: str) -> str | None:
     return file.removeprefix(parent) if file.startswith(installed) else None
 
 
+@cache
 def is_users_own(file: str) -> bool:
     """Return whether a file is neither Python's nor that of an installed package."""
     return is_users_file(file) and not file.startswith("<") and not _path_in_package(file)
+
+
+def is_worth_naming(frame: Frame) -> bool:
+    """Return False for Python's own library, and for the files that only pass a collective on."""
+    return is_users_file(frame.file) and frame.file[0] != "<" and not frame.file.endswith(_PLUMBING)
 
 
 def short_path(file: str) -> str:

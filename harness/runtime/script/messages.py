@@ -14,6 +14,7 @@ from emucoll.harness.runtime.script.fit.terms import Integers
 
 DUMP_SIGNAL = signal.SIGRTMIN + 3
 """Makes a rank write its stack, even in the middle of a long call into C++."""
+SAMPLE_INTERVAL_S = 0.004
 
 
 class Trust(IntEnum):
@@ -50,6 +51,8 @@ class Job(NamedTuple):
     ranks_per_host: int
     uses_gloo: bool
     """True with `--real all`, where the real gloo carries the collectives."""
+    locates_memory: bool = False
+    """True if the ranks spend some time on finding the lines that allocate."""
 
 
 class KindKey(NamedTuple):
@@ -178,12 +181,16 @@ class Reply:
     """True if `--until` has stopped a rank that this call waits for."""
 
 
-class Sample(NamedTuple):
+@dataclass(slots=True)
+class Sample:
     """What a rank has spent with one stack."""
 
-    cpu_s: float
-    grown_bytes: int
+    cpu_s: float = 0.0
+    """Full garbage collections are left out."""
+    grown_bytes: int = 0
     """The growth of its resident memory beyond the earlier peak."""
+    grown_gpu_bytes: int = 0
+    """The same for the emulated GPU."""
 
 
 @dataclass(kw_only=True)

@@ -54,7 +54,7 @@ def run(spec: Spec, progress: Progress) -> RunResult:
         return result
 
 
-def record(spec: Spec, progress: Progress) -> Outcome:
+def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outcome:
     """Run the script on its real ranks. Raises UsageError if that is impossible."""
     assert spec.script is not None and isinstance(spec.ranks_per_host, int)
     recording, source = Recording(spec.nranks, installed_torch()), parse_script(spec)
@@ -63,7 +63,7 @@ def record(spec: Spec, progress: Progress) -> Outcome:
     job = Job(
         spec.script, spec.script_args, spec.until, spec.nranks, spec.ranks_per_host, uses_gloo
     )
-    with closing(ForkServer(job)) as server:
+    with closing(ForkServer(job._replace(locates_memory=locates_memory))) as server:
         try:
             Coordinator(spec, server, recording, shape, memory_limit(), progress).run()
         except ScriptStopped as stopped:

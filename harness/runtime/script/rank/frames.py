@@ -1,8 +1,10 @@
 """Tells the script's frames from emucoll's, and replaces functions wherever they were imported."""
 
+import dis
 import os
 import sys
 from collections.abc import Callable
+from functools import cache
 from types import CodeType, FrameType
 from typing import Any, TypeVar
 
@@ -46,13 +48,25 @@ def is_own(file: str) -> bool:
     return file.startswith(OWN_FOLDER) or file in ("<frozen runpy>", "<string>")
 
 
+@cache
+def _line_of_jump(code: CodeType, offset: int) -> int:
+    """Signals are often handled at the jump that ends a loop's body, which may have no line of its
+    own. Return the line to which it jumps.
+    """
+    jumps = {i.offset: i.argval for i in dis.get_instructions(code) if i.opcode in dis.hasjrel}
+    target = jumps.get(offset, offset)
+    lines = (line for _, end, line in code.co_lines() if line and end > target)
+    return next(lines, code.co_firstlineno)
+
+
 def stack_of(frame: FrameType | None) -> Stack:
     """Return the frames that led to `frame`."""
     frames = []
     while frame is not None:
         code = frame.f_code
         if not is_own(code.co_filename):
-            frames.append(Frame(code.co_filename, frame.f_lineno or 0, code.co_name))
+            line = frame.f_lineno or _line_of_jump(code, frame.f_lasti)
+            frames.append(Frame(code.co_filename, line, code.co_name))
         frame = frame.f_back
     return tuple(frames)
 

@@ -57,7 +57,8 @@ def run_rank(stop_at: Breakpoint | None, dump_descriptor: int) -> NoReturn:
     np.random.seed()
     LINK.stop, os._exit = _finish, _exit
     enter_mode()
-    METER.start(GPU_MEMORY.resident_bytes)
+    GPU_MEMORY.on_new_peak = METER.charge_gpu
+    METER.start(GPU_MEMORY.resident_bytes, LINK.job.locates_memory)
     try:
         _execute(stop_at)
     except BaseException as error:
@@ -119,7 +120,7 @@ def _finish(stopped_at: Frame | None) -> NoReturn:
             emulation_cpu_s=METER.emulation_cpu_s,
             peak_rss_bytes=METER.peak_rss_bytes,
             peak_gpu_bytes=GPU_MEMORY.peak,
-            samples=METER.samples,
+            samples=dict(METER.samples),
             groups=groups.GROUPS.created,
             module_files=_module_files(),
             stopped_at=stopped_at,

@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,7 @@ class GpuMemory:
         self.allocated = self.peak = self.peak_since_reset = 0
         self.large: dict[int, tuple[int, int]] = {}
         """The address and the size of each large storage, by the id of its marks."""
+        self.on_new_peak: Callable[[int], None] = lambda grown_bytes: None
         self._untouched = 0
         self._counted_at = (0, 0)
 
@@ -30,7 +32,9 @@ class GpuMemory:
         """Count an allocation, or a release if `nbytes` is negative."""
         self.allocated += nbytes
         self.peak_since_reset = max(self.peak_since_reset, self.allocated)
-        self.peak = max(self.peak, self.allocated)
+        if self.allocated > self.peak:
+            self.on_new_peak(self.allocated - self.peak)
+            self.peak = self.allocated
 
     def resident_bytes(self, rss_bytes: int) -> int:
         """Return how much of the process's resident memory would be on the GPU. A tensor takes no

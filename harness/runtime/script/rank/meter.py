@@ -1,16 +1,25 @@
 """Samples where a rank spends its CPU time and its memory, and sets the emulation's share apart."""
 
+import gc
 import os
 import signal
+import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from types import FrameType
 
-from emucoll.harness.runtime.script.messages import Sample, Stack
-from emucoll.harness.runtime.script.rank.frames import OWN_FOLDER, TRANSPARENT, stack_of
-from emucoll.source_files import is_installed, is_users_file
+from emucoll.harness.runtime.script.lines import is_users_own
+from emucoll.harness.runtime.script.messages import SAMPLE_INTERVAL_S, Sample, Stack
+from emucoll.harness.runtime.script.rank.alarm import Alarm
+from emucoll.harness.runtime.script.rank.frames import (
+    OWN_FOLDER,
+    TRANSPARENT,
+    stack_of,
+    transparent,
+)
 
-_INTERVAL_S = 0.004
+_MEMORY_INTERVAL_S, _LOOKS_AFTER_GROWTH = 100e-6, 200
 _MODE_MACHINERY = ("torch/_library/simple_registry.py", "torch/utils/_python_dispatch.py")
 """The files of PyTorch that run only because emucoll sees every operator."""
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -24,25 +33,35 @@ class Meter:
     def __init__(self) -> None:
         self.cpu_s = self.import_cpu_s = self.emulation_cpu_s = 0.0
         self.peak_rss_bytes = 0
-        self.samples: dict[Stack, Sample] = {}
+        self.samples: defaultdict[Stack, Sample] = defaultdict(Sample)
         self._sampled_at = 0.0
         self._statm = -1
-        self._is_sampling = False
+        self._is_sampling = self._is_collecting = False
         self._resident_gpu_bytes: Callable[[int], int] = lambda _: 0
+        self._alarm: Alarm | None = None
+        self._looks_left = 0
 
-    def start(self, resident_gpu_bytes: Callable[[int], int]) -> None:
+    def start(self, resident_gpu_bytes: Callable[[int], int], locates_memory: bool) -> None:
         """Start sampling. The function gets the resident memory, and returns the GPU's part."""
         self._resident_gpu_bytes = resident_gpu_bytes
         self._statm = os.open("/proc/self/statm", os.O_RDONLY)
         self._sampled_at, self.peak_rss_bytes = time.process_time(), self._host_bytes()
+        if locates_memory:
+            self._alarm = Alarm(self._look_at_memory, _MEMORY_INTERVAL_S)
+        gc.callbacks.append(self._time_collection)
         signal.signal(signal.SIGPROF, self._sample)
         signal.siginterrupt(signal.SIGPROF, False)
-        signal.setitimer(signal.ITIMER_PROF, _INTERVAL_S, _INTERVAL_S)
+        signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL_S, SAMPLE_INTERVAL_S)
 
     def stop(self) -> None:
         """Stop sampling."""
         signal.setitimer(signal.ITIMER_PROF, 0)
+        self._is_sampling = True  # the samples must not change while they are sent
         self.peak_rss_bytes = max(self.peak_rss_bytes, self._host_bytes())
+
+    def charge_gpu(self, grown_bytes: int) -> None:
+        """Charge a rise of the GPU's peak memory to the line that is allocating."""
+        self.samples[stack_of(sys._getframe(1))].grown_gpu_bytes += grown_bytes
 
     def _host_bytes(self) -> int:
         resident = int(os.pread(self._statm, 128, 0).split()[1]) * _PAGE_BYTES
@@ -50,27 +69,70 @@ class Meter:
             return resident
         return resident - self._resident_gpu_bytes(resident)
 
+    @transparent
     def _sample(self, _signal: int, frame: FrameType | None) -> None:
-        if self._is_sampling:  # a signal can interrupt its own handler
+        if self._is_sampling or self._is_collecting:  # a signal can interrupt its own handler
             return
         self._is_sampling = True
         try:
-            self._charge(frame, time.process_time() - self._sampled_at)
+            spent_s = time.process_time() - self._sampled_at
+            self._charge_memory(frame)
+            if self._count_time(frame, spent_s):
+                self.samples[stack_of(frame)].cpu_s += spent_s
         finally:
             self._sampled_at, self._is_sampling = time.process_time(), False
 
-    def _charge(self, frame: FrameType | None, spent_s: float) -> None:
-        grown_bytes = max(0, self._host_bytes() - self.peak_rss_bytes)
-        self.peak_rss_bytes += grown_bytes
+    def _count_time(self, frame: FrameType | None, spent_s: float) -> bool:
+        """Add the time to one of the totals, and return whether it is the script's."""
         if _is_importing(frame):
             self.import_cpu_s += spent_s
         elif _is_emulating(frame):
             self.emulation_cpu_s += spent_s
         else:
             self.cpu_s += spent_s
-            stack = stack_of(frame)
-            earlier = self.samples.get(stack, Sample(0.0, 0))
-            self.samples[stack] = Sample(earlier.cpu_s + spent_s, earlier.grown_bytes + grown_bytes)
+            return True
+        return False
+
+    @transparent
+    def _time_collection(self, phase: str, details: dict[str, int]) -> None:
+        """A full garbage collection is a long pause at an arbitrary line, so no line gets it."""
+        if details["generation"] < 2 or self._is_sampling:
+            return
+        if phase == "start":
+            self._sample(0, sys._getframe().f_back)
+            self._is_collecting = True
+        elif self._is_collecting:
+            self._count_time(sys._getframe().f_back, time.process_time() - self._sampled_at)
+            self._sampled_at, self._is_collecting = time.process_time(), False
+
+    def _charge_memory(self, frame: FrameType | None) -> None:
+        if (grown_bytes := self._host_bytes() - self.peak_rss_bytes) <= 0:
+            return
+        self.peak_rss_bytes += grown_bytes
+        if _is_importing(frame):
+            return
+        if not _is_emulating(frame):
+            self.samples[stack_of(frame)].grown_bytes += grown_bytes
+        if self._alarm is not None:
+            self._looks_left = _LOOKS_AFTER_GROWTH
+            self._alarm.arm()
+
+    @transparent
+    def _look_at_memory(self, _signal: int, frame: FrameType | None) -> None:
+        """Many lines run between two samples, and the one that allocates may be quick. So while the
+        memory grows, it is read far more often. The time that this takes is nobody's.
+        """
+        assert self._alarm is not None
+        if not (self._is_sampling or self._is_collecting):
+            self._is_sampling, began_s = True, time.process_time()
+            try:
+                self._charge_memory(frame)
+            finally:
+                self._sampled_at += time.process_time() - began_s
+                self._is_sampling = False
+        self._looks_left -= 1
+        if self._looks_left > 0:
+            self._alarm.arm()
 
 
 def _is_emulating(frame: FrameType | None) -> bool:
@@ -88,12 +150,7 @@ def _is_importing(frame: FrameType | None) -> bool:
         file = frame.f_code.co_filename
         if file.startswith("<frozen importlib"):
             return True
-        is_module = frame.f_code.co_name == "<module>" and not file.startswith("<")
-        if (
-            is_module
-            and is_users_file(file)
-            and not is_installed(file, frame.f_globals["__name__"])
-        ):
+        if frame.f_code.co_name == "<module>" and is_users_own(file):
             return False
         frame = frame.f_back
     return False
