@@ -200,6 +200,8 @@ def profile(
         print(result.verdict.text)
 
     With `program="mine:main"` the verdict's `location` is the `file:line` of the code to blame.
+    So it is with `script="train.py"` and `script_args=[…]`, and `user_location` is then your own
+    line that led there. The verdict is None, and `ok` is true, if nothing in the script grows.
     With `library="libnccl_static.a"` the verdict's `function` is a C++ function of that NCCL, and
     the result's `prediction` is a rank's CPU at the target.
     """

@@ -38,11 +38,13 @@ def profile(invocation: Invocation, **options: Any) -> Output:
 
     The command runs the sizes of -np on this machine, measures how each cost grows, and simulates
     the size of --target. It then names the phase that will take the most time. With --program, it
-    names a line of your code. With --library, it names a C++ function of NCCL, and extrapolates the
-    CPU time of a rank instead of simulating.
+    names a line of your code. With --script, it names the line of your script or of a framework
+    that will take the most time or memory. With --library, it names a C++ function of NCCL, and
+    extrapolates the CPU time of a rank instead of simulating.
 
         emucoll profile --plan nccl-2.22.3 -np 128..2048 --target 98304
         emucoll profile --plan pytorch-2.15 --groups megatron-0.19:tp=8,pp=16
+        emucoll profile --script train.py --until train_step -- --config large.toml
         emucoll profile --program mine:main -np 8..128 --target 98304
 
     The exit code is 1 if a rank failed, and 3 if a run failed for another reason. It is 4 if the

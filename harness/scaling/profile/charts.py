@@ -21,6 +21,7 @@ from emucoll.harness.scaling.profile.library.charts import (
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.samples import Samples
 from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
+from emucoll.harness.scaling.profile.script.report import script_charts
 from emucoll.harness.scaling.profile.target_flame_graph import target_section
 
 
@@ -40,6 +41,9 @@ def profile_page(
         return report
     if spec.real == "bootstrap":
         return report.with_charts("time", bootstrap_charts(result, spec.target))
+    if spec.workload.kind == "script":
+        report = report.with_charts("time", script_charts(result, spec.target))
+        return report.with_sections(target_section(result), before="time")
     if not spec.workload.uses_workers:  # so there are no spans, and no critical path
         return (
             report.with_charts("time", library_charts(result, spec.target))

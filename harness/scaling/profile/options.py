@@ -48,7 +48,8 @@ PROFILE_OPTIONS: OptionGroups = {
             "as `128..2048`. Give at least five sizes, so that emucoll can distinguish n from n². "
             "With --library, the largest size should be at least an eighth of the target. "
             "Default: `128..2048`, or `1024..16384` for a library. Your own program or "
-            "formation is by default only simulated, at the sizes that fit into --budget.",
+            "formation is by default only simulated. It and a script get the sizes that fit into "
+            "--budget.",
             COUNTS,
             dest="n",
             default=None,
@@ -64,15 +65,15 @@ PROFILE_OPTIONS: OptionGroups = {
             "--budget T",
             "Time that the profile should take at most. With more time, it reaches larger sizes "
             "and repeats more runs. The sizes of -np are always run. Default: 60s, or 300s for a "
-            "library. With -np, there is no default.",
+            "library or a script. With -np, there is no default.",
             TIME,
             dest="budget_s",
             default=None,
         ),
         Option(
             "--max-np N",
-            "Simulate your own code with at most N ranks. Two profiles that stop at the same size "
-            "are better to compare.",
+            "Simulate or run your own code with at most N ranks. Two profiles that stop at the "
+            "same size are better to compare.",
             COUNT,
             default=None,
             rare=True,
@@ -100,7 +101,7 @@ PROFILE_OPTIONS: OptionGroups = {
         *options_of_run("channels", "seed"),
     ],
     OWN_CODE: [
-        *options_of_run("program"),
+        *options_of_run("script", "script_args", "until", "real_ranks", "program"),
         *(
             replace(option, help=_CHARGE_CPU_HELP, rare=True)
             for option in options_of_run("charge_cpu")
@@ -137,7 +138,7 @@ PROFILE_OPTIONS: OptionGroups = {
     "Measurement": [
         Option(
             "--repeat K",
-            "Run each size K times. Default: 3, or 1 with --groups.",
+            "Run each size K times. Default: 3, or 1 with --groups or --script.",
             COUNT,
             default=None,
         ),
@@ -215,6 +216,8 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
         fields["n"] = _default_sizes(usual, unit, target)
     # A run with a framework's groups takes many times as long as one without.
     defaults: dict[str, Any] = {"repeat": 1, "sample": False} if grouping else {}
+    if fields.get("script"):  # its time is better spent on larger sizes
+        defaults = {"repeat": 1}
     return ProfileSpec(
         **defaults | {name: value for name, value in fields.items() if value is not None}
     )

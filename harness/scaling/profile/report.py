@@ -1,4 +1,4 @@
-"""Builds the report of a profile, whether of a plan, a program or a library."""
+"""Builds the report of a profile, whether of a plan, a program, a script or a library."""
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from emucoll.harness.scaling.profile.schema import (
     PathSegment,
     ProfileResult,
 )
+from emucoll.harness.scaling.profile.script.report import script_tables, script_verdict
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.tables import profile_tables
 from emucoll.harness.scaling.profile.verdict import profile_verdict
@@ -55,6 +56,12 @@ _CONTENTS = {
     "program": _Contents(
         "The profile misses growth that does not show at the sizes that were run or simulated. "
         "Computation is timed on this machine and in small jobs, whose data fits into the caches."
+    ),
+    "script": _Contents(
+        "The times leave out imports, GPU kernels, compilation, and waiting for files. CPU times "
+        "are those of this machine. A rank that behaves unlike all real ranks is not seen.",
+        script_verdict,
+        script_tables,
     ),
     "library": _Contents(None, library_verdict, library_tables),  # its verdict has the limits
 }
@@ -97,6 +104,7 @@ def _describe_setup(result: ProfileResult, spec: ProfileSpec) -> Block:
         lines.append(f"The simulations had --inject {' and '.join(map(str, spec.inject))}.")
     if result.total_at_target_s is not None:
         lines.append(f"The simulated cluster was {spec.cluster} ({result.cluster}).")
+    if result.total_at_target_s is not None and spec.workload.uses_workers:
         lines.append(
             "Simulated times are those on the critical path, whereas `emucoll project` reports "
             "means over all ranks."

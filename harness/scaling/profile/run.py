@@ -74,6 +74,7 @@ from emucoll.harness.scaling.profile.schema import (
     GrowthFigure,
     ProfileResult,
 )
+from emucoll.harness.scaling.profile.script.run import profile_script
 from emucoll.harness.scaling.profile.simulate import (
     SimulationFailed,
     TimeBreakdown,
@@ -117,6 +118,8 @@ def profile(
     make_profile = _profile_workers if spec.workload.uses_workers else profile_library
     if spec.real == "bootstrap" and not spec.workload.uses_workers:
         make_profile = profile_bootstrap
+    if spec.workload.kind == "script":
+        make_profile = profile_script
     make_profile(spec, progress, result)
     return result
 

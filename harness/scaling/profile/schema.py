@@ -7,10 +7,11 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 
 from emucoll.harness.results.schema import Document, Library
+from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.inputs import Input
 
-UNITS = {"cpu": "s", "wait": "s", "memory": "B", "bytes": "B"}
+UNITS = {"cpu": "s", "wait": "s", "memory": "B", "gpu-memory": "B", "bytes": "B"}
 """The units of resources. Resources that are not listed are plain numbers."""
 SOCKETS_ONLY = "sockets-only"
 """The code of the warning that nothing could be simulated."""
@@ -18,7 +19,9 @@ TARGET_NOT_SIMULATED = "target-not-played"
 """The code of the warning that the target was extrapolated from smaller simulations."""
 
 
-ScarceResource: TypeAlias = Literal["cpu", "wait", "memory", "connections", "bytes", "requests"]
+ScarceResource: TypeAlias = Literal[
+    "cpu", "wait", "memory", "gpu-memory", "connections", "bytes", "requests"
+]
 """The resources that a job can run out of."""
 
 
@@ -68,7 +71,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     at_target: float | None
     """The amount at the target size. If `entity` is `rank`, times are per rank, but counts and
     memory are summed over all ranks. For a root or a store, the amount is per server. It is None
-    if no fit supports a figure.
+    if no fit supports a figure. For a script, memory is per rank, too.
     """
     per_rank_at_target: float | None = None
     """The amount for one rank."""
@@ -101,11 +104,14 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """For a line of a program, its source code."""
     callers: list[str] = []
     """The lines of your code whose calls lead to `location`, the outermost first."""
+    user_location: str | None = None
+    """For a script, the line of your own code that led to `location`, as `file:line`."""
     excerpt: str | None = None
     """The source code around `location`, with line numbers."""
     saves_s: float | None = None
     """The time that the job would gain at the target size without this cost. It is less than the
-    cost's own time if another cost would take its place.
+    cost's own time if another cost would take its place. For a script, it is the line's own time,
+    and so an upper limit.
     """
     confirmed: bool = False
     """True if a simulation without this cost has shown the gain. `experiment` has its size."""
@@ -236,7 +242,7 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     critical_path: list[PathSegment] = msgspec.field(default_factory=list)
     """The critical path at the target size."""
     stacks_at_target: list[StackTime] = msgspec.field(default_factory=list)
-    """For a program, the time at the target size by call stack. The flame graph shows it."""
+    """For a program or a script, the time at the target size by call stack, for the flame graph."""
     simulated_sizes: list[int] = msgspec.field(default_factory=list)
     """For a program, the sizes that were simulated."""
     total_at_target_s: float | None = None
@@ -254,6 +260,8 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     inputs: list[Input] = msgspec.field(default_factory=list)
     """The values that the simulation used."""
 
+    script: ScriptResult | None = None
+    """With `--script`, what the script did at the largest size that ran."""
     library: Library | None = None
     """With `--library`, what NCCL did in the last run of the largest size."""
     prediction: Prediction | None = None

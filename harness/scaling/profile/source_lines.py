@@ -3,6 +3,7 @@ schedule. Also finds the user's functions that ranks run.
 """
 
 import inspect
+import linecache
 import os
 import sys
 from collections.abc import Callable
@@ -15,6 +16,8 @@ from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.plans.steps import Plan
 from emucoll.source_files import is_users_file
+
+_EXCERPT_LINES = 3
 
 
 def plan_locations(plan: Plan) -> dict[str, str]:
@@ -81,6 +84,17 @@ def span_location(frame: FrameType | None) -> str | None:
         return None
     caller = frame.f_back
     return _format_location(caller.f_code.co_filename, caller.f_lineno, caller.f_code.co_qualname)
+
+
+def excerpt(file: str, line: int) -> str | None:
+    """Return the source around a line, which is marked with an arrow."""
+    numbers = range(max(1, line - _EXCERPT_LINES), line + _EXCERPT_LINES + 1)
+    rows = [
+        f"{'→' if number == line else ' '} {number:>4}  {text.rstrip()}"
+        for number in numbers
+        if (text := linecache.getline(file, number))
+    ]
+    return "\n".join(rows) or None
 
 
 def _format_location(file: str, line: int, name: str) -> str:

@@ -115,6 +115,13 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The most ranks with which the user's code is simulated. None: as many as time allows."""
     budget_s: float | None = None
     """The time that the profile may take. None: the default without `-np`, and else no limit."""
+    script: str | None = None
+    """The file or module of a torchrun script, which a few real ranks run at each size."""
+    script_args: tuple[str, ...] = ()
+    until: str | None = None
+    """The function or line at which the script's ranks stop."""
+    real_ranks: tuple[int, ...] = ()
+    """The ranks that run the script. In a job that lacks one of them, the last rank runs."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into its base class, as in a Spec.
@@ -152,7 +159,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """A short name for what is run: the library, the plan or else the algorithms."""
-        named = (self.library, self.program, self.plan)
+        named = (self.script, self.library, self.program, self.plan)
         algorithms = {"formation": self.formation, "allgather": self.allgather}
         given: dict[str, Any] = {field: name for field, name in algorithms.items() if name}
         return next(filter(None, named), None) or replace(DEFAULTS, **given).label
@@ -270,7 +277,7 @@ def check_common_options(spec: ProfileSpec) -> None:
     check_range("--repeat", spec.repeat, 1, MAX_REPEATS)
     if spec.budget_s is not None and not MIN_BUDGET_S <= spec.budget_s <= DEADLINE_S:
         raise UsageError(f"--budget is {spec.budget_s:g}s: expected at least {MIN_BUDGET_S:g}s")
-    if spec.max_np is not None and not spec.follows_causes:
+    if spec.max_np is not None and not (spec.follows_causes or spec.script):
         raise UsageError(
             "--max-np applies only to a profile that names the lines of your own code. Use -np.",
             error_code=ErrorCode.UNSUPPORTED_OPTION,

@@ -157,7 +157,7 @@ class Wording:
             lead,
             amount,
             _describe_other_shares(finding),
-            _describe_largest_size(finding),
+            self._describe_largest_size(finding),
             finding.growth_note,
         )
         return " ".join(filter(None, sentences))
@@ -268,6 +268,13 @@ class Wording:
         ends = (_format(finding, end) for end in (finding.at_target_low, finding.at_target_high))
         return f"{label}; {self.interval.format(*ends)}"
 
+    def _describe_largest_size(self, finding: Finding) -> str | None:
+        if finding.largest_size is None or finding.at_largest_size is None:
+            return None
+        share = "" if finding.share is None else f" ({finding.share:.0%})"
+        amount = _format(finding, finding.at_largest_size)
+        return f"At {finding.largest_size:,} ranks, it is {amount}{share}."
+
     def _describe_share(self, finding: Finding) -> str:
         """Return the end of the sentence about the amount at the target, without its full stop."""
         if (share := finding.share_at_target) is None:
@@ -298,14 +305,6 @@ def _describe_other_shares(finding: Finding) -> str | None:
         return None
     choices = join_words([f"{share} for {law}" for law, share in shares.items()])
     return f"That share depends on the growth, and is {choices}."
-
-
-def _describe_largest_size(finding: Finding) -> str | None:
-    if finding.largest_size is None or finding.at_largest_size is None:
-        return None
-    share = "" if finding.share is None else f" ({finding.share:.0%})"
-    amount = _format(finding, finding.at_largest_size)
-    return f"At {finding.largest_size:,} ranks, it is {amount}{share}."
 
 
 def _distinct_durations(first_s: float, second_s: float) -> tuple[str, str]:

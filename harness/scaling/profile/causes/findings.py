@@ -34,6 +34,7 @@ from emucoll.harness.scaling.profile.program_lines import Line as CountedLine
 from emucoll.harness.scaling.profile.program_lines import Traffic
 from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE
 from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, PathSegment, StackTime
+from emucoll.harness.scaling.profile.source_lines import excerpt
 from emucoll.sim.causes.network import COMPUTE
 from emucoll.sim.causes.trail import Cost, Line, Piece, Site
 
@@ -41,7 +42,6 @@ MAX_UNKNOWN_SHARE = 0.1
 """The share of the total that may rest on no fit for the total to be given."""
 LARGE_BYTES = 2**30
 """The memory of a rank from which on it is the real problem of a line that also takes time."""
-_EXCERPT_LINES = 3
 _BULK_BYTES = 4096
 _BATCHES = ("multi_get", "multi_set")
 _GIVEN = (FORM, LOOK_UP, CONNECT_PEERS)
@@ -253,7 +253,7 @@ class Findings:
             "caller": line.function,
             "source_line": None if is_given else source or None,
             "callers": [f"{location_of(caller)} in {caller.function}" for caller in callers],
-            "excerpt": _excerpt(line),
+            "excerpt": excerpt(line.file, line.number),
         }
 
     def _seconds_by_size(self, judgement: Judgement) -> dict[int, float]:
@@ -435,14 +435,3 @@ def _growth_fields(order: Order, is_supported: bool) -> dict[str, Any]:
         return {"law": NONE_FITS, "laws": [], "exponent": None, "low": None, "high": None}
     power = float(order.power)
     return {"law": order.law, "laws": [order.law], "exponent": power, "low": power, "high": power}
-
-
-def _excerpt(line: Line) -> str | None:
-    """Return the source around a line, which is marked with an arrow."""
-    numbers = range(max(1, line.number - _EXCERPT_LINES), line.number + _EXCERPT_LINES + 1)
-    rows = [
-        f"{'→' if number == line.number else ' '} {number:>4}  {text.rstrip()}"
-        for number in numbers
-        if (text := linecache.getline(line.file, number))
-    ]
-    return "\n".join(rows) or None
