@@ -44,14 +44,6 @@ class SimulatedCost(NamedTuple):
     seconds: float
 
 
-def simulated_costs(spec: Spec, recording: Recording) -> list[SimulatedCost]:
-    """Return the simulated seconds of a script that has finished, by stack. With the script's CPU
-    time and the cluster's start skew, they add up to `total_s`. `describe_caller` names the line of
-    a stack. A caller that also wants the warnings uses `ClusterTime` itself.
-    """
-    return ClusterTime(spec, recording).costs()
-
-
 class ClusterTime:
     """The simulation of a script that has finished. What cannot be simulated is left out."""
 
@@ -103,7 +95,9 @@ class ClusterTime:
         return {key: store_load_s(load, self._costs) for key, load in loads.items()}
 
     def costs(self) -> list[SimulatedCost]:
-        """See `simulated_costs`. The collectives are those of the slowest real rank."""
+        """Return the simulated seconds by stack. With the script's CPU time and the cluster's start
+        skew, they add up to `total_s`. The collectives are those of the slowest real rank.
+        """
         kinds, costs = self._recording.kinds, []
         if CONNECT in self.times.phases:
             stack = next(iter(kinds)).stack

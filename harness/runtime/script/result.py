@@ -44,12 +44,17 @@ _AFTER_REFUTATION = "A rank that ran later has contradicted this or an earlier f
 
 
 def build_result(
-    spec: Spec, recording: Recording, stopped: ScriptStopped | None, progress: Progress
+    spec: Spec,
+    recording: Recording,
+    stopped: ScriptStopped | None,
+    progress: Progress,
+    cluster: ClusterTime | None = None,
 ) -> RunResult:
-    """Return the result of a run, which `stopped` has ended early unless it is None."""
+    """Return the result of a run, which `stopped` has ended early unless it is None. `cluster` is
+    its simulation, if the caller has made that already.
+    """
     error = None if stopped else own_ranks_error(recording)
-    cluster = None
-    if stopped is None and error is None:
+    if cluster is None and stopped is None and error is None:
         progress.step("simulating the cluster", 0.0, detail="", time_left_s=None)
         cluster = ClusterTime(spec, recording)
     result = RunResult(

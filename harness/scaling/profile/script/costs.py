@@ -128,6 +128,8 @@ class Cost:
         floor = max(min(smaller), _QUANTA[self.resource])
         power = {QUADRATIC: 2, CUBIC: 3}.get(self.laws[0], 1)
         expected_gain = (last - floor) * (previous_n / last_n) ** power
+        if self.resource == "memory":  # the first megabytes reuse what the imports have freed
+            expected_gain = 0.0
         return previous > _MIN_RISE * floor and previous - floor > expected_gain / 3
 
     @property

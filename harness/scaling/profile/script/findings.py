@@ -48,7 +48,8 @@ def analyse(
         result.error = _undecided("Too few sizes have run to show how the script grows.", spec)
         return
     whole_s = sum(cost.at_target.value for cost in costs if cost.resource in TIMES)
-    result.total_at_target_s = result.whole_at_target_s = whole_s
+    result.whole_at_target_s = whole_s
+    result.total_at_target_s = largest.result.total_s if largest.n == spec.target else whole_s
     result.stacks_at_target = _stacks_at_target(costs, whole_s)
 
     describer = _Describer(spec, cluster, whole_s)

@@ -2,7 +2,7 @@
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
@@ -11,7 +11,8 @@ from emucoll.harness.exit_codes import USAGE, WRONG
 from emucoll.harness.formatting import join_words
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.schema import RunResult, RunWarning
-from emucoll.harness.runtime.script.result import build_result
+from emucoll.harness.runtime.script.cluster_time import ClusterTime
+from emucoll.harness.runtime.script.result import build_result, own_ranks_error
 from emucoll.harness.runtime.script.run import record
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.script.costs import find_costs
@@ -23,6 +24,7 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 _BUDGET_SHARE = 0.92
 """The rest of the budget is for the last simulation and for the report."""
 _KEPT_LINES = 5
+_GUESSED = "guessed-answers"
 
 
 class _RunProgress(Silent):
@@ -77,10 +79,15 @@ class Measurements:
             share = max(self._budget.used_s / self._budget.total_s, n / self._spec.target / 2)
         shown = _RunProgress(progress, f"running the script among {n:,} ranks", share)
         recording, stopped = record(spec, shown, locates_memory=True)
-        result = build_result(spec, recording, stopped, shown)
-        if (error := result.error) is None:
-            self.runs.append(collect_evidence(result, recording, time.monotonic() - began_s))
+        if stopped is None and own_ranks_error(recording) is None:
+            cluster = ClusterTime(spec, recording)
+            result = build_result(spec, recording, stopped, shown, cluster)
+            wall_s = time.monotonic() - began_s
+            self.runs.append(collect_evidence(result, recording, cluster, wall_s))
             return
+        result = build_result(spec, recording, stopped, shown)
+        error = result.error
+        assert error is not None
         error = replace(error, what=f"With {n:,} ranks: {error.what}")
         if error.evidence is None and shown.output:
             error = replace(error, evidence="\n".join(["Its last output was:", *shown.output]))
@@ -110,27 +117,25 @@ class Measurements:
         )
 
     def warnings(self) -> list[RunWarning]:
-        """Return which sizes were skipped, and the warnings of the runs."""
-        by_code = {each.code: each for run in self.runs for each in run.result.warnings}
-        if guess := by_code.get("guessed-answers"):
-            sizes = [run.n for run in self.runs if _has_guessed(run)]
-            text = f"This profile rests on guessed answers at {_name_sizes(sizes)}. {guess.text}"
-            by_code[guess.code] = replace(guess, text=text)
-        warnings = list(by_code.values())
-        if self.runs and self.failures:
+        """Return the warnings of the largest run, and which sizes had guesses or were skipped."""
+        runs = sorted(self.runs, key=lambda run: run.n)
+        warnings = [each for each in runs[-1].result.warnings if each.code != _GUESSED]
+        guesses = {
+            run.n: each for run in runs for each in run.result.warnings if each.code == _GUESSED
+        }
+        if guesses:
+            text = f"This profile rests on guessed answers at {_name_sizes(guesses)}."
+            warnings.append(RunWarning(code=_GUESSED, text=f"{text} {guesses[max(guesses)].text}"))
+        if self.failures:
             error = self.failures[max(self.failures)].error
             assert error is not None
             text = (
-                f"The profile leaves out {_name_sizes(list(self.failures))}, where the script did "
+                f"The profile leaves out {_name_sizes(self.failures)}, where the script did "
                 f"not finish. {error.what}"
             )
             warnings.append(RunWarning(code="size-skipped", text=text))
         return warnings
 
 
-def _has_guessed(run: ScriptRun) -> bool:
-    return any(warning.code == "guessed-answers" for warning in run.result.warnings)
-
-
-def _name_sizes(sizes: list[int]) -> str:
-    return f"{join_words([f'{n:,}' for n in sorted(set(sizes))])} ranks"
+def _name_sizes(sizes: Iterable[int]) -> str:
+    return f"{join_words([f'{n:,}' for n in sorted(sizes)])} ranks"

@@ -8,7 +8,7 @@ import pytest
 
 from emucoll.errors import HarnessError
 from emucoll.harness import api
-from emucoll.harness.runtime.script.cluster_time import ClusterTime, simulated_costs
+from emucoll.harness.runtime.script.cluster_time import ClusterTime
 from emucoll.harness.runtime.script.messages import (
     CreatedGroups,
     Frame,
@@ -165,7 +165,7 @@ def test_costs_by_stack_add_up_to_the_total() -> None:
     job.call(job.world, "gather_object", 100 * N, "gloo")
     job.call(job.create("tp", TP), "all_reduce", 1000)
     job.rank.store_uses["get", ()] = StoreUse(calls=1, keys=N, key_bytes=10 * N, nbytes=20 * N)
-    costs = simulated_costs(job.spec(), job.recording)
+    costs = ClusterTime(job.spec(), job.recording).costs()
     assert all(cost.seconds > 0 for cost in costs)
     assert CPU_S + sum(cost.seconds for cost in costs) == pytest.approx(
         job.simulate().times.total_s
