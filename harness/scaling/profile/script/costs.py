@@ -79,7 +79,12 @@ class Cost:
         """The amount at the target. If that size has run, nothing is extrapolated."""
         if self.target in self.by_size:
             return Extrapolation(*[self.values[-1]] * 3)
-        return self.fit.at(self.target)
+        low, value, high = self.fit.at(self.target)
+        if self.resource == "memory" and (fitted := self.fit.best.at(max(self.by_size))):
+            # Small jobs reuse freed memory, which pulls the fit below the largest size's amount.
+            factor = max(1.0, self.values[-1] / fitted)
+            value, high = factor * value, factor * high
+        return Extrapolation(low, value, high)
 
     @property
     def has_enough_sizes(self) -> bool:

@@ -53,7 +53,8 @@ def analyse(
     result.stacks_at_target = _stacks_at_target(costs, whole_s)
 
     describer = _Describer(spec, cluster, whole_s)
-    ranked = sorted(_notable(lines, whole_s), key=describer.fits_into_host)[:_MAX_FINDINGS]
+    ranked = sorted(_by_line(list(_notable(lines, whole_s))), key=describer.fits_into_host)
+    del ranked[_MAX_FINDINGS:]
     result.findings = list(map(describer.finding, ranked))
     result.error = _doubt(costs, largest.n, spec)
     result.ok = result.error is None
@@ -81,6 +82,14 @@ def _notable(lines: Sequence[Cost], whole_s: float) -> Iterator[Cost]:
         is_large_time = cost.resource in TIMES and cost.at_target.value >= min_s
         if cost.grows or (is_large_time and not cost.may_grow):
             yield cost
+
+
+def _by_line(costs: Sequence[Cost]) -> list[Cost]:
+    """Order the lines by what they take of all resources together, as a gather takes of several."""
+    weights_s: dict[Frame | None, float] = defaultdict(float)
+    for cost in costs:
+        weights_s[cost.line] += cost.weight_s
+    return sorted(costs, key=lambda cost: (-weights_s[cost.line], -cost.weight_s))
 
 
 def _overtaker(findings: Sequence[Finding], costs: Sequence[Cost]) -> Finding | None:

@@ -172,6 +172,13 @@ def test_verdict_shows_time_and_memory(
     assert "train.py:10" in verdict and "train.py:12" in verdict
 
 
+def test_line_is_ranked_by_all_that_it_takes() -> None:
+    verdict = profile(
+        lambda n: {"cpu": {stack(12): 4e-4 * n}, "wait": {stack(12): 3e-4 * n, stack(10): 5e-4 * n}}
+    ).verdict
+    assert verdict is not None and verdict.location == "train.py:12"
+
+
 def sizes_tried(
     model: Model, fits: Callable[[int], bool] = lambda n: True, **options: object
 ) -> tuple[list[ScriptRun], list[int]]:
