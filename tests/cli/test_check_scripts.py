@@ -75,7 +75,7 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Check:
     commit(tmp_path, {"train.py": "first()\nsecond()\n"})
 
     def run_check(base: Side, candidate: Side, *arguments: str) -> Ended:
-        def run(_: SideBySide, runs: Sequence[tuple[Tree, Sequence[str]]]) -> list[RunResult]:
+        def run(trees: SideBySide, runs: Sequence[tuple[Tree, Sequence[str]]]) -> list[RunResult]:
             results = []
             for tree, words in runs:
                 nranks = int(words[words.index("-np") + 1])
@@ -83,6 +83,7 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Check:
                 spec = replace(api.spec(np=nranks, script="train.py"), until=until)
                 side = candidate if tree.top == tmp_path.resolve() else base
                 results.append(replace(side(nranks), spec=spec))
+                trees.imports[tree].record_script(str(tree.top / "train.py"))
             return results
 
         monkeypatch.setattr(SideBySide, "run", run)
@@ -108,6 +109,14 @@ def test_new_gather_fails_at_its_line_and_its_removal_passes(check: Check) -> No
 def test_noise_in_short_times_passes(check: Check) -> None:
     base_s, candidate_s = itertools.cycle([0.0, 0.004, 0.0]), itertools.cycle([0.03, 0.0, 0.012])
     assert check(lambda _: ran(next(base_s)), lambda _: ran(next(candidate_s))).exit_code == 0
+
+
+def test_same_script_in_two_commits_is_noticed(check: Check, tmp_path: Path) -> None:
+    commit(tmp_path, {"README": "another file"})
+    arguments = ("--script", "train.py", "--base", "HEAD~")
+    assert "same-code" in check(broadcasts, broadcasts, *arguments).warnings
+    write(tmp_path, {"train.py": "other()\n"})
+    assert "same-code" not in check(broadcasts, broadcasts, *arguments).warnings
 
 
 def test_slow_loop_fails_at_its_line(check: Check) -> None:

@@ -71,6 +71,7 @@ def test_each_side_runs_its_own_script_and_modules(tmp_path: Path, how: str) -> 
     assert values["script.collective_bytes"] == (7 * 4, 5 * 4)
     loaded = ["src/mine/__init__.py", "src/mine/setup.py", "tools/train.py"]
     assert ended.document["loaded"] == {"base": loaded, "candidate": loaded}
+    assert "same-code" not in ended.warnings
 
 
 def test_sweep_does_not_resume_after_an_edit_of_an_imported_module(tmp_path: Path) -> None:

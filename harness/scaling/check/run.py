@@ -58,12 +58,13 @@ def check(
         checker = Checker(spec, side_by_side, progress, baseline, force)
         # This makes the runs. Failed gates are sorted first, then inconclusive ones.
         gates = sorted(checker.evaluate_gates(), key=lambda gate: _VERDICT_ORDER[gate.verdict])
+        warnings = checker.warnings()  # some need the base's files
     return CheckResult(
         kind="measured",
         spec=spec,
         environment=read_environment(LOOP),
         ok=True,  # the check could be made, whatever its verdict
-        warnings=checker.warnings(),
+        warnings=warnings,
         verdict=gates[0].verdict,  # the worst
         gates=gates,
         left_out=checker.left_out,
