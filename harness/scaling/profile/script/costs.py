@@ -47,7 +47,7 @@ another moment, and the network has fewer levels.
 """
 _STEEP_EXPONENT = 1.35
 """Caches and garbage make linear work look a little steeper than it is, but less than this."""
-_MIN_STEEP_QUANTA, _MIN_STEEP_BYTES = 25, 64 << 20
+_MIN_STEEP_QUANTA, _MIN_STEEP_BYTES = 100, 64 << 20
 _MIN_RISE = 1.25
 _NOISE = 0.15
 """The relative error of one run, apart from that of sampling."""
@@ -200,10 +200,7 @@ class _Ledger:
     def _fit(self, by_size: Mapping[int, Sequence[float]], is_one_line: bool = True) -> TermFit:
         sizes = list(by_size)[-_FITTED_SIZES.get(self._resource, len(by_size)) :]
         quantum = _QUANTA[self._resource]
-        first, last = sizes[-3:][0], sizes[-1]
-        rise = median(by_size[last]) / max(median(by_size[first]), quantum)
-        is_resolved = median(by_size[last]) >= _MIN_STEEP_QUANTA * quantum
-        is_steep = is_resolved and rise > (last / first) ** _STEEP_EXPONENT
+        is_steep = is_one_line and self._may_be_steep and _rises_steeply(by_size, quantum)
         return fit_terms(
             {n: by_size[n] for n in sizes},
             quantum,
@@ -220,6 +217,25 @@ class _Ledger:
         own = {stack: amounts[stack] for stack in stacks if amounts.get(stack)}
         fit = self._fit(by_size, is_one_line=line is not None)
         return Cost(self._resource, line, by_size, fit, self._target, ranks, own)
+
+
+def _rises_steeply(by_size: Mapping[int, Sequence[float]], quantum: float) -> bool:
+    """Return whether the largest sizes allow for growth that is faster than linear.
+
+    A linear cost that begins at some size, such as the padding of uneven shards, also rises steeply
+    at first. But it is then missing at a size where steep growth would have shown.
+    """
+    if len(by_size) < 2:
+        return False
+    *smaller, previous_n, last_n = by_size
+    previous, last = median(by_size[previous_n]), median(by_size[last_n])
+    if last < _MIN_STEEP_QUANTA * quantum or previous < _MIN_QUANTA / 2 * quantum:
+        return False
+    exponent = math.log(last / previous, last_n / previous_n)
+    if exponent < _STEEP_EXPONENT or not smaller:
+        return exponent >= _STEEP_EXPONENT
+    expected = previous * (smaller[-1] / previous_n) ** max(exponent, 2.0)
+    return median(by_size[smaller[-1]]) >= expected / 3 - quantum
 
 
 def _is_steep_total(by_size: Mapping[int, Sequence[float]]) -> bool:

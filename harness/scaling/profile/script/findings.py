@@ -29,7 +29,7 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.library_plan import MAX_REACH
 from emucoll.harness.spec.profiles.clusters import Cluster
 
-_MAX_FINDINGS, _MAX_FIGURES = 12, 40
+_MAX_FINDINGS, _MAX_FIGURES = 12, 24
 _MIN_CONSTANT_S = 0.1
 """A line that does not grow is a finding only if it takes longer."""
 _MIN_BAR_SHARE = 0.002

@@ -2,7 +2,14 @@
 
 from msgspec.structs import replace
 
-from emucoll.harness.formatting import format_duration, format_or_dash, format_quantity, pluralize
+from emucoll.harness.formatting import (
+    format_duration,
+    format_or_dash,
+    format_quantity,
+    format_size,
+    join_words,
+    pluralize,
+)
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Chart, Statement, Table
 from emucoll.harness.scaling.profile.growth_charts import growth_chart, series_phase
@@ -13,12 +20,19 @@ from emucoll.harness.scaling.profile.verdict import describe_sizes
 from emucoll.harness.scaling.profile.wording import Wording
 
 _CHARTS = {"s": "Time by line", "B": "A rank's memory by line"}
+_PURPOSES = {
+    "cpu": "of CPU time",
+    "wait": "for the network and the store",
+    "memory": "of host memory",
+    "gpu-memory": "of GPU memory",
+}
 _MAX_SERIES = 12
 _NOTHING_GROWS = "Nothing in the script grows enough to matter at {:,} ranks."
 
 
-def _is_time(finding: Finding) -> bool:
-    return UNITS.get(finding.resource) == "s"
+def _format_amount(finding: Finding) -> str:
+    is_time = UNITS.get(finding.resource) == "s"
+    return (format_duration if is_time else format_size)(finding.at_target or 0.0)
 
 
 class ScriptWording(Wording):
@@ -38,17 +52,32 @@ class ScriptWording(Wording):
         return f"{subject} at {finding.location}"
 
     def bottleneck_statements(self) -> list[Statement]:
-        """Return the bottleneck, and the worst cost of the other kind: time or memory."""
+        """Return the worst line, and also the worst for time or for memory if that is another."""
         result = self.result
         if (verdict := result.verdict) is None and result.ok:
             return [Statement("verdict", _NOTHING_GROWS.format(self.spec.target))]
         statements = super().bottleneck_statements()
-        others = (f for f in result.findings if verdict and _is_time(f) != _is_time(verdict))
-        if (other := next(others, None)) is not None and other != self.rival:
-            statements.append(Statement("also", self.summarize(other)))
-            if verdict is not None and other.location != verdict.location:
-                statements += [statement._replace(label="") for statement in self.locate(other)]
+        if verdict is None:
+            return statements
+        for unit in _CHARTS:
+            findings = [each for each in result.findings if UNITS.get(each.resource) == unit]
+            worst = max(findings, key=lambda each: each.at_target or 0.0, default=verdict)
+            if worst.location != verdict.location and worst != self.rival:
+                statements.append(Statement("also", self.summarize(worst)))
+                statements += [statement._replace(label="") for statement in self.locate(worst)]
         return statements
+
+    def summarize(self, finding: Finding) -> str:
+        """Add to the bottleneck what else its line takes, since all of that has ranked it."""
+        others = [
+            f"{_format_amount(each)} {_PURPOSES.get(each.resource, each.resource)}"
+            for each in self.result.findings
+            if each.location == finding.location and each.resource != finding.resource
+        ]
+        text = super().summarize(finding)
+        if finding != self.result.verdict or not others:
+            return text
+        return f"{text} At the target, this line also takes {join_words(others)}."
 
     def _prove(self, finding: Finding) -> list[Statement]:
         """Return nothing, since a script cannot run without one of its lines."""

@@ -119,6 +119,15 @@ def test_linear_cost_with_cache_effects_is_not_quadratic(seed: int) -> None:
     assert verdict is not None and verdict.law == "n"
 
 
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("largest_s", [0.22, 2.0])
+def test_linear_cost_that_begins_late_is_not_quadratic(largest_s: float, seed: int) -> None:
+    """The figures are those of FSDP's padding, which begins once the shards are uneven."""
+    seconds = {2048: largest_s / 5, 4096: largest_s}
+    result = profile(lambda n: {"cpu": {stack(12): seconds.get(n, 0.0)}}, seed=seed)
+    assert "n²" not in [finding.law for finding in result.findings]
+
+
 def constant(n: int) -> dict[Resource, dict[Stack, float]]:
     shards = {stack(10): 100 * GIB / n}
     cpu = {stack(10): 0.5, stack(11): 0.05, stack(12): 0.01}
