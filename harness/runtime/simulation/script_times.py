@@ -106,7 +106,8 @@ def _time_kinds(
     by_shape: dict[_Shape, KindFigures] = {}
     leads_s = all_ranks.leads_s if any(shape.how == "default" for shape in shapes) else ()
     for init, batch in batches.items():
-        pending = list(batch)
+        # NCCL's kinds would otherwise be blamed for their wait behind gloo's many requests.
+        pending = sorted(batch, key=lambda shape: shape.how != "gloo")
         while together := pending[:_MAX_KINDS_AT_ONCE]:
             figures = _simulate_together(task, init, [batch[shape] for shape in together], leads_s)
             by_shape |= zip(together, figures, strict=True)
