@@ -205,7 +205,7 @@ class Finished:
     samples: dict[Stack, Sample]
     groups: dict[KindKey, CreatedGroups]
     module_files: tuple[str, ...] = ()
-    stopped_at: Frame | None
+    stopped_at: Stack | None
     trust: Trust
     started_processes: int
 

@@ -29,7 +29,6 @@ from emucoll.harness.runtime.script.lines import (
     describe_caller,
     describe_line,
     is_users_own,
-    location_of,
     short_path,
 )
 from emucoll.harness.runtime.script.messages import KindKey, Stack, Trust
@@ -168,7 +167,9 @@ def _real_ranks(spec: Spec, recording: Recording) -> Iterator[RealRank]:
                 emulation_cpu_s=finished.emulation_cpu_s,
                 peak_rss_bytes=finished.peak_rss_bytes,
                 peak_gpu_bytes=finished.peak_gpu_bytes,
-                stopped_at=finished.stopped_at and location_of(finished.stopped_at),
+                stopped_at=describe_caller(stop)["location"]
+                if (stop := finished.stopped_at)
+                else None,
             )
 
 

@@ -53,7 +53,7 @@ class Roster:
 
     def add(self, wanted: Iterable[int], why: str) -> bool:
         """Start as many of these ranks as the memory and the deadline allow. Return whether any."""
-        ranks = [rank for rank in wanted if rank not in self.recording.ranks]
+        ranks = [rank for rank in dict.fromkeys(wanted) if rank not in self.recording.ranks]
         if not (self.can_grow and ranks):
             return False
         processes = self._server.ranks.values()

@@ -59,26 +59,16 @@ class Site:
         if self._fitted is None or self._fitted[0] != state:
             # The ranks that started last are the held-out ones.
             samples = {r: self.samples[r] for r in roster.recording.ranks if r in self.samples}
-            self._fitted = state, Fitted(*self._fit(samples, only_copies), len(samples))
+            population = Population.of_groups(self._shape, self.contributors.values())
+            # A real rank without a sample does not make this call, or will speak for itself.
+            silent = [rank for rank in roster.recording.ranks if rank not in samples]
+            population = population.where(~np.isin(population.ranks, silent))
+            self._fitted = state, Fitted(*_fit(samples, population, only_copies), len(samples))
         return self._fitted[1]
 
     def forget_fit(self) -> None:
         """Note that samples or contributors have been replaced, and not just added."""
         self._fitted = None
-
-    def _fit(self, samples: dict[int, Payload], only_copies: bool) -> tuple[Model | None, Evidence]:
-        if not samples:
-            return None, Evidence(is_unconfirmed=True)
-        population = Population.of_groups(self._shape, self.contributors.values())
-        blobs = {rank: blob for rank, blob in samples.items() if isinstance(blob, bytes)}
-        if blobs:
-            return fit_objects(blobs, population)
-        rows = {rank: np.asarray(row) for rank, row in samples.items()}
-        if len(set(map(len, rows.values()))) > 1:
-            return None, Evidence(is_irregular=True)
-        if only_copies and len({row.tobytes() for row in rows.values()}) > 1:
-            return copies_of(rows), Evidence(is_irregular=True)
-        return fit_tensors(rows, population)
 
     def start_ranks(self, wanted: list[int], roster: Roster, stack: Stack) -> bool:
         """Start some of the wanted ranks if that may still help, and return whether any started."""
@@ -92,6 +82,22 @@ class Site:
         ):
             rounds.append(count)
         return has_started
+
+
+def _fit(
+    samples: dict[int, Payload], population: Population, only_copies: bool
+) -> tuple[Model | None, Evidence]:
+    if not samples:
+        return None, Evidence(is_unconfirmed=True)
+    blobs = {rank: blob for rank, blob in samples.items() if isinstance(blob, bytes)}
+    if blobs:
+        return fit_objects(blobs, population)
+    rows = {rank: np.asarray(row) for rank, row in samples.items()}
+    if len(set(map(len, rows.values()))) > 1:
+        return None, Evidence(is_irregular=True)
+    if only_copies and len({row.tobytes() for row in rows.values()}) > 1:
+        return copies_of(rows), Evidence(is_irregular=True)
+    return fit_tensors(rows, population)
 
 
 def predicts(model: Model, rank: int, payload: Payload) -> bool:

@@ -7,7 +7,7 @@ from typing import NamedTuple, get_args
 
 import numpy as np
 
-from emucoll.harness.runtime.script.fit.population import Population
+from emucoll.harness.runtime.script.fit.population import Population, is_axis
 from emucoll.harness.runtime.script.fit.terms import (
     Coordinate,
     Digit,
@@ -108,13 +108,13 @@ class Candidates:
             (_UNLIKELY, population.other_coordinates),
         ):
             terms += [(_LINEAR + extra, c) for c in coordinates]
-            plain = filter(_is_unshifted, coordinates)
+            plain = filter(is_axis, coordinates)
             terms += [(_END + extra, end) for c in plain for end in _ends(c)]
         return _Terms(terms, self._ranks)
 
     @cached_property
     def _axes(self) -> list[Coordinate]:
-        return list(filter(_is_unshifted, self._population.coordinates))
+        return list(filter(is_axis, self._population.coordinates))
 
     @cached_property
     def _shards(self) -> _Terms:
@@ -189,10 +189,6 @@ class Candidates:
 def _cheapest(found: list[Candidate]) -> list[Candidate]:
     found = sorted(found, key=lambda candidate: candidate.cost)
     return [candidate for candidate in found if candidate.cost < found[0].cost + TIE]
-
-
-def _is_unshifted(coordinate: Coordinate) -> bool:
-    return not (isinstance(coordinate, Digit) and coordinate.shift) and coordinate.count > 1
 
 
 def _ends(axis: Coordinate) -> tuple[Within, Within]:

@@ -65,6 +65,11 @@ class JobShape:
         ]
 
 
+def is_axis(coordinate: Coordinate) -> bool:
+    """Return whether a coordinate divides the ranks as an axis of a mesh does."""
+    return not (isinstance(coordinate, Digit) and coordinate.shift) and coordinate.count > 1
+
+
 def common_stride(members: Integers) -> int | None:
     """Return the distance between consecutive members, if it is always the same."""
     distances = np.diff(members)
@@ -135,11 +140,12 @@ class Population:
         taken = np.array([rank for rank in sampled if rank], dtype=np.int64)
         candidates = self.probes[~np.isin(self.probes, taken) & (self.probes != 0)]
         ranks = np.concatenate([taken, candidates])
-        coordinates = (*self.coordinates, *self.other_coordinates)
+        own_axes = list(filter(is_axis, self.coordinates))
+        coordinates = (*own_axes, *self.other_coordinates)
         is_extreme = np.array([c(ranks) == end for c in coordinates for end in (0, c.count - 1)])
-        # The job's own axes count for more than all others together.
-        is_own_axis = np.arange(len(is_extreme)) < 2 * len(self.coordinates)
-        weights = np.where(is_own_axis, 10, 1) * ~is_extreme[:, : len(taken)].any(axis=1)
+        # The job's own axes count most. Of the others, a short one singles out more ranks.
+        weight_of = [100 if c in own_axes else max(1, 32 // c.count) for c in coordinates]
+        weights = np.repeat(weight_of, 2) * ~is_extreme[:, : len(taken)].any(axis=1)
         is_extreme = is_extreme[:, len(taken) :]
         picks: list[int] = []
         for _ in range(min(count, len(candidates))):

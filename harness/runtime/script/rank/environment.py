@@ -7,10 +7,12 @@ import functools
 import multiprocessing.process
 import os
 import platform
+import re
 import socket
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -85,7 +87,8 @@ class Observer:
     def __init__(self) -> None:
         self.started_processes = 0
         self._started_at = time.time()
-        self._searched_folders: set[str] = set()
+        self.doubt: str | None = None
+        """Why a failure may be due to the files that absent ranks have not written."""
 
     def install(self, replacements: Replacements) -> None:
         """Wrap the functions that start processes, look for files or wait for input."""
@@ -133,9 +136,8 @@ class Observer:
         @functools.wraps(list_folder)
         @transparent
         def note_and_list(path: Any = ".") -> Any:
-            if dist.is_initialized() and not isinstance(path, int) and self._has_new_files(path):
-                LINK.has_read(Trust.GUESSED)
-                self._searched_folders.add(os.fsdecode(path))
+            if dist.is_initialized() and isinstance(path, str | bytes | os.PathLike):
+                self._note_search(os.fsdecode(path), None)
             return list_folder(path)
 
         return note_and_list
@@ -143,21 +145,30 @@ class Observer:
     def note_missing(self, path: Any) -> None:
         """Note that the script has looked for a file in vain."""
         if dist.is_initialized() and isinstance(path, str | bytes | os.PathLike):
-            self._searched_folders.add(os.path.dirname(os.fsdecode(path)) or ".")
+            folder, name = os.path.split(os.path.abspath(os.fsdecode(path)))
+            while not os.access(folder, os.F_OK) and name:
+                folder, name = os.path.split(folder)
+            self._note_search(folder, _without_numbers(name))
 
-    def _has_new_files(self, folder: Any) -> bool:
-        """Return whether a folder has several entries from this run, as if each rank made one."""
-        with suppress(OSError):
-            if _real_stat(folder).st_mtime >= self._started_at and not LINK.job.uses_gloo:
-                paths = (os.path.join(folder, name) for name in _real_listdir(folder))
-                return sum(_real_stat(path).st_mtime >= self._started_at for path in paths) > 1
-        return False
+    def _note_search(self, folder: str, pattern: str | None) -> None:
+        """What the script finds is incomplete if each rank has made a file, and only a few ran."""
+        if self.doubt is not None or LINK.job.uses_gloo:
+            return
+        with suppress(OSError, ValueError):
+            if _real_stat(folder).st_mtime < self._started_at:
+                return
+            new_patterns = Counter(
+                _without_numbers(name)
+                for name in _real_listdir(folder)
+                if _real_stat(os.path.join(folder, name)).st_mtime >= self._started_at
+            )
+            if any(count > 1 and pattern in (None, each) for each, count in new_patterns.items()):
+                self.doubt = f"It looked for files in {folder}, where only real ranks have written."
+                LINK.has_read(Trust.GUESSED)
 
-    def doubt(self) -> str | None:
-        """Return why a failure may be due to the absent ranks' files."""
-        for folder in sorted(filter(self._has_new_files, self._searched_folders)):
-            return f"It has looked for files in {folder}, where only the real ranks have written."
-        return None
+
+def _without_numbers(name: str) -> str:
+    return re.sub(r"\d+", "0", name)
 
 
 def _runs_python(command: Any = "", *_options: object) -> bool:

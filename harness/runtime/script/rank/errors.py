@@ -70,7 +70,7 @@ def _doubt(error: BaseException) -> str | None:
             return "It uses sockets of its own, and all its ranks share this machine."
     if NotEmulated.latest is not None:
         return f"It has caught this error before: {NotEmulated.latest}"
-    return OBSERVER.doubt()
+    return OBSERVER.doubt
 
 
 def describe_failure(error: BaseException) -> Failed:

@@ -10,11 +10,11 @@ from typing import NoReturn
 
 from emucoll.harness.runtime.script.messages import (
     Failed,
-    Frame,
     Job,
     Message,
     Reply,
     Request,
+    Stack,
     Trust,
 )
 from emucoll.harness.runtime.script.rank.frames import current_stack
@@ -36,7 +36,7 @@ class Link:
 
     job: Job
     rank: int
-    stop: Callable[[Frame], NoReturn]
+    stop: Callable[[Stack], NoReturn]
     """Ends the rank as `--until` does."""
     _connection: Connection
 
@@ -85,7 +85,7 @@ class Link:
         self.send(request)  # type: ignore[arg-type]
         reply = self._receive(request.serial) if request.awaits_reply else Reply(request.serial)
         if reply.should_stop:
-            self.stop(request.stack[0])
+            self.stop(request.stack)
         return reply
 
     def _receive(self, serial: int) -> Reply:

@@ -14,7 +14,7 @@ from typing import NoReturn
 import numpy as np
 import torch
 
-from emucoll.harness.runtime.script.messages import DUMP_SIGNAL, Failed, Finished, Frame
+from emucoll.harness.runtime.script.messages import DUMP_SIGNAL, Failed, Finished, Stack
 from emucoll.harness.runtime.script.rank import (
     collectives,
     cuda,
@@ -111,7 +111,7 @@ def _exit(status: int) -> NoReturn:
     _end_with(Failed(blame="script", what=what, stack=stack, traceback=[], trust=LINK.trust))
 
 
-def _finish(stopped_at: Frame | None) -> NoReturn:
+def _finish(stopped_at: Stack | None) -> NoReturn:
     METER.stop()
     _end_with(
         Finished(

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from types import CodeType
 
-from emucoll.harness.runtime.script.messages import Frame
+from emucoll.harness.runtime.script.rank.frames import stack_of
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.spec.script import Until
 
@@ -36,7 +36,7 @@ class Breakpoint:
     def _stop(self) -> None:
         frame = sys._getframe(1)
         if LINK.is_rank and self._only_in in (None, frame.f_code.co_filename):
-            LINK.stop(Frame(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
+            LINK.stop(stack_of(frame))
 
     def names_file(self, path: str, module: str) -> bool:
         """Return whether the place was given with this file."""

@@ -1,0 +1,116 @@
+"""How a script is started and stopped."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.interop.script_runs import Scripts
+
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
+
+TRAINER = """
+import json, platform, sys
+from . import steps
+hosts = [None] * n
+dist.all_gather_object(hosts, socket.gethostname())
+names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")
+seen = {name: int(os.environ[name]) for name in names}
+seen |= {"hosts": len(set(hosts)), "own": hosts[rank] == platform.node(), "argv": sys.argv[1:]}
+with open(f"seen-{rank}.json", "w") as file:
+    json.dump(seen, file)
+try:
+    steps.Trainer().step()
+finally:
+    open("too-far", "w").close()
+"""
+STEPS = '''\
+class Trainer:
+    def step(self):
+        """The docstring stays."""
+        raise SystemExit(1)
+'''
+
+
+def test_a_module_runs_as_under_torchrun_until_a_function(tmp_path: Path) -> None:
+    scripts = Scripts(tmp_path)
+    (scripts.folder / "job").mkdir()
+    scripts.write(TRAINER, "job/train.py")
+    scripts.write(STEPS, "job/steps.py", preamble="")
+    arguments = ["--json", "a, b", "--", "-x"]
+    options = ("--script", "job.train", "--until", "Trainer.step", "--ranks-per-host", 4)
+    script = scripts.command("run", "-np", 4096, *options, "--", *arguments).document["script"]
+    assert 2 < len(script["real_ranks"]) < 10
+    for rank in script["real_ranks"]:
+        assert json.loads((scripts.folder / f"seen-{rank}.json").read_text()) == {
+            **{"RANK": rank, "WORLD_SIZE": 4096, "LOCAL_RANK": rank % 4, "LOCAL_WORLD_SIZE": 4},
+            **{"GROUP_RANK": rank // 4, "hosts": 1024, "own": True, "argv": arguments},
+        }
+    assert {rank["stopped_at"] for rank in script["ranks"]} == {"job/steps.py:4"}
+    assert not (scripts.folder / "too-far").exists()
+    (call,) = script["collectives"]
+    assert (call["op"], call["location"]) == ("all_gather_object", "job/train.py:7")
+    assert (call["group_size"], call["answer"]) == (4096, "fitted")
+
+
+def test_too_few_chosen_ranks_make_a_failure_undecided(tmp_path: Path) -> None:
+    body = """
+        total = torch.tensor(rank * rank % 1009, device="cuda")
+        dist.all_reduce(total)
+        assert total == sum(r * r % 1009 for r in range(n))
+    """
+    ended = Scripts(tmp_path).run(body, "--real-ranks", "5")
+    assert (ended.exit_code, ended.document["script"]["real_ranks"]) == (4, [0, 5])
+    assert [call["answer"] for call in ended.document["script"]["collectives"]] == ["guessed"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("place", ["5", "train.py:5", "only_rank_0"])
+def test_ranks_that_wait_for_a_stopped_rank_stop_too(place: str, tmp_path: Path) -> None:
+    body = """
+        def only_rank_0():
+            raise SystemExit(1)
+        if rank == 0:
+            only_rank_0()
+        dist.barrier()
+        raise SystemExit(1)
+    """
+    script = Scripts(tmp_path).run(body, "--until", place).document["script"]
+    assert script["ranks"][0]["stopped_at"] == "train.py:5"
+    assert script["ranks"][1]["stopped_at"] == "train.py:8"
+
+
+@pytest.mark.full
+def test_a_place_that_is_never_reached_is_reported(tmp_path: Path) -> None:
+    assert "until-not-reached" in Scripts(tmp_path).run("pass", "--until", "tarin_step").warnings
+
+
+@pytest.mark.full
+def test_a_later_rank_refutes_a_fitted_answer(tmp_path: Path) -> None:
+    body = """
+        odd = torch.tensor(int(rank == 333), device="cuda")
+        dist.all_reduce(odd)
+        dist.broadcast(torch.tensor(rank, device="cuda"), 333)
+    """
+    script = Scripts(tmp_path).run(body).document["script"]
+    assert 333 in script["real_ranks"]
+    assert script["collectives"][0]["answer"] == "guessed"
+    assert "Rank 333" in script["collectives"][0]["reason"]
+
+
+@pytest.mark.full
+def test_a_checkpoint_of_98304_ranks_covers_its_tensor(tmp_path: Path) -> None:
+    """53,248 rows leave almost half of the ranks with an empty shard."""
+    body = """
+        import torch.distributed.checkpoint as dcp
+        from torch.distributed.fsdp import fully_shard
+        model = fully_shard(torch.nn.Linear(16, 53_248, bias=False, device="meta"))
+        metadata = dcp.save(model.to_empty(device="cuda").state_dict(), checkpoint_id="saved")
+        chunks = [c for c in metadata.state_dict_metadata["weight"].chunks if c.sizes[0]]
+        assert sorted(chunk.offsets[0] for chunk in chunks) == list(range(53_248))
+        files = {index.offset[0]: at.relative_path for index, at in metadata.storage_data.items()}
+        assert all(files[row] == f"__{row}_0.distcp" for row in range(53_248))
+    """
+    document = Scripts(tmp_path).run(body, np=98_304).document
+    assert document["error"] is None
+    assert {call["answer"] for call in document["script"]["collectives"]} == {"fitted"}
