@@ -10,7 +10,7 @@ from tests.interop.script_runs import Scripts
 
 PLANTED = """
 def differ(a, b):
-    return a != b
+    return abs(a - b) > min(a, b)
 def check(ranks):
     for a in ranks:
         for b in ranks:

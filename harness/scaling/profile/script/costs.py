@@ -234,7 +234,7 @@ def _rises_steeply(by_size: Mapping[int, Sequence[float]], quantum: float) -> bo
     exponent = math.log(last / previous, last_n / previous_n)
     if exponent < _STEEP_EXPONENT or not smaller:
         return exponent >= _STEEP_EXPONENT
-    expected = previous * (smaller[-1] / previous_n) ** max(exponent, 2.0)
+    expected = previous * math.pow(smaller[-1] / previous_n, max(exponent, 2.0))
     return median(by_size[smaller[-1]]) >= expected / 3 - quantum
 
 
