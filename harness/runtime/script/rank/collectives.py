@@ -244,5 +244,6 @@ def _kernel(operator: Any, describe: Callable[..., Collective], keys: Any, *argu
 def install() -> None:
     """Register the kernels."""
     for name, describe in OPERATORS.items():
-        kernel = functools.partial(_kernel, getattr(torch.ops.c10d, name).default, describe)
-        _LIBRARY.impl(name, kernel, _KEY.name, with_keyset=True)
+        if (operator := getattr(torch.ops.c10d, name, None)) is not None:  # else it is newer
+            kernel = functools.partial(_kernel, operator.default, describe)
+            _LIBRARY.impl(name, kernel, _KEY.name, with_keyset=True)

@@ -135,11 +135,11 @@ _BACKENDS: dict[Any, SimpleNamespace] = {}
 
 class _BackendType(type):
     def __call__(
-        cls, _store: Any, rank: int, size: int, options: Any = None, timeout: Any = None
+        cls, _store: Any, rank: int, size: int, options: Any = None, **keywords: Any
     ) -> Any:
         backend = FakeProcessGroup._create_internal(rank, size)
         options = options or _Options()
-        options._timeout = timeout or options._timeout
+        options._timeout = keywords.get("timeout") or options._timeout
         _BACKENDS[backend] = SimpleNamespace(type=cls, options=options, splits=itertools.count())
         return backend
 

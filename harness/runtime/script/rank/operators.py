@@ -73,6 +73,9 @@ OPERATORS: dict[str, Callable[..., Collective]] = {
     "gather_": lambda outputs, inputs, _group, root, *_: Collective(
         "gather", _pairs(outputs or [[]], inputs), peer=root
     ),
+    "gather_into_tensor_": lambda output, data, _group, root, *_: Collective(
+        "gather", [([data], [output] if output.numel() else [])], peer=root
+    ),
     "scatter_": lambda outputs, inputs, _group, root, *_: Collective(
         "scatter", _pairs(outputs, inputs or [[]]), peer=root
     ),
