@@ -66,11 +66,20 @@ def _patch(patches: Patches) -> None:
         if hasattr(distributed, name):
             refusal = refuse(f"torch.distributed.{name}", _NO_GROUPS)
             patches.method(getattr(distributed, name), "__init__", refusal)
+    if hasattr(distributed, "DeviceMesh"):
+        patches.method(distributed.DeviceMesh, "__init__", _init_device_mesh)
     patches.rebind(
         Redirect(getattr(distributed, name), refuse(f"torch.distributed.{name}", _NO_GROUPS))
         for name in ("init_process_group", "new_group", "split_group", "init_device_mesh")
         if hasattr(distributed, name)
     )
+
+
+def _init_device_mesh(_process: object, original: Any, /, *arguments: Any, **keywords: Any) -> None:
+    """Refuse a mesh that creates groups here, so that the error has the user's line."""
+    if keywords.get("_init_backend", True):
+        raise NotEmulated("torch.distributed.DeviceMesh", _NO_GROUPS)
+    original(*arguments, **keywords)
 
 
 def _patch_stores(patches: Patches, distributed: ModuleType) -> None:
