@@ -20,6 +20,7 @@ nav:
   - concepts.md
   - Guides:
       - guides/first-steps.md
+      - guides/test-your-training-script.md
       - guides/find-a-bottleneck.md
       - guides/write-a-formation.md
       - guides/write-an-allgather.md
@@ -37,6 +38,7 @@ nav:
       - topics/algorithms.md
       - topics/plans.md
       - topics/programs.md
+      - topics/scripts.md
       - topics/real-nccl.md
       - topics/profiling.md
       - topics/check-files.md

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from emucoll.harness.runtime import state_machine as lifecycle
+from tests.interop.script_runs import torch_environment
 from tests.private_network import private_network
 from tests.screen import Screen, run_on_terminal
 
@@ -134,7 +135,9 @@ def follow(
         elif with_slow or not step.is_slow:
             prefix = private_network() if "--launcher" in step.command else ()
             command = [*prefix, "bash", "-c", step.command]
-            screen = run_on_terminal(command, COLUMNS, folder, environment)
+            needs_torch = "--script" in step.command
+            variables = environment | (torch_environment() if needs_torch else {})
+            screen = run_on_terminal(command, COLUMNS, folder, variables)
             printed = _FIRST_USE.sub("", screen.text).replace(f"{folder}/", "")
             yield step, screen._replace(text=printed)
 
