@@ -169,7 +169,7 @@ class Candidates:
                 continue
             factors = np.rint(solution).astype(np.int64)
             if factors.all() and (rises @ factors == wanted).all():
-                constant = int(values[0] - columns[used[0]] @ factors)
+                constant = int(values[0]) - int(columns[used[0]] @ factors)
                 pairs = tuple(zip(factors.tolist(), terms, strict=True))
                 yield Candidate(cost, Formula(constant, pairs))
 

@@ -6,6 +6,7 @@ formula gives each rank's class, and within a class there is a formula for each 
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import repeat
 from typing import TypeAlias
@@ -22,7 +23,7 @@ from emucoll.harness.runtime.script.fit.search import (
     common_scale,
     index_by_value,
 )
-from emucoll.harness.runtime.script.fit.terms import Formula, Integers, repeating
+from emucoll.harness.runtime.script.fit.terms import Formula, Integers
 
 _MAX_PARSED_BYTES, _BLOCK_RANKS = 16 << 20, 4096
 _NUMBER = re.compile(r"([0-9]{1,18})")
@@ -147,9 +148,12 @@ def fit_objects(
     if len(set(blobs)) == 1:
         search.finish()
         return Listed(Formula(0), blobs[:1]), evidence
-    if max(map(len, blobs)) > _MAX_PARSED_BYTES:
-        return Listed(repeating([0]), blobs[-1:]), Evidence(is_irregular=True)
-    parts = [pickles.take_apart(blob) for blob in blobs]
+    parts: list[Parts] = []
+    if max(map(len, blobs)) <= _MAX_PARSED_BYTES:
+        with suppress(ValueError):  # a value in the store may only look like a pickle
+            parts = [pickles.take_apart(blob) for blob in blobs]
+    if not parts:
+        return Listed(Formula(0), blobs[-1:]), Evidence(is_irregular=True)
     classes = index_by_value((part.structure, *map(type, part.values)) for part in parts)
     class_of = search.choices(classes)
     templates = []

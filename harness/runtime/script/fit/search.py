@@ -107,7 +107,7 @@ class Search:
             evidence.doubt(self._population.unlike([*sampled, *evidence.wanted], missing))
 
     def _fit(self, values: tuple[int, ...]) -> Formula | None:
-        if len(set(values)) == 1 and abs(values[0]) < 2**62:
+        if len(set(values)) == 1:
             return Formula(values[0])
         array, count = np.array(values, dtype=np.int64), len(values)
         if not (found := self._candidates.simplest(array, count)):
@@ -161,7 +161,7 @@ def index_by_value(values: Iterable[object]) -> list[int]:
 
 def common_scale(values: np.ndarray[tuple[int, ...], np.dtype[np.floating]]) -> int | None:
     """Return a factor that makes integers of these numbers without rounding, if there is one."""
-    if not np.isfinite(values).all():
+    if not (np.abs(values) < 2**53).all():
         return None
     # A random number of a short type is an exact fraction too, but is rarely a coarse one.
     for scale in (1, 2, 4, 8, 10, 100, 1000):

@@ -134,7 +134,8 @@ class Formula:
     terms: tuple[tuple[int, Term], ...] = ()
 
     def __call__(self, ranks: Integers) -> Integers:
-        values = np.full(len(ranks), self.constant, dtype=np.int64)
+        # All arithmetic wraps around at 64 bits.
+        values = np.full(len(ranks), (self.constant + 2**63) % 2**64 - 2**63, dtype=np.int64)
         for factor, term in self.terms:
             values += factor * term(ranks)
         return values

@@ -7,14 +7,14 @@ from typing import Literal
 
 from emucoll.harness.runtime.script.messages import Failed, Frame
 from emucoll.harness.runtime.script.rank.environment import OBSERVER
-from emucoll.harness.runtime.script.rank.frames import NotEmulated, is_own
+from emucoll.harness.runtime.script.rank.frames import OWN_FOLDER, TRANSPARENT, NotEmulated, is_own
 from emucoll.harness.runtime.script.rank.groups import GROUPS
 from emucoll.harness.runtime.script.rank.link import LINK, OWN_RANKS
 
 _NEEDS_GPU = re.compile(
     r"not compiled with CUDA|not linked with support for cuda|\b_cuda_\w+|libcuda|libnvidia|NVML"
     r"|NVIDIA driver|CUDA (error|driver|runtime|backend|environment)|CUDA_HOME|'CUDA' backend"
-    r"|no CUDA GPUs|active drivers|dummy base class|accelerator|ATen_cuda|cudaError"
+    r"|no CUDA GPUs|active drivers|dummy base class|access accelerator|ATen_cuda|cudaError"
     r"|nvcc|cpu tensor\?",
     re.IGNORECASE,
 )
@@ -73,15 +73,24 @@ def _doubt(error: BaseException) -> str | None:
     return OBSERVER.doubt
 
 
+def _is_raised_by_emucoll(error: BaseException) -> bool:
+    """The wrappers and the kernels only pass the script's calls on to PyTorch, and the stand-ins
+    reject a wrong call with RuntimeError, as PyTorch does.
+    """
+    *_, (frame, _line) = traceback.walk_tb(error.__traceback__)
+    code = frame.f_code
+    passes_on = code in TRANSPARENT or code.co_filename.endswith(("kernels.py", "tensors.py"))
+    is_ours = code.co_filename.startswith(OWN_FOLDER)
+    return is_ours and not passes_on and not isinstance(error, RuntimeError | SyntaxError)
+
+
 def describe_failure(error: BaseException) -> Failed:
     """Return the message about an exception that has ended the script."""
     report = traceback.TracebackException.from_exception(error)
-    innermost = report.stack[-1]
     report.stack[:] = [frame for frame in report.stack if not is_own(frame.filename)]
     blame, what = _blame(error)
     doubt = _doubt(error)
-    # The wrappers and the kernels only pass the script's calls on to PyTorch.
-    if is_own(innermost.filename) and innermost.filename.endswith(("combine.py", "buffers.py")):
+    if _is_raised_by_emucoll(error):
         doubt = "The exception was raised in emucoll's own code."
     return Failed(
         blame=blame,

@@ -6,6 +6,9 @@ import random
 
 import numpy as np
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.extra.numpy import arrays
 
 from emucoll.harness.runtime.script.fit.objects import fit_objects
 from emucoll.harness.runtime.script.fit.pickles import are_equal
@@ -141,3 +144,39 @@ def test_pickles_are_compared_by_value():
     assert pickle.dumps(shared) != pickle.dumps(separate)
     assert are_equal(pickle.dumps(shared), pickle.dumps(separate))
     assert not are_equal(pickle.dumps(shared), pickle.dumps([name, name, range(4)]))
+
+
+EXTREME_INTEGERS = st.sampled_from([0, 1, -1, 2**31, 2**62 - 1, -(2**62) + 1, 2**63 - 1, -(2**63)])
+VALUES = [
+    *(EXTREME_INTEGERS, st.integers(), st.floats(), st.booleans(), st.none()),
+    *(st.text("a{}0-19"), st.binary(min_size=8, max_size=8), st.lists(st.integers(0, 2))),
+]
+
+
+def small_job(data, values):
+    nranks = data.draw(st.integers(2, 40))
+    ranks = data.draw(st.lists(st.integers(0, nranks - 1), min_size=1, max_size=8, unique=True))
+    population = Population(JobShape(nranks, 8, (3, 10)), np.arange(nranks))
+    return {rank: data.draw(values) for rank in ranks}, population
+
+
+@given(st.data())
+@settings(max_examples=60, deadline=None, database=None)
+def test_any_objects_give_pickles_that_load(data):
+    kinds = data.draw(st.lists(st.sampled_from(VALUES), min_size=1, max_size=2))
+    samples, population = small_job(data, st.tuples(*kinds).map(pickle.dumps))
+    model, _ = fit_objects(samples, population)
+    blobs = list(model.pickles(population.ranks))
+    assert {len(pickle.loads(blob)) for blob in blobs} == {len(kinds)}
+    assert model.sizes(population.ranks).tolist() == list(map(len, blobs))
+
+
+@given(st.data())
+@settings(max_examples=60, deadline=None, database=None)
+def test_any_tensors_give_rows_of_their_type(data):
+    dtype = np.dtype(data.draw(st.sampled_from(["int64", "uint64", "uint8", "bool", "float32"])))
+    length = data.draw(st.integers(0, 4))
+    samples, population = small_job(data, arrays(dtype, length))
+    model, _ = fit_tensors(samples, population)
+    rows = model.predict(population.ranks)
+    assert (rows.shape, rows.dtype) == ((len(population.ranks), length), dtype)
