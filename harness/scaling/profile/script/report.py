@@ -56,9 +56,9 @@ class ScriptWording(Wording):
         result = self.result
         if (verdict := result.verdict) is None and result.ok:
             return [Statement("verdict", _NOTHING_GROWS.format(self.spec.target))]
-        statements = super().bottleneck_statements()
         if verdict is None:
-            return statements
+            return [Statement("verdict", "The sizes that finished do not show a bottleneck.")]
+        statements = super().bottleneck_statements()
         for unit in _CHARTS:
             findings = [each for each in result.findings if UNITS.get(each.resource) == unit]
             worst = max(findings, key=lambda each: each.at_target or 0.0, default=verdict)
