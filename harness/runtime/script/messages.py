@@ -188,7 +188,7 @@ class Sample:
     cpu_s: float = 0.0
     """Full garbage collections are left out."""
     grown_bytes: int = 0
-    """The growth of its resident memory beyond the earlier peak."""
+    """The growth of its resident memory beyond the earlier peak, without mapped files."""
     grown_gpu_bytes: int = 0
     """The same for the emulated GPU."""
 

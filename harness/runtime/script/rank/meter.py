@@ -39,7 +39,7 @@ class Meter:
         self._is_sampling = self._is_collecting = False
         self._resident_gpu_bytes: Callable[[int], int] = lambda _: 0
         self._alarm: Alarm | None = None
-        self._looks_left = 0
+        self._looks_left = self._file_bytes = 0
 
     def start(self, resident_gpu_bytes: Callable[[int], int], locates_memory: bool) -> None:
         """Start sampling. The function gets the resident memory, and returns the GPU's part."""
@@ -64,7 +64,11 @@ class Meter:
         self.samples[stack_of(sys._getframe(1))].grown_gpu_bytes += grown_bytes
 
     def _host_bytes(self) -> int:
-        resident = int(os.pread(self._statm, 128, 0).split()[1]) * _PAGE_BYTES
+        _, resident_pages, file_pages, *_ = os.pread(self._statm, 128, 0).split()
+        resident, self._file_bytes = (
+            int(resident_pages) * _PAGE_BYTES,
+            int(file_pages) * _PAGE_BYTES,
+        )
         if resident <= self.peak_rss_bytes:
             return resident
         return resident - self._resident_gpu_bytes(resident)
@@ -106,10 +110,13 @@ class Meter:
             self._sampled_at, self._is_collecting = time.process_time(), False
 
     def _charge_memory(self, frame: FrameType | None) -> None:
+        file_bytes_before = self._file_bytes
         if (grown_bytes := self._host_bytes() - self.peak_rss_bytes) <= 0:
             return
         self.peak_rss_bytes += grown_bytes
-        if _is_importing(frame):
+        # The kernel maps the code of libraries in large pieces, at lines that allocate nothing.
+        grown_bytes -= max(0, self._file_bytes - file_bytes_before)
+        if grown_bytes <= 0 or _is_importing(frame):
             return
         if not _is_emulating(frame):
             self.samples[stack_of(frame)].grown_bytes += grown_bytes

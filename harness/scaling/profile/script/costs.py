@@ -79,6 +79,8 @@ class Cost:
         """The amount at the target. If that size has run, nothing is extrapolated."""
         if self.target in self.by_size:
             return Extrapolation(*[self.values[-1]] * 3)
+        if self.values[-1] < self.values[0] / 2 and self.laws == [CONSTANT]:  # as a shard shrinks
+            return Extrapolation(0.0, self.values[-1], self.values[-1])
         low, value, high = self.fit.at(self.target)
         if self.resource == "memory" and (fitted := self.fit.best.at(max(self.by_size))):
             # Small jobs reuse freed memory, which pulls the fit below the largest size's amount.

@@ -123,7 +123,7 @@ def script_tables(result: ProfileResult, spec: ProfileSpec) -> list[Table | None
         (
             *(finding.location, finding.user_location, finding.entity, finding.resource),
             *(format_growth(finding), format_exponent(finding)),
-            format_quantity(finding.at_target, UNITS.get(finding.resource, "")),
+            _format_amount(finding),
             format_or_dash(finding.share_at_target, ".1%"),
         )
         for finding in result.findings
