@@ -63,3 +63,12 @@ def test_failing_script_gives_its_own_error(tmp_path: Path) -> None:
     exit_code, result = _project(Scripts(tmp_path), "raise ValueError('no data')", "-np", 64)
     assert exit_code == 1
     assert "no data" in result["error"]["what"]
+
+
+@pytest.mark.full
+def test_script_without_a_process_group_has_no_limits(tmp_path: Path) -> None:
+    scripts = Scripts(tmp_path)
+    job = "-np", 64, "--cluster", "ethernet-64", "--draws", 2
+    ended = scripts.command("project", *job, "--script", scripts.write("pass", preamble=""))
+    assert "no-process-group" in ended.warnings
+    assert ended.document["fails"] == ended.document["advice"] == []

@@ -89,7 +89,7 @@ def propose_changes(job: ProjectSpec, task: Task, times: Times) -> list[Change]:
     """Return the changes that may shorten `job`, whose simulation `task` took `times`."""
     run, somaxconn = resolve(task.spec), task.setting.costs.somaxconn
     if task.script is not None:  # its own code decides the rest
-        return list(_longer_queue(job, run, somaxconn))
+        return list(_longer_queue(job, run, somaxconn)) if task.script.connections else []
     return [
         *_longer_queue(job, run, somaxconn),
         *_other_roots(job, run, times),

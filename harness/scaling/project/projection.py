@@ -311,7 +311,7 @@ class _Simulations:
             for n, stand_in in stand_ins.items():
                 unchanged, *varied = results[plan, stand_in]
                 sampled[plan, n] = self._factors(nominal[plan, n], unchanged, varied[: spec.draws])
-                if n == largest and raised:
+                if n == largest and raised and nominal[plan, n].total_s:
                     factors = self._factors(nominal[plan, n], unchanged, varied[spec.draws :])
                     sensitivities += _sensitivities(plan, n, nominal[plan, n], raised, factors)
         return nominal, sampled, sensitivities
