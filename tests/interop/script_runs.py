@@ -18,9 +18,12 @@ rank, n = dist.get_rank(), dist.get_world_size()
 
 
 def torch_environment(*paths: Path) -> dict[str, str]:
-    """Return the variables with which PyTorch and these folders can be imported."""
+    """Return the variables with which PyTorch and these folders can be imported.
+
+    `$EMUCOLL_TEST_TORCH` names a folder with another release of PyTorch, for this interpreter.
+    """
     try:
-        folders = (*paths, fetch_torch(), CHECKOUT)
+        folders = (*paths, os.environ.get("EMUCOLL_TEST_TORCH") or fetch_torch(), CHECKOUT)
     except FetchError as error:
         pytest.skip(str(error))
     return {"PYTHONPATH": os.pathsep.join(map(str, folders))}

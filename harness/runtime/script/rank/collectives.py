@@ -20,7 +20,7 @@ from emucoll.harness.runtime.script.rank.frames import NotEmulated, current_stac
 from emucoll.harness.runtime.script.rank.groups import GROUPS, Group
 from emucoll.harness.runtime.script.rank.kernels import THREAD, tensors_in
 from emucoll.harness.runtime.script.rank.link import LINK
-from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY, is_on_gpu, trust_of
+from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY, is_on_gpu, is_random, trust_of
 from emucoll.harness.runtime.script.rank.objects import CURRENT, EVENTS, GATHERS, ObjectCall
 from emucoll.harness.runtime.script.rank.operators import OPERATORS, Collective, Tensors
 from emucoll.harness.spec.script import MAX_REAL_RANKS
@@ -30,6 +30,8 @@ _LATER_KEYS = torch._C._dispatch_keyset_full_after(_KEY)
 _LIBRARY = torch.library.Library("c10d", "IMPL")
 _BULK_ELEMENTS = 4096
 """A tensor with more floats than this, not counting zeros, holds weights or gradients."""
+_FEW_ELEMENTS = 16
+"""So few values may be a loss or a seed, even if they come from random numbers."""
 _FROM_ROOT, _TO_ROOT = ("broadcast", "scatter"), ("gather", "reduce")
 
 
@@ -110,6 +112,8 @@ class _Exchange:
         # Without a model, the root's data is guessed to be what the buffer holds already.
         own = buffers.read(inputs if contributes else outputs)
         call.is_bulk = own.dtype.kind == "f" and int(np.count_nonzero(own)) > _BULK_ELEMENTS
+        if len(own) > _FEW_ELEMENTS and (THREAD.input_is_random or any(map(is_random, inputs[:1]))):
+            call.is_bulk = True  # a small shard of weights, or a mask of them
         is_needless = call.is_bulk and self._size > MAX_REAL_RANKS and self._peer is None
         call.payload = own if contributes and not is_needless else None
         call.awaits_reply = call.op != "send"

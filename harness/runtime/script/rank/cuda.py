@@ -37,10 +37,14 @@ class _Gpu:
         self.index = 0
         self.stream: Any = None
 
-    def exchange(self, index: int) -> int:
-        """Choose a GPU, and return the previous one."""
+    def check(self, index: int) -> None:
+        """Raise CUDA's error if the host does not have this GPU."""
         if index >= LINK.job.ranks_per_host:
             raise RuntimeError(f"invalid device ordinal {index}")
+
+    def exchange(self, index: int) -> int:
+        """Choose a GPU, and return the previous one."""
+        self.check(index)
         previous, self.index = self.index, index if index >= 0 else self.index
         return previous
 
@@ -126,6 +130,18 @@ class Stream:
         GPU.stream = self._previous.pop()
 
 
+class _Runtime:
+    """The functions of `torch.cuda.cudart()` that have nothing to do without a GPU."""
+
+    cudaError = SimpleNamespace(success=0)  # noqa: N815
+
+    def _succeed(self, *_arguments: object) -> int:
+        return 0
+
+    cudaProfilerStart = cudaProfilerStop = _succeed  # noqa: N815
+    cudaHostRegister = cudaHostUnregister = _succeed  # noqa: N815
+
+
 def _device_properties(_index: int) -> SimpleNamespace:
     return SimpleNamespace(
         name="NVIDIA H100 80GB HBM3",
@@ -153,8 +169,13 @@ def _device_properties(_index: int) -> SimpleNamespace:
 def _memory_stats(_index: int) -> dict[str, Any]:
     """There is no caching allocator, so exactly what is allocated is reserved."""
     used = {"current": GPU_MEMORY.allocated, "peak": GPU_MEMORY.peak_since_reset}
-    names = ("allocated_bytes", "active_bytes", "reserved_bytes", "requested_bytes")
-    stats: dict[str, Any] = {name: {"all": used} for name in names}
+    zeros = dict.fromkeys(("current", "peak", "allocated", "freed"), 0)
+    pools = dict.fromkeys(("all", "small_pool", "large_pool"), zeros)
+    stats: dict[str, Any] = dict.fromkeys(
+        ("allocation", "segment", "active", "inactive_split", "inactive_split_bytes"), pools
+    )
+    for name in ("allocated_bytes", "active_bytes", "reserved_bytes", "requested_bytes"):
+        stats[name] = pools | {"all": zeros | used}
     return defaultdict(int, stats, num_alloc_retries=0, num_ooms=0)
 
 
@@ -183,6 +204,9 @@ def install(replacements: Replacements) -> None:
         (("_cuda_resetPeakMemoryStats", "_accelerator_resetPeakStats"), _reset_peak),
         (("_accelerator_getMemoryInfo",), _free_and_total_bytes),
         (("_accelerator_isAllocatorInitialized",), lambda: True),
+        (("_accelerator_getDefaultGenerator",), lambda _index: GPU_GENERATOR),
+        (("_cuda_canDeviceAccessPeer",), lambda index, peer: index != peer),
+        (("_cuda_memorySnapshot",), lambda *_: {"segments": [], "device_traces": []}),
         (("_accelerator_getStream",), lambda _index: GPU.stream),
         (("_accelerator_setStream",), _set_stream),
     ):
@@ -213,6 +237,7 @@ def install(replacements: Replacements) -> None:
         "set_stream": _set_stream,
     }.items():
         replacements.set(cuda, name, replacement)
+    cuda._cudart = _Runtime()
     cuda.CUDAGraph.__new__ = no_graphs
     torch.Stream, torch.Event, torch.Generator = Stream, Event, Generator
     cuda.nccl.version = lambda: _NCCL_VERSION

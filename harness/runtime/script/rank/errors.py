@@ -15,7 +15,7 @@ _NEEDS_GPU = re.compile(
     r"not compiled with CUDA|not linked with support for cuda|\b_cuda_\w+|libcuda|libnvidia|NVML"
     r"|NVIDIA driver|CUDA (error|driver|runtime|backend|environment)|CUDA_HOME|'CUDA' backend"
     r"|no CUDA GPUs|active drivers|dummy base class|access accelerator|ATen_cuda|cudaError"
-    r"|nvcc|cpu tensor\?",
+    r"|SymmetricMemory|Storage device not recognized|nvcc|cpu tensor\?",
     re.IGNORECASE,
 )
 _OUT_OF_MEMORY = re.compile(r"can't allocate memory|Cannot allocate memory|bad_alloc")

@@ -1,26 +1,42 @@
 """The random number generators of the emulated GPU."""
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Self
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Self
+from weakref import WeakValueDictionary
 
 import torch
 
 _CpuGenerator = torch.Generator
 _STATE = struct.Struct("<Qq")
 _OFFSET_PER_DRAW = 4
+_DEFAULT_SEED = 67280421310721
 
 
-class DefaultGenerator:
-    """Has the state of CUDA's Philox generator, a seed and an offset, which DTensor manipulates."""
+@dataclass
+class _Philox:
+    seed: int = _DEFAULT_SEED
+    offset: int = 0
+
+
+class GpuGenerator(_CpuGenerator):  # type: ignore[misc,valid-type]
+    """Has the state of CUDA's generator, a seed and an offset, which DTensor manipulates. To C++ it
+    is a generator of the CPU, which is seeded from that state before each draw.
+    """
+
+    by_address: ClassVar[WeakValueDictionary[int, "GpuGenerator"]] = WeakValueDictionary()
+    """An operator gets another Python object for the same generator."""
+    device = torch.device("cuda")
 
     def __init__(self) -> None:
-        self._seed, self._offset = 0, 0
+        self._state = _Philox()
+        self.by_address[self._cdata] = self
 
     def manual_seed(self, seed: int) -> Self:
         """Start the sequence of this seed."""
-        self._seed, self._offset = seed % 2**64, 0
+        self._state.seed, self._state.offset = int(seed) % 2**64, 0
         return self
 
     def seed(self) -> int:
@@ -29,37 +45,68 @@ class DefaultGenerator:
 
     def initial_seed(self) -> int:
         """Return the seed."""
-        return self._seed
+        return self._state.seed
 
     def get_offset(self) -> int:
         """Return the place in the sequence."""
-        return self._offset
+        return self._state.offset
 
     def set_offset(self, offset: int) -> Self:
         """Go to a place in the sequence."""
-        self._offset = offset
+        self._state.offset = offset
         return self
 
     def get_state(self) -> Any:
         """Return the seed and the offset as 16 bytes."""
-        return torch.frombuffer(bytearray(_STATE.pack(self._seed, self._offset)), dtype=torch.uint8)
+        packed = _STATE.pack(self._state.seed, self._state.offset)
+        return torch.frombuffer(bytearray(packed), dtype=torch.uint8)
 
     def set_state(self, state: Any) -> Self:
         """Restore what `get_state` has returned."""
-        self._seed, self._offset = _STATE.unpack(bytes(state.tolist()))
+        self._state.seed, self._state.offset = _STATE.unpack(bytes(state.tolist()))
         return self
 
+    def __setstate__(self, pickled: tuple[int, int, Any]) -> None:
+        self.set_state(pickled[2])
 
-GPU_GENERATOR = DefaultGenerator()
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Generator, (self.device,), (self.initial_seed(), self.get_offset(), self.get_state())
+
+    def graphsafe_get_state(self) -> "GpuGenerator":
+        """Return a generator that shares this one's state."""
+        return GpuGenerator().graphsafe_set_state(self)
+
+    def graphsafe_set_state(self, other: "GpuGenerator") -> Self:
+        """Share another generator's state from now on."""
+        self._state = other._state
+        return self
+
+    def clone_state(self) -> "GpuGenerator":
+        """Return a generator with a copy of the state."""
+        clone = GpuGenerator()
+        clone._state = replace(self._state)
+        return clone
+
+    def advance(self) -> int:
+        """Move past one draw, and return the seed with which the CPU makes it."""
+        self._state.offset += _OFFSET_PER_DRAW
+        return hash((self._state.seed, self._state.offset)) % 2**63
+
+
+GPU_GENERATOR = GpuGenerator()
 
 
 @contextmanager
-def draw_on_gpu() -> Iterator[None]:
-    """Let an operator draw numbers that depend only on the GPU's generator."""
+def draw_on_gpu(arguments: Iterable[Any]) -> Iterator[None]:
+    """Let an operator with these arguments draw numbers that depend only on its GPU generator."""
+    named = next((each for each in arguments if isinstance(each, _CpuGenerator)), None)
+    if named is not None:
+        if (generator := GpuGenerator.by_address.get(named._cdata)) is not None:
+            _CpuGenerator.manual_seed(generator, generator.advance())
+        yield
+        return
     cpu_state = torch.default_generator.get_state()
-    offset = GPU_GENERATOR.get_offset()
-    torch.default_generator.manual_seed(hash((GPU_GENERATOR.initial_seed(), offset)) % 2**63)
-    GPU_GENERATOR.set_offset(offset + _OFFSET_PER_DRAW)
+    torch.default_generator.manual_seed(GPU_GENERATOR.advance())
     try:
         yield
     finally:
@@ -72,20 +119,14 @@ class _AnyGenerator(type(_CpuGenerator)):  # type: ignore[misc]
 
 
 class Generator(_CpuGenerator, metaclass=_AnyGenerator):  # type: ignore[misc,valid-type]
-    """Replaces `torch.Generator`. It is a generator of the CPU, whichever device it names."""
+    """Replaces `torch.Generator`."""
+
+    __module__ = "torch"  # a checkpoint with a generator must load without emucoll
 
     def __new__(cls, device: Any = "cpu") -> Any:
-        """Return a plain generator unless it is for the GPU."""
+        """Return a generator for this device."""
         if torch.device(device).type != "cuda":
             return _CpuGenerator(device)
-        generator = super().__new__(cls)
-        generator.named_device = torch.device(device)
+        generator = GpuGenerator()
+        generator.device = torch.device(device)
         return generator
-
-    def __init__(self, device: Any = "cpu") -> None:
-        pass
-
-    @property
-    def device(self) -> Any:
-        """The GPU."""
-        return self.named_device

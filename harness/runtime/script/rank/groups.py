@@ -121,12 +121,19 @@ def _connect_gloo(key: GroupKey, position: int, size: int) -> Any:
     return group
 
 
+class _Config:
+    """Stands in for `NCCLConfig`, in which a setting is undefined until it is set."""
+
+    blocking = cga_cluster_size = min_ctas = max_ctas = split_share = cta_policy = -(2**31)
+    net_name = None
+
+
 class _Options:
     """Accepts whatever a script sets in `ProcessGroupNCCL.Options` or its `config`."""
 
     def __init__(self, is_high_priority_stream: bool = False) -> None:
         self.is_high_priority_stream, self._timeout = is_high_priority_stream, _NCCL_TIMEOUT
-        self.config = SimpleNamespace(min_ctas=None, max_ctas=None, cga_cluster_size=None)
+        self.config = _Config()
 
 
 _BACKENDS: dict[Any, SimpleNamespace] = {}
@@ -149,7 +156,8 @@ class _BackendType(type):
 
 
 class _Nccl(metaclass=_BackendType):
-    Options, NCCLConfig = _Options, SimpleNamespace
+    Options, NCCLConfig = _Options, _Config
+    NCCL_CTA_POLICY_DEFAULT, NCCL_CTA_POLICY_EFFICIENCY, NCCL_CTA_POLICY_ZERO = range(3)
 
 
 class _Gloo(metaclass=_BackendType):

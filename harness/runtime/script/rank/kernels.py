@@ -13,7 +13,7 @@ from emucoll.harness.runtime.script.messages import Trust
 from emucoll.harness.runtime.script.rank.frames import NotEmulated, transparent
 from emucoll.harness.runtime.script.rank.generators import draw_on_gpu
 from emucoll.harness.runtime.script.rank.link import LINK
-from emucoll.harness.runtime.script.rank.marks import mark, storage_of
+from emucoll.harness.runtime.script.rank.marks import is_on_gpu, mark, storage_of, trust_of
 
 CPU = torch.device("cpu")
 
@@ -25,6 +25,7 @@ class ThreadState(threading.local):
     """True if the script has asked for the CPU by name. C++ names the CPU for any tensor."""
     input_trust = Trust.EXACT
     """That of a functional collective's input, which it copies without the marks."""
+    input_is_random = False
 
 
 THREAD = ThreadState()
@@ -86,7 +87,9 @@ class GpuMode(TorchDispatchMode):  # type: ignore[misc]
         keywords = keywords or {}
         if any(map(_has_own_dispatch, types)):
             return NotImplemented  # a wrapper such as DTensor comes back with its inner tensors
-        if not hasattr(operator, "_schema") or (traits := _traits(operator)).is_collective:
+        if isinstance(operator, torch._ops.HigherOrderOperator):
+            return self._run_higher_order(operator, arguments, keywords)
+        if (traits := _traits(operator)).is_collective:
             return operator(*arguments, **keywords)
 
         inputs = list(map(storage_of, tensors_in((*arguments, *keywords.values()))))
@@ -98,34 +101,49 @@ class GpuMode(TorchDispatchMode):  # type: ignore[misc]
         if keywords.get("pin_memory"):
             keywords = {**keywords, "pin_memory": False}
 
-        THREAD.input_trust = trust
+        random = traits.is_random or (traits.reads_values and any(m.is_random for m in marks))
+        THREAD.input_trust, THREAD.input_is_random = trust, random
         if not on_gpu:
             result = _run_on_host(operator, arguments, keywords)
-        elif traits.is_random and keywords.get("generator") is None:
-            with draw_on_gpu():
+        elif traits.is_random:
+            with draw_on_gpu((*arguments, *keywords.values())):
                 result = _run_on_gpu(operator, arguments, keywords)
         else:
             result = _run_on_gpu(operator, arguments, keywords)
-        THREAD.input_trust = Trust.EXACT
+        THREAD.input_trust, THREAD.input_is_random = Trust.EXACT, False
         if on_gpu or trust:
-            _mark_results(traits, inputs, result, on_gpu, trust)
+            _mark_results(traits, inputs, result, on_gpu, trust, random)
             for position, name in traits.written:
                 changed = arguments[position] if position < len(arguments) else keywords.get(name)
                 for tensor in tensors_in((changed,)):
                     # `set_` gives a tensor a new storage, which stays on the tensor's side.
                     storage = storage_of(tensor)
-                    mark(storage, on_gpu=on_gpu and not _is_among(storage, inputs), trust=trust)
+                    is_new = not _is_among(storage, inputs)
+                    mark(storage, on_gpu=on_gpu and is_new, trust=trust, random=random)
+        return result
+
+    def _run_higher_order(self, operator: Any, arguments: Any, keywords: Any) -> Any:
+        """Such an operator calls others, but PyTorch has switched the mode off for the call."""
+        inputs = list(tensors_in((*arguments, *keywords.values())))
+        on_gpu = any(map(is_on_gpu, inputs))
+        if on_gpu and (kernel := operator.py_kernels.get(torch._C.DispatchKey.CUDA)):
+            with self:  # DTensor draws its random numbers in this way
+                return kernel(*arguments, **keywords)
+        result = operator(*arguments, **keywords)
+        trust = max(map(trust_of, inputs), default=Trust.EXACT)
+        for tensor in tensors_in((result,)):
+            mark(storage_of(tensor), on_gpu=on_gpu, trust=trust)
         return result
 
 
 def _mark_results(
-    traits: _Traits, inputs: list[Any], result: Any, on_gpu: bool, trust: Trust
+    traits: _Traits, inputs: list[Any], result: Any, on_gpu: bool, trust: Trust, random: bool
 ) -> None:
     if traits.reveals_values:
         LINK.has_read(trust)
     for tensor in tensors_in((result,)):
         if not _is_among(storage := storage_of(tensor), inputs):
-            mark(storage, on_gpu=on_gpu, trust=trust)
+            mark(storage, on_gpu=on_gpu, trust=trust, random=random)
 
 
 def _is_among(storage: Any, storages: list[Any]) -> bool:

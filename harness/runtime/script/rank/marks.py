@@ -59,10 +59,12 @@ GPU_MEMORY = GpuMemory()
 class Marks:
     """An attribute of a storage. PyTorch keeps that for as long as the storage lives."""
 
-    __slots__ = ("is_on_gpu", "trust", "_counted_bytes")
+    __slots__ = ("is_on_gpu", "trust", "is_random", "_counted_bytes")
 
     def __init__(self) -> None:
         self.is_on_gpu, self.trust, self._counted_bytes = False, Trust.EXACT, 0
+        self.is_random = False
+        """True if the values come from the GPU's random numbers, as initial weights do."""
 
     def count(self, address: int, nbytes: int) -> None:
         """Bring the GPU's memory up to date with the storage's size."""
@@ -106,13 +108,22 @@ def trust_of(tensor: Any) -> Trust:
     return Trust.EXACT if marks is None else marks.trust
 
 
-def mark(storage: Any, *, on_gpu: bool = False, trust: Trust = Trust.EXACT) -> None:
-    """Move a storage to the GPU, or lower its trust, or both."""
+def is_random(tensor: Any) -> bool:
+    """Return whether a tensor was computed from the GPU's random numbers."""
+    marks = marks_of(tensor)
+    return marks is not None and marks.is_random
+
+
+def mark(
+    storage: Any, *, on_gpu: bool = False, trust: Trust = Trust.EXACT, random: bool = False
+) -> None:
+    """Add marks to a storage. Those that it has already stay."""
     if storage is None or torch._C.StorageBase.device.__get__(storage).type != "cpu":
         return
     if (marks := getattr(storage, "emucoll_marks", None)) is None:
         marks = storage.emucoll_marks = Marks()
     marks.trust = max(marks.trust, trust)
     marks.is_on_gpu |= on_gpu
+    marks.is_random |= random
     if marks.is_on_gpu:
         marks.count(storage.data_ptr(), storage.nbytes())

@@ -4,14 +4,15 @@ import ctypes
 import functools
 import gc
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 import torch.utils._device
 
 from emucoll.harness.runtime.script.rank.cuda import GPU, gpu_device
-from emucoll.harness.runtime.script.rank.frames import Replacements, transparent
+from emucoll.harness.runtime.script.rank.frames import NotEmulated, Replacements, transparent
 from emucoll.harness.runtime.script.rank.kernels import CPU, THREAD, enter_mode
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.marks import is_on_gpu, mark, storage_of, trust_of
@@ -23,6 +24,7 @@ _FACTORIES = (
     *("empty_like", "zeros_like", "ones_like", "full_like", "rand_like", "randn_like"),
     *("randint_like", "empty_strided", "scalar_tensor", "arange", "linspace", "logspace", "eye"),
     *("randperm", "normal", "tril_indices", "triu_indices", "tensor"),
+    *("hann_window", "hamming_window", "blackman_window", "bartlett_window", "kaiser_window"),
 )
 _FACTORY_METHODS = ("new_empty", "new_zeros", "new_ones", "new_full", "new_tensor")
 _READERS = ("tolist", "numpy", "__float__", "__int__", "__index__")
@@ -32,7 +34,7 @@ _TP_NEW = 65
 """The number of a type's constructor in CPython's stable interface."""
 
 
-def install(replacements: Replacements) -> None:
+def install(_replacements: Replacements) -> None:
     """Replace what creates a tensor on a device, moves it, or asks where it is."""
     torch.utils._device._device_constructors()  # caches the originals, which C++ passes to modes
     for name in _FACTORIES:
@@ -48,21 +50,53 @@ def install(replacements: Replacements) -> None:
             setattr(torch.Tensor, name, member)
     for name in _LEGACY_TYPES:
         setattr(torch.cuda, f"{name}Tensor", _legacy_type(name))
+    _refuse_gpu_default_type()
     torch._C._nn._parse_to = _parse_to_with_index
-    torch.serialization.register_package(0, lambda _storage: None, _load_to_gpu)
+    torch.serialization.register_package(0, _location_of, _load_to_gpu)
+    torch.UntypedStorage.cuda = lambda self, *_, **__: _load_to_gpu(self.clone(), "cuda")
+    # The CPU lacks most kernels that a script can choose for attention, so it needs this one.
+    torch._C._set_sdp_use_math = lambda _enabled: None
+    _index_default_device()
     _count_resized_storages()
     _accept_index_as_device()
     _enter_mode_in_new_threads()
     _autocast_on_cpu()
-    replacements.set(torch.utils.data._utils.pin_memory, "pin_memory", lambda data, *_: data)
 
 
 def _named_device(device: Any) -> Any:
     """C++ cannot look up the current GPU, so a GPU gets its index here."""
-    if isinstance(device, int):
-        return torch.device("cuda", device)
     device = torch.device(device)
-    return gpu_device() if device.type == "cuda" and device.index is None else device
+    if device.type != "cuda":
+        return device
+    if device.index is None:
+        return gpu_device()
+    GPU.check(device.index)
+    return device
+
+
+def _index_default_device() -> None:
+    def keep(context: Any, device: Any) -> None:
+        context.given_device = device
+
+    torch.utils._device.DeviceContext.device = property(
+        lambda context: _named_device(context.given_device), keep
+    )
+
+
+@contextmanager
+def _asking_for(device: Any) -> Iterator[None]:
+    """A wrapper such as DTensor makes tensors of its own during the call, so calls can nest."""
+    before, THREAD.wants_host = THREAD.wants_host, device.type == "cpu"
+    try:
+        yield
+    finally:
+        THREAD.wants_host = before
+
+
+def _pinned(tensor: Any) -> Any:
+    if (storage := storage_of(tensor)) is not None:
+        storage.emucoll_is_pinned = True
+    return tensor
 
 
 def _with_device(factory: Callable[..., Any]) -> Callable[..., Any]:
@@ -70,15 +104,15 @@ def _with_device(factory: Callable[..., Any]) -> Callable[..., Any]:
     @transparent
     def create(*arguments: Any, **keywords: Any) -> Any:
         if keywords.get("pin_memory"):
-            keywords["pin_memory"] = False
+            return _pinned(create(*arguments, **keywords | {"pin_memory": False}))
         if keywords.get("device") is None:
             return factory(*arguments, **keywords)
-        keywords["device"] = _named_device(keywords["device"])
-        THREAD.wants_host = keywords["device"].type == "cpu"
-        try:
-            return factory(*arguments, **keywords)
-        finally:
-            THREAD.wants_host = False
+        keywords["device"] = device = _named_device(keywords["device"])
+        with _asking_for(device):
+            tensor = factory(*arguments, **keywords)
+        if device.type == "cuda":  # in inference mode, the move may not have made a new tensor
+            mark(storage_of(tensor), on_gpu=True)
+        return tensor
 
     return create
 
@@ -128,6 +162,16 @@ class _TensorMembers:
     def is_cpu(self) -> bool:
         return bool(self.device.type == "cpu")
 
+    @property
+    def grad(self) -> Any:
+        """DDP's C++ code makes its buckets on the device that it sees, and hands out views."""
+        grad = _Base.grad.__get__(self)
+        if grad is not None and is_on_gpu(self) and not is_on_gpu(grad):
+            mark(storage_of(grad), on_gpu=True)
+        return grad
+
+    grad = grad.setter(_Base.grad.__set__).deleter(_Base.grad.__delete__)  # type: ignore[attr-defined]
+
     def get_device(self) -> int:
         return GPU.index if is_on_gpu(self) else -1
 
@@ -137,11 +181,22 @@ class _TensorMembers:
         options = {} if layout is None else {"memory_format": layout}
         if device is None or device.type == self.device.type:
             return _Base.to(self, dtype=dtype, copy=copy, **options)
-        THREAD.wants_host = device.type == "cpu"
-        try:
-            return _Base.to(self, device=device, dtype=dtype, copy=True, **options)
-        finally:
-            THREAD.wants_host = False
+        with _asking_for(device):
+            moved = _Base.to(self, device=device, dtype=dtype, copy=True, **options)
+        if moved.grad_fn is not None:  # autograd sees no move, so it would not move the gradient
+            source = self.device
+            moved.grad_fn.register_hook(
+                lambda grads, _: tuple(each if each is None else each.to(source) for each in grads)
+            )
+        return moved
+
+    @transparent
+    def new(self, *arguments: Any, device: Any = None) -> Any:
+        return _Base.new(self, *arguments).to(self.device)
+
+    @transparent
+    def type_as(self, other: Any) -> Any:
+        return self.to(other)
 
     @transparent
     def cuda(self, device: Any = None, non_blocking: bool = False, **keywords: Any) -> Any:
@@ -160,11 +215,12 @@ class _TensorMembers:
             return _Base.type(self, name.replace("cuda.", "")).cuda()
         return _Base.type(self, dtype, *arguments, **keywords)
 
-    def pin_memory(self, device: Any = None) -> Any:
-        return self
+    @transparent
+    def pin_memory(self: Any, device: Any = None) -> Any:
+        return self if self.is_pinned() else _pinned(self.clone())
 
     def is_pinned(self, device: Any = None) -> bool:
-        return False
+        return hasattr(storage_of(self), "emucoll_is_pinned")
 
     def record_stream(self, stream: Any) -> None:
         pass
@@ -191,6 +247,26 @@ def _legacy_type(name: str) -> type:
             return isinstance(instance, on_cpu) and is_on_gpu(instance)
 
     return Constructor(f"{name}Tensor", (), {})
+
+
+def _refuse_gpu_default_type() -> None:
+    set_type = torch.set_default_tensor_type
+
+    @transparent
+    def set_host_type(kind: Any) -> None:
+        if str(getattr(kind, "legacy_name", kind)).startswith("torch.cuda."):
+            raise NotEmulated(
+                "A default tensor type of CUDA is not emulated. Use set_default_device."
+            )
+        set_type(kind)
+
+    torch.set_default_tensor_type = set_host_type
+
+
+def _location_of(storage: Any) -> str | None:
+    """Let `torch.save` note that a storage is on the GPU."""
+    marks = getattr(storage, "emucoll_marks", None)
+    return str(gpu_device()) if marks is not None and marks.is_on_gpu else None
 
 
 def _load_to_gpu(storage: Any, location: str) -> Any:
@@ -258,9 +334,17 @@ def _enter_mode_in_new_threads() -> None:
 
 
 def _autocast_on_cpu() -> None:
-    initialize = torch.autocast.__init__
+    """Only the CPU's autocast changes what the operators do, so it follows that of the GPU."""
+    enter, leave = torch.autocast.__enter__, torch.autocast.__exit__
 
-    def initialize_for_cpu(self: Any, device_type: str, *arguments: Any, **keywords: Any) -> None:
-        initialize(self, "cpu" if device_type == "cuda" else device_type, *arguments, **keywords)
+    def enter_both(self: Any) -> Any:
+        if self.device == "cuda":
+            self.on_cpu = enter(torch.autocast("cpu", self.fast_dtype, self._enabled))
+        return enter(self)
 
-    torch.autocast.__init__ = initialize_for_cpu
+    def leave_both(self: Any, *exception: Any) -> None:
+        leave(self, *exception)
+        if self.device == "cuda":
+            leave(self.on_cpu, *exception)
+
+    torch.autocast.__enter__, torch.autocast.__exit__ = enter_both, leave_both

@@ -1,0 +1,41 @@
+"""What a script can use of CUDA, and what is refused."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.interop.script_runs import Scripts
+
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
+
+
+def test_start_up_code_sees_a_gpu(tmp_path: Path) -> None:
+    options = ("--script", Path(__file__).with_name("cuda_script.py"), "--real-ranks", 9)
+    document = Scripts(tmp_path).command("run", "-np", 16, *options).document
+    assert document["error"] is None
+    # The script's largest moment has a million numbers in both bfloat16 and float32.
+    assert document["script"]["peak_gpu_bytes"] == 6 << 20
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("line", "named"),
+    [
+        ("torch.cuda.CUDAGraph()", "CUDA graph"),
+        ("torch.batch_norm_stats(torch.ones(2, 2).cuda(), 0.1)", "batch_norm_stats"),
+        ("torch.set_default_tensor_type(torch.cuda.FloatTensor)", "default tensor type"),
+        ("torch.cuda.MemPool()", "MemPool"),
+    ],
+)
+def test_what_needs_a_real_gpu_is_a_limit_of_emucoll(tmp_path: Path, line: str, named: str) -> None:
+    ended = Scripts(tmp_path).run(line, np=16)
+    assert (ended.exit_code, ended.error["code"]) == (2, "cannot-emulate")
+    assert "train.py:4" in ended.error["what"]
+    assert named in ended.error["what"]
+
+
+@pytest.mark.full
+def test_a_gpu_that_the_host_lacks_is_the_fault_of_the_script(tmp_path: Path) -> None:
+    ended = Scripts(tmp_path).run("torch.ones(1, device=rank)", "--real-ranks", 8, np=16)
+    assert (ended.exit_code, ended.error["rank"]) == (1, 8)
+    assert "invalid device ordinal" in ended.error["what"]
