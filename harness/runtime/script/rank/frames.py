@@ -3,6 +3,7 @@
 import dis
 import os
 import sys
+import traceback
 from collections.abc import Callable
 from functools import cache
 from types import CodeType, FrameType
@@ -74,6 +75,32 @@ def stack_of(frame: FrameType | None) -> Stack:
 def current_stack() -> Stack:
     """Return the frames of the script that led to this call."""
     return stack_of(sys._getframe(1))
+
+
+class _StackCache:
+    """Spares a call in a long loop the search for its line numbers."""
+
+    def __init__(self) -> None:
+        self._by_path: dict[tuple[int, ...], Stack] = {}
+        self._unique: dict[Stack, Stack] = {}
+        self._codes: list[CodeType] = []
+        """Keeps the code objects alive, so that their ids stay theirs."""
+
+    def current(self) -> Stack:
+        """Return what `current_stack` would. Equal stacks are the same object."""
+        path: list[int] = []
+        frame: FrameType | None = sys._getframe(1)
+        while frame is not None:
+            path += (id(frame.f_code), frame.f_lasti)
+            frame = frame.f_back
+        if (stack := self._by_path.get(key := tuple(path))) is None:
+            stack = current_stack()
+            stack = self._by_path[key] = self._unique.setdefault(stack, stack)
+            self._codes += (each.f_code for each, _ in traceback.walk_stack(sys._getframe()))
+        return stack
+
+
+STACKS = _StackCache()
 
 
 class Replacements:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -30,9 +30,9 @@ from emucoll.harness.runtime.script.messages import (
     KindKey,
 )
 from emucoll.harness.runtime.script.rank.frames import (
+    STACKS,
     NotEmulated,
     Replacements,
-    current_stack,
     transparent,
 )
 from emucoll.harness.runtime.script.rank.link import LINK
@@ -64,35 +64,40 @@ class Group:
         return "nccl" if (on_gpu if has_choice else "nccl" in self.backend) else "gloo"
 
 
+class _OpenKind(NamedTuple):
+    """The latest kind of a line. A group that overlaps one of its groups begins the next kind."""
+
+    kind: KindKey
+    created: CreatedGroups
+    is_taken: bytearray
+
+
 class _Registry:
     def __init__(self) -> None:
         self.created: dict[KindKey, CreatedGroups] = {}
         self.by_name: dict[str, Group] = {}
         self.is_called_by_all = True
-        self._open_kinds: dict[KindKey, tuple[KindKey, Any]] = {}
+        self._open_kinds: dict[tuple[int, str, str | None], _OpenKind] = {}
         self._joined: Counter[bytes] = Counter()
 
     def note(
-        self,
-        ranks: Sequence[int] | Integers,
-        backend: str,
-        description: str | None,
-        init: GroupInit,
+        self, ranks: Sequence[int], backend: str, description: str | None, init: GroupInit
     ) -> KindKey:
-        """Record that a group is created, and return its kind."""
-        first = KindKey(current_stack(), backend, description, 0)
-        kind, is_taken = self._open_kinds.get(first, (first._replace(occurrence=-1), None))
-        members = np.array(ranks, dtype=np.int32)
-        if is_taken is None or is_taken[members].any():
-            kind = kind._replace(occurrence=kind.occurrence + 1)
-            is_taken = np.zeros(LINK.job.nranks, dtype=np.bool_)
-            self._open_kinds[first] = kind, is_taken
-            self.created[kind] = CreatedGroups(init, self.is_called_by_all)
-        is_taken[members] = True
-        if LINK.rank == 0 or LINK.rank in members:
-            self.created[kind].sizes.append(len(members))
-            self.created[kind].members.frombytes(members.tobytes())
-        return kind
+        """Record that a group is created, and return its kind. A trainer may call this a million
+        times, mostly for groups of one rank.
+        """
+        stack = STACKS.current()
+        latest = self._open_kinds.get(key := (id(stack), backend, description))
+        if latest is None or any(map(latest.is_taken.__getitem__, ranks)):
+            kind = KindKey(stack, backend, description, latest.kind.occurrence + 1 if latest else 0)
+            created = self.created[kind] = CreatedGroups(init, self.is_called_by_all)
+            latest = self._open_kinds[key] = _OpenKind(kind, created, bytearray(LINK.job.nranks))
+        for rank in ranks:
+            latest.is_taken[rank] = True
+        if LINK.rank == 0 or LINK.rank in ranks:
+            latest.created.sizes.append(len(ranks))
+            latest.created.members.extend(ranks)
+        return latest.kind
 
     def join(self, process_group: Any, ranks: Sequence[int], kind: KindKey) -> None:
         """Tell the coordinator about a group of this rank."""
@@ -283,7 +288,7 @@ def _note_split(group: Any, given: dict[str, Any]) -> None:
     backend = _backend_name(str(given.get("backend") or parent.backend))
     GROUPS.is_called_by_all = len(parent.members) == LINK.job.nranks
     for positions in given["split_ranks"]:
-        ranks = parent.members[sorted(positions)]
+        ranks = parent.members[sorted(positions)].tolist()
         kind = GROUPS.note(ranks, backend, given.get("group_desc"), "split_group")
         if parent.position in positions:
             GROUPS.join(group, dist.get_process_group_ranks(group), kind)
