@@ -120,6 +120,37 @@ def fetch_megatron(version: str) -> Path:
     return folder
 
 
+_TORCHTITAN_PACKAGES = (
+    *("torchtitan==0.3.0", "torchdata==0.11.0", "spmd_types==0.2.3", "torch_checkpointing==0.1.1"),
+)
+"""These would each bring a PyTorch along. torchtitan 0.4.0 needs PyTorch 2.15."""
+_TORCHTITAN_NEEDS = (
+    *("datasets==4.7.0", "tokenizers==0.23.3", "tyro==1.0.17"),
+    *("safetensors", "tensorboard", "einops", "pillow"),
+)
+
+
+def fetch_torchtitan() -> tuple[Path, Path]:
+    """The folders with torchtitan and with what it needs, except for PyTorch and Triton.
+
+    Installed once, into the cache. Raises FetchError.
+    """
+    folder = cache_folder() / "torchtitan" / f"0.3.0-{sys.implementation.cache_tag}"
+    _install_once(folder / "own", "--no-deps", *_TORCHTITAN_PACKAGES)
+    _install_once(folder / "needs", *_TORCHTITAN_NEEDS)
+    return folder / "own", folder / "needs"
+
+
+def fetch_triton() -> Path:
+    """A folder with Triton, which trainers import even if they run none of its kernels: 700 MB.
+
+    Installed once, into the cache. Raises FetchError.
+    """
+    folder = cache_folder() / "triton" / f"3.7.1-{sys.implementation.cache_tag}"
+    _install_once(folder, "--no-deps", "triton==3.7.1")
+    return folder
+
+
 TORCHFT = ("torchft==0.2.0", "torchft-nightly==2026.10.26")
 """The releases whose messages we know."""
 
