@@ -25,6 +25,7 @@ def test_start_up_code_sees_a_gpu(tmp_path: Path) -> None:
         ("torch.batch_norm_stats(torch.ones(2, 2).cuda(), 0.1)", "batch_norm_stats"),
         ("torch.set_default_tensor_type(torch.cuda.FloatTensor)", "default tensor type"),
         ("torch.cuda.MemPool()", "MemPool"),
+        ("torch.cuda.Event().record(added_later=True)", "stand-in lacks"),
     ],
 )
 def test_what_needs_a_real_gpu_is_a_limit_of_emucoll(tmp_path: Path, line: str, named: str) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Literal
 
 from emucoll.harness.runtime.script.messages import Failed, Frame
+from emucoll.harness.runtime.script.rank import cuda, generators, groups, tensors
 from emucoll.harness.runtime.script.rank.environment import OBSERVER
 from emucoll.harness.runtime.script.rank.frames import OWN_FOLDER, TRANSPARENT, NotEmulated, is_own
 from emucoll.harness.runtime.script.rank.groups import GROUPS
@@ -18,6 +19,7 @@ _NEEDS_GPU = re.compile(
     r"|SymmetricMemory|Storage device not recognized|nvcc|cpu tensor\?",
     re.IGNORECASE,
 )
+_WRONG_CALL = re.compile(r"(\w+)\.[\w.<>]+\(\) (?:got an unexpected|takes) ")
 _OUT_OF_MEMORY = re.compile(r"can't allocate memory|Cannot allocate memory|bad_alloc")
 _MAX_TRACEBACK_LINES = 60
 
@@ -41,6 +43,17 @@ def _summary(error: BaseException) -> str:
     return f"{type(error).__name__}: {first_line}".removesuffix(": ")
 
 
+def _is_wrong_call_of_stand_in(error: BaseException) -> bool:
+    """A stand-in may take fewer arguments than the original. Python then names the function, but
+    the traceback has no frame of it.
+    """
+    found = _WRONG_CALL.match(str(error)) if isinstance(error, TypeError) else None
+    return found is not None and any(
+        getattr(vars(module).get(found[1]), "__module__", None) == module.__name__
+        for module in (cuda, generators, groups, tensors)
+    )
+
+
 def _blame(
     error: BaseException,
 ) -> tuple[Literal["script", "emulation", "environment", "memory"], str]:
@@ -51,7 +64,8 @@ def _blame(
             return "memory", _summary(each)
         lacking = getattr(each, "obj", None) if isinstance(each, AttributeError) else None
         module = (lacking if isinstance(lacking, type) else type(lacking)).__module__
-        if module.startswith(__package__) or "FakeProcessGroup" in str(each):
+        is_lacking = module.startswith(__package__) or "FakeProcessGroup" in str(each)
+        if is_lacking or _is_wrong_call_of_stand_in(each):
             return "emulation", f"emucoll's stand-in lacks what the script uses. {_summary(each)}"
         if isinstance(each, ImportError):
             return "environment", _summary(each)
