@@ -17,6 +17,9 @@ target, needs no larger size.
 _MAX_LEAP = 6
 """The largest ratio of neighbouring sizes. It allows the step from 16,384 to 98,304."""
 _CHEAP_RUNS = 4
+"""A leap may take this many times as long as the quickest run."""
+_SMALLEST_SIZE = 32
+"""A script begins with more ranks, since shards are then smaller. A slow one comes back to this."""
 _SAFETY_FACTOR = 1.3
 
 
@@ -27,7 +30,7 @@ def _candidate_sizes(spec: ProfileSpec) -> list[list[int]]:
     also fits a mesh such as that of 12 pipeline stages.
     """
     target, limit = spec.target, min(spec.target, spec.max_np or spec.target)
-    candidates, power = [], 1 << (min(spec.n).bit_length() - 1)
+    candidates, power = [], min(_SMALLEST_SIZE, 1 << (min(spec.n).bit_length() - 1))
     while power <= limit:
         divisors = [n for n in range(power + 1, min(2 * power, limit + 1)) if target % n == 0]
         evenest = sorted(divisors, key=lambda n: (-math.gcd(n, power), n))[:1]
@@ -52,7 +55,7 @@ def next_size(
     if not runs:
         # The script may need a large job, or fail at any size. Both show after a few leaps.
         least = _MAX_LEAP * max(failed) / 2 if len(failed) > 1 else 0
-        larger = [n for n in steps if n > max(failed, default=0)]
+        larger = [n for n in steps if n > max(failed, default=min(spec.n) - 1)]
         return next((n for n in larger if n > least or n == larger[-1]), None)
 
     def predicted_s(n: int) -> float:
@@ -98,8 +101,14 @@ def _predict_wall_s(runs: Sequence[ScriptRun], costs: Sequence[Cost], n: int) ->
     last = max(runs, key=lambda run: run.n)
     fixed_s = min(run.wall_s for run in runs)
     cpu = [cost for cost in costs if cost.resource == "cpu"]
-    steep = [cost for cost in cpu if cost.fit.best.law in (QUADRATIC, CUBIC)]
-    steep_s = sum(cost.fit.best.at(n) for cost in steep)
+    if cpu[0].has_enough_sizes:
+        steep = [cost for cost in cpu if cost.fit.best.law in (QUADRATIC, CUBIC)]
+        steep_s = sum(cost.fit.best.at(n) for cost in steep)
+    else:  # any line that has not stayed the same may be quadratic, or worse
+        steep = [c for c in cpu if len(c.values) == 1 or c.values[-1] > 2 * c.values[0]]
+        steep_s = sum(
+            max(cost.values[-1] * (n / last.n) ** 2, cost.fit.best.at(n)) for cost in steep
+        )
     growing_s = last.wall_s - fixed_s - sum(cost.values[-1] for cost in steep)
     linear_s = max(0.0, growing_s) * n / last.n
     return _SAFETY_FACTOR * (fixed_s + linear_s + steep_s)

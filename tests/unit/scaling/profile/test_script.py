@@ -215,6 +215,16 @@ def test_quadratic_script_stops_when_the_evidence_is_clear() -> None:
     assert len(runs) == 5 and max(run.n for run in runs) <= 8192
 
 
+@pytest.mark.parametrize(("power", "seconds_at_256"), [(2, 5), (2, 20), (2, 70), (3, 0.5), (3, 10)])
+def test_slow_script_gets_a_verdict_within_the_budget(power: int, seconds_at_256: float) -> None:
+    def model(n: int) -> dict[Resource, dict[Stack, float]]:
+        return {"cpu": {stack(12): seconds_at_256 * (n / 256) ** power}}
+
+    runs, _ = sizes_tried(model)
+    verdict = profile(model, sorted(run.n for run in runs)).verdict
+    assert verdict is not None and verdict.law == {2: "n²", 3: "n³"}[power]
+
+
 @pytest.mark.parametrize("unit", [96, 1536, 8192])
 def test_sizes_adapt_to_the_mesh(unit: int) -> None:
     runs, failed = sizes_tried(constant, lambda n: n % unit == 0)
