@@ -80,13 +80,13 @@ class _Replay:
                 (places[id(each.index)], each, each.storage_data.relative_path.removeprefix(prefix))
                 for each in type(self._writer).write_data(self._writer, plan, self).wait()
             ]
+        # The writer uses one string for all items of a file, and a pickle stores that only once.
+        paths = {suffix: prefix + suffix for _, _, suffix in self._templates[shapes]}
         return [
             dataclasses.replace(
                 result,
                 index=items[place].index,
-                storage_data=dataclasses.replace(
-                    result.storage_data, relative_path=prefix + suffix
-                ),
+                storage_data=dataclasses.replace(result.storage_data, relative_path=paths[suffix]),
             )
             for place, result, suffix in self._templates[shapes]
         ]
