@@ -4,6 +4,7 @@ import importlib.util
 import linecache
 import os
 import re
+import sys
 from functools import cache
 from pathlib import Path
 from typing import TypedDict
@@ -32,14 +33,16 @@ class LineFields(TypedDict):
 
 
 @cache
-def _torch_folders() -> tuple[str, str]:
-    """Return the folder that holds PyTorch, and the part of it that is not the user's own. That is
-    all of it after `pip install --target`, and PyTorch alone in a checkout of its source.
+def _installed_folders() -> list[tuple[str, str]]:
+    """Return each folder that is not the user's own, with the entry of `sys.path` that holds it.
+    Those are the targets of `pip install --target`, and PyTorch in a checkout of its source.
     """
-    spec = importlib.util.find_spec("torch")
-    package = Path(spec.origin if spec and spec.origin else "/torch/__init__.py").parent
-    is_target = any(package.parent.glob("torch-*.dist-info"))
-    return f"{package.parent}{os.sep}", f"{package.parent if is_target else package}{os.sep}"
+    entries = (Path(entry).absolute() for entry in sys.path)
+    targets = [each for each in entries if each != Path.cwd() and any(each.glob("*.dist-info"))]
+    folders = [(target, target) for target in targets]
+    if (spec := importlib.util.find_spec("torch")) and spec.origin:
+        folders.append((Path(spec.origin).parent, Path(spec.origin).parents[1]))
+    return [(f"{folder}{os.sep}", f"{entry}{os.sep}") for folder, entry in folders]
 
 
 @cache
@@ -47,8 +50,8 @@ def _path_in_package(file: str) -> str | None:
     """Return the file of an installed package as it would be imported, and None for other files."""
     if match := _IN_PACKAGES.fullmatch(file):
         return match[1]
-    parent, installed = _torch_folders()
-    return file.removeprefix(parent) if file.startswith(installed) else None
+    entries = (entry for folder, entry in _installed_folders() if file.startswith(folder))
+    return next(map(file.removeprefix, entries), None)
 
 
 @cache
