@@ -40,3 +40,14 @@ def test_a_gpu_that_the_host_lacks_is_the_fault_of_the_script(tmp_path: Path) ->
     ended = Scripts(tmp_path).run("torch.ones(1, device=rank)", "--real-ranks", 8, np=16)
     assert (ended.exit_code, ended.error["rank"]) == (1, 8)
     assert "invalid device ordinal" in ended.error["what"]
+
+
+@pytest.mark.full
+def test_a_guessed_message_does_not_keep_what_the_buffer_held(tmp_path: Path) -> None:
+    body = """
+        activations = torch.full((8,), torch.nan, device="cuda")
+        if rank == 0:
+            dist.recv(activations, 1)
+            assert activations.isfinite().all()
+    """
+    assert Scripts(tmp_path).run(body, "--real-ranks", 9, np=16).document["error"] is None

@@ -150,6 +150,8 @@ class _Exchange:
         if call.op in (*_FROM_ROOT, "recv"):
             members = np.array([*reply.known] if reply.known else [int(call.peer or 0)])
             columns = columns if reply.model is not None else None
+            if call.op != "broadcast" and call.peer != LINK.rank and own.dtype.kind == "f":
+                own = np.zeros_like(own)  # such a buffer is usually new, and may hold NaN
         elif (
             call.splits is not None
             and len(reply.known) < self._size
