@@ -54,7 +54,7 @@ def check_devices() -> None:
     moved = [host.cuda(), host.to(LOCAL_RANK), host.type_as(ones()), ones().half(), ones().new(2)]
     moved += [torch.empty(1, device=torch.cuda.current_device()), copy.deepcopy(ones())]
     with torch.device("cuda"):
-        moved += [torch.tensor([1]), nn.Linear(2, 2).weight]
+        moved += [torch.tensor([1]), nn.Linear(2, 2).weight, nn.LSTM(128, 2)(ones())[0]]
         assert torch.zeros(1, device="cpu").device == ones().cpu().device == CPU
     torch.set_default_device("cuda")
     moved.append(torch.arange(2))

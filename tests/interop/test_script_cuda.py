@@ -8,6 +8,8 @@ from tests.interop.script_runs import Scripts
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 
+BACKEND = "dist.group.WORLD._get_backend(torch.device(0))"
+
 
 def test_start_up_code_sees_a_gpu(tmp_path: Path) -> None:
     options = ("--script", Path(__file__).with_name("cuda_script.py"), "--real-ranks", 9)
@@ -25,6 +27,10 @@ def test_start_up_code_sees_a_gpu(tmp_path: Path) -> None:
         ("torch.batch_norm_stats(torch.ones(2, 2).cuda(), 0.1)", "batch_norm_stats"),
         ("torch.set_default_tensor_type(torch.cuda.FloatTensor)", "default tensor type"),
         ("torch.cuda.MemPool()", "MemPool"),
+        ("torch.cuda.current_blas_handle()", "_cuda_getCurrentBlasHandle"),
+        ("torch.cuda.nccl.unique_id()", "_nccl_unique_id"),
+        (f"{BACKEND}.allreduce([torch.ones(1).cuda()])", "allreduce of a backend"),
+        (f"{BACKEND}.mem_allocator", "stand-in lacks"),
         ("torch.cuda.Event().record(added_later=True)", "stand-in lacks"),
     ],
 )
@@ -33,6 +39,33 @@ def test_what_needs_a_real_gpu_is_a_limit_of_emucoll(tmp_path: Path, line: str, 
     assert (ended.exit_code, ended.error["code"]) == (2, "cannot-emulate")
     assert "train.py:4" in ended.error["what"]
     assert named in ended.error["what"]
+
+
+@pytest.mark.full
+def test_an_unknown_collective_operator_is_a_limit_of_emucoll(tmp_path: Path) -> None:
+    scripts = Scripts(tmp_path)
+    # This makes a known operator look like one that a later release has added.
+    forget = "from emucoll.harness.runtime.script.rank.operators import OPERATORS\n"
+    script = scripts.write(f"{forget}del OPERATORS['allreduce_']\ndist.all_reduce(torch.ones(1))")
+    ended = scripts.command("run", "-np", 16, "--script", script)
+    assert (ended.exit_code, ended.error["code"]) == (2, "cannot-emulate")
+    assert "c10d.allreduce_" in ended.error["what"]
+
+
+@pytest.mark.full
+def test_groups_connect_when_the_release_connects_them(tmp_path: Path) -> None:
+    body = """
+        half = dist.new_group(list(range(n // 2)), group_desc="half")
+        if rank < n // 2:
+            assert half.rank() == rank
+            dist.all_reduce(count := torch.ones(1).cuda(), group=half)
+            assert count.item() == n // 2
+    """
+    script = Scripts(tmp_path).run(body, np=16).document["script"]
+    # Since 2.15, the default group is bound to a device even without `device_id`.
+    is_bound = not script["torch_version"].startswith(("2.13", "2.14"))
+    expected = ["new_group", "split_group"] if is_bound else ["first_use", "first_use"]
+    assert [group["init"] for group in script["groups"]] == expected
 
 
 @pytest.mark.full

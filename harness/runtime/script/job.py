@@ -77,7 +77,7 @@ class RecordedJob:
             groups, splits = kind_of_members(name, members), 0
             if is_default := _is_default(kind, recording):
                 is_bound = "nccl" in kind.backend and created.init != "first_use"
-            elif is_bound and created.is_called_by_all:
+            elif is_bound and created.is_called_by_all and created.may_split:
                 splits = _count_splits(kind, groups)
             how: Connecting = "none"
             if "nccl" in kind.backend and groups.size > 1:

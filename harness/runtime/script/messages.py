@@ -84,6 +84,8 @@ class CreatedGroups:
     sizes: "array[int]" = field(default_factory=lambda: array("i"))
     members: "array[int]" = field(default_factory=lambda: array("i"))
     """The ranks of one group after the other. `sizes` says where each ends."""
+    may_split: bool = True
+    """False if PyTorch leaves the default group's communicator alone when it creates them."""
 
 
 @dataclass

@@ -6,7 +6,6 @@ dispatch key that comes before the backends, in every thread.
 """
 
 import functools
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -28,6 +27,7 @@ from emucoll.harness.spec.script import MAX_REAL_RANKS
 _KEY = torch._C.DispatchKey.BackendSelect
 _LATER_KEYS = torch._C._dispatch_keyset_full_after(_KEY)
 _LIBRARY = torch.library.Library("c10d", "IMPL")
+_PROCESS_GROUP = "__torch__.torch.classes.c10d.ProcessGroup"
 _BULK_ELEMENTS = 4096
 """A tensor with more floats than this, not counting zeros, holds weights or gradients."""
 _FEW_ELEMENTS = 16
@@ -224,13 +224,16 @@ class _PendingReceive(dist.Work):  # type: ignore[misc]
         return self._source
 
 
-def _kernel(operator: Any, describe: Callable[..., Collective], keys: Any, *arguments: Any) -> Any:
+def _kernel(operator: Any, place: int, keys: Any, *arguments: Any, **keywords: Any) -> Any:
+    """`place` is the position of the process group among the arguments."""
     schema = operator._schema
     names = [argument.name for argument in schema.arguments]
-    place = names.index("process_group")
     group = GROUPS.by_name.get(dist.ProcessGroup.unbox(arguments[place]).group_name)
     if group is None or any(tensor.is_meta for tensor in list(tensors_in(arguments[:1]))[:1]):
-        return operator.redispatch(keys & _LATER_KEYS, *arguments)  # as for the backend "fake"
+        # This is what the backend "fake" does.
+        return operator.redispatch(keys & _LATER_KEYS, *arguments, **keywords)
+    if (describe := OPERATORS.get(operator.__name__.removesuffix(".default"))) is None:
+        raise NotEmulated(f"The collective operator {operator} is not emulated.")
     # An argument that has its default is left out, and that of `async_op` is True.
     is_async = dict(zip(names, arguments, strict=False)).get("async_op", "async_op" in names)
     exchange = _Exchange(group, describe(*arguments), is_async)
@@ -248,8 +251,14 @@ def _kernel(operator: Any, describe: Callable[..., Collective], keys: Any, *argu
 
 
 def install() -> None:
-    """Register the kernels."""
-    for name, describe in OPERATORS.items():
-        if (operator := getattr(torch.ops.c10d, name, None)) is not None:  # else it is newer
-            kernel = functools.partial(_kernel, operator.default, describe)
-            _LIBRARY.impl(name, kernel, _KEY.name, with_keyset=True)
+    """Register a kernel for each operator that takes a process group. That includes the unknown
+    ones, which the fake backend would otherwise answer.
+    """
+    for full_name in torch._C._dispatch_get_all_op_names():
+        if full_name.startswith("c10d::"):
+            name, _, overload = full_name.removeprefix("c10d::").partition(".")
+            operator = getattr(getattr(torch.ops.c10d, name), overload or "default")
+            types = [str(argument.type) for argument in operator._schema.arguments]
+            if _PROCESS_GROUP in types:
+                kernel = functools.partial(_kernel, operator, types.index(_PROCESS_GROUP))
+                _LIBRARY.impl(operator, kernel, _KEY.name, with_keyset=True)

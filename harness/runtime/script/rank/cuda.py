@@ -7,6 +7,7 @@ above them runs unchanged.
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from inspect import isbuiltin
 from types import SimpleNamespace
 from typing import Any, Self
 
@@ -28,6 +29,13 @@ _DO_NOTHING = (
     *("_accelerator_synchronizeDevice", "_accelerator_emptyCache", "_accelerator_emptyHostCache"),
     *("_accelerator_resetAccumulatedStats", "_accelerator_setAllocatorSettings"),
 )
+_GPU_PREFIXES = ("_cuda_", "_nccl_", "_accelerator_getDevice")
+_NEED_NO_DRIVER = (
+    *("_cuda_getArchFlags", "_cuda_getCompiledVersion", "_cuda_isInBadFork"),
+    *("_cuda_get_cudnn_benchmark_limit", "_cuda_set_cudnn_benchmark_limit"),
+    *("_nccl_version", "_nccl_version_suffix"),
+)
+"""The functions of a CUDA build that stay as they are."""
 
 
 class _Gpu:
@@ -211,6 +219,11 @@ def install(replacements: Replacements) -> None:
         (("_accelerator_setStream",), _set_stream),
     ):
         extension |= dict.fromkeys(names, function)
+    # A CUDA build has many more. They assume that CUDA is initialized, and may crash without it.
+    for name, function in vars(torch._C).items():
+        if name.startswith(_GPU_PREFIXES) and isbuiltin(function) and name not in _NEED_NO_DRIVER:
+            text = f"The script calls torch._C.{name}, which needs a real GPU."
+            extension.setdefault(name, refusal(text))
     for name, function in extension.items():
         setattr(torch._C, name, function)
 
@@ -238,7 +251,10 @@ def install(replacements: Replacements) -> None:
     }.items():
         replacements.set(cuda, name, replacement)
     cuda._cudart = _Runtime()
-    cuda.CUDAGraph.__new__ = no_graphs
+    cuda.CUDAGraph.__new__ = torch.accelerator.Graph.__new__ = no_graphs
+    cuda.MemPool.__new__ = refusal("The script creates a MemPool, which needs a real GPU.")
+    # Otherwise a recurrent layer would hand its weights to the cuDNN of a CUDA build.
+    torch.backends.cudnn.is_acceptable = lambda _tensor: False
     torch.Stream, torch.Event, torch.Generator = Stream, Event, Generator
     cuda.nccl.version = lambda: _NCCL_VERSION
     calls = ("rangePushA", "rangePop", "rangeStartA", "rangeEnd", "markA")

@@ -13,12 +13,14 @@ from emucoll.harness.runtime.script.rank.groups import GROUPS
 from emucoll.harness.runtime.script.rank.link import LINK, OWN_RANKS
 
 _NEEDS_GPU = re.compile(
-    r"not compiled with CUDA|not linked with support for cuda|\b_cuda_\w+|libcuda|libnvidia|NVML"
+    r"not compiled with CUDA|not linked with support for cuda|\b_(cuda|nccl)_\w+|libcuda"
     r"|NVIDIA driver|CUDA (error|driver|runtime|backend|environment)|CUDA_HOME|'CUDA' backend"
     r"|no CUDA GPUs|active drivers|dummy base class|access accelerator|ATen_cuda|cudaError"
-    r"|SymmetricMemory|Storage device not recognized|nvcc|cpu tensor\?",
+    r"|SymmetricMemory|Storage device not recognized|nvcc|cpu tensor\?"
+    r"|libnvidia|NVML|only available on CUDA|cufft_|CUDA profiling",
     re.IGNORECASE,
 )
+_FAKE_BACKEND = re.compile(r"FakeProcessGroup|Backend fake does not|does not support shrinking")
 _WRONG_CALL = re.compile(r"(\w+)\.[\w.<>]+\(\) (?:got an unexpected|takes) ")
 _OUT_OF_MEMORY = re.compile(r"can't allocate memory|Cannot allocate memory|bad_alloc")
 _MAX_TRACEBACK_LINES = 60
@@ -64,7 +66,7 @@ def _blame(
             return "memory", _summary(each)
         lacking = getattr(each, "obj", None) if isinstance(each, AttributeError) else None
         module = (lacking if isinstance(lacking, type) else type(lacking)).__module__
-        is_lacking = module.startswith(__package__) or "FakeProcessGroup" in str(each)
+        is_lacking = module.startswith(__package__) or _FAKE_BACKEND.search(str(each))
         if is_lacking or _is_wrong_call_of_stand_in(each):
             return "emulation", f"emucoll's stand-in lacks what the script uses. {_summary(each)}"
         if isinstance(each, ImportError):

@@ -39,6 +39,13 @@ from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.store import EmulatedStore
 
 _NCCL_TIMEOUT = timedelta(minutes=10)
+_DIRECT_CALLS = (
+    *("allreduce", "allgather", "_allgather", "all_gather", "alltoall", "all_to_all", "broadcast"),
+    *("reduce", "_reduce", "gather", "scatter", "send", "recv", "barrier", "monitored_barrier"),
+)
+"""How the names begin of a backend's methods that communicate without an operator."""
+_SPLITS_FOR_ANY_BACKEND = len(inspect.signature(c10d._get_split_source).parameters) == 1
+"""Later releases split the default group only for a group of the same backend."""
 
 
 @dataclass
@@ -81,7 +88,11 @@ class _Registry:
         self._joined: Counter[bytes] = Counter()
 
     def note(
-        self, ranks: Sequence[int], backend: str, description: str | None, init: GroupInit
+        self,
+        ranks: Sequence[int],
+        backend: str,
+        description: str | None,
+        begin_kind: Callable[[], CreatedGroups],
     ) -> KindKey:
         """Record that a group is created, and return its kind. A trainer may call this a million
         times, mostly for groups of one rank.
@@ -90,7 +101,7 @@ class _Registry:
         latest = self._open_kinds.get(key := (id(stack), backend, description))
         if latest is None or any(map(latest.is_taken.__getitem__, ranks)):
             kind = KindKey(stack, backend, description, latest.kind.occurrence + 1 if latest else 0)
-            created = self.created[kind] = CreatedGroups(init, self.is_called_by_all)
+            created = self.created[kind] = begin_kind()
             latest = self._open_kinds[key] = _OpenKind(kind, created, bytearray(LINK.job.nranks))
         for rank in ranks:
             latest.is_taken[rank] = True
@@ -147,7 +158,13 @@ _BACKENDS: dict[Any, SimpleNamespace] = {}
 
 class _BackendType(type):
     def __call__(
-        cls, _store: Any, rank: int, size: int, options: Any = None, **keywords: Any
+        cls,
+        _store: Any,
+        rank: int,
+        size: int,
+        options: Any = None,
+        _device: Any = None,
+        **keywords: Any,
     ) -> Any:
         backend = FakeProcessGroup._create_internal(rank, size)
         options = options or _Options()
@@ -165,8 +182,41 @@ class _Nccl(metaclass=_BackendType):
     NCCL_CTA_POLICY_DEFAULT, NCCL_CTA_POLICY_EFFICIENCY, NCCL_CTA_POLICY_ZERO = range(3)
 
 
+class _Nccl2(_Nccl):
+    """The default implementation of `nccl` since PyTorch 2.15."""
+
+
+class _NcclLazy(_Nccl):
+    pass
+
+
 class _Gloo(metaclass=_BackendType):
     Options = _Options = _Options
+
+
+def _is_nccl(backend: Any) -> bool:
+    return isinstance(backend, (_Nccl, _Nccl2, _NcclLazy))
+
+
+def _split_backend(parent: Any, store: Any, ranks: list[int], options: Any) -> Any:
+    """`new_group` calls this method of the default group's backend."""
+    ranks = ranks or list(range(parent.size()))
+    return _BACKENDS[parent].type(store, ranks.index(parent.rank()), len(ranks), options)
+
+
+def _refusing_stand_ins(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    """The fake backend would return at once, and leave a wrong result."""
+
+    @transparent
+    def call(backend: Any, *arguments: Any, **keywords: Any) -> Any:
+        if backend in _BACKENDS:
+            raise NotEmulated(
+                f"The script calls {name} of a backend, which is not emulated. "
+                "Call it on the process group."
+            )
+        return method(backend, *arguments, **keywords)
+
+    return call
 
 
 def _extend_fake_backend() -> None:
@@ -175,7 +225,8 @@ def _extend_fake_backend() -> None:
     FakeProcessGroup.options = property(
         lambda self: _BACKENDS[self].options if self in _BACKENDS else own_options.__get__(self)
     )
-    FakeProcessGroup.supports_splitting = property(lambda self: isinstance(self, _Nccl))
+    FakeProcessGroup.supports_splitting = property(_is_nccl)
+    FakeProcessGroup.split = _split_backend
     FakeProcessGroup.supports_coalescing = False
     FakeProcessGroup.comm_split_count = lambda self: next(_BACKENDS[self].splits)
     FakeProcessGroup._is_initialized = lambda self: True
@@ -184,6 +235,10 @@ def _extend_fake_backend() -> None:
         *("perform_nocolor_split", "_set_default_timeout", "_add_ephemeral_timeout"),
     ):
         setattr(FakeProcessGroup, name, lambda *_arguments: None)
+    for name in dir(FakeProcessGroup):
+        if name.startswith(_DIRECT_CALLS):
+            method = getattr(FakeProcessGroup, name)
+            setattr(FakeProcessGroup, name, _refusing_stand_ins(name, method))
     dist.ProcessGroup._start_coalescing = lambda *_arguments: None
     dist.ProcessGroup._end_coalescing = lambda *_arguments: FakeWork()
     dist.ProcessGroup.set_timeout = lambda *_arguments: None
@@ -200,9 +255,9 @@ def _split(parent: Any, ranks: Sequence[int], *, group_name: str, **keywords: An
     position, store = list(ranks).index(parent.rank()), parent.get_group_store()
     group = dist.ProcessGroup(dist.PrefixStore(f"{group_name}/", store), position, len(ranks))
     for device in keywords.get("device_types") or parent._device_types:
-        is_nccl = isinstance(parent._get_backend(device), _Nccl)
+        is_nccl = _is_nccl(original := parent._get_backend(device))
         backend_type = dist.ProcessGroup.NCCL if is_nccl else dist.ProcessGroup.GLOO
-        create: Any = _Nccl if is_nccl else _Gloo
+        create: Any = _BACKENDS[original].type if is_nccl else _Gloo
         backend = create(store, position, len(ranks), keywords.get("opts"))
         group._register_backend(device, backend_type, backend)
         if is_nccl or len(group._device_types) == 1:
@@ -245,16 +300,46 @@ def _note_creation(
             f"Rank {LINK.rank} of {LINK.job.nranks} calls init_process_group as rank {rank} of "
             f"{size}. The script has to take both numbers from RANK and WORLD_SIZE."
         )
-    if name in ("mpi", "ucc", "xccl"):
+    if name in ("mpi", "ucc", "xccl") or "nccl4py" in name:
         raise NotEmulated(f"The backend {name} is not emulated. Use nccl or gloo.")
-    init: GroupInit = "new_group"
-    if keywords.get("device_id") is not None and "nccl" in name:
-        # PyTorch splits the default group if that is bound to a device.
-        is_split = bool(ranks) and c10d._get_default_group().bound_device_id is not None
-        init = "split_group" if is_split else "new_group"
-    elif "nccl" in name:
+    begin_kind = functools.partial(_begin_kind, backend, not ranks, keywords)
+    return GROUPS.note(ranks or range(size), name, keywords.get("group_desc"), begin_kind)
+
+
+def _begin_kind(backend: str, is_default: bool, keywords: dict[str, Any]) -> CreatedGroups:
+    """Decide when and how the groups of a call get their communicators."""
+    name = _backend_name(str(backend))
+    is_nccl2 = _is_nccl2(name)
+    is_lazy = is_nccl2 and getattr(keywords.get("backend_options"), "lazy_init", False)
+    splits = not is_default and not is_lazy and _splits_default_group(backend)
+    init: GroupInit
+    if "nccl" not in name:
+        init = "new_group"
+    elif splits:
+        init = "split_group"
+    elif is_lazy or not (is_nccl2 or keywords.get("device_id") is not None):
         init = "first_use"
-    return GROUPS.note(ranks or range(size), name, keywords.get("group_desc"), init)
+    else:
+        init = "new_group"
+    return CreatedGroups(init, GROUPS.is_called_by_all, may_split=splits)
+
+
+def _is_nccl2(name: str) -> bool:
+    """Return whether a backend is the implementation that connects even without `device_id`."""
+    if not hasattr(c10d, "_create_nccl2_process_group"):
+        return False
+    on_gpu = c10d.BackendConfig(c10d.Backend(name)).get_device_backend_map().get("cuda", "")
+    c10d.Backend._ensure_backend_registered(on_gpu)
+    plugin = c10d.Backend._plugins.get(on_gpu.upper())
+    creators = (c10d._create_nccl2_process_group, c10d._create_nccl_lazy_process_group)
+    return plugin is not None and plugin.creator_fn in creators
+
+
+def _splits_default_group(backend: str) -> bool:
+    default = c10d._get_default_group()
+    if default.bound_device_id is None:
+        return False
+    return _SPLITS_FOR_ANY_BACKEND or c10d._get_split_source(default, backend) is not None
 
 
 def _recording_callers(new_group: Callable[..., Any]) -> Callable[..., Any]:
@@ -286,13 +371,13 @@ def _recording_split(split: Callable[..., Any]) -> Callable[..., Any]:
 def _note_split(group: Any, given: dict[str, Any]) -> None:
     parent = GROUPS.by_name[(given.get("parent_pg") or c10d._get_default_group()).group_name]
     backend = _backend_name(str(given.get("backend") or parent.backend))
-    GROUPS.is_called_by_all = len(parent.members) == LINK.job.nranks
+    is_called_by_all = len(parent.members) == LINK.job.nranks
+    begin_kind = functools.partial(CreatedGroups, "split_group", is_called_by_all)
     for positions in given["split_ranks"]:
         ranks = parent.members[sorted(positions)].tolist()
-        kind = GROUPS.note(ranks, backend, given.get("group_desc"), "split_group")
+        kind = GROUPS.note(ranks, backend, given.get("group_desc"), begin_kind)
         if parent.position in positions:
             GROUPS.join(group, dist.get_process_group_ranks(group), kind)
-    GROUPS.is_called_by_all = True
 
 
 def install(replacements: Replacements) -> None:
@@ -300,9 +385,11 @@ def install(replacements: Replacements) -> None:
     _extend_fake_backend()
     c10d._NCCL_AVAILABLE = True
     c10d.default_pg_nccl_timeout = dist.constants.default_pg_nccl_timeout = _NCCL_TIMEOUT
-    for module in (c10d, dist):
-        module.ProcessGroupNCCL, module.ProcessGroupGloo = _Nccl, _Gloo
-    torch._C._distributed_c10d.ProcessGroupNCCL = _Nccl
+    c10d.ProcessGroupGloo = dist.ProcessGroupGloo = _Gloo
+    for module in (c10d, dist, torch._C._distributed_c10d):
+        module.ProcessGroupNCCL = _Nccl
+        if hasattr(c10d, "_create_nccl2_process_group"):
+            module.ProcessGroupNCCL2, module.ProcessGroupNCCLLazy = _Nccl2, _NcclLazy
     # With TORCH_DISTRIBUTED_DEBUG=DETAIL, this would connect a real gloo group.
     c10d._create_process_group_wrapper = lambda wrapped_pg, **_keywords: wrapped_pg
     for name, wrap in (

@@ -132,6 +132,15 @@ def test_each_new_group_of_a_bound_default_group_is_a_split() -> None:
     assert phases["groups.one_by_one"] == pytest.approx(len(TP) * phases["groups.at_once"])
 
 
+def test_a_group_of_another_backend_need_not_split_the_default_group() -> None:
+    bound, unbound = Job(init="new_group"), Job()
+    for job in (bound, unbound):
+        job.call(job.world)
+        group = job.create("on_hosts", TP, backend="gloo", init="new_group")
+    bound.recording.kinds[bound.recording.kind_of[group]].may_split = False
+    assert bound.phases()["groups.on_hosts"] == pytest.approx(unbound.phases()["groups.on_hosts"])
+
+
 def test_groups_of_local_calls_are_completed() -> None:
     job, dp = Job(), [range(first, N, 8) for first in range(8)]
     job.call(job.create("local", dp[:1], is_called_by_all=False))
