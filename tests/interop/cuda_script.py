@@ -89,6 +89,8 @@ def check_streams_and_properties() -> None:
     end.synchronize()
     assert start.elapsed_time(end) >= 0
     assert torch.cuda.current_stream() == torch.cuda.default_stream()
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CUDA]):
+        ones()
     assert torch.cuda.get_device_capability() == (9, 0)
     assert torch.cuda.device_count() == int(os.environ["LOCAL_WORLD_SIZE"])
 

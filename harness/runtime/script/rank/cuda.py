@@ -4,6 +4,7 @@ Where possible, only the functions of PyTorch's C++ extension are supplied, so t
 above them runs unchanged.
 """
 
+import functools
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -14,7 +15,7 @@ from typing import Any, Self
 import torch
 import torch.cuda.nccl
 
-from emucoll.harness.runtime.script.rank.frames import Replacements, refusal
+from emucoll.harness.runtime.script.rank.frames import Replacements, refusal, transparent
 from emucoll.harness.runtime.script.rank.generators import GPU_GENERATOR, Generator
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY
@@ -199,6 +200,20 @@ def _set_stream(stream: Stream | None) -> None:
     GPU.stream = stream or GPU.stream
 
 
+def _profile_only_the_cpu() -> None:
+    """A CUDA build would try to record an event for each operator, and warn about each."""
+    profile = torch.autograd.profiler.profile
+    initialize = profile.__init__
+
+    @functools.wraps(initialize)
+    @transparent
+    def initialize_for_cpu(self: Any, *arguments: Any, **keywords: Any) -> None:
+        keywords.pop("use_cuda", None)
+        initialize(self, *arguments, **keywords | {"use_device": None, "use_cpu": True})
+
+    profile.__init__ = initialize_for_cpu
+
+
 def install(replacements: Replacements) -> None:
     """Make PyTorch believe that this host has a GPU for each rank."""
     default_stream = GPU.stream = Stream()
@@ -256,6 +271,7 @@ def install(replacements: Replacements) -> None:
     # Otherwise a recurrent layer would hand its weights to the cuDNN of a CUDA build.
     torch.backends.cudnn.is_acceptable = lambda _tensor: False
     torch.Stream, torch.Event, torch.Generator = Stream, Event, Generator
+    _profile_only_the_cpu()
     cuda.nccl.version = lambda: _NCCL_VERSION
     calls = ("rangePushA", "rangePop", "rangeStartA", "rangeEnd", "markA")
     cuda.nvtx._nvtx = SimpleNamespace(**dict.fromkeys(calls, _nothing))

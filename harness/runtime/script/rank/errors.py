@@ -17,7 +17,7 @@ _NEEDS_GPU = re.compile(
     r"|NVIDIA driver|CUDA (error|driver|runtime|backend|environment)|CUDA_HOME|'CUDA' backend"
     r"|no CUDA GPUs|active drivers|dummy base class|access accelerator|ATen_cuda|cudaError"
     r"|SymmetricMemory|Storage device not recognized|nvcc|cpu tensor\?"
-    r"|libnvidia|NVML|only available on CUDA|cufft_|CUDA profiling",
+    r"|libnvidia|NVML|only available on CUDA|cufft_",
     re.IGNORECASE,
 )
 _FAKE_BACKEND = re.compile(r"FakeProcessGroup|Backend fake does not|does not support shrinking")
