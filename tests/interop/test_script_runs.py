@@ -81,6 +81,21 @@ def test_ranks_that_wait_for_a_stopped_rank_stop_too(place: str, tmp_path: Path)
 
 
 @pytest.mark.full
+def test_a_stopped_rank_leaves_no_folder_of_its_data_loader(tmp_path: Path) -> None:
+    body = """
+        from multiprocessing.util import get_temp_dir
+        from torch.utils.data import DataLoader
+        batches = iter(DataLoader([0], num_workers=1, collate_fn=lambda _: get_temp_dir()))
+        os.symlink(next(batches), f"of-worker-{rank}")
+        os.symlink(get_temp_dir(), f"of-rank-{rank}")
+        raise SystemExit(1)
+    """
+    scripts = Scripts(tmp_path)
+    assert scripts.run(body, "--until", 9, "--real-ranks", 1, np=16).document["error"] is None
+    assert [link.exists() for link in scripts.folder.glob("of-*")] == [False] * 4
+
+
+@pytest.mark.full
 def test_a_place_that_is_never_reached_is_reported(tmp_path: Path) -> None:
     assert "until-not-reached" in Scripts(tmp_path).run("pass", "--until", "tarin_step").warnings
 

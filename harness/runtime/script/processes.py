@@ -3,9 +3,11 @@
 import os
 import pickle
 import re
+import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -29,6 +31,8 @@ _VARIABLES = {
 _IDLE_WINDOW_S, _IDLE_SHARE = 2.0, 0.05
 _DUMP_WAIT_S, _EXIT_WAIT_S = 1.0, 2.0
 _DUMPED_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+_LONGEST_SOCKET_PARENT = 75
+"""A socket's path has at most 107 bytes, which include our folder and the socket's name."""
 _OWN_FOLDER = os.path.dirname(os.path.abspath(__file__))
 
 
@@ -91,10 +95,12 @@ class ForkServer:
     def __init__(self, job: Job) -> None:
         self.ranks: dict[int, RankProcess] = {}
         self._errors = create_memory_file("errors")
+        is_short = len(os.fsencode(tempfile.gettempdir())) <= _LONGEST_SOCKET_PARENT
+        self._folder = tempfile.mkdtemp(prefix="pymp-", dir=None if is_short else "/tmp")
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             self._server = subprocess.Popen(
-                [sys.executable, "-P", "-c", _SERVE, str(theirs.fileno())],
+                [sys.executable, "-P", "-c", _SERVE, str(theirs.fileno()), self._folder],
                 stdin=subprocess.DEVNULL,
                 stdout=self._errors,
                 stderr=self._errors,
@@ -150,6 +156,7 @@ class ForkServer:
                         child.kill()
             self._server.kill()
             self._server.wait()
+        shutil.rmtree(self._folder, ignore_errors=True)  # if the server could not
         for process in self.ranks.values():
             process.close()
         os.close(self._errors)

@@ -6,8 +6,10 @@ It ends when its control socket closes, so nothing is left even if emucoll itsel
 import atexit
 import ctypes
 import importlib
+import multiprocessing
 import os
 import pickle
+import shutil
 import socket
 import sys
 from contextlib import suppress
@@ -56,7 +58,11 @@ def _end_descendants() -> None:
 
 
 def serve() -> None:
-    """Serve the coordinator's requests. The only argument is the descriptor of the socket."""
+    """Serve the coordinator's requests. The arguments are the descriptor of the socket, and a
+    temporary folder for multiprocessing.
+    """
+    # Each process would otherwise make a folder, which only its exit handlers remove.
+    folder = multiprocessing.current_process()._config["tempdir"] = sys.argv[2]  # type: ignore[attr-defined]
     control = socket.socket(fileno=int(sys.argv[1]))
     control.set_inheritable(False)
     # Processes that a rank has started become children of this one when the rank ends.
@@ -90,4 +96,5 @@ def serve() -> None:
                 os.close(descriptor)
             control.send(pickle.dumps(pid))
     _end_descendants()
+    shutil.rmtree(folder, ignore_errors=True)
     exit_process(0)
