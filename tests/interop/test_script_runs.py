@@ -129,3 +129,21 @@ def test_a_checkpoint_of_98304_ranks_covers_its_tensor(tmp_path: Path) -> None:
     document = Scripts(tmp_path).run(body, np=98_304).document
     assert document["error"] is None
     assert {call["answer"] for call in document["script"]["collectives"]} == {"fitted"}
+
+
+@pytest.mark.full
+def test_a_mesh_and_ddp_among_98304_ranks_guess_only_gradients(tmp_path: Path) -> None:
+    body = """
+        from torch.distributed.device_mesh import init_device_mesh
+        mesh = init_device_mesh("cuda", (16, n // 128, 8), mesh_dim_names=("pp", "dp", "tp"))
+        dist.all_reduce(count := torch.ones(1, device="cuda"), group=mesh.get_group("dp"))
+        assert count.item() == 768
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(80, 80).cuda())
+        for _ in range(2):
+            model(torch.randn(2, 80, device="cuda")).sum().backward()
+    """
+    script = Scripts(tmp_path).run(body, np=98_304).document["script"]
+    shapes = [(groups["count"], groups["size"]) for groups in script["groups"]]
+    assert shapes == [(98_304 // size, size) for size in (98_304, 16, 768, 8)]
+    guessed = [call for call in script["collectives"] if call["answer"] == "guessed"]
+    assert [(call["op"], call["bytes"]) for call in guessed] == [("all_reduce", 81 * 80 * 4)]
