@@ -23,6 +23,7 @@ from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.schema import Document, RunFailed, RunResult
 from emucoll.harness.spec.options.option import Option, OptionGroups, SpecType
+from emucoll.harness.spec.script import ARGUMENTS_HINT
 
 QUIET = Option("--quiet", "Do not show progress on stderr.")
 VERBOSE = Option(
@@ -105,9 +106,20 @@ class Command(DocumentedCommand):
         """Give the words after `--` to the script, if there is one."""
         own = own_arguments(args)
         takes_arguments = any(param.name == "script_args" for param in self.params)
-        if takes_arguments and any(word.partition("=")[0] == "--script" for word in own):
-            args = [*own, *(f"--script-args={word}" for word in args[len(own) + 1 :])]
-        return super().parse_args(ctx, args)
+        if not (takes_arguments and any(word.partition("=")[0] == "--script" for word in own)):
+            return super().parse_args(ctx, args)
+        arguments = (f"--script-args={word}" for word in args[len(own) + 1 :])
+        try:
+            return super().parse_args(ctx, [*own, *arguments])
+        except click.UsageError as error:
+            if isinstance(error, click.NoSuchOption):
+                name = error.option_name
+                raise click.NoSuchOption(
+                    name, f"No such option: {name}. {ARGUMENTS_HINT}", ctx=ctx
+                ) from None
+            if isinstance(error, click.BadParameter):
+                raise
+            raise click.UsageError(f"{error.message.rstrip('.')}. {ARGUMENTS_HINT}", ctx) from None
 
 
 def own_arguments(words: list[str]) -> list[str]:

@@ -20,6 +20,7 @@ KNOWN_RELEASES = ("2.13", "2.14", "2.15")
 """The releases of PyTorch with which the replacements of its internals are tested."""
 MAX_REAL_RANKS = 64
 MAX_RANKS = 1 << 20
+ARGUMENTS_HINT = "Put the script's own arguments at the end, after `--`."
 _SUPPORTED_FIELDS = (
     *("nranks", "script", "script_args", "real", "real_ranks", "until", "ranks_per_host", "nvls"),
     *("world", "cluster", "deadline_s", "seed", "out", "record"),
@@ -109,7 +110,7 @@ class ScriptWorkload(Workload):
     def refusal(cls, field: str) -> str | None:
         if field in _SUPPORTED_FIELDS:
             return None
-        return _INSTEAD.get(field, "The ranks run only the script.")
+        return _INSTEAD.get(field, f"The ranks run only the script. {ARGUMENTS_HINT}")
 
     @classmethod
     def has_metric(cls, name: str) -> bool:
@@ -177,7 +178,7 @@ class ScriptWorkload(Workload):
                     error_code=ErrorCode.UNKNOWN_MODULE,
                 )
         elif not file.is_file():
-            hint = " Put the script's arguments after `--`." if " " in script else ""
+            hint = f" {ARGUMENTS_HINT}" if " " in script else ""
             what = "this is a folder" if file.is_dir() else "there is no such file"
             raise UsageError(f"--script {quoted(script)}: {what}.{hint}")
         elif file.suffix in (".sh", ".slurm", ".sbatch", ".ipynb"):

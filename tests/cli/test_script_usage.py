@@ -1,5 +1,7 @@
 """What `--script` refuses before it starts a process."""
 
+import sys
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -10,7 +12,7 @@ from tests.cli.in_process import refusal
 
 @pytest.fixture(autouse=True)
 def in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "train.py").write_text("print('never')\n")
+    (tmp_path / "train.py").write_text("def train_step(): pass\n")
     (tmp_path / "broken.py").write_text("def (\n")
     (tmp_path / "launch.sh").write_text("torchrun train.py\n")
     monkeypatch.chdir(tmp_path)
@@ -30,6 +32,9 @@ def in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("--script train.py --real one", "--real all or --real-ranks"),
         ("--script train.py --groups tp=8", "its own groups"),
         ("--script train.py --ranks-per-host 7,8", "hosts of one size"),
+        ("--script train.py --lr 0.1", "after `--`"),
+        ("--script train.py --steps 4", "after `--`"),
+        ("--script train.py 4096", "after `--`"),
         ("--until step", "It needs --script"),
     ],
 )
@@ -49,6 +54,7 @@ def install_metadata(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ("2.4.1", "--script train.py", "PyTorch 2.4.1"),
         ("2.130.0", "--script train.py", "PyTorch 2.130.0"),
+        ("2.13.0", "--script train.py --until trian_step", "train_step"),
         ("2.13.0", "--script broken.py", "not valid Python"),
         ("2.13.0", "--script train.py --until train.py:9", "ends at line 1"),
     ],
@@ -57,6 +63,9 @@ def test_a_release_or_a_source_is_refused_by_name(
     version: str, options: str, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install_metadata(version, monkeypatch)
+    if "trian" in options:  # searching all installed packages for it would take seconds
+        import_module("emucoll.harness.runtime.script.run")
+        monkeypatch.setattr("sys.path", sys.path[:1])
     assert words in refusal("run", "-np", 128, *options.split())
 
 

@@ -97,7 +97,9 @@ def test_a_stopped_rank_leaves_no_folder_of_its_data_loader(tmp_path: Path) -> N
 
 @pytest.mark.full
 def test_a_place_that_is_never_reached_is_reported(tmp_path: Path) -> None:
-    assert "until-not-reached" in Scripts(tmp_path).run("pass", "--until", "tarin_step").warnings
+    assert (
+        "until-not-reached" in Scripts(tmp_path).run("def step(): pass", "--until", "step").warnings
+    )
 
 
 @pytest.mark.full
@@ -147,3 +149,43 @@ def test_a_mesh_and_ddp_among_98304_ranks_guess_only_gradients(tmp_path: Path) -
     assert shapes == [(98_304 // size, size) for size in (98_304, 16, 768, 8)]
     guessed = [call for call in script["collectives"] if call["answer"] == "guessed"]
     assert [(call["op"], call["bytes"]) for call in guessed] == [("all_reduce", 81 * 80 * 4)]
+
+
+@pytest.mark.full
+def test_a_job_on_the_cpu_uses_ddp_and_every_method_of_the_store(tmp_path: Path) -> None:
+    scripts = Scripts(tmp_path)
+    body = """
+        import torch, torch.distributed as dist
+        dist.init_process_group("gloo")
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+        model(torch.ones(2)).sum().backward()
+        assert dist.group.WORLD.name() == "gloo"
+        store = dist.distributed_c10d._get_default_store()
+        if dist.get_rank() == 0:
+            before = store.num_keys()
+            store.multi_set(["a", "b"], ["1", "2"])
+            store.append("a", "0")
+            assert store.multi_get(["a", "b"]) == [b"10", b"2"] and store.check(["a"])
+            assert store.compare_set("b", "2", "3") == b"3" and store.add("b", 1) == 4
+            assert store.num_keys() == before + 2
+            assert store.delete_key("a") and not store.check(["a"])
+        dist.barrier()
+    """
+    name = scripts.write(body, preamble="")
+    assert scripts.command("run", "-np", 2, "--script", name).document["error"] is None
+
+
+@pytest.mark.full
+def test_a_late_rank_that_misses_a_file_is_not_blamed(tmp_path: Path) -> None:
+    scripts = Scripts(tmp_path)
+    body = """
+        rank or open("config", "w").close()
+        dist.barrier()
+        open("config").close()
+        dist.barrier()
+        rank or os.remove("config")
+        dist.all_reduce(torch.ones(1, device="cuda"))
+    """
+    ended = scripts.run(body)
+    assert ended.exit_code == 4
+    assert scripts.run(body, *ended.error["next"].rstrip(".").split()[-2:]).exit_code == 0

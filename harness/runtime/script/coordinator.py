@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.runtime.script import failure
 from emucoll.harness.runtime.script.collectives import Collectives
@@ -181,9 +182,10 @@ class Coordinator:
             stacks = {
                 r: processes[r].stack() for r in sorted(roster.running, key=roster.is_blocked)
             }
-            raise failure.DeadlinePassed(
-                self._spec.deadline_s, stacks, self._recording.has_absent_ranks
-            )
+            raise failure.DeadlinePassed(self._spec, stacks, self._recording.has_absent_ranks)
         done, calls = len(processes) - len(roster.running), len(self._recording.ranks[0].events)
-        detail = f"{len(processes)} real ranks, {calls:,} collectives"
+        detail = f"{len(processes)} real ranks, {pluralize(calls, 'collective')}"
+        busy = next((rank for rank in roster.running if not roster.is_blocked(rank)), None)
+        if busy is not None and (line := processes[busy].latest_line()):
+            detail += f", rank {busy} at {line}"
         self._progress.step("running", done / len(processes), detail, None)

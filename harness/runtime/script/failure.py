@@ -13,6 +13,7 @@ from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.script.lines import describe_caller, describe_line, name_place
 from emucoll.harness.runtime.script.messages import Call, Failed, Stack, Trust
 from emucoll.harness.runtime.script.recording import Recording
+from emucoll.harness.spec.run import Spec
 
 _COMPARE = (
     "To see whether the script itself is at fault, run it with a few ranks and --real all, as in "
@@ -86,6 +87,22 @@ class RankFailed(ScriptStopped):
             error = replace(_out_of_memory(rank, what), evidence=failed.what)
         exit_code = WRONG if failed.blame == "script" else USAGE
         super().__init__(error, exit_code, failed.trust, failed.doubt)
+        self._rank = rank
+
+    def explain(self, recording: Recording) -> tuple[RunError, int]:
+        """Also consider that barriers have not held the other ranks back for a late rank."""
+        error, exit_code = super().explain(recording)
+        is_best_reason = exit_code == WRONG or (self._doubt is None and "[Errno" in error.what)
+        if not (is_best_reason and recording.ranks[self._rank].is_late):
+            return error, exit_code
+        self._doubt = (
+            f"Rank {self._rank} started late, so the other ranks may have changed files before it "
+            "had passed the barriers."
+        )
+        error, exit_code = super().explain(recording)
+        ranks = ",".join(map(str, sorted(recording.ranks)))
+        advice = f"To start the real ranks together, add --real-ranks {ranks}."
+        return replace(error, next=advice) if exit_code == UNDECIDED else error, exit_code
 
 
 def _out_of_memory(rank: int, what: str) -> RunError:
@@ -207,19 +224,24 @@ class Deadlock(ScriptStopped):
 class DeadlinePassed(ScriptStopped):
     """The script has not ended in time."""
 
-    def __init__(self, deadline_s: float, stacks: Mapping[int, Stack], has_absent: bool) -> None:
+    def __init__(self, spec: Spec, stacks: Mapping[int, Stack], has_absent: bool) -> None:
         """`stacks` has the ranks that have not finished, those that wait for others last."""
         ranks_by_place: dict[str, list[int]] = {}
         for rank, stack in stacks.items():
             ranks_by_place.setdefault(_at(stack), []).append(rank)
         places = (f"{name_numbers('rank', sorted(r))} at {p}" for p, r in ranks_by_place.items())
+        cause = "A trainer runs until it is stopped."
+        advice = "Use --until to stop before the first step, or give a longer --deadline."
+        if spec.until is not None:
+            cause = "This place may be slow in so large a job."
+            advice = "Give a longer --deadline, or use `emucoll profile`, which runs smaller jobs."
         absent = " It may also wait for a file or a socket of a rank that does not run."
         error = RunError(
             code=ErrorCode.DEADLINE,
-            what=f"The script had not ended after {format_duration(deadline_s)}.",
+            what=f"The script had not ended after {format_duration(spec.deadline_s)}.",
             evidence=f"It was running with {'; '.join(places)}.",
-            cause="A trainer runs until it is stopped." + absent * has_absent,
-            next="Use --until to stop before the first step, or give a longer --deadline.",
+            cause=cause + absent * has_absent,
+            next=advice,
             rank=next(iter(stacks), None),
         )
         super().__init__(error, HARNESS)

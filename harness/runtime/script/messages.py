@@ -14,6 +14,8 @@ from emucoll.harness.runtime.script.fit.terms import Integers
 
 DUMP_SIGNAL = signal.SIGRTMIN + 3
 """Makes a rank write its stack, even in the middle of a long call into C++."""
+LINE_BYTES = 256
+"""The start of the file for these stacks, where a rank keeps the user's line that it is at."""
 SAMPLE_INTERVAL_S = 0.004
 
 

@@ -16,7 +16,15 @@ from typing import Any
 import psutil
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.runtime.script.messages import DUMP_SIGNAL, Fork, Frame, Job, Reap, Stack
+from emucoll.harness.runtime.script.messages import (
+    DUMP_SIGNAL,
+    LINE_BYTES,
+    Fork,
+    Frame,
+    Job,
+    Reap,
+    Stack,
+)
 from emucoll.memory_file import create_memory_file
 
 _SERVE = "from emucoll.harness.runtime.script.rank.server import serve; serve()"
@@ -63,6 +71,10 @@ class RankProcess:
     def wake(self) -> None:
         """Note that the rank has got a reply."""
         self.is_idle, self._window = False, (time.monotonic(), self.cpu_s)
+
+    def latest_line(self) -> str:
+        """Return the user's line at which the rank has recently computed; "" if there is none."""
+        return os.pread(self._dump, LINE_BYTES, 0).decode(errors="replace").strip("\0")
 
     def stack(self) -> Stack:
         """Return where the rank's main thread is, or where it has crashed."""

@@ -52,6 +52,8 @@ class RankRecording:
     """What one real rank has done."""
 
     why: str
+    is_late: bool = False
+    """True if other ranks had got replies before this one started."""
     events: dict[int, Event] = field(default_factory=dict)
     """In the order of the calls."""
     store_uses: dict[tuple[str, Stack], StoreUse] = field(default_factory=dict)

@@ -43,12 +43,13 @@ class Roster:
         self.ends_at = time.monotonic() + spec.deadline_s
         self._server, self._on_start = server, on_start
         self._imports: dict[str, None] = {}
+        self._has_replied = False
         self._cpu_s: dict[int, float] = {}
 
     def start(self, rank: int, why: str) -> None:
         """Start a rank. It runs the script from its beginning."""
         self._server.fork(rank, tuple(self._imports))
-        self.recording.ranks[rank], self.waiting[rank] = RankRecording(why), {}
+        self.recording.ranks[rank], self.waiting[rank] = RankRecording(why, self._has_replied), {}
         self._on_start(rank)
 
     def add(self, wanted: Iterable[int], why: str) -> bool:
@@ -94,6 +95,7 @@ class Roster:
         if self.waiting[rank].pop(reply.serial, None) is not None:
             process = self._server.ranks[rank]
             process.wake()
+            self._has_replied = True
             with suppress(ConnectionError):  # its death is noticed elsewhere
                 process.link.send(reply)
 

@@ -24,6 +24,7 @@ from emucoll.harness.runtime.script.messages import Job
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import Recording
 from emucoll.harness.runtime.script.result import build_result
+from emucoll.harness.runtime.script.until_search import require_function
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.script import installed_torch, parse_until, script_file
 
@@ -58,6 +59,8 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
     """Run the script on its real ranks. Raises UsageError if that is impossible."""
     assert spec.script is not None and isinstance(spec.ranks_per_host, int)
     recording, source = Recording(spec.nranks, installed_torch()), parse_script(spec)
+    if spec.until and (until := parse_until(spec.until)).function and not until.file:
+        require_function(until.function, spec.script, source)
     shape = JobShape(spec.nranks, spec.ranks_per_host, _numbers_in(source, spec.script_args))
     uses_gloo = spec.real == "all"
     job = Job(

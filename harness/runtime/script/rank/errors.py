@@ -20,10 +20,12 @@ _NEEDS_GPU = re.compile(
     r"|libnvidia|NVML|only available on CUDA|cufft_",
     re.IGNORECASE,
 )
-_FAKE_BACKEND = re.compile(r"FakeProcessGroup|Backend fake does not|does not support shrinking")
+_FAKE_BACKEND = re.compile(
+    r"FakeProcessGroup|Backend fake does not|does not support shrinking|pure virtual function"
+)
 _WRONG_CALL = re.compile(r"(\w+)\.[\w.<>]+\(\) (?:got an unexpected|takes) ")
 _OUT_OF_MEMORY = re.compile(r"can't allocate memory|Cannot allocate memory|bad_alloc")
-_MAX_TRACEBACK_LINES = 60
+_MAX_TRACEBACK_LINES, _MAX_LINE = 60, 500
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
@@ -41,6 +43,9 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
 def _summary(error: BaseException) -> str:
     if isinstance(error, SystemExit):
         return f"sys.exit({error.code!r})"
+    if type(error).__name__ == "CheckpointException" and error.failures:  # type: ignore[attr-defined]
+        first, _ = next(iter(error.failures.values()))  # type: ignore[attr-defined]
+        return f"CheckpointException, due to {_summary(first)}"
     first_line = next(iter(str(error).strip().splitlines()), "")[:500]
     return f"{type(error).__name__}: {first_line}".removesuffix(": ")
 
@@ -104,6 +109,7 @@ def describe_failure(error: BaseException) -> Failed:
     """Return the message about an exception that has ended the script."""
     report = traceback.TracebackException.from_exception(error)
     report.stack[:] = [frame for frame in report.stack if not is_own(frame.filename)]
+    lines = "".join(report.format()).splitlines()
     blame, what = _blame(error)
     doubt = _doubt(error)
     if _is_raised_by_emucoll(error):
@@ -112,7 +118,7 @@ def describe_failure(error: BaseException) -> Failed:
         blame=blame,
         what=what,
         stack=tuple(Frame(f.filename, f.lineno or 0, f.name) for f in reversed(report.stack)),
-        traceback="".join(report.format()).splitlines()[-_MAX_TRACEBACK_LINES:],
+        traceback=[line[:_MAX_LINE] for line in lines[-_MAX_TRACEBACK_LINES:]],
         trust=LINK.trust,
         doubt=doubt,
         groups=GROUPS.created,

@@ -380,9 +380,27 @@ def _note_split(group: Any, given: dict[str, Any]) -> None:
             GROUPS.join(group, dist.get_process_group_ranks(group), kind)
 
 
+def _hide_gloo_from_ddp_logger() -> None:
+    """DDP's logger casts the backend of a gloo group to the real class, and would crash."""
+    log = dist.Logger.set_construction_data_and_log
+
+    def log_as_custom(*arguments: Any, **keywords: Any) -> None:
+        groups = [group for group in c10d._world.pg_names if group.name() == "gloo"]
+        for group in groups:
+            group._set_default_backend(dist.ProcessGroup.CUSTOM)
+        try:
+            log(*arguments, **keywords)
+        finally:
+            for group in groups:
+                group._set_default_backend(dist.ProcessGroup.GLOO)
+
+    dist.Logger.set_construction_data_and_log = log_as_custom
+
+
 def install(replacements: Replacements) -> None:
     """Replace the backends, and wrap the functions that create groups."""
     _extend_fake_backend()
+    _hide_gloo_from_ddp_logger()
     c10d._NCCL_AVAILABLE = True
     c10d.default_pg_nccl_timeout = dist.constants.default_pg_nccl_timeout = _NCCL_TIMEOUT
     c10d.ProcessGroupGloo = dist.ProcessGroupGloo = _Gloo

@@ -8,13 +8,15 @@ import signal
 import sys
 import threading
 from contextlib import suppress
+from functools import partial
 from types import CodeType, ModuleType
 from typing import NoReturn
 
 import numpy as np
 import torch
 
-from emucoll.harness.runtime.script.messages import DUMP_SIGNAL, Failed, Finished, Stack
+from emucoll.harness.runtime.script.lines import is_users_own, location_of
+from emucoll.harness.runtime.script.messages import DUMP_SIGNAL, LINE_BYTES, Failed, Finished, Stack
 from emucoll.harness.runtime.script.rank import (
     collectives,
     cuda,
@@ -48,6 +50,7 @@ def install() -> None:
 
 def run_rank(stop_at: Breakpoint | None, dump_descriptor: int) -> NoReturn:
     """Run the script as the rank that `LINK` is connected as."""
+    os.write(dump_descriptor, bytes(LINE_BYTES))
     faulthandler.enable(dump_descriptor, all_threads=False)
     faulthandler.register(DUMP_SIGNAL, dump_descriptor, all_threads=True)
     environment.set_variables()
@@ -58,6 +61,7 @@ def run_rank(stop_at: Breakpoint | None, dump_descriptor: int) -> NoReturn:
     LINK.stop, os._exit = _finish, _exit
     enter_mode()
     GPU_MEMORY.on_new_peak = METER.charge_gpu
+    METER.on_progress = partial(_publish_line, dump_descriptor)
     METER.start(GPU_MEMORY.resident_bytes, LINK.job.locates_memory)
     try:
         _execute(stop_at)
@@ -66,6 +70,12 @@ def run_rank(stop_at: Breakpoint | None, dump_descriptor: int) -> NoReturn:
             raise
         _end_with(describe_failure(error))
     _finish(None)
+
+
+def _publish_line(descriptor: int, stack: Stack) -> None:
+    if users := [frame for frame in stack if is_users_own(frame.file)] or stack:
+        text = location_of(users[0]).encode(errors="replace")[-LINE_BYTES:]
+        os.pwrite(descriptor, text.ljust(LINE_BYTES, b"\0"), 0)
 
 
 def _load(stop_at: Breakpoint | None) -> tuple[CodeType, ModuleType]:

@@ -34,6 +34,8 @@ class Meter:
         self.cpu_s = self.import_cpu_s = self.emulation_cpu_s = 0.0
         self.peak_rss_bytes = 0
         self.samples: defaultdict[Stack, Sample] = defaultdict(Sample)
+        self.on_progress: Callable[[Stack], None] = lambda _: None
+        """Is called after each second of the script's CPU time."""
         self._sampled_at = 0.0
         self._statm = -1
         self._is_sampling = self._is_collecting = False
@@ -82,7 +84,9 @@ class Meter:
             spent_s = time.process_time() - self._sampled_at
             self._charge_memory(frame)
             if self._count_time(frame, spent_s):
-                self.samples[stack_of(frame)].cpu_s += spent_s
+                self.samples[stack := stack_of(frame)].cpu_s += spent_s
+                if int(self.cpu_s) > int(self.cpu_s - spent_s):
+                    self.on_progress(stack)
         finally:
             self._sampled_at, self._is_sampling = time.process_time(), False
 

@@ -93,6 +93,9 @@ class EmulatedStore(dist.Store):  # type: ignore[misc]
     def clone(self) -> Self:
         return self
 
+    # C++ looks for these methods by its own names.
+    getNumKeys, deleteKey, listKeys = num_keys, delete_key, list_keys  # noqa: N815
+
 
 class TCPStore(EmulatedStore):
     """Clients that name the same host and port share their keys."""

@@ -1,0 +1,67 @@
+"""Looks for the function of `--until` before a script runs, since a trainer would otherwise train
+past a misspelled name.
+"""
+
+import ast
+import importlib.util
+import os
+import re
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from difflib import get_close_matches
+from functools import cache
+from pathlib import Path
+
+from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.spec.script import script_file
+
+_PATIENCE_S = 20.0
+
+
+def require_function(function: str, script: str, source: ast.Module | None) -> None:
+    """Raise UsageError if no file that the script could import defines a function of this name."""
+    name, nodes = function.rpartition(".")[2], list(ast.walk(source)) if source else []
+    own = [node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    if name in own or _may_be_defined(name, _folders(script, nodes)):
+        return
+    similar = get_close_matches(name, own, n=1)
+    suggestion = f" Did you mean {similar[0]}?" if similar else ""
+    raise UsageError(
+        f"--until {function}: no file that the script can import has a function {name}."
+        f"{suggestion}\nIf the script changes sys.path to find it, write FILE:{function}.",
+        error_code=ErrorCode.UNKNOWN_NAME,
+    )
+
+
+def _folders(script: str, nodes: list[ast.AST]) -> tuple[str, ...]:
+    """Return where to search, the likeliest first. An editable package may not be in sys.path."""
+    file = script_file(script)
+    modules = [alias.name for n in nodes if isinstance(n, ast.Import) for alias in n.names]
+    modules += [n.module for n in nodes if isinstance(n, ast.ImportFrom) and n.module]
+    folders = [] if file is None else [str(file.resolve().parent)]
+    for module in dict.fromkeys(modules if file else [script]):
+        with suppress(ImportError, ValueError):
+            spec = importlib.util.find_spec(module.partition(".")[0])
+            folders += (spec and spec.submodule_search_locations) or ()
+    return tuple(dict.fromkeys(map(os.path.abspath, (*folders, *sys.path))))
+
+
+def _python_files(folders: tuple[str, ...]) -> Iterator[Path | None]:
+    """Also yield None for each folder, so that the caller can give up in a large data set."""
+    for top in folders:
+        for folder, children, names in os.walk(top):
+            children[:] = filter(str.isidentifier, children)
+            yield from (None, *(Path(folder, name) for name in names if name.endswith(".py")))
+
+
+@cache
+def _may_be_defined(name: str, folders: tuple[str, ...]) -> bool:
+    definition = re.compile(rb"def\s+%s\s*[(\[]" % re.escape(name.encode()))
+    give_up_at = time.monotonic() + _PATIENCE_S
+    for file in _python_files(folders):
+        with suppress(OSError):
+            if time.monotonic() > give_up_at or (file and definition.search(file.read_bytes())):
+                return True
+    return False
