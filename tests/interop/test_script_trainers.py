@@ -84,6 +84,8 @@ def test_megatron_reaches_its_first_step(tmp_path: Path) -> None:
     # Megatron compiles an extension for the python3 that it finds first.
     path = os.pathsep.join((os.path.dirname(sys.executable), os.environ["PATH"]))
     variables |= {"CUDA_DEVICE_MAX_CONNECTIONS": "1", "PATH": path}
+    # --until runs no exit handlers, so the temporary folders of wandb stay.
+    variables["TMPDIR"] = str(tmp_path)
     script = start(Scripts(tmp_path), Path(checkout) / "pretrain_gpt.py", MEGATRON, variables)
     kinds = ("TENSOR_MODEL_PARALLEL_GROUP", "PIPELINE_MODEL_PARALLEL_GROUP", "DATA_PARALLEL_GROUP")
     assert group_shapes(script, *kinds) == [(RANKS // size, size) for size in (TP, PP, DP)]
