@@ -86,6 +86,8 @@ class CreatedGroups:
     sizes: "array[int]" = field(default_factory=lambda: array("i"))
     members: "array[int]" = field(default_factory=lambda: array("i"))
     """The ranks of one group after the other. `sizes` says where each ends."""
+    count: int = 0
+    """The number of groups that the rank saw, including those whose members it has not kept."""
     may_split: bool = True
     """False if PyTorch leaves the default group's communicator alone when it creates them."""
 

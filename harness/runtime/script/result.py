@@ -185,7 +185,7 @@ def _groups(
                 kind=names[kind],
                 backend=kind.backend,
                 init=created.init,
-                count=len(created.sizes) if created.is_called_by_all else recording.nranks // size,
+                count=created.count if created.is_called_by_all else recording.nranks // size,
                 size=size,
                 is_used=kind in used,
                 seconds=cluster.groups_s(kind) if cluster else None,

@@ -105,6 +105,7 @@ class _Registry:
             latest = self._open_kinds[key] = _OpenKind(kind, created, bytearray(LINK.job.nranks))
         for rank in ranks:
             latest.is_taken[rank] = True
+        latest.created.count += 1
         if LINK.rank == 0 or LINK.rank in ranks:
             latest.created.sizes.append(len(ranks))
             latest.created.members.extend(ranks)

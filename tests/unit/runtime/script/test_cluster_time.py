@@ -50,6 +50,7 @@ class Job:
         kind = KindKey((Frame(C10D, 1, function), Frame("train.py", 1, name)), backend, name, 0)
         flat = array("i", (rank for ranks in members for rank in ranks))
         created = CreatedGroups(init, is_called_by_all, array("i", map(len, members)), flat)
+        created.count = len(members)
         key = GroupKey(name.encode(), 0)
         self.recording.kinds[kind], self.recording.kind_of[key] = created, kind
         self.recording.members[key] = np.array(members[0])
