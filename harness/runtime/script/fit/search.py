@@ -22,6 +22,7 @@ HELD_OUT = 2
 FEWEST_SAMPLES = 6
 """The samples below which even equal values are not trusted, unless there are no more ranks."""
 _MAX_FORMULAS, _MAX_RIVALS = 512, 64
+_RARE_COST, _FEWEST_FLAGS = 2.0, 12
 
 
 @dataclass
@@ -123,7 +124,9 @@ class Search:
             (earlier[0].formula(self._absent) == predicted).all()
             and (earlier[0].formula(self._ranks) == array)[-HELD_OUT:].all()
         )
-        self._needs_held_out |= not is_predicted
+        # Each flag is a single bit, so one of the many rarer rules may agree with a few by chance.
+        is_weak = len(set(values)) == 2 and found[0].cost >= _RARE_COST and count < _FEWEST_FLAGS
+        self._needs_held_out |= is_weak or not is_predicted
         self._check_edges(formula)
         return formula
 
