@@ -10,6 +10,7 @@ import pytest
 
 from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.simulation import times
 from emucoll.harness.runtime.simulation.run import run_on_cluster
 from emucoll.harness.scaling.project import projection, simulate
 from emucoll.harness.scaling.project.projection import project
@@ -76,7 +77,7 @@ def test_a_change_whose_simulation_fails_is_dropped(monkeypatch: pytest.MonkeyPa
             raise HarnessError("connections gave up")
         return run_on_cluster(resolved, setting, **options)
 
-    monkeypatch.setattr(simulate, "run_on_cluster", fail_with_long_queue)
+    monkeypatch.setattr(times, "run_on_cluster", fail_with_long_queue)
     result = project(parse_project(f"emucoll project {SHORT_QUEUE} --draws 0"))
     assert (result.ok, result.advice) == (True, [])
 
