@@ -357,8 +357,8 @@ def lines_of_ranks(nranks: int) -> list[str]:
         )
         total = kernels + 0.17 + 0.2 + 0.3 + rank / 100 + 0.66
         lines += [
-            f"{prefix}F comm 0xd{rank} rank {rank} nranks {nranks} cudaDev 0 nvmlDev 0 busId "
-            f"1{rank}000 commId 0xabc - Init START",
+            f"{prefix}ncclCommInitRank comm 0xd{rank} rank {rank} nranks {nranks} cudaDev 0 "
+            f"nvmlDev 0 busId 1{rank}000 commId 0xabc - Init START",
             f"{prefix}Bootstrap timings total 0.{30 + rank}0000 (create 0.000010, send 0.000020, "
             f"recv 0.0{rank + 1}0000, ring 0.001000, delay 0.000000)",
             f"{prefix}Init timings - F: rank {rank} nranks {nranks} total {total:.2f} ({parts})",
@@ -374,6 +374,8 @@ def _without_origin(fact: str) -> str:
 
 
 KNOWN = {_without_origin(repr(record)) for record in read(*LINES)}
+# A line that has lost its beginning is read without the name of its function.
+KNOWN |= {fact.replace("function='ncclCommInitRank'", "function=None") for fact in KNOWN}
 FOREIGN = [
     "[Inferior 1 (process 77) exited normally]",
     "",
