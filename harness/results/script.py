@@ -21,6 +21,12 @@ class ScriptLine(msgspec.Struct, frozen=True, kw_only=True):
     user_location: str | None = None
     """The line of your own code that led there. It is None if no code of yours was running."""
 
+    @property
+    def full_location(self) -> str:
+        """The line, followed by the user's own line if that is another one."""
+        is_users = self.user_location in (None, self.location)
+        return self.location if is_users else f"{self.location} (from {self.user_location})"
+
 
 class ScriptCollective(ScriptLine, frozen=True, kw_only=True):
     """The calls of one collective that one line made with the same group and size."""

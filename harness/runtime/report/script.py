@@ -42,12 +42,6 @@ LIMITS_OF_TIME = (
 )
 
 
-def name_line(line: ScriptLine) -> str:
-    """Return a line with the user's own line that led there, if that is another one."""
-    is_users = line.user_location in (None, line.location)
-    return line.location if is_users else f"{line.location} (from {line.user_location})"
-
-
 def describe_phase(name: str) -> str:
     """Return what happens in a top-level phase of a script, in a few words."""
     return _PHASES.get(name, "waiting for the last rank to start")
@@ -67,7 +61,9 @@ def describe_slowest_line(script: ScriptResult, phase: str) -> str | None:
     if not rows:
         return None
     what, line, seconds = max(rows, key=lambda row: row[2] or 0.0)
-    return f"The slowest are {what} at {name_line(line)}, with {format_duration(seconds or 0.0)}."
+    return (
+        f"The slowest are {what} at {line.full_location}, with {format_duration(seconds or 0.0)}."
+    )
 
 
 def _seconds(seconds: float | None) -> str | None:
@@ -129,7 +125,7 @@ class ScriptReporter(RunReporter):
         texts = [f"Rank {busiest.rank} used the most CPU time, {cpu} (measured)."]
         if script.busy_lines and (line := script.busy_lines[0]).cpu_s >= _NOTICEABLE_S:
             texts[0] += (
-                f" The busiest line was {name_line(line)}, with {format_duration(line.cpu_s)}"
+                f" The busiest line was {line.full_location}, with {format_duration(line.cpu_s)}"
             )
             texts = [f"{texts[0]}:", line.code] if line.code else [f"{texts[0]}."]
         memory = (
@@ -207,7 +203,7 @@ class ScriptTables:
         rows = [
             (
                 *(groups.kind, groups.backend, groups.init, "yes" if groups.is_used else "no"),
-                *(groups.count, groups.size, _seconds(groups.seconds), name_line(groups)),
+                *(groups.count, groups.size, _seconds(groups.seconds), groups.full_location),
             )
             for groups in self._script.groups[:_MAX_ROWS]
         ]
@@ -219,7 +215,7 @@ class ScriptTables:
         rows = [
             (
                 *(call.op, call.answer, call.group, call.group_size, call.calls, call.bytes),
-                *(_seconds(call.seconds), name_line(call)),
+                *(_seconds(call.seconds), call.full_location),
             )
             for call in calls[:_MAX_ROWS]
         ]
@@ -242,7 +238,7 @@ class ScriptTables:
                 call.requests,
                 call.bytes,
                 _seconds(call.seconds),
-                name_line(call),
+                call.full_location,
             )
             for call in self._script.store_calls[:_MAX_ROWS]
         ]
@@ -251,7 +247,7 @@ class ScriptTables:
 
     def _busy_lines(self) -> Block:
         lines = [line for line in self._script.busy_lines if line.cpu_s >= _NOTICEABLE_S]
-        rows = [(name_line(line), line.rank, f"{line.cpu_s:.2f}", line.code) for line in lines]
+        rows = [(line.full_location, line.rank, f"{line.cpu_s:.2f}", line.code) for line in lines]
         return Table(
             ("busy line", "rank", "CPU\n(s)", "code"), rows, extra_text_columns=("code",)
         ).unless_empty()

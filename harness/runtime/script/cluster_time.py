@@ -131,10 +131,11 @@ class ClusterTime:
     def _store_timeout(self) -> Iterator[str]:
         times, timeout = self.times, store_timeout_of(self._run, "pytorch.store")
         timeout_s = self._cluster.limits.store_timeout_s or timeout.default_s
-        meshes = {each.kind for each in self._recorded.job.connections if each.how == "gloo"}
+        connections = self._recorded.job.connections
+        gloo_kinds = {connection.kind for connection in connections if connection.how == "gloo"}
         waits_s = [seconds for phase, seconds in times.longest_s.items() if is_store_call(phase)]
         # A gloo group makes many short calls, and each has the whole timeout.
-        waits_s += [kind.parts_s["store"] for kind in times.groups if kind.kind not in meshes]
+        waits_s += [kind.parts_s["store"] for kind in times.groups if kind.kind not in gloo_kinds]
         if (wait_s := max(waits_s, default=0.0)) > timeout_s:
             somaxconn = self._costs.somaxconn
             is_queue_short = self._recording.nranks > somaxconn
@@ -147,7 +148,7 @@ class ClusterTime:
 
     def _collective_timeout(self) -> Iterator[RunWarning]:
         transfers = {transfer for calls in self._recorded.job.transfers for transfer, _ in calls}
-        late = [each for each in transfers if self._transfer_s(each) > _TIMEOUTS_S[each.backend]]
+        late = [call for call in transfers if self._transfer_s(call) > _TIMEOUTS_S[call.backend]]
         if slowest := max(late, key=self._transfer_s, default=None):
             text = (
                 f"On the cluster, one call of {slowest.op} would take "

@@ -126,11 +126,11 @@ class Collectives:
         channel = (call.group, source, target, call.tag)
         self._received[channel] += call.op == "recv"
         if (message_key := (*channel, call.index)) not in self._operations:
-            # Messages are alike if they go to the same rank, or as far along a ring.
+            # Messages share samples if they have the same receiver, or the same distance to it.
             distance = (target - source) % self._recording.nranks
             sites = [
-                self._sites[*site_key, call.tag, *each]
-                for each in (("by", distance), ("to", target))
+                self._sites[*site_key, call.tag, *pattern]
+                for pattern in (("by", distance), ("to", target))
             ]
             for site in sites:
                 site.contributors[call.group] = members
@@ -184,13 +184,13 @@ class Collectives:
     def answer(self, operation: Operation) -> bool:
         """Answer from a model, or start ranks that will improve it. Raises Unanswerable."""
         call = operation.first
-        site = max(operation.sites, key=lambda each: len(each.samples))
+        site = max(operation.sites, key=lambda site: len(site.samples))
         is_object_as_tensor = call.label != call.op
-        if any(each.is_bulk for each in operation.calls.values()) and call.op != "recv":
+        if any(sent.is_bulk for sent in operation.calls.values()) and call.op != "recv":
             model = site.fit(self._roster, only_copies=True).model if call.op in _FROM_ONE else None
             self._resolve(operation, model, Verdict(Trust.GUESSED, BULK))
             return True
-        if any(each.splits for each in operation.calls.values()) and call.op != "reduce_scatter":
+        if any(sent.splits for sent in operation.calls.values()) and call.op != "reduce_scatter":
             reason = "The ranks contribute different amounts of data."
             self._resolve(operation, None, Verdict(Trust.GUESSED, reason))
             return True
@@ -275,7 +275,7 @@ class Collectives:
 
     def waits_for(self, rank: int, call: Call) -> list[int]:
         """Return the real ranks that keep a waiting call from being answered."""
-        waited = (each for each in self._open if each.calls.get(rank) is call)
+        waited = (operation for operation in self._open if operation.calls.get(rank) is call)
         return next(map(self.missing_ranks, waited), [])
 
 

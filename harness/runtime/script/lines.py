@@ -9,6 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import TypedDict
 
+from emucoll.harness.results.script import ScriptLine
 from emucoll.harness.runtime.script.messages import Frame, Stack
 from emucoll.source_files import is_users_file
 
@@ -38,7 +39,7 @@ def _installed_folders() -> list[tuple[str, str]]:
     Those are the targets of `pip install --target`, and PyTorch in a checkout of its source.
     """
     entries = (Path(entry).absolute() for entry in sys.path)
-    targets = [each for each in entries if each != Path.cwd() and any(each.glob("*.dist-info"))]
+    targets = [path for path in entries if path != Path.cwd() and any(path.glob("*.dist-info"))]
     folders = [(target, target) for target in targets]
     if (spec := importlib.util.find_spec("torch")) and spec.origin:
         folders.append((Path(spec.origin).parent, Path(spec.origin).parents[1]))
@@ -60,9 +61,14 @@ def is_users_own(file: str) -> bool:
     return is_users_file(file) and not file.startswith("<") and not _path_in_package(file)
 
 
+def _is_source(file: str) -> bool:
+    """Return False for Python's own library, generated code, and PyTorch's call of an operator."""
+    return is_users_file(file) and not file.startswith("<") and not file.endswith("torch/_ops.py")
+
+
 def is_worth_naming(frame: Frame) -> bool:
     """Return False for Python's own library, and for the files that only pass a collective on."""
-    return is_users_file(frame.file) and frame.file[0] != "<" and not frame.file.endswith(_PLUMBING)
+    return _is_source(frame.file) and not frame.file.endswith(_PLUMBING)
 
 
 def short_path(file: str) -> str:
@@ -80,12 +86,9 @@ def location_of(frame: Frame) -> str:
 
 def describe_line(stack: Stack) -> LineFields:
     """Return the innermost line that is not in Python's own library."""
-    sources = (each for each in stack if not each.file.endswith("torch/_ops.py"))
-    frame = next(
-        (each for each in sources if is_users_file(each.file) and each.file[0] != "<"), None
-    )
-    frame = frame or next(iter(stack), Frame("(unknown)", 0, ""))
-    users = next((each for each in stack if is_users_own(each.file)), None)
+    sources = (frame for frame in stack if _is_source(frame.file))
+    frame = next(sources, None) or next(iter(stack), Frame("(unknown)", 0, ""))
+    users = next((caller for caller in stack if is_users_own(caller.file)), None)
     return LineFields(
         location=location_of(frame),
         function=frame.function,
@@ -96,11 +99,9 @@ def describe_line(stack: Stack) -> LineFields:
 
 def describe_caller(stack: Stack) -> LineFields:
     """Return the line that has called a function of `torch.distributed`."""
-    return describe_line(tuple(each for each in stack if not each.file.endswith(_PLUMBING)))
+    return describe_line(tuple(frame for frame in stack if not frame.file.endswith(_PLUMBING)))
 
 
 def name_place(line: LineFields) -> str:
-    """Return a line for a sentence, such as `fsdp.py:20 (called from train.py:7)`."""
-    if line["user_location"] in (None, line["location"]):
-        return line["location"]
-    return f"{line['location']} (called from {line['user_location']})"
+    """Return a line for a sentence, such as `fsdp.py:20 (from train.py:7)`."""
+    return ScriptLine(**line).full_location

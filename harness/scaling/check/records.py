@@ -47,12 +47,12 @@ class RunRecord:
 
     @property
     def has_stopped(self) -> bool:
-        """Whether a repeat of this run could not change its outcome."""
+        """True once the run has failed or is undecided, so that it is not repeated."""
         return self.failure is not None or self.undecided is not None
 
     @property
     def has_retries(self) -> bool:
-        """Whether the code has polled or lost races, in a run that does not replay exactly."""
+        """True if the code has polled or retried, so that its counts depend on timing."""
         if self.script is not None:
             return any(call.op == "check" for call in self.script.store_calls)
         calls = (call for side in self.calls for repeat in side for call in repeat)
@@ -60,7 +60,7 @@ class RunRecord:
 
     @property
     def uses_workers(self) -> bool:
-        """Whether emucoll runs the ranks' code, and so knows their algorithms and phases."""
+        """True if the ranks run in emucoll's workers, which record their phases."""
         return workload_of(self.run.spec).uses_workers
 
     def explain(self, failure: RunResult) -> str:

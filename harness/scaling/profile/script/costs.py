@@ -90,7 +90,7 @@ class Cost:
 
     @property
     def has_enough_sizes(self) -> bool:
-        """Whether the fit means anything. A script may run only at the target's size."""
+        """False if the script ran at too few sizes for its growth to be fitted."""
         return len(self.by_size) >= FEWEST_SIZES
 
     @property
@@ -115,7 +115,7 @@ class Cost:
 
     @property
     def may_grow(self) -> bool:
-        """Whether the best fit has growth that matters."""
+        """True if the best fit rises by enough to be reported, although that may be noise."""
         if not self.has_enough_sizes:
             return self.weight_s >= MIN_WEIGHT_S
         gain = self.at_target.value - self.values[0]
@@ -124,7 +124,7 @@ class Cost:
 
     @property
     def grows(self) -> bool:
-        """Whether that growth rests on more than one slow run, or was seen at the target itself."""
+        """True if several runs show that rise, or the run at the target shows it."""
         if not self.may_grow or self.target in self.by_size:
             return self.may_grow
         if not self.has_enough_sizes or CONSTANT in self.laws:
