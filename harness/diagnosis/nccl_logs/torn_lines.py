@@ -9,7 +9,8 @@ from different ranks. In that case only what surely belongs to it is kept.
 Lines of the same form have the same number of blanks. So a tail shows between which blanks its head
 was cut, and only few ways to join them have to be tried.
 
-No number is ever assigned to the wrong line. Memory is limited by `MAX_HEADS`.
+Where several lines are torn into one another, halves of different lines can still fit by chance, in
+fewer than one of a thousand such logs. Memory is limited by `MAX_HEADS`.
 """
 
 import re

@@ -1,10 +1,11 @@
 """Line forms of every version, whole and torn. Names and numbers are invented, forms are not."""
 
 import itertools
+import random
 from collections.abc import Iterable
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.harness.diagnosis.nccl_logs.parser import (
@@ -395,21 +396,12 @@ def facts(records: Iterable[Record]) -> set[str]:
     }
 
 
-# The same logs each time: with several lines torn, two halves may fit by chance once in thousands.
-@pytest.mark.ci
-@settings(derandomize=True, max_examples=400)
-@given(
-    st.lists(
-        st.tuples(st.sampled_from(range(len(LINES))), st.integers(0, 300), st.integers(0, 9)),
-        unique_by=lambda record: record[0],
-    ),
-    st.lists(st.tuples(st.integers(0, 40), st.sampled_from(FOREIGN)), max_size=5),
-    st.booleans(),
-)
-def test_torn_and_interleaved_lines_invent_nothing(
+def invented(
     tears: list[tuple[int, int, int]], foreign: list[tuple[int, str]], glued: bool
-) -> None:
-    """Any lines torn once, their tails up to nine lines later, other programs between."""
+) -> set[str]:
+    """Return the false facts that are read from a log with torn lines. A tear gives the number of a
+    line, the position of the cut, and how many lines later its tail comes.
+    """
     pieces = list(LINES)
     tails: list[tuple[int, str]] = []
     for number, at, later in tears:
@@ -426,7 +418,31 @@ def test_torn_and_interleaved_lines_invent_nothing(
     if glued:  # a head without a newline: the next line begins in the same one
         out = ["".join(pair) for pair in itertools.zip_longest(out[::2], out[1::2], fillvalue="")]
     # A prefix that is torn too may name another host: what a line says is true all the same.
-    assert {_without_origin(fact) for fact in facts(read(*out))} <= KNOWN
+    return {_without_origin(fact) for fact in facts(read(*out))} - KNOWN
+
+
+@pytest.mark.ci
+def test_a_line_torn_anywhere_invents_nothing() -> None:
+    for number, later, glued in itertools.product((3, 4, 5), (0, 1, 2, 5), (False, True)):
+        for at in range(len(LINES[number])):
+            assert not invented([(number, at, later)], [], glued), (number, at, later, glued)
+
+
+def invented_at_random(seed: int) -> set[str]:
+    """Tear any lines once, with their tails up to nine lines later and other programs between."""
+    chance = random.Random(seed)
+    numbers = chance.sample(range(len(LINES)), chance.randint(0, len(LINES)))
+    tears = [(number, chance.randint(0, 300), chance.randint(0, 9)) for number in numbers]
+    foreign = [(chance.randint(0, 40), chance.choice(FOREIGN)) for _ in range(chance.randint(0, 5))]
+    return invented(tears, foreign, glued=chance.random() < 0.5)
+
+
+@pytest.mark.full
+def test_torn_and_interleaved_lines_invent_something_in_under_one_of_a_thousand_logs() -> None:
+    # The head of one line and the tail of another can make a line that NCCL might have written.
+    # The samples are seeded, since Hypothesis also draws the constants of all imported modules.
+    wrong = {seed: facts for seed in range(10_000) if (facts := invented_at_random(seed))}
+    assert len(wrong) < 10, wrong
 
 
 @given(st.lists(st.sampled_from(LINES), max_size=8), st.integers(0, 2000), st.integers(0, 2000))

@@ -5,7 +5,7 @@ and where none is torn, none is lost.
 import random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.harness.diagnosis.init_analysis.phases import describe_communicators
@@ -76,9 +76,13 @@ def torn(chance: random.Random, lines: list[str], at: str | None) -> str:
 
 # The same jobs each time: among numbers as near to each other as these are, two halves may fit by
 # chance once in many thousand logs.
-@settings(derandomize=True, max_examples=400)
-@given(st.integers(0, 2**32), st.sampled_from((None, "alloc ", "send ", "total ")))
-def test_no_rank_gets_another_ones_numbers(seed: int, at: str | None) -> None:
+@pytest.mark.parametrize("at", [None, "alloc ", "send ", "total "])
+def test_no_rank_gets_another_ones_numbers(at: str | None) -> None:
+    for seed in range(100):
+        assert_each_rank_has_its_own_numbers(seed, at)
+
+
+def assert_each_rank_has_its_own_numbers(seed: int, at: str | None) -> None:
     chance = random.Random(seed)
     job = Job(chance)
     for communicator in log_of(torn(chance, job.lines(chance), at)).finish():
