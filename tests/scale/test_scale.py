@@ -408,7 +408,7 @@ def test_a_simulated_rank_costs_as_much_in_a_large_job(formation: str, few: int,
 @pytest.mark.alone
 def test_as_many_roots_in_virtual_time() -> None:
     """What grows with the ranks of several roots is how many roots work at a time, whose state a
-    small cache does not hold (docs/measurements.md). With as many of them nothing does.
+    small cache does not hold (docs/architecture.md). With as many of them nothing does.
     """
     flags = ("--formation", "nccl-multiroot", "--roots", 48)
     assert least(lambda: cost_among_many(FEW, FULL, *flags), 1.3) <= 1.3
