@@ -22,7 +22,8 @@ interrupted. Each section below adds the [exit codes](output.md#exit-codes) that
 its command.
 
 `emucoll --version` prints the version. To complete commands and options with the Tab key in bash, \
-run `eval "$(_EMUCOLL_COMPLETE=bash_source emucoll)"`."""
+run `eval "$(_EMUCOLL_COMPLETE=bash_source emucoll)"`. In zsh, write `zsh_source` instead. In \
+fish, run `_EMUCOLL_COMPLETE=fish_source emucoll | source`."""
 _SPECIAL_TEXT = re.compile(
     r"(?P<code>`[^`]*`)"
     r"|docs/(?P<page>[\w/-]+\.md)"
