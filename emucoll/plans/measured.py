@@ -1,8 +1,10 @@
 """What the plans take from real builds of NCCL, which ran on a stand-in for CUDA, on hosts with
 H100s, NVSwitches and a NIC beside each GPU.
 
-Two releases could be measured. Any other has the values of the nearest one below it. The commands
-are in `docs/topics/plans.md`.
+Two releases could be measured. Any other has the values of the nearest one below it. The values
+come from `emucoll run -np 98304 --library PATH`, which also supplied the costs of the loops in the
+H100 cluster files. `tests/interop/test_library_plans.py` checks that plans and builds agree. It is
+not known whether NCCLX fills its tables in the same way.
 """
 
 from typing import NamedTuple

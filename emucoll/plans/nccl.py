@@ -3,7 +3,7 @@
 Each plan has the steps of its release in order, with the release's record sizes, loops and
 descriptors. Source: NCCL's tags v2.22.3-1 to v2.30.7-1, src/bootstrap.cc (bootstrapInit,
 ringAllInfo, bootstrapIntraNodeBarrier) and src/init.cc (initTransportsRank); from 2.31 on, record
-sizes as in the shipped libraries; for NCCLX arXiv 2510.20171 and `docs/topics/plans.md`. What was
+sizes as in the shipped libraries; for NCCLX arXiv 2510.20171 and Meta's torchcomms code. What was
 measured in real builds is in `emucoll.plans.measured`. Work on the GPU (kernels, transports) and
 the search of graphs are not included.
 """
