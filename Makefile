@@ -117,7 +117,7 @@ docs: $(VENV)/.installed-dev
 reference: $(VENV)/.installed-dev
 	$(VENV)/bin/python -m docs.tools.reference
 
-bench: $(BUILD)/ring_limit $(BUILD)/allgather_limit $(BUILD)/bare_connect $(BUILD)/98e21c2 $(BUILD)/bf5692b $(VENV)/.installed
+bench: $(BUILD)/ring_limit $(BUILD)/allgather_limit $(BUILD)/formation_limit $(BUILD)/98e21c2 $(BUILD)/bf5692b $(VENV)/.installed
 	EMUCOLL_HISTORY=off $(VENV)/bin/python -m benchmarks.run $(BENCH_ARGS)
 
 clean:

@@ -25,19 +25,19 @@
 /* Of about 28,000 ephemeral ones, so that the search for a free one stays short. */
 enum { PORTS_PER_ADDRESS = 4000 };
 
-static void die(const char *what) {
+static inline void die(const char *what) {
     perror(what);
     exit(1);
 }
 
-static double wall_seconds(void) {
+static inline double wall_seconds(void) {
     struct timespec t;
     clock_gettime(CLOCK_MONOTONIC, &t);
     return t.tv_sec + t.tv_nsec * 1e-9;
 }
 
 /* User and system time of this process. */
-static double cpu_seconds(void) {
+static inline double cpu_seconds(void) {
     struct rusage usage;
     getrusage(RUSAGE_SELF, &usage);
     return usage.ru_utime.tv_sec + usage.ru_stime.tv_sec +
@@ -46,7 +46,7 @@ static double cpu_seconds(void) {
 
 /* A whole number from `low` to `high`, or the end of the program with a sentence that says what
  * was wrong. */
-static long whole_number(const char *name, const char *text, long low, long high) {
+static inline long whole_number(const char *name, const char *text, long low, long high) {
     char *end;
     errno = 0;
     long value = strtol(text, &end, 10);
@@ -59,7 +59,7 @@ static long whole_number(const char *name, const char *text, long low, long high
 }
 
 /* Raises the soft limit on open files to what `needed` descriptors take, or ends the program. */
-static void need_descriptors(long needed) {
+static inline void need_descriptors(long needed) {
     struct rlimit limit;
     getrlimit(RLIMIT_NOFILE, &limit);
     if (limit.rlim_cur >= (rlim_t)needed) return;
@@ -74,27 +74,27 @@ static void need_descriptors(long needed) {
 
 /* The first address of a random 127.A.B.0/24, in host order; A is 1 to 254, so that 127.0.0.1 is
  * left alone. */
-static uint32_t draw_prefix(void) {
+static inline uint32_t draw_prefix(void) {
     unsigned char r[2];
     if (getrandom(r, sizeof r, 0) != (ssize_t)sizeof r) die("getrandom");
     return 0x7f000001u + ((1u + r[0] % 254u) << 16) + ((uint32_t)r[1] << 8);
 }
 
 /* The address of rank `i` in the run's prefix, port 0: the kernel chooses. */
-static struct sockaddr_in address_of(uint32_t prefix, int i) {
+static inline struct sockaddr_in address_of(uint32_t prefix, int i) {
     struct sockaddr_in a = {.sin_family = AF_INET};
     a.sin_addr.s_addr = htonl(prefix + (uint32_t)(i / PORTS_PER_ADDRESS));
     return a;
 }
 
-static int tcp_socket(void) {
+static inline int tcp_socket(void) {
     int s = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
     if (s < 0) die("socket");
     return s;
 }
 
 /* Small messages go out at once, and closing leaves no TIME_WAIT. */
-static void prepare(int s) {
+static inline void prepare(int s) {
     int one = 1;
     struct linger reset = {.l_onoff = 1, .l_linger = 0};
     if (setsockopt(s, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one)) die("TCP_NODELAY");
@@ -102,7 +102,7 @@ static void prepare(int s) {
 }
 
 /* A listener on `*a`, which gets the port. */
-static int listen_on(struct sockaddr_in *a, int backlog) {
+static inline int listen_on(struct sockaddr_in *a, int backlog) {
     socklen_t size = sizeof *a;
     int s = tcp_socket();
     if (bind(s, (struct sockaddr *)a, size)) die("bind (listener)");
@@ -112,7 +112,7 @@ static int listen_on(struct sockaddr_in *a, int backlog) {
 }
 
 /* Connects the new socket `s` from `source`'s address, any port, to `target`, and returns it. */
-static int connect_from(int s, struct sockaddr_in source, const struct sockaddr_in *target) {
+static inline int connect_from(int s, struct sockaddr_in source, const struct sockaddr_in *target) {
     int one = 1;
     source.sin_port = 0;
     if (setsockopt(s, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, &one, sizeof one))
@@ -124,7 +124,7 @@ static int connect_from(int s, struct sockaddr_in source, const struct sockaddr_
 }
 
 /* The next connection that `listener` has. */
-static int accept_from(int listener) {
+static inline int accept_from(int listener) {
     int s = accept4(listener, NULL, NULL, SOCK_CLOEXEC);
     if (s < 0) die("accept");
     prepare(s);

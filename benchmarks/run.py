@@ -16,8 +16,8 @@ from itertools import chain
 import numpy as np
 
 from benchmarks.commands import COMMANDS
+from benchmarks.formation import LARGE_FORMATIONS, SMALL_FORMATIONS
 from benchmarks.pairs import (
-    BASE,
     RELEASE,
     Benchmarks,
     Figure,
@@ -79,26 +79,6 @@ def pipelined(by_c: Figure, by_release: Figure) -> None:
     """Bytes a second of one core: cut-through, 6,000 ranks, 28 bytes, one worker."""
     now, released = map(bytes_per_s, now_and_then(RELEASE, "run", "-np", 6000, "--workers", 1))
     by_c.pairs.append((now, c_program("ring_limit", 6000, 5999, 28, 262144)["bytes_per_s"]))
-    by_release.pairs.append((now, released))
-
-
-def cpu_per_rank(by_c: Figure, by_base: Figure, by_release: Figure) -> None:
-    """CPU of a formed rank, its share of the store's and of the event loop's included. As in the
-    main job no process has a core to itself. The harness's barrier and the AllGather come after.
-    """
-    n, workers = 12_000, 2
-
-    def us_per_rank(result: dict) -> float:
-        forming = phase(result, "bootstrap")["cpu_s"] + phase(result, "loop")["cpu_s"]
-        forming -= sum(phase(result, f"bootstrap.{name}")["cpu_s"] for name in ("barrier", "ring"))
-        return (forming + result["work"]["store"]["cpu_s"]) / n * 1e6
-
-    now, base, released = (
-        us_per_rank(command_of(commit, "run", "-np", n, "--workers", workers, "--steps", 1))
-        for commit in (None, BASE, RELEASE)
-    )
-    by_base.pairs.append((now, base))
-    by_c.pairs.append((now, c_program("bare_connect", n // workers)["cpu_us_per_rank"]))
     by_release.pairs.append((now, released))
 
 
@@ -180,11 +160,7 @@ SMALL: Benchmarks = {
         Figure("ring-pipelined, 6,000 ranks: bytes/s ÷ C", ">= 0.5", "bytes/s"),
         Figure(f"ring-pipelined, 6,000 ranks: bytes/s ÷ {RELEASE}", ">= 2", "bytes/s"),
     ],
-    cpu_per_rank: [
-        Figure("CPU per formed rank, store included ÷ bare connect", "<= 12", "us"),
-        Figure(f"CPU per formed rank, store included ÷ {BASE}", "<= 0.8", "us"),
-        Figure(f"CPU per formed rank, store included ÷ {RELEASE}", "<= 0.85", "us"),
-    ],
+    **SMALL_FORMATIONS,
     recording: [Figure("CPU with every span kept ÷ without", "<= 1.05", "s")],
     vectorised_ring: [
         Figure("98,304 in virtual time, noisy ring ÷ 150M transfers/s", ">= 1", "transfers/s")
@@ -192,6 +168,7 @@ SMALL: Benchmarks = {
 }
 LARGE: Benchmarks = {
     **COMMANDS,
+    **LARGE_FORMATIONS,
     demo_allgather: [Figure("the demo's AllGather: wall ÷ C", "<= 1.25", "s")],
     main_job: [
         Figure(f"the demo's run: wall ÷ {RELEASE}", "<= 0.5", "s"),
