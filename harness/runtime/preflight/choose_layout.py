@@ -6,7 +6,8 @@ why none does.
 
 The functions are pure: equal arguments give equal answers. A run that fits also fits with fewer
 ranks. An unknown limit never blocks a run. All ranks start together unless descriptors
-forbid it (the store's, or a worker's where there can't be more workers).
+forbid it (the store's, or a worker's where there can't be more workers). A start window that is
+chosen here also fits the store's accept queue.
 
 This module must not know how the machine was read, nor formations and AllGathers by name.
 """
@@ -252,21 +253,32 @@ def _max_workers_for_memory(base: ResourceUsage) -> int:
 
 
 def _workers_to_fill_store(base: ResourceUsage) -> int:
-    """Return the number of workers from which on the store's file descriptors, and not the
-    workers', limit how many ranks can bootstrap at once. With fewer workers the start window would
-    be smaller than necessary.
+    """Return the number of workers from which on the store, and not the workers' descriptors,
+    limits how many ranks can bootstrap at once. With fewer workers the start window would be
+    smaller than necessary.
     """
     if not base.free_descriptors:
         return 1
     fds_of_all_ranks = base.nranks * base.demand.formed_descriptors
     # As many ranks as the store can serve at once hold further descriptors while they form.
-    fds_while_forming = base.store_capacity * base.extra_fds_while_forming
+    forming = min(base.store_capacity, _accept_queue_to_fit(base) or base.nranks)
+    fds_while_forming = forming * base.extra_fds_while_forming
     return ceil_div(fds_of_all_ranks + fds_while_forming, base.free_descriptors)  # of one worker
+
+
+def _accept_queue_to_fit(base: ResourceUsage) -> int | None:
+    """Return the length of the store's accept queue, if the start window is to fit it."""
+    demand = base.demand
+    # A rank that waits on purpose keeps its place in the window, so a narrow window would repeat
+    # these waits many times. They also spread the ranks' connections out.
+    if demand.uses_store != "builtin" or demand.stagger_s or demand.skew_s:
+        return None
+    return base.machine.somaxconn
 
 
 def _widest_window(base: ResourceUsage, workers: int) -> int | None:
     """Return the largest window that the descriptors of the workers and of the store allow, or None
-    if that is all ranks of each worker.
+    if that is all ranks of each worker. If a window is needed, it also fits the accept queue.
 
     The window is never smaller than MIN_START_WINDOW, below which ranks would wait for each other
     forever.
@@ -285,7 +297,11 @@ def _widest_window(base: ResourceUsage, workers: int) -> int | None:
             usable = int(free * base.costs.store_share)
             bounds.append(usable // (workers * base.store_descriptors))
     window = max(MIN_START_WINDOW, min(bounds))
-    return window if window < ranks_per_worker else None
+    if window >= ranks_per_worker:
+        return None
+    if queue := _accept_queue_to_fit(base):
+        window = min(window, max(MIN_START_WINDOW, queue // workers))
+    return window
 
 
 def _most_ranks_that_fit(base: ResourceUsage, base_fits: bool) -> int:

@@ -25,7 +25,7 @@ from tests.unit.runtime.preflight.builders import (
 @pytest.mark.parametrize(
     ("demand", "workers", "window", "warnings"),
     [
-        (tcpstore(98_304), 16, 934, ["backlog_store"]),
+        (tcpstore(98_304), 16, 4096 // 16, []),
         (nccl_root(98_304), 16, None, ["backlog_root", "conntrack", "time_wait"]),
         (tcpstore(98_304, uses_store="external"), 20, None, []),
         (tcpstore(4096), 2, None, []),
@@ -33,9 +33,12 @@ from tests.unit.runtime.preflight.builders import (
         (tcpstore(15), 2, None, []),
         (tcpstore(1), 1, None, []),
         (tcpstore(64, record_bytes=1 << 20, cut_through=False), 2, None, []),
-        (tcpstore(98_304, cut_through=False, blocks=256), 16, 934, ["backlog_store"]),
-        (tcpstore(98_304, workers=15), 15, 274, ["backlog_store"]),
-        (tcpstore(98_304, workers=20), 20, 747, ["backlog_store"]),
+        (tcpstore(98_304, cut_through=False, blocks=256), 16, 4096 // 16, []),
+        (tcpstore(98_304, workers=15), 15, 4096 // 15, []),
+        (tcpstore(98_304, workers=20), 20, 4096 // 20, []),
+        # Ranks that wait on purpose get the widest window that the descriptors allow.
+        (tcpstore(98_304, skew_s=1.0), 16, 934, ["backlog_store"]),
+        (tcpstore(98_304, stagger_s=1.0, workers=15), 15, 274, ["backlog_store"]),
         (tcpstore(4096, window=500), 2, 500, []),
         (tcpstore(3, workers=7), 3, None, []),
     ],
@@ -77,7 +80,8 @@ def test_300_000_ranks_would_fit_with_more_tcp_memory() -> None:
         tcpstore(300_000), replace(TWO_CORES, tcp_mem_pages=(600_179, 800_239, 1_200_358))
     )
     assert plan.fits
-    assert plan.workers == 48
+    # 3 x 300,000 ranks and 4,096 in formation at once, by 19,936 descriptors a worker.
+    assert plan.workers == 46
 
 
 @pytest.mark.parametrize("make", [tcpstore, nccl_root])
