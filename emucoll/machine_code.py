@@ -1,70 +1,85 @@
-"""A cache of the machine code of loops that numba compiled, so that later processes run them
-without numba.
+"""Compiles loops to machine code, keeps that code on disk, and calls it.
 
-Importing numba costs a process one second of CPU and 130 MiB, even for functions that it has
-compiled before. So their machine code is kept in `emucoll.code_cache` and loaded by llvmlite alone,
-which takes 0.1 s and 50 MiB.
+numba compiles a loop in a process of its own (`emucoll.compiler`), which takes a few seconds.
+Merely importing numba would cost a process one second of CPU and 130 MiB. So the code is kept in
+`emucoll.code_cache` and loaded by llvmlite alone, which takes 0.1 s and 50 MiB.
 
-A function that can be kept uses nothing outside its module but `emucoll.libc`, allocates nothing
-and raises no exception. It takes arrays and one integer, and returns an integer.
+A loop takes arrays and one integer, and returns an integer. It allocates nothing, and raises
+nothing but a failed `assert`. It may call Python functions of the same kind, and those of
+`emucoll.libc`. Its constants must be defined in the modules of these functions, because only their
+files decide whether the code in the cache is still valid.
 """
 
 import ctypes
 import hashlib
-import importlib
+import os
+import pickle
+import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 
 import llvmlite
 import llvmlite.binding as llvm
+import numpy as np
 import numpy.typing as npt
 
-from emucoll import code_cache, libc
+from emucoll import code_cache, compiling, libc
+from emucoll.errors import HarnessError
+from emucoll.loop_forms import compiled_form
 
-Array = npt.NDArray[Any]
-Bound = Callable[[int], int]
-"""A compiled function whose arrays are fixed: it takes only the integer."""
-
-Kinds = tuple[tuple[str, int, bool], ...]
+Array: TypeAlias = npt.NDArray[Any]
+Loop: TypeAlias = Callable[..., int]
+Bound: TypeAlias = Callable[[int], int]
+"""A loop whose arrays are fixed: it takes only the integer."""
+Kinds: TypeAlias = tuple[tuple[np.dtype[Any], int, bool], ...]
 """For each array its element type, its number of dimensions, and whether it is stored contiguously,
 row by row.
 """
 
+OUTPUT_MARK = b"\0machine code\0"
+"""What precedes each function in the compiler's output, in which its imports may print, too."""
+
 _engine: Any = None
 """The LLVM engine that holds the code of all functions that this process has loaded."""
-_loaded: dict[tuple[Callable[..., int], Kinds], Callable[..., int]] = {}
-"""The loaded functions, as ctypes calls them, by Python function and kinds of arrays."""
+_loaded: dict[tuple[Loop, Kinds], Callable[..., int]] = {}
+"""The loaded functions, as ctypes calls them."""
 
 
-def compile_once(
-    function: Callable[..., int], arrays: Sequence[Array]
-) -> Callable[[Sequence[Array]], Bound]:
+class Request(NamedTuple):
+    """What `emucoll.compiler` is to compile."""
+
+    module: str
+    function: str
+    kinds: Kinds
+
+
+def compile_once(function: Loop, arrays: Sequence[Array]) -> Callable[[Sequence[Array]], Bound]:
     """Compile `function` for arrays of these types and dimensions, or load its machine code if it
-    was compiled before.
+    was compiled before. Raises HarnessError if it cannot be compiled.
 
     Returns a function that binds the compiled code to given arrays, and raises TypeError for arrays
-    of other types or dimensions. Raises numba's errors for what numba cannot compile.
+    of other types or dimensions.
     """
-    kinds = _array_signatures(arrays)
+    kinds = _kinds_of(arrays)
     if (function, kinds) not in _loaded:
-        symbol, _, code = _machine_code(function, arrays).partition(b"\n")
-        called = ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p, ctypes.c_int64)
-        _loaded[function, kinds] = called(_load(symbol.decode(), code))
+        load_all([(function, arrays)])
     loaded = _loaded[function, kinds]
 
     def bind(arrays: Sequence[Array]) -> Bound:
-        if _array_signatures(arrays) != kinds:
+        if _kinds_of(arrays) != kinds:
             raise TypeError(f"{function.__name__} is compiled for arrays of {kinds}")
         return _BoundFunction(loaded, arrays)
 
     return bind
 
 
-def _array_signatures(arrays: Sequence[Array]) -> Kinds:
-    return tuple((array.dtype.str, array.ndim, array.flags.c_contiguous) for array in arrays)
+def _kinds_of(arrays: Sequence[Array]) -> Kinds:
+    return tuple((array.dtype, array.ndim, array.flags.c_contiguous) for array in arrays)
 
 
 class _BoundFunction:
@@ -85,7 +100,7 @@ class _BoundFunction:
 
     def __call__(self, number: int) -> int:
         if self._function(self._arguments, number):
-            raise RuntimeError("a compiled loop raised an exception, which it must not do")
+            raise RuntimeError("an assertion has failed in a compiled loop")
         return self._returned.value
 
 
@@ -101,150 +116,10 @@ def _as_arguments(arrays: Sequence[Array]) -> list[int]:
     return members
 
 
-# -- the cache on disk
-
-
-def is_kept(function: Callable[..., int], arrays: Sequence[Array]) -> bool:
-    """Return whether `compile_once` would find the machine code, and so need no numba."""
-    return code_cache.read(_cache_folders(function), _file_name(function, arrays)) is not None
-
-
-def can_keep(function: Callable[..., int]) -> bool:
-    """Return whether there is a folder to which the function's machine code can be written."""
-    return code_cache.can_write(_cache_folders(function))
-
-
-def _machine_code(function: Callable[..., int], arrays: Sequence[Array]) -> bytes:
-    """Return what `_compile` returns for this function, from the cache on disk if it is there."""
-    folders, name = _cache_folders(function), _file_name(function, arrays)
-    kept = code_cache.read(folders, name)
-    if kept is None:
-        kept = _compile(function, arrays)
-        code_cache.write(folders, name, kept)
-    return kept
-
-
-def _source_of(function: Callable[..., int]) -> Path:
-    return Path(sys.modules[function.__module__].__file__ or "")
-
-
-def _cache_folders(function: Callable[..., int]) -> list[code_cache.Folder]:
-    return code_cache.folders_for(_source_of(function).parent)
-
-
-def _file_name(function: Callable[..., int], arrays: Sequence[Array]) -> str:
-    """Return the name of the cached file. It depends on the source, the kinds of arrays and the
-    CPU.
-    """
-    target = f"{llvmlite.__version__} {llvm.get_host_cpu_name()} {_cpu_features()}"
-    source = _source_of(function)
-    cache_key = hashlib.sha256(repr((target, _array_signatures(arrays))).encode())
-    # `libc` is compiled into the loop, and this file sets the compiler's options and the wrapper.
-    for file in (source, Path(libc.__file__), Path(__file__)):
-        cache_key.update(file.read_bytes())
-    return f"{source.stem}.{function.__name__}.{cache_key.hexdigest()[:16]}{code_cache.SUFFIX}"
-
-
-def _cpu_features() -> str:
-    try:
-        features: str = llvm.get_host_cpu_features().flatten()
-    except RuntimeError:  # LLVM does not know how to ask this kind of CPU
-        return ""
-    return features
-
-
-# -- compiling and loading
-
-
-def _compile(function: Callable[..., int], arrays: Sequence[Array]) -> bytes:
-    """Compile the function with numba and return its symbol and its object code, separated by a
-    line end.
-    """
-    numba: Any = importlib.import_module("numba")  # its type hints lack some of its options
-    # The user's setting of DISABLE_JIT is meant for the user's own functions.
-    disabled, numba.config.DISABLE_JIT = numba.config.DISABLE_JIT, 0
-    alone = _jitted_namespace(numba, function)[function.__name__]
-    numba.config.DISABLE_JIT = disabled
-    alone.compile((*map(numba.typeof, arrays), numba.int64))
-    (compiled,) = alone.overloads.values()
-    original = compiled.library.get_function(compiled.fndesc.mangled_name).module
-    # The copy is made from bitcode. When LLVM 15 parses text, it cuts labels to 1,024 characters,
-    # and so confuses the long labels of inlined functions.
-    module = llvm.parse_bitcode(original.as_bitcode())
-    function_alone = module.get_function(compiled.fndesc.mangled_name)
-    kinds = [str(argument.type) for argument in function_alone.arguments]
-    symbol = f"{function_alone.name}.of_arguments"
-    module.link_in(llvm.parse_assembly(_wrapper_code(symbol, function_alone.name, kinds)))
-    triple = llvm.Target.from_default_triple()
-    machine = triple.create_target_machine(
-        cpu=llvm.get_host_cpu_name(),
-        features=_cpu_features(),
-        opt=3,
-        reloc="static" if triple.name.startswith("x86") else "default",  # the same as numba's
-        codemodel="jitdefault",
-    )
-    code: bytes = machine.emit_object(module)
-    return f"{symbol}\n".encode() + code
-
-
-def _jitted_namespace(numba: Any, function: Callable[..., int]) -> dict[str, Any]:
-    """Return the globals of a function's module as compiled code needs them: its own functions
-    compiled on demand, and those of the C library called by their names.
-    """
-    names, modules = vars(libc) | function.__globals__, (function.__module__, libc.__name__)
-    for name, value in list(names.items()):
-        if isinstance(value, FunctionType) and value.__module__ in modules:
-            # Each function is copied with `names` as its globals. Its calls then reach the compiled
-            # versions, and the module's own functions remain plain Python.
-            names[name] = numba.njit(
-                FunctionType(value.__code__, names),
-                no_cpython_wrapper=True,
-                no_cfunc_wrapper=True,
-                error_model="numpy",  # division by zero must not raise
-                forceinline=True,
-                _nrt=False,  # its reference counting lives in numba's own libraries
-            )
-        elif name in vars(libc) and hasattr(value, "restype"):
-            returns, *takes = (
-                numba.types.Integer.from_bitwidth(8 * ctypes.sizeof(kind))
-                for kind in (value.restype, *value.argtypes)
-            )
-            names[name] = numba.types.ExternalFunction(value.__name__, returns(*takes))
-    return names
-
-
-def _wrapper_code(symbol: str, name: str, kinds: list[str]) -> str:
-    """Return LLVM code of a function that reads all arguments but the last from memory and calls
-    the function `name` with them. Passing each argument from Python would take longer than a short
-    loop.
-    """
-    pointer = "i64*" if any("*" in kind for kind in kinds) else "ptr"  # "ptr" after LLVM 15
-    lines, arguments = [], []
-    for index, kind in enumerate(kinds[:-1]):
-        lines += [
-            f"%place{index} = getelementptr i64, {pointer} %arguments, i64 {index}",
-            f"%number{index} = load i64, {pointer} %place{index}",
-        ]
-        if kind == "i64":
-            arguments.append(f"i64 %number{index}")
-        else:
-            lines.append(f"%pointer{index} = inttoptr i64 %number{index} to {kind}")
-            arguments.append(f"{kind} %pointer{index}")
-    return "\n".join(
-        [
-            f'declare i32 @"{name}"({", ".join(kinds)})',
-            f'define i32 @"{symbol}"({pointer} %arguments, i64 %last) {{',
-            *lines,
-            f'%status = call i32 @"{name}"({", ".join(arguments)}, i64 %last)',
-            "ret i32 %status",
-            "}",
-        ]
-    )
-
-
-def _load(symbol: str, code: bytes) -> int:
-    """Load this object code and return the address of its function `symbol`."""
+def _load(output: bytes) -> Callable[..., int]:
+    """Load what the compiler has put out, and return its function as ctypes calls it."""
     global _engine
+    symbol, _, code = output.partition(b"\n")
     if _engine is None:
         llvm.initialize_native_target()
         llvm.initialize_native_asmprinter()
@@ -252,5 +127,134 @@ def _load(symbol: str, code: bytes) -> int:
         _engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
     _engine.add_object_file(llvm.ObjectFileRef.from_data(code))
     _engine.finalize_object()
-    address: int = _engine.get_function_address(symbol)
-    return address
+    called = ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p, ctypes.c_int64)
+    return called(_engine.get_function_address(symbol.decode()))
+
+
+# -- the cache on disk
+
+
+def is_compiled(function: Loop, arrays: Sequence[Array]) -> bool:
+    """Return whether `compile_once` would find the machine code, and so not have to wait."""
+    kinds = _kinds_of(arrays)
+    return (function, kinds) in _loaded or _read_cache(function, kinds) is not None
+
+
+def _read_cache(function: Loop, kinds: Kinds) -> bytes | None:
+    return code_cache.read(_cache_folders(function), _file_name(function, kinds))
+
+
+def can_keep(function: Loop) -> bool:
+    """Return whether there is a folder to which the function's machine code can be written."""
+    return code_cache.can_write(_cache_folders(function))
+
+
+def _source_of(function: Loop) -> Path:
+    return Path(function.__globals__["__file__"])
+
+
+def _cache_folders(function: Loop) -> list[code_cache.Folder]:
+    return code_cache.folders_for(_source_of(function).parent)
+
+
+@cache
+def _file_name(function: Loop, kinds: Kinds) -> str:
+    """Return the name of the cached file. It depends on the source, the kinds of arrays and the
+    CPU.
+    """
+    target = f"{llvmlite.__version__} {llvm.get_host_cpu_name()} {cpu_features()}"
+    cache_key = hashlib.sha256(repr((target, kinds)).encode())
+    sources = dict.fromkeys(map(_source_of, called_functions(function)))
+    # `libc` has constants, and the compiler's file sets its options and the calling convention.
+    for file in (*sources, Path(libc.__file__), Path(__file__).with_name("compiler.py")):
+        cache_key.update(file.read_bytes())
+    stem = f"{_source_of(function).stem}.{function.__name__}"
+    return f"{stem}.{cache_key.hexdigest()[:16]}{code_cache.SUFFIX}"
+
+
+def cpu_features() -> str:
+    """Return the extensions of this CPU's instruction set, as LLVM names them."""
+    try:
+        features: str = llvm.get_host_cpu_features().flatten()
+    except RuntimeError:  # LLVM does not know how to ask this kind of CPU
+        return ""
+    return features
+
+
+def called_functions(function: Loop) -> list[Loop]:
+    """Return `function`, and then all Python functions that its compiled code calls."""
+    found = [function]
+    for caller in found:  # the list grows meanwhile
+        body = compiled_form(caller)
+        for name in body.__code__.co_names:
+            called = body.__globals__.get(name)
+            if isinstance(called, FunctionType) and called not in found:
+                found.append(called)
+    return found
+
+
+# -- compiling
+
+
+def load_all(loops: Sequence[tuple[Loop, Sequence[Array]]]) -> None:
+    """Load the machine code of each function for arrays like its own. Those that are not in the
+    cache are compiled, and added to it. Raises HarnessError.
+
+    Each module gets one compiler, and these run side by side. Starting one takes longer than
+    compiling a small loop.
+    """
+    missing: dict[str, list[tuple[Loop, Kinds]]] = {}
+    for loop in dict.fromkeys((function, _kinds_of(arrays)) for function, arrays in loops):
+        if loop not in _loaded and (output := _read_cache(*loop)) is not None:
+            _loaded[loop] = _load(output)
+        if loop not in _loaded:
+            missing.setdefault(loop[0].__module__, []).append(loop)
+    with ExitStack() as stack:
+        compilers = [stack.enter_context(_start_compiler(batch)) for batch in missing.values()]
+        for (module, batch), compiler in zip(missing.items(), compilers, strict=True):
+            compiling.announce()
+            outputs = _wait_for_outputs(compiler, module)
+            for (function, kinds), output in zip(batch, outputs, strict=True):
+                code_cache.write(_cache_folders(function), _file_name(function, kinds), output)
+                _loaded[function, kinds] = _load(output)
+
+
+@contextmanager
+def _start_compiler(loops: Sequence[tuple[Loop, Kinds]]) -> Iterator[subprocess.Popen[bytes]]:
+    """Start to compile these loops, in a process that does not outlive the `with` block."""
+    requests = [Request(loop.__module__, loop.__name__, kinds) for loop, kinds in loops]
+    # The user's settings for numba, such as NUMBA_DISABLE_JIT, are meant for the user's functions.
+    environment = {name: text for name, text in os.environ.items() if not name.startswith("NUMBA_")}
+    environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
+    try:
+        compiler = subprocess.Popen(
+            [sys.executable, "-P", "-W", "ignore", "-m", "emucoll.compiler"],
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=environment,
+            process_group=0,  # so that Ctrl-C reaches only this process
+        )
+    except OSError as error:
+        raise HarnessError(f"the compiler could not be started: {error.strerror}") from None
+    with compiler:
+        try:
+            assert compiler.stdin is not None
+            with suppress(BrokenPipeError):  # its output will say why it has ended
+                compiler.stdin.write(pickle.dumps(requests))
+            yield compiler
+        finally:
+            compiler.kill()
+
+
+def _wait_for_outputs(compiler: subprocess.Popen[bytes], module: str) -> list[bytes]:
+    """Return what the compiler has made of each loop of `module`. Raises HarnessError if it has
+    failed.
+    """
+    assert compiler.stdout is not None
+    printed = compiler.stdout.read()
+    if compiler.wait():
+        reason = printed.decode(errors="replace").strip().rpartition("\n")[2] or "it was killed"
+        raise HarnessError(f"numba could not compile the loops of {module}: {reason}")
+    return printed.split(OUTPUT_MARK)[1:]

@@ -10,7 +10,7 @@ Source: NCCL 2.22.3 to 2.30.7, src/init.cc (initTransportsRank) and src/graph/ri
 (ncclBuildRings).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
@@ -91,11 +91,15 @@ class LocalWork:
         self.on(data, extent)(rank)
 
 
+_TWO_RANKS = Extent(2, 1, 1)
+"""Compiling needs only the types of the data, so it gets that of the smallest job."""
+
+
 def compiled(work: LocalWork) -> Callable[[Data], Callable[[int], int]]:
     """Compile the work's code and return a function that binds it to data. Raises UsageError if
     numba cannot compile the code.
     """
-    two = work.data(Extent(2, 1, 1))
+    two = work.data(_TWO_RANKS)
     if work.code.__module__ == __name__:
         # It takes 50 MiB, so only processes that run loops import it.
         from emucoll.machine_code import compile_once
@@ -113,6 +117,16 @@ def compiled(work: LocalWork) -> Callable[[Data], Callable[[int], int]]:
             f"local work {work.name}: it failed for 2 ranks: {type(error).__name__}: {error}"
         ) from error
     return lambda data: partial(function, *data)
+
+
+def compile_all(loops: Iterable[LocalWork]) -> None:
+    """Compile the built-in ones of these loops together, so that other processes find them in the
+    cache. Raises HarnessError.
+    """
+    if built_in := [work for work in loops if work.code.__module__ == __name__]:
+        from emucoll.machine_code import load_all
+
+        load_all([(work.code, work.data(_TWO_RANKS)) for work in built_in])
 
 
 @lru_cache

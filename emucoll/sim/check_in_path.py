@@ -9,7 +9,8 @@ pure.
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from emucoll.sim.check_ins import CONNECTION, FRAME, HELLO, CheckIns, Sent
+from emucoll.sim.check_in_events import CONNECTION, FRAME, HELLO
+from emucoll.sim.check_ins import CheckIns, Sent
 from emucoll.sim.path import Ends, Piece, extended
 
 _DELAY, _SEND, _RECEIVE = "bootstrap.delay", "bootstrap.send", "bootstrap.recv"

@@ -1,46 +1,22 @@
-"""The events that `emucoll.sim.clients` simulates, compiled: clients connect to one server, and
-send it the requests that PyTorch's and NCCLX's clients send to their store.
+"""The kernel of `emucoll.sim.clients`: clients connect to one server, and send it the requests that
+PyTorch's and NCCLX's clients send to their store.
 
-The first half applies to any server: a clock, machines that do one thing at a time, connections and
-a backlog. The second half is specific to the store's protocol. They share a module because cached
-code is recompiled only when the file of its outermost function changes.
-
-Importing this module takes 64 to 100 MiB, for numba.
+The first half applies to any server: machines that do one thing at a time, connections and a
+backlog. The second half is specific to the store's protocol.
 """
 
-import heapq
-from typing import Any, NamedTuple, TypeAlias
-
-import numba
 import numpy as np
-import numpy.typing as npt
 
-from emucoll.sim.kernels import cached_kernel
+from emucoll.sim.event_heap import Heap, pending, schedule, take_next
+from emucoll.sim.kernels import Array, Record, Records
 
-Seconds: TypeAlias = npt.NDArray[np.float64]
-Records: TypeAlias = Any
-"""A structured numpy array."""
-Record: TypeAlias = Any
-"""One element of a structured array. Compiled code reads and writes its fields by name, in the
-array itself.
+EVENTS_PER_CLIENT = 4
+"""The most events of a client that are pending at once: one each for its connection, its published
+data, its request or answer, and the store's read.
 """
-
-_inlined = numba.njit(inline="always")
-"""Decorator for the parts of `play`. They are inlined before types are inferred, which halves the
-time that compiling takes.
-"""
-
 
 # -- any server and its clients
 
-CLOCK = np.dtype(
-    [
-        ("now_s", np.float64),
-        ("scheduled", np.int64),  # the number of events scheduled so far
-        ("first_is_past", np.bool_),  # has the heap's first event happened, without being removed?
-    ],
-    align=True,
-)
 MACHINE = [
     ("cpu_free_s", np.float64),  # when its CPU has finished all work requested so far
     ("wire_free_s", np.float64),  # when its network interface has finished sending
@@ -59,13 +35,16 @@ CONNECTING = [
 """The fields of a client that connects."""
 LISTENING = [
     *MACHINE,
+    ("now_s", np.float64),  # the time of the present event
+    # The seconds that operations cost, on every machine: see `emucoll.sim.cost.Costs`.
+    *((name, np.float64) for name in ("connect_s", "accept_s", "send_s", "recv_s", "byte_s")),
     ("backlog", np.int64),
     ("half_open", np.int64),  # connections that the client has not acknowledged yet
     ("waiting", np.int64),  # established connections that the server has not begun to accept
     ("accepted", np.int64),  # connections that the server has accepted, or is accepting
     ("accepts", np.bool_),  # is its CPU busy accepting a connection?
 ]
-"""The fields of a server that listens."""
+"""The fields of a server that listens. They include the clock and the prices."""
 
 SYN, SYN_ACK, ESTABLISHED, ACCEPTED = range(4)
 """The events of a connection: the client's SYN reaches the server; the server's answer reaches the
@@ -74,145 +53,86 @@ client; the client's acknowledgement reaches the server; the server has accepted
 STARTED = -1
 """The event at which a client that starts late asks for its connection."""
 
-Events: TypeAlias = list[tuple[float, int, int, int]]
-"""A heap of events, each with its time, its number, its kind, and the index of its client."""
 
-
-class Prices(NamedTuple):
-    """Seconds that each operation costs: see `emucoll.sim.cost.Costs`."""
-
-    connect_s: float
-    accept_s: float
-    send_s: float
-    recv_s: float
-    serve_s: float  # a read by the server
-    byte_s: float
-    prepare_s: float  # a client's work before it publishes its data
-
-
-class World(NamedTuple):
-    """What every part of `play` needs. Lists and arrays are passed as separate arguments: in a
-    tuple, numba would count references to each of them at every call, which takes a tenth of the
-    time.
-    """
-
-    clock: Record
-    server: Record
-    prices: Prices
-
-
-@_inlined
-def _schedule(world: World, events: Events, when: float, what: int, client: Record) -> None:
-    """Schedule the event `what` for a client. Events at the same time happen in the order in which
-    they were scheduled.
-    """
-    clock = world.clock
-    clock.scheduled += 1
-    event = (when, clock.scheduled, what, client.index)
-    if clock.first_is_past:  # one pass through the heap instead of two
-        clock.first_is_past = False
-        heapq.heapreplace(events, event)
-    else:
-        heapq.heappush(events, event)
-
-
-@_inlined
-def _is_event_left(world: World, events: Events) -> bool:
-    """Return whether an event is left; it is then the first of the heap."""
-    if world.clock.first_is_past:
-        world.clock.first_is_past = False
-        heapq.heappop(events)
-    return len(events) > 0
-
-
-@_inlined
-def _spend_cpu(world: World, machine: Record, s: float) -> float:
+def _spend_cpu(server: Record, machine: Record, s: float) -> float:
     """Keep a machine's CPU busy for `s` seconds as soon as it is free, and return when that is
     done.
     """
-    until: float = max(machine.cpu_free_s, world.clock.now_s) + s
+    until: float = max(machine.cpu_free_s, server.now_s) + s
     machine.cpu_free_s = until
     return until
 
 
-@_inlined
-def _send(world: World, sender: Record, size_bytes: int) -> float:
+def _send(server: Record, sender: Record, size_bytes: int) -> float:
     """Write to a connection, and return when the last byte leaves the machine."""
-    leaves = _spend_cpu(world, sender, world.prices.send_s)
-    if world.prices.byte_s > 0.0:
-        leaves = max(sender.wire_free_s, leaves) + world.prices.byte_s * size_bytes
+    leaves = _spend_cpu(server, sender, server.send_s)
+    if server.byte_s > 0.0:
+        leaves = max(sender.wire_free_s, leaves) + server.byte_s * size_bytes
         sender.wire_free_s = leaves
     return leaves
 
 
-@_inlined
 def _send_to_server(
-    world: World, events: Events, client: Record, size_bytes: int, what: int
+    server: Record, events: Heap, client: Record, size_bytes: int, what: int
 ) -> None:
     """Send from a client to the server, where the event `what` happens on arrival."""
-    arrives = _send(world, client, size_bytes) + client.latency_s
+    arrives = _send(server, client, size_bytes) + client.latency_s
     client.last_up_s = max(client.last_up_s, arrives)
-    _schedule(world, events, client.last_up_s, what, client)
+    schedule(events, client.last_up_s, what, client.index)
 
 
-@_inlined
 def _send_to_client(
-    world: World, events: Events, client: Record, size_bytes: int, what: int
+    server: Record, events: Heap, client: Record, size_bytes: int, what: int
 ) -> None:
     """Send from the server to a client, where the event `what` happens on arrival."""
-    arrives = _send(world, world.server, size_bytes) + client.latency_s
+    arrives = _send(server, server, size_bytes) + client.latency_s
     client.last_down_s = max(client.last_down_s, arrives)
-    _schedule(world, events, client.last_down_s, what, client)
+    schedule(events, client.last_down_s, what, client.index)
 
 
-@_inlined
-def _connect(world: World, events: Events, client: Record) -> None:
+def _connect(server: Record, events: Heap, client: Record) -> None:
     """Let a client ask for its connection."""
-    client.began_s = _spend_cpu(world, client, world.prices.connect_s)
-    _schedule(world, events, client.began_s + client.handshake_latency_s, SYN, client)
+    client.began_s = _spend_cpu(server, client, server.connect_s)
+    schedule(events, client.began_s + client.handshake_latency_s, SYN, client.index)
 
 
-@_inlined
-def _handle_syn(world: World, events: Events, syn_retries_s: Seconds, client: Record) -> bool:
+def _handle_syn(server: Record, events: Heap, syn_retries_s: Array, client: Record) -> bool:
     """Let the server answer a SYN if its backlog has room; if not, the client sends another one
     later. Returns False when the client has given up.
     """
-    server, latency_s = world.server, client.handshake_latency_s
+    latency_s = client.handshake_latency_s
     # The comparison is `<=` because Linux queues one connection more than the backlog.
     if server.half_open + server.waiting <= server.backlog:
         server.half_open += 1
-        _schedule(world, events, world.clock.now_s + latency_s, SYN_ACK, client)
+        schedule(events, server.now_s + latency_s, SYN_ACK, client.index)
         return True
     if client.tries == len(syn_retries_s):
         return False
     again = client.began_s + syn_retries_s[client.tries]
     client.tries += 1
-    _schedule(world, events, again + latency_s, SYN, client)
+    schedule(events, again + latency_s, SYN, client.index)
     return True
 
 
-@_inlined
 def _establish(
-    world: World, events: Events, clients: Records, established: list[int], client: Record
+    server: Record, events: Heap, clients: Records, established: Array, client: Record
 ) -> None:
     """Add a connection to those that wait to be accepted."""
-    established.append(client.index)
-    world.server.half_open -= 1
-    world.server.waiting += 1
-    if not world.server.accepts:
-        _accept_next(world, events, clients, established)
+    established[server.accepted + server.waiting] = client.index
+    server.half_open -= 1
+    server.waiting += 1
+    if not server.accepts:
+        _accept_next(server, events, clients, established)
 
 
-@_inlined
-def _accept_next(world: World, events: Events, clients: Records, established: list[int]) -> None:
+def _accept_next(server: Record, events: Heap, clients: Records, established: Array) -> None:
     """Let the server begin to accept the connection that has waited longest, if any waits."""
-    server = world.server
     server.accepts = server.waiting > 0
     if server.accepts:
         client = clients[established[server.accepted]]
         server.waiting -= 1
         server.accepted += 1
-        _schedule(world, events, _spend_cpu(world, server, world.prices.accept_s), ACCEPTED, client)
+        schedule(events, _spend_cpu(server, server, server.accept_s), ACCEPTED, client.index)
 
 
 # -- a store and its clients
@@ -238,6 +158,9 @@ STORE = np.dtype(
         ("awaiting", np.int64),  # the request that is answered only after others have published
         ("awaits_next", np.bool_),  # does it wait for the next client only, instead of for all?
         ("untold", np.int64),  # the number of clients that have yet to publish
+        ("held", np.int64),  # the number of clients whose answers wait for that
+        ("serve_s", np.float64),  # the cost of a read by the store
+        ("prepare_s", np.float64),  # a client's work before it publishes its data
     ],
     align=True,
 )
@@ -257,144 +180,135 @@ part of it.
 """
 
 
-@_inlined
-def _send_request(world: World, events: Events, asks: Records, client: Record) -> None:
+def _send_request(server: Record, events: Heap, asks: Records, client: Record) -> None:
     """Let a client make its next request, preceded by any data that it has to publish."""
-    if client.request == world.server.awaiting and client.tells_bytes > 0:
-        _spend_cpu(world, client, world.prices.prepare_s)
-        _send_to_server(world, events, client, client.tells_bytes, TOLD)
-    _send_to_server(world, events, client, asks[client.index, client.request].request_bytes, ASKED)
+    if client.request == server.awaiting and client.tells_bytes > 0:
+        _spend_cpu(server, client, server.prepare_s)
+        _send_to_server(server, events, client, client.tells_bytes, TOLD)
+    _send_to_server(server, events, client, asks[client.index][client.request].request_bytes, ASKED)
 
 
-@_inlined
-def _begin_read(world: World, events: Events, client: Record) -> None:
+def _begin_read(server: Record, events: Heap, client: Record) -> None:
     """Let the store begin to read what a client has sent, if it has accepted the client and is not
     already reading from it.
     """
     if client.is_accepted and not client.is_read and (client.has_told or client.has_asked):
         client.is_read = True
-        _schedule(
-            world, events, _spend_cpu(world, world.server, world.prices.serve_s), READ, client
-        )
+        schedule(events, _spend_cpu(server, server, server.serve_s), READ, client.index)
 
 
-@_inlined
 def _handle(
-    world: World, events: Events, asks: Records, clients: Records, held: list[int], client: Record
+    server: Record, events: Heap, asks: Records, clients: Records, held: Array, client: Record
 ) -> None:
     """Process what the store has read from a client, and answer every client that can be answered
     now. `held` has the clients whose request is answered only after all clients have published.
     """
-    store = world.server
     client.is_read = False
     if client.has_told:
         client.has_told = False
-        store.untold -= 1
+        server.untold -= 1
         client.is_heard = True
         previous = clients[client.index - 1]
         if previous.is_held:
-            _answer(world, events, asks, previous)
-        if store.untold == 0:
-            for index in held:
-                _answer(world, events, asks, clients[index])
+            _answer(server, events, asks, previous)
+        if server.untold == 0:
+            for place in range(server.held):
+                _answer(server, events, asks, clients[held[place]])
     if client.has_asked:
         client.has_asked = False
         following = clients[(client.index + 1) % len(clients)]
-        is_published = following.is_heard if store.awaits_next else store.untold == 0
-        if is_published or client.request != store.awaiting:
-            _answer(world, events, asks, client)
-        elif store.awaits_next:
+        is_published = following.is_heard if server.awaits_next else server.untold == 0
+        if is_published or client.request != server.awaiting:
+            _answer(server, events, asks, client)
+        elif server.awaits_next:
             client.is_held = True
         else:
-            held.append(client.index)
+            held[server.held] = client.index
+            server.held += 1
 
 
-@_inlined
-def _answer(world: World, events: Events, asks: Records, client: Record) -> None:
+def _answer(server: Record, events: Heap, asks: Records, client: Record) -> None:
     """Let the store answer a client's request."""
     _send_to_client(
-        world, events, client, asks[client.index, client.request].answer_bytes, ANSWERED
+        server, events, client, asks[client.index][client.request].answer_bytes, ANSWERED
     )
 
 
-@_inlined
-def _read_answer_part(world: World, events: Events, client: Record) -> None:
+def _read_answer_part(server: Record, events: Heap, client: Record) -> None:
     """Let a client read one part of an answer."""
-    _schedule(world, events, _spend_cpu(world, client, world.prices.recv_s), TAKEN, client)
+    schedule(events, _spend_cpu(server, client, server.recv_s), TAKEN, client.index)
 
 
-@_inlined
 def _finish_answer_part(
-    world: World, events: Events, asks: Records, ends: Seconds, client: Record
+    server: Record, events: Heap, asks: Records, ends: Array, client: Record
 ) -> None:
     """Continue after a client has read a part of an answer: it reads the next part, or makes its
     next request.
     """
     client.reads_left -= 1
     if client.reads_left > 0:
-        _read_answer_part(world, events, client)
+        _read_answer_part(server, events, client)
         return
-    ends[client.request, client.index] = world.clock.now_s
+    ends[client.request][client.index] = server.now_s
     client.request += 1
     if client.request < len(ends):
-        _send_request(world, events, asks, client)
+        _send_request(server, events, asks, client)
 
 
-@cached_kernel
-def play(
-    clock: Records,
+def ask(
+    servers: Records,
+    events: Heap,
     clients: Records,
-    store: Records,
-    prices: Prices,
-    syn_retries_s: Seconds,
-    order: npt.NDArray[np.int64],
+    established: Array,
+    held: Array,
+    syn_retries_s: Array,
+    order: Array,
     asks: Records,
-    ends: Seconds,
-) -> bool:
+    ends: Array,
+    _number: int,
+) -> int:
     """Simulate clients that connect at their `start_s`, at equal times in this `order`, and make
-    all requests. Fills `ends[request, client]` with the time at which the client has the answer.
-    Returns False if a client gave up connecting. `clock` and `store` have one element each.
+    all requests. Fills `ends[request][client]` with the time at which the client has the answer.
+    Returns False if a client gave up connecting.
+
+    `servers` has one element. `established` and `held` are queues with room for all clients.
     """
-    world = World(clock[0], store[0], prices)
-    events = [(0.0, 0, 0, 0) for _ in range(0)]  # an empty list whose type numba can infer
-    established, held = [0 for _ in range(0)], [0 for _ in range(0)]
+    server = servers[0]
     for index in order:
         if clients[index].start_s > 0.0:
-            _schedule(world, events, clients[index].start_s, STARTED, clients[index])
+            schedule(events, clients[index].start_s, STARTED, index)
         else:
-            _connect(world, events, clients[index])
-    while _is_event_left(world, events):
-        world.clock.now_s, _, what, index = events[0]
-        # The event stays on the heap for now, so that `_schedule` can replace it in one pass.
-        world.clock.first_is_past = True
+            _connect(server, events, clients[index])
+    while pending(events):
+        server.now_s, what, index = take_next(events)
         client = clients[index]
         if what == SYN:
-            if not _handle_syn(world, events, syn_retries_s, client):
+            if not _handle_syn(server, events, syn_retries_s, client):
                 return False
         elif what == STARTED:
-            _connect(world, events, client)
+            _connect(server, events, client)
         elif what == SYN_ACK:
             # The client is connected now and sends at once, even before the server has accepted.
-            arrives = world.clock.now_s + client.handshake_latency_s
-            _schedule(world, events, arrives, ESTABLISHED, client)
-            _send_request(world, events, asks, client)
+            arrives = server.now_s + client.handshake_latency_s
+            schedule(events, arrives, ESTABLISHED, client.index)
+            _send_request(server, events, asks, client)
         elif what == ESTABLISHED:
-            _establish(world, events, clients, established, client)
+            _establish(server, events, clients, established, client)
         elif what == ACCEPTED:
             client.is_accepted = True
-            _begin_read(world, events, client)
-            _accept_next(world, events, clients, established)
+            _begin_read(server, events, client)
+            _accept_next(server, events, clients, established)
         elif what == TOLD:
             client.has_told = True
-            _begin_read(world, events, client)
+            _begin_read(server, events, client)
         elif what == ASKED:
             client.has_asked = True
-            _begin_read(world, events, client)
+            _begin_read(server, events, client)
         elif what == READ:
-            _handle(world, events, asks, clients, held, client)
+            _handle(server, events, asks, clients, held, client)
         elif what == ANSWERED:
-            client.reads_left = asks[index, client.request].reads
-            _read_answer_part(world, events, client)
+            client.reads_left = asks[index][client.request].reads
+            _read_answer_part(server, events, client)
         else:
-            _finish_answer_part(world, events, asks, ends, client)
+            _finish_answer_part(server, events, asks, ends, client)
     return True

@@ -12,9 +12,14 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from emucoll.sim import client_events as events
 from emucoll.sim.cost import Costs
+from emucoll.sim.event_heap import empty_heap
+from emucoll.sim.kernels import Kernel, one_record, read_only
 
 Seconds = npt.NDArray[np.float64]
+_ASK = Kernel(events.ask, step_s=10e-6)
+"""Its steps are the connections and the requests of all clients."""
 
 
 class Ask(NamedTuple):
@@ -55,8 +60,6 @@ def ask_all(
     widest = max(int(np.max(ask.answer_bytes)) for ask in asks)
     if not (costs.send_s and costs.recv_s and costs.accept_s) or widest > costs.window_bytes // 2:
         return None
-    from emucoll.sim import client_events as events  # takes 64 to 100 MiB, so only when needed
-
     clients = np.zeros(len(order), dtype=events.CLIENT)
     clients["index"] = np.arange(len(order))
     clients["start_s"] = starts_s
@@ -64,33 +67,34 @@ def ask_all(
     if costs.handshake_latency_s is not None:
         clients["handshake_latency_s"] = costs.handshake_latency_s
     clients["tells_bytes"][list(published)] = list(published.values())
-    store = np.zeros(1, dtype=events.STORE)
-    store["cpu_free_s"] = costs.listen_s
-    store["backlog"] = min(backlog, costs.somaxconn)
-    store["awaiting"] = awaiting
-    store["awaits_next"] = awaits_next
-    store["untold"] = np.count_nonzero(clients["tells_bytes"])
+    prices = ("connect_s", "accept_s", "send_s", "recv_s", "byte_s")
+    store = one_record(
+        events.STORE,
+        cpu_free_s=costs.listen_s,
+        backlog=min(backlog, costs.somaxconn),
+        awaiting=awaiting,
+        awaits_next=awaits_next,
+        untold=int(np.count_nonzero(clients["tells_bytes"])),
+        serve_s=costs.recv_s if costs.store_read_s is None else costs.store_read_s,
+        prepare_s=prepare_s,
+        **{name: getattr(costs, name) for name in prices},
+    )
     asks_by_client = np.empty((len(order), len(asks)), dtype=events.ASK)
     for number, ask in enumerate(asks):
         for field, value in ask._asdict().items():
             asks_by_client[field][:, number] = value
     ends = np.empty((len(asks), len(order)))
-    all_through = events.play(
-        np.zeros(1, dtype=events.CLOCK),
-        clients,
+    established, held = np.zeros((2, len(order)), dtype=np.int64)
+    all_through = _ASK.run(
         store,
-        events.Prices(
-            connect_s=costs.connect_s,
-            accept_s=costs.accept_s,
-            send_s=costs.send_s,
-            recv_s=costs.recv_s,
-            serve_s=costs.recv_s if costs.store_read_s is None else costs.store_read_s,
-            byte_s=costs.byte_s,
-            prepare_s=prepare_s,
-        ),
-        np.array(costs.syn_retries_s),
-        np.array(order, dtype=np.int64),
-        asks_by_client,
+        empty_heap(events.EVENTS_PER_CLIENT * len(order)),
+        clients,
+        established,
+        held,
+        read_only(np.array(costs.syn_retries_s, dtype=np.float64)),
+        read_only(np.asarray(order, dtype=np.int64)),
+        read_only(asks_by_client),
         ends,
+        steps=(1 + len(asks)) * len(order),
     )
     return ends if all_through else None

@@ -1,69 +1,146 @@
-"""Compiles the simulator's kernels with numba, and keeps them in `emucoll.code_cache`.
+"""Runs the simulator's kernels: as machine code if that is in the cache or worth the wait, and
+otherwise in the interpreter.
 
-numba's own cache (`cache=True`) unpickles whatever file it finds, whoever wrote it, and fails at
-import if it finds no writable folder. It has no public way to store its files differently, so this
-module gives the compiled function another cache object with the same methods.
-
-A kernel may use nothing of emucoll outside its own module: only that file is part of its key.
-Importing this module takes 64 to 100 MiB, for numba.
+A kernel is a loop as `emucoll.machine_code` takes it. Both ways run the same source with the same
+arithmetic, so their results are equal to the last digit. Single elements of arrays are slow in the
+interpreter, so it gets lists of numbers and of objects instead. A kernel therefore writes
+`table[row][column]` and `record.field`, and does not assign whole records.
 """
 
-import hashlib
-import inspect
-import pickle
-import sys
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, make_dataclass
+from functools import cache
+from itertools import starmap
+from operator import attrgetter
+from typing import Any, TypeAlias
 
-import numba
-from numba.core import caching, compiler, serialize
+import numpy as np
+import numpy.typing as npt
 
-from emucoll import code_cache
+from emucoll import compiling
+from emucoll.sim.event_heap import EVENT, ListHeap
 
-Function = TypeVar("Function", bound=Callable[..., Any])
+Array: TypeAlias = npt.NDArray[Any]
+Records: TypeAlias = Any
+"""A structured array, or the interpreter's list of objects with the same fields."""
+Record: TypeAlias = Any
+"""One element of `Records`. Setting one of its fields changes the array."""
+
+COMPILE_S = 2.5
+"""About how many seconds it takes to compile a kernel, on the machine on which the kernels'
+`step_s` were measured. Only the ratio of the two matters.
+"""
+_expected_repeats = 1.0
 
 
-def cached_kernel(function: Function) -> Function:
-    """Return `function` as `numba.njit(cache=True)` would, but with a cache that checks who can
-    write its files.
+def record_type(integers: str, seconds: str) -> np.dtype[Any]:
+    """Return the type of records with these fields of 64-bit integers, and these of floats."""
+    fields = [(name, "i8") for name in integers.split()]
+    return np.dtype(fields + [(name, "f8") for name in seconds.split()])
+
+
+def one_record(dtype: np.dtype[Any], **values: float) -> Array:
+    """Return an array of one record, through which a kernel gets numbers. Other fields are 0."""
+    record = np.zeros(1, dtype)
+    for name, value in values.items():
+        record[name] = value
+    return record
+
+
+@contextmanager
+def expect_repeats(times: float) -> Iterator[None]:
+    """Declare that this process will do about `times` times the work of the `with` block, so that
+    it need not interpret a kernel for long before it finds that compiling pays.
     """
-    kernel: Any = numba.njit(function)
-    # If numba's internals differ, skip the cache: compiling in every process is slow, but correct.
-    if hasattr(compiler.CompileResult, "_reduce") and hasattr(compiler.CompileResult, "_rebuild"):
-        kernel._cache = _KernelCache(function)
-    compiled: Function = kernel
-    return compiled
+    global _expected_repeats
+    before, _expected_repeats = _expected_repeats, times
+    try:
+        yield
+    finally:
+        _expected_repeats = before
 
 
-class _KernelCache(caching.NullCache):
-    """The compiled versions of one function, with a file for each signature."""
+@dataclass
+class Kernel:
+    """A loop of the simulator, and what it costs to interpret it."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self._source = Path(inspect.getfile(function))
-        self._prefix = f"{self._source.stem}.{function.__name__}"
-        self._source_digest = hashlib.sha256(self._source.read_bytes()).hexdigest()
+    function: Callable[..., int]
+    step_s: float
+    """The interpreter's seconds for each of the steps that callers count."""
+    needs_arrays: bool = False
+    """Whether the interpreter gets the arrays themselves, because it uses numpy on them."""
+    _interpreted_s: float = 0.0
 
-    def load_overload(self, sig: Any, target_context: Any) -> Any:
-        """Return numba's result of compiling for this signature; None if it is not in the cache."""
-        target_context.refresh()
-        name = self._file_name(sig, target_context.codegen())
-        content = code_cache.read(code_cache.folders_for(self._source.parent), name)
-        if content is None:
-            return None
-        result_type: Any = compiler.CompileResult
-        return result_type._rebuild(target_context, *pickle.loads(content))
+    def run(self, *arrays: Array, steps: float, number: int = 0) -> int:
+        """Call the loop once. See `bind`."""
+        return self.bind(*arrays, steps=steps)(number)
 
-    def save_overload(self, sig: Any, cres: Any) -> None:
-        """Keep numba's result of compiling for this signature."""
-        if not cres.library.has_dynamic_globals:  # its addresses are valid only in this process
-            name = self._file_name(sig, cres.codegen)
-            dumps: Callable[[object], bytes] = serialize.dumps
-            folders = code_cache.folders_for(self._source.parent)
-            code_cache.write(folders, name, dumps(cres._reduce()))
+    def bind(self, *arrays: Array, steps: float) -> Callable[[int], int]:
+        """Return the loop as a function of its integer. `steps` is the work of all calls of that
+        function. Raises HarnessError if the loop cannot be compiled.
+        """
+        from emucoll import machine_code  # takes 50 MiB, so only when needed
 
-    def _file_name(self, signature: Any, codegen: Any) -> str:
-        """Return a name that depends on the source, the signature, the CPU and the compiler."""
-        versions = (sys.version, numba.__version__)
-        key = repr((self._source_digest, str(signature), codegen.magic_tuple(), versions))
-        return f"{self._prefix}.{hashlib.sha256(key.encode()).hexdigest()[:16]}{code_cache.SUFFIX}"
+        needs_s = steps * self.step_s
+        is_worth_compiling = self._interpreted_s + needs_s * _expected_repeats >= COMPILE_S
+        is_wanted = is_worth_compiling or compiling.is_always_wanted()
+        if is_wanted or machine_code.is_compiled(self.function, arrays):
+            return machine_code.compile_once(self.function, arrays)(arrays)
+        self._interpreted_s += needs_s
+        if self.needs_arrays:
+            return lambda number: self.function(*arrays, number)
+        return _on_lists(self.function, arrays)
+
+
+def read_only(array: Array) -> Array:
+    """Return a contiguous view or copy of an array that neither a kernel nor its caller changes.
+    The interpreter converts such an array only once.
+    """
+    view = np.ascontiguousarray(array).view()
+    view.flags.writeable = False
+    return view
+
+
+def _on_lists(function: Callable[..., int], arrays: Sequence[Array]) -> Callable[[int], int]:
+    """Return a function that calls `function` with lists in place of `arrays`, and then copies the
+    lists back.
+    """
+    changing = [index for index, array in enumerate(arrays) if array.flags.writeable and array.size]
+    lists = [None if index in changing else _to_lists(array) for index, array in enumerate(arrays)]
+
+    def call(number: int) -> int:
+        for index in changing:
+            lists[index] = _to_lists(arrays[index])
+        returned = function(*lists, number)
+        for index in changing:
+            _copy_back(lists[index], arrays[index])
+        return returned
+
+    return call
+
+
+def _to_lists(array: Array) -> Any:
+    """Return the interpreter's form of an array."""
+    if array.dtype == EVENT:
+        return ListHeap.of(array)
+    if array.dtype.names is None:
+        return array.tolist()
+    record = _record_class(array.dtype.names)
+    if array.ndim == 2:
+        return [list(starmap(record, row)) for row in array.tolist()]
+    return list(starmap(record, array.tolist()))
+
+
+def _copy_back(values: Any, array: Array) -> None:
+    if isinstance(values, ListHeap):
+        values.store_in(array)
+    elif array.dtype.names is None:
+        array[:] = values
+    else:
+        array[:] = list(map(attrgetter(*array.dtype.names), values))
+
+
+@cache
+def _record_class(fields: tuple[str, ...]) -> type:
+    return make_dataclass("Record", fields, slots=True, eq=False, repr=False)

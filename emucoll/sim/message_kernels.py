@@ -1,34 +1,13 @@
-"""The compiled loops of `emucoll.sim.messages`.
+"""The kernels of `emucoll.sim.messages`.
 
 The first part has the costs of a rank's operations, the second follows a script, and the third
-simulates a schedule with peers. They share a module because cached code is recompiled only when the
-file of its outermost function changes.
-
-Importing this module takes 64 to 100 MiB, for numba.
+simulates a schedule with peers.
 """
 
-import heapq
-from typing import Any, NamedTuple, TypeAlias
-
-import numba
 import numpy as np
-import numpy.typing as npt
 
-from emucoll.sim.kernels import cached_kernel
-
-Seconds: TypeAlias = npt.NDArray[np.float64]
-Integers: TypeAlias = npt.NDArray[np.integer[Any]]
-Records: TypeAlias = Any
-"""A structured numpy array."""
-Record: TypeAlias = Any
-"""One element of a structured array. Compiled code reads and writes its fields by name, in the
-array itself.
-"""
-
-_compiled = numba.njit(inline="never")
-_inlined = numba.njit(inline="always")
-"""For functions that take arrays or lists, whose references numba would count at every call."""
-
+from emucoll.sim.event_heap import Heap, pending, room, schedule, take_next
+from emucoll.sim.kernels import Array, Record, Records, record_type
 
 # -- the costs of operations
 
@@ -44,40 +23,26 @@ RANK = np.dtype(
     ],
     align=True,
 )
+PRICES = record_type(
+    "window_bytes write_bytes read_bytes",
+    "latency_s intra_rack_latency_s intra_host_latency_s handshake_latency_s "
+    "connect_s accept_s send_s recv_s byte_s",
+)
+"""The sizes that decide how many operations a message takes, and the seconds that these cost (see
+`emucoll.sim.cost.Costs`). A rank writes at most `write_bytes` at once, and reads at most
+`read_bytes`. `handshake_latency_s` is negative if it is the latency of the connection's messages.
+"""
 
 
-class Prices(NamedTuple):
-    """The seconds that operations cost (see `emucoll.sim.cost.Costs`), and the sizes that decide
-    how many of them a message takes.
-    """
-
-    latency_s: float
-    intra_rack_latency_s: float
-    intra_host_latency_s: float
-    handshake_latency_s: float  # negative if it is the latency of the connection's messages
-    connect_s: float
-    accept_s: float
-    send_s: float
-    recv_s: float
-    byte_s: float
-    window_bytes: int
-    write_bytes: int  # the most that a rank writes at once
-    read_bytes: int  # the most that it reads at once
+def _latency_s(prices: Record, rank: Record, peer: Record) -> float:
+    latency_s: float = prices.intra_rack_latency_s if rank.rack == peer.rack else prices.latency_s
+    return prices.intra_host_latency_s if rank.host == peer.host else latency_s
 
 
-@_compiled
-def _latency_s(prices: Prices, rank: Record, peer: Record) -> float:
-    if rank.host == peer.host:
-        return prices.intra_host_latency_s
-    return prices.intra_rack_latency_s if rank.rack == peer.rack else prices.latency_s
-
-
-@_compiled
-def _handshake_s(prices: Prices, latency_s: float) -> float:
+def _handshake_s(prices: Record, latency_s: float) -> float:
     return latency_s if prices.handshake_latency_s < 0 else prices.handshake_latency_s
 
 
-@_compiled
 def _spend(rank: Record, at_s: float, seconds: float) -> float:
     """Keep a rank's CPU busy as soon as it is free after `at_s`, and return when it is done."""
     if not seconds:
@@ -89,8 +54,7 @@ def _spend(rank: Record, at_s: float, seconds: float) -> float:
     return done_s
 
 
-@_compiled
-def _write(prices: Prices, rank: Record, size: int) -> float:
+def _write(prices: Record, rank: Record, size: int) -> float:
     """Write `size` bytes, and return when the last of them leaves."""
     written_s = _spend(rank, rank.now_s, prices.send_s)
     leaves_s: float = max(written_s, rank.wire_free_s) + size * prices.byte_s
@@ -98,8 +62,7 @@ def _write(prices: Prices, rank: Record, size: int) -> float:
     return leaves_s
 
 
-@_inlined
-def _jitter_s(delays_s: Seconds, write: int) -> float:
+def _jitter_s(delays_s: Array, write: int) -> float:
     """Return the seconds by which the write with this number is late."""
     return delays_s[write % len(delays_s)] if len(delays_s) else 0.0
 
@@ -107,14 +70,20 @@ def _jitter_s(delays_s: Seconds, write: int) -> float:
 # -- a script
 
 
-@cached_kernel
 def connect_pairs(
-    prices: Prices, ranks: Records, pairs: Integers, opening: Integers, delays_s: Seconds
-) -> tuple[Seconds, Seconds]:
+    all_prices: Records,
+    ranks: Records,
+    pairs: Array,
+    opening: Array,
+    delays_s: Array,
+    established_s: Array,
+    arrivals_s: Array,
+    _number: int,
+) -> int:
     """Let the higher rank of each pair connect, and write messages of the sizes in `opening`.
-    Return when each connection is established at the listener, and when each message arrives.
+    Fill in when each connection is established at the listener, and when each message arrives.
     """
-    established_s, arrivals_s = np.empty(len(pairs)), np.empty(len(pairs) * len(opening))
+    prices = all_prices[0]
     for index in range(len(pairs)):
         rank, peer = ranks[pairs[index] // len(ranks)], ranks[pairs[index] % len(ranks)]
         latency_s = _latency_s(prices, rank, peer)
@@ -125,40 +94,52 @@ def connect_pairs(
             write = index * len(opening) + part
             leaves_s = _write(prices, rank, opening[part])
             arrivals_s[write] = leaves_s + latency_s + _jitter_s(delays_s, write)
-    return established_s, arrivals_s
+    return 0
 
 
-@cached_kernel
 def accept_pairs(
-    prices: Prices, ranks: Records, listeners: Integers, established_s: Seconds, arrivals_s: Seconds
-) -> None:
+    all_prices: Records,
+    ranks: Records,
+    listeners: Array,
+    established_s: Array,
+    arrivals_s: Array,
+    _number: int,
+) -> int:
     """Let `listeners` accept one connection each, in this order, and read its hello and frames.
     `arrivals_s` has a row for each connection.
     """
+    prices = all_prices[0]
     for index in range(len(listeners)):
-        rank = ranks[listeners[index]]
+        rank, parts_s = ranks[listeners[index]], arrivals_s[index]
         at_s = _spend(rank, max(rank.now_s, established_s[index]), prices.accept_s)
-        at_s = _spend(rank, max(at_s, arrivals_s[index, 0]), prices.recv_s)
-        for frame in range(1, arrivals_s.shape[1]):
+        at_s = _spend(rank, max(at_s, parts_s[0]), prices.recv_s)
+        for frame in range(1, len(parts_s)):
             # A frame is read as its length and its content.
-            at_s = _spend(rank, max(at_s, arrivals_s[index, frame]), 2 * prices.recv_s)
+            at_s = _spend(rank, max(at_s, parts_s[frame]), 2 * prices.recv_s)
         rank.now_s = at_s
+    return 0
 
 
-@cached_kernel
 def follow_script(
-    prices: Prices,
+    all_prices: Records,
     ranks: Records,
-    order: Integers,
-    senders: Integers,
-    receivers: Integers,
-    sizes: Integers,
-    delays_s: Seconds,
-) -> None:
-    """Send and receive the messages of a `Script`, whose `sizes` are in bytes."""
-    first_arrival_s, last_arrival_s = np.empty(len(sizes)), np.empty(len(sizes))
-    # When the network has taken each rank's messages that were larger than the window.
-    drained_s = np.zeros(len(ranks))
+    order: Array,
+    senders: Array,
+    receivers: Array,
+    sizes: Array,
+    delays_s: Array,
+    first_arrival_s: Array,
+    last_arrival_s: Array,
+    drained_s: Array,
+    _number: int,
+) -> int:
+    """Send and receive the messages of a `Script`, whose `sizes` are in bytes.
+
+    `first_arrival_s` and `last_arrival_s` are scratch space for each message. `drained_s`, which
+    begins as zeros, gets the time at which the network has taken each rank's messages that were
+    larger than the window.
+    """
+    prices = all_prices[0]
     writes, window = 0, prices.window_bytes
     for entry in order:
         # `Script.order` has m for the send of message m, and ~m for its receive.
@@ -195,10 +176,10 @@ def follow_script(
         receiver.now_s = _spend(receiver, max(begins_s, arrives_s), prices.recv_s)
     for index in range(len(ranks)):
         ranks[index].now_s = max(ranks[index].now_s, drained_s[index])
+    return 0
 
 
-@_compiled
-def _write_chunks(prices: Prices, rank: Record, size: int) -> float:
+def _write_chunks(prices: Record, rank: Record, size: int) -> float:
     """Write `size` bytes in chunks right after a whole one, and return when the last leaves. CPU
     and interface work side by side, so the slower of them sets the pace.
     """
@@ -255,62 +236,46 @@ TRANSFER = np.dtype(
         ("opened_by", np.int64),  # the transfer that opens its connections: itself, or an earlier
     ]
 )
-COUNTERS = np.dtype([("events", np.int64), ("writes", np.int64)])
-"""The numbers of events that were scheduled, and of writes."""
+RUN = record_type("record_bytes keeps_connections needed_room writes", "")
+"""What a schedule's ranks have in common. `needed_room` is the most events that one event can
+cause, and `writes` counts the writes so far.
+"""
 
 BEGIN, SYN, SYN_ACK, ESTABLISHED, ACCEPTED, ARRIVED, READ, WINDOW_FREED = range(8)
 """The events, which are those of `emucoll.sim.network` and `emucoll.sim.channel`. The subject of
 BEGIN is a rank, and that of the others a connection.
 """
-EVENT = np.dtype(
-    [
-        ("when_s", np.float64),
-        ("number", np.int64),  # orders the events of the same time
-        ("kind", np.int32),
-        ("subject", np.int32),
-        ("size", np.int32),  # the bytes that arrive
-    ],
-    align=True,
-)
-Events: TypeAlias = list[tuple[float, int, np.int32, np.int32, np.int32]]
-"""A heap of events, each with the fields of EVENT."""
+_KIND_BITS = 3
+"""The kind of an event in the heap has the bytes that arrive above these bits."""
 
 
-@_inlined
-def _schedule(
-    counters: Record, events: Events, when_s: float, kind: int, subject: int, size: int
-) -> None:
-    counters.events += 1
-    event = (when_s, counters.events, np.int32(kind), np.int32(subject), np.int32(size))
-    heapq.heappush(events, event)
+def _schedule(events: Heap, when_s: float, kind: int, subject: int, size: int) -> None:
+    schedule(events, when_s, size << _KIND_BITS | kind, subject)
 
 
-@_compiled
 def _hold_descriptor(progress: Record) -> None:
     progress.descriptors += 1
     progress.peak_descriptors = max(progress.peak_descriptors, progress.descriptors)
 
 
-@_inlined
 def _transmit(
-    prices: Prices, counters: Record, delays_s: Seconds, rank: Record, connection: Record, size: int
+    prices: Record, run: Record, delays_s: Array, rank: Record, connection: Record, size: int
 ) -> float:
     """Write `size` bytes that fit into the connection's window, and return when they arrive."""
     leaves_s = _write(prices, rank, size)
-    arrives_s: float = leaves_s + connection.latency_s + _jitter_s(delays_s, counters.writes)
-    counters.writes += 1
+    arrives_s: float = leaves_s + connection.latency_s + _jitter_s(delays_s, run.writes)
+    run.writes += 1
     connection.unread += size
     arrives_s = max(arrives_s, connection.last_arrival_s)
     connection.last_arrival_s = arrives_s
     return arrives_s
 
 
-@_inlined
 def _send(
-    prices: Prices,
-    counters: Record,
-    events: Events,
-    delays_s: Seconds,
+    prices: Record,
+    run: Record,
+    events: Heap,
+    delays_s: Array,
     rank: Record,
     progress: Record,
     connection: Record,
@@ -328,18 +293,16 @@ def _send(
         if size <= 0:
             return False
         connection.queued -= size
-        arrives_s = _transmit(prices, counters, delays_s, rank, connection, size)
-        _schedule(counters, events, arrives_s, ARRIVED, progress.outgoing, size)
+        arrives_s = _transmit(prices, run, delays_s, rank, connection, size)
+        _schedule(events, arrives_s, ARRIVED, progress.outgoing, size)
     return True
 
 
-@_inlined
 def _receive(
-    prices: Prices,
-    counters: Record,
-    events: Events,
+    prices: Record,
+    events: Heap,
     connections: Records,
-    opening_reads: Integers,
+    opening_reads: Array,
     rank: Record,
     progress: Record,
     is_read_paid: bool,
@@ -363,7 +326,7 @@ def _receive(
                 if prices.accept_s:
                     progress.is_receiver_busy = True
                     done_s = _spend(rank, rank.now_s, prices.accept_s)
-                    _schedule(counters, events, done_s, ACCEPTED, progress.reading, 0)
+                    _schedule(events, done_s, ACCEPTED, progress.reading, 0)
                     return False
         connection = connections[progress.reading]
         is_identified = connection.opening_reads == len(opening_reads)
@@ -378,7 +341,7 @@ def _receive(
         if prices.recv_s and not is_read_paid:
             progress.is_receiver_busy = True
             done_s = _spend(rank, rank.now_s, prices.recv_s)
-            _schedule(counters, events, done_s, READ, progress.reading, 0)
+            _schedule(events, done_s, READ, progress.reading, 0)
             return False
         is_read_paid = False
         if is_identified:
@@ -391,14 +354,12 @@ def _receive(
         connection.unread -= size
         if connection.queued:
             reported_s = rank.now_s + connection.latency_s
-            _schedule(counters, events, reported_s, WINDOW_FREED, progress.reading, 0)
+            _schedule(events, reported_s, WINDOW_FREED, progress.reading, 0)
 
 
-@_inlined
 def _begin_transfer(
-    prices: Prices,
-    counters: Record,
-    events: Events,
+    prices: Record,
+    events: Heap,
     ranks: Records,
     connections: Records,
     transfer: Record,
@@ -420,44 +381,44 @@ def _begin_transfer(
         # `VirtualNetwork.connect` waits for a busy CPU even at zero cost, but `_spend` does not.
         began_s = max(_spend(rank, rank.now_s, prices.connect_s), rank.cpu_free_s)
         arrives_s = began_s + _handshake_s(prices, connection.latency_s)
-        _schedule(counters, events, arrives_s, SYN, progress.outgoing, 0)
+        _schedule(events, arrives_s, SYN, progress.outgoing, 0)
     return is_connected
 
 
-@cached_kernel
 def run_transfers(
-    prices: Prices,
-    all_counters: Records,
+    all_prices: Records,
+    runs: Records,
+    events: Heap,
     ranks: Records,
     all_progress: Records,
     connections: Records,
     transfers: Records,
-    record_bytes: int,
-    keeps_connections: bool,
-    opening: Integers,
-    opening_reads: Integers,
-    delays_s: Seconds,
-    pending: Records,
+    opening: Array,
+    opening_reads: Array,
+    delays_s: Array,
     max_events: int,
-) -> Records:
-    """Handle at most `max_events` events of the heap `pending`, and return the heap that is left.
+) -> int:
+    """Handle at most `max_events` events, or fewer if the heap may become too small. Return the
+    number of events that are pending. If there are none at the call, all ranks begin.
 
     A connection opens with writes of the sizes in `opening`, and reads of those in `opening_reads`.
-    `all_counters` has one element.
     """
-    counters, n = all_counters[0], len(ranks)
-    events = [(e.when_s, e.number, e.kind, e.subject, e.size) for e in pending]
+    prices, run, n = all_prices[0], runs[0], len(ranks)
+    record_bytes, keeps_connections = run.record_bytes, run.keeps_connections
+    for index in range(0 if pending(events) else n):
+        _schedule(events, ranks[index].now_s, BEGIN, index, 0)
     for _ in range(max_events):
-        if not events:
+        if not pending(events) or room(events) < run.needed_room:
             break
-        now_s, _, kind, subject, size = heapq.heappop(events)
+        now_s, kind, subject = take_next(events)
+        size, kind = divmod(kind, 1 << _KIND_BITS)
         index, sends, receives = subject, False, False
         if kind != BEGIN:
             connection = connections[subject]
             if kind in (SYN, SYN_ACK):
                 answered_s = now_s + _handshake_s(prices, connection.latency_s)
                 # SYN, SYN_ACK and ESTABLISHED are numbered in the order in which they happen.
-                _schedule(counters, events, answered_s, kind + 1, subject, 0)
+                _schedule(events, answered_s, kind + 1, subject, 0)
             if kind == SYN or (kind == WINDOW_FREED and not connection.queued):
                 continue
             sends = kind in (SYN_ACK, WINDOW_FREED)
@@ -468,8 +429,8 @@ def run_transfers(
             _hold_descriptor(progress)
             for part in range(len(opening)):
                 size = opening[part]
-                arrives_s = _transmit(prices, counters, delays_s, rank, connections[subject], size)
-                _schedule(counters, events, arrives_s, ARRIVED, subject, size)
+                arrives_s = _transmit(prices, run, delays_s, rank, connections[subject], size)
+                _schedule(events, arrives_s, ARRIVED, subject, size)
         elif kind == ESTABLISHED:
             if progress.first_unaccepted == NONE:
                 progress.first_unaccepted = subject
@@ -490,12 +451,12 @@ def run_transfers(
         while True:
             outgoing = connections[progress.outgoing]
             if sends and _send(
-                prices, counters, events, delays_s, rank, progress, outgoing, n * record_bytes
+                prices, run, events, delays_s, rank, progress, outgoing, n * record_bytes
             ):
                 progress.outgoing = NONE
                 progress.descriptors -= not keeps_connections
             if receives and _receive(
-                prices, counters, events, connections, opening_reads, rank, progress, is_read_paid
+                prices, events, connections, opening_reads, rank, progress, is_read_paid
             ):
                 progress.incoming = NONE
                 progress.descriptors -= not keeps_connections
@@ -505,12 +466,6 @@ def run_transfers(
             transfer = transfers[progress.transfers]
             # The table is sorted by descending rank.
             progress.position = (n - 1 - (index + transfer.last_block) % n) * record_bytes
-            sends = _begin_transfer(
-                prices, counters, events, ranks, connections, transfer, index, progress
-            )
+            sends = _begin_transfer(prices, events, ranks, connections, transfer, index, progress)
             receives, is_read_paid = True, False
-    left = np.empty(len(events), EVENT)
-    for position, event in enumerate(events):
-        row = left[position]
-        row.when_s, row.number, row.kind, row.subject, row.size = event
-    return left
+    return pending(events)

@@ -12,7 +12,7 @@ ahead connect early. What the CPU does first depends on the times, so here the e
 `emucoll.collectives.driver` are handled in their order, and the times are equal to the last digit.
 
 Accept queues never overflow here, and every rank has a CPU of its own. The loops are in
-`emucoll.sim.message_kernels`, which is imported only when needed. This module is pure.
+`emucoll.sim.message_kernels`. This module is pure.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,7 +24,10 @@ import numpy.typing as npt
 from emucoll.collectives.driver import CHUNK_BYTES, PEER_CHUNK_BYTES
 from emucoll.collectives.schedule import Schedule, keeps_connections
 from emucoll.collectives.script import Script
+from emucoll.sim import message_kernels as kernels
 from emucoll.sim.cost import Costs
+from emucoll.sim.event_heap import empty_heap
+from emucoll.sim.kernels import Kernel, one_record, read_only
 from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES
 
 _EVENTS_PER_CALL = 1 << 22
@@ -33,6 +36,11 @@ reported and Ctrl-C handled.
 """
 _MAX_SCHEDULE_DELAYS = 1 << 22
 """The most delays of jitter that are sampled for a schedule. Further writes use them again."""
+# The steps of these kernels are connections, connections again, messages, and writes.
+_CONNECT_PAIRS = Kernel(kernels.connect_pairs, step_s=5e-6)
+_ACCEPT_PAIRS = Kernel(kernels.accept_pairs, step_s=3e-6)
+_FOLLOW_SCRIPT = Kernel(kernels.follow_script, step_s=4e-6)
+_RUN_TRANSFERS = Kernel(kernels.run_transfers, step_s=10e-6)
 
 
 class Message(NamedTuple):
@@ -84,8 +92,6 @@ class MessageSimulation:
         `slowdowns`. `frames` has the bytes of the messages that follow the hello on a connection.
         `jitter` samples the seconds that a message takes beyond its latency.
         """
-        from emucoll.sim import message_kernels as kernels
-
         self._ranks = ranks = np.zeros(len(hosts), kernels.RANK)
         ranks["now_s"] = ranks["cpu_free_s"] = starts_s
         ranks["slowdown"] = slowdowns
@@ -97,17 +103,17 @@ class MessageSimulation:
         self._frames, self._jitter = frames, jitter
         self._opening = np.array([HELLO_BYTES, *frames])
         rack_s, handshake_s = costs.intra_rack_latency_s, costs.handshake_latency_s
-        # All seconds are floats, since numba would compile the kernels again for other types.
-        self._prices = kernels.Prices(
-            latency_s=float(costs.latency_s),
-            intra_rack_latency_s=float(costs.latency_s if rack_s is None else rack_s),
-            intra_host_latency_s=float(costs.latency_between(0, 0)),
-            handshake_latency_s=float(-1 if handshake_s is None else handshake_s),
-            connect_s=float(costs.connect_s),
-            accept_s=float(costs.accept_s),
-            send_s=float(costs.send_s),
-            recv_s=float(costs.recv_s),
-            byte_s=float(costs.byte_s),
+        self._prices = one_record(
+            kernels.PRICES,
+            latency_s=costs.latency_s,
+            intra_rack_latency_s=costs.latency_s if rack_s is None else rack_s,
+            intra_host_latency_s=costs.latency_between(0, 0),
+            handshake_latency_s=-1 if handshake_s is None else handshake_s,
+            connect_s=costs.connect_s,
+            accept_s=costs.accept_s,
+            send_s=costs.send_s,
+            recv_s=costs.recv_s,
+            byte_s=costs.byte_s,
             window_bytes=costs.window_bytes,
             write_bytes=PEER_CHUNK_BYTES,
             read_bytes=CHUNK_BYTES,
@@ -117,20 +123,19 @@ class MessageSimulation:
         """Open the connections of `pairs` (see `Script.pairs`): each rank connects to its lower
         peers one after another, and then accepts its higher ones in order of arrival.
         """
-        from emucoll.sim import message_kernels as kernels
-
         prices, ranks, opening = self._prices, self._ranks, self._opening
         delays_s = self._sample_delays(len(pairs) * len(opening))
-        established_s, arrivals_s = kernels.connect_pairs(prices, ranks, pairs, opening, delays_s)
+        established_s, arrivals_s = np.empty(len(pairs)), np.empty(len(pairs) * len(opening))
+        inputs = map(read_only, (pairs, opening, delays_s))
+        _CONNECT_PAIRS.run(prices, ranks, *inputs, established_s, arrivals_s, steps=len(pairs))
         order = np.argsort(established_s, kind="stable")
         arrivals_s = arrivals_s.reshape(len(pairs), len(opening))[order]
         listeners = pairs[order] % len(ranks)
-        kernels.accept_pairs(prices, ranks, listeners, established_s[order], arrivals_s)
+        inputs = map(read_only, (listeners, established_s[order], arrivals_s))
+        _ACCEPT_PAIRS.run(prices, ranks, *inputs, steps=len(pairs))
 
     def exchange(self, script: Script, record_bytes: int) -> None:
         """Send and receive all messages of the script."""
-        from emucoll.sim import message_kernels as kernels
-
         sizes = script.sizes * record_bytes
         # Only the first and the last chunk of a message have a delay.
         writes = np.count_nonzero(sizes) + np.count_nonzero(sizes > PEER_CHUNK_BYTES)
@@ -138,7 +143,9 @@ class MessageSimulation:
             np.asarray, (script.order, script.senders, script.receivers)
         )
         delays_s = self._sample_delays(int(writes))
-        kernels.follow_script(self._prices, self._ranks, order, senders, receivers, sizes, delays_s)
+        inputs = map(read_only, (order, senders, receivers, sizes, delays_s))
+        scratch = np.empty(len(sizes)), np.empty(len(sizes)), np.zeros(len(self._ranks))
+        _FOLLOW_SCRIPT.run(self._prices, self._ranks, *inputs, *scratch, steps=len(sizes))
 
     def run_schedule(
         self,
@@ -151,8 +158,6 @@ class MessageSimulation:
         has held at once. With `keeps` it closes them only at the end. `on_progress` is called now
         and then with the share that is done.
         """
-        from emucoll.sim import message_kernels as kernels
-
         n = len(self._ranks)
         if not messages:
             return np.zeros(n, np.int32)
@@ -169,29 +174,21 @@ class MessageSimulation:
         writes += sum(-(-message.size // PEER_CHUNK_BYTES) + 1 for message in messages)
         delays_s = self._sample_delays(min(n * writes, _MAX_SCHEDULE_DELAYS))
 
-        pending = np.zeros(n, kernels.EVENT)
-        pending["subject"] = order = np.argsort(self.now_s, kind="stable")  # already a heap
-        pending["when_s"], pending["number"] = self.now_s[order], np.arange(n)
-        pending["kind"] = kernels.BEGIN
-        # The BEGIN events have used the first n event numbers.
-        counters = np.array([(n, 0)], kernels.COUNTERS)
-        while len(pending):
-            pending = kernels.run_transfers(
-                self._prices,
-                counters,
-                self._ranks,
-                progress,
-                connections,
-                transfers,
-                record_bytes,
-                keeps,
-                self._opening,
-                opening_reads,
-                delays_s,
-                pending,
-                _EVENTS_PER_CALL,
-            )
-            on_progress(min(1.0, counters["writes"][0] / (n * writes)) if len(pending) else 1.0)
+        # One event may let a rank do all its writes and reads, and a few more steps per message.
+        reads = sum(len(opening_reads) + message.size // CHUNK_BYTES for message in messages)
+        needed_room = writes + reads + 8 * len(messages)
+        run = one_record(
+            kernels.RUN, record_bytes=record_bytes, keeps_connections=keeps, needed_room=needed_room
+        )
+        inputs = tuple(map(read_only, (transfers, self._opening, opening_reads, delays_s)))
+        events, pending = empty_heap(0), n
+        while pending:
+            if len(events) <= pending + needed_room:
+                events = np.concatenate([events, empty_heap(4 * pending + needed_room)])
+                arrays = self._prices, run, events, self._ranks, progress, connections, *inputs
+                run_transfers = _RUN_TRANSFERS.bind(*arrays, steps=n * writes)
+            pending = run_transfers(_EVENTS_PER_CALL)
+            on_progress(min(1.0, run["writes"][0] / (n * writes)) if pending else 1.0)
         peak_descriptors: npt.NDArray[np.int32] = progress["peak_descriptors"]
         return peak_descriptors
 

@@ -1,30 +1,36 @@
-"""The compiled loops of `emucoll.sim.rounds`.
+"""The kernel of `emucoll.sim.rounds`.
 
 The loops over ranks are written such that they become vector instructions: they count from 0 over
 slices, because an index that might be negative keeps numba from vectorizing. Costs are added one at
 a time, in the order in which a rank incurs them, so that all loops round in the same way.
 
-Importing this module takes 64 to 100 MiB, for numba.
+The interpreter does the same with numpy.
 """
 
-from typing import Any
-
-import numba
 import numpy as np
 
-from emucoll.sim.kernels import cached_kernel
+from emucoll.loop_forms import replaces_when_compiled
+from emucoll.sim.kernels import Array, Records, record_type
 
-_RANKS_PER_BLOCK = 1024
+PRICES = record_type("", "send_s recv_s")
+RANKS_PER_BLOCK = 1024
 """The number of ranks to process together, so that their numbers stay in a core's first-level
 cache.
 """
-_ROUNDS_PER_BLOCK = 64
-"""The rounds through which `play_backward` takes one block of ranks before it turns to the next."""
 
 
-@numba.njit
-def _write(cpu: Any, wire: Any, leaves: Any, send_s: float, busy_s: float) -> None:
+def _write(cpu: Array, wire: Array, leaves: Array, send_s: float, busy_s: float) -> None:
     """Let each rank write one message. `leaves` gets the time at which its last byte leaves."""
+    n = len(cpu)
+    cpu += send_s
+    if busy_s > 0.0:
+        leaves[:n] = wire[:n] = np.maximum(wire[:n], cpu) + busy_s
+    else:
+        leaves[:n] = cpu
+
+
+@replaces_when_compiled(_write)
+def _write_each(cpu: Array, wire: Array, leaves: Array, send_s: float, busy_s: float) -> None:
     if busy_s > 0.0:
         for r in range(len(cpu)):
             cpu[r] = written = cpu[r] + send_s
@@ -34,11 +40,17 @@ def _write(cpu: Any, wire: Any, leaves: Any, send_s: float, busy_s: float) -> No
             leaves[r] = cpu[r] = cpu[r] + send_s
 
 
-@numba.njit
-def _read(cpu: Any, leaves: Any, latency_s: Any, noise_s: Any, recv_s: float) -> None:
+def _read(cpu: Array, leaves: Array, latency_s: Array, noise_s: Array, recv_s: float) -> None:
     """Let each rank read the message that has left its sender at `leaves`. `noise_s` is empty if
     there is no noise.
     """
+    n = len(cpu)
+    late_s = latency_s[:n] + noise_s[:n] if len(noise_s) else latency_s[:n]
+    cpu[:] = np.maximum(cpu, leaves[:n] + late_s) + recv_s
+
+
+@replaces_when_compiled(_read)
+def _read_each(cpu: Array, leaves: Array, latency_s: Array, noise_s: Array, recv_s: float) -> None:
     if len(noise_s):
         for r in range(len(cpu)):
             cpu[r] = max(cpu[r], leaves[r] + (latency_s[r] + noise_s[r])) + recv_s
@@ -47,26 +59,29 @@ def _read(cpu: Any, leaves: Any, latency_s: Any, noise_s: Any, recv_s: float) ->
             cpu[r] = max(cpu[r], leaves[r] + latency_s[r]) + recv_s
 
 
-@cached_kernel
 def play(
-    cpu: Any,
-    wire: Any,
-    exchanges: Any,
-    sources: Any,
-    busy_s: Any,
-    latency_s: Any,
-    pool: Any,
-    places: Any,
-    send_s: float,
-    recv_s: float,
-    slow: Any,
-    slower: Any,
-) -> None:
+    cpu: Array,
+    wire: Array,
+    exchanges: Array,
+    sources: Array,
+    busy_s: Array,
+    latency_s: Array,
+    pool: Array,
+    places: Array,
+    prices: Records,
+    slow: Array,
+    slower: Array,
+    leaves: Array,
+    slow_wire: Array,
+    _number: int,
+) -> int:
     """Simulate a round of one shape for each row of `places`. Rank r receives message k of a round
     from rank (r + `sources[k]`) mod n.
+
+    `leaves` is scratch space with a row of n + 1 times for each message of an exchange, and
+    `slow_wire` with a time for each slow rank.
     """
-    n = len(cpu)
-    leaves, slow_wire = np.empty((exchanges.max(), n + 1)), np.empty(len(slow))
+    n, send_s, recv_s = len(cpu), prices[0]["send_s"], prices[0]["recv_s"]
     for step in range(len(places)):
         first = 0
         for count in exchanges:
@@ -79,8 +94,8 @@ def play(
                 left[0] = cpu[n - 1] + send_s
                 if busy > 0.0:
                     left[0] = max(wire[n - 1], left[0]) + busy
-                for start in range(0, n, _RANKS_PER_BLOCK):
-                    block = cpu[start : start + _RANKS_PER_BLOCK]
+                for start in range(0, n, RANKS_PER_BLOCK):
+                    block = cpu[start : start + RANKS_PER_BLOCK]
                     _write(block, wire[start:], left[1:], send_s, busy)
                     _read(block, left, latency_s[first][start:], noise[start:], recv_s)
                     left[0] = left[len(block)]
@@ -105,45 +120,4 @@ def play(
                 for j in range(len(slow)):
                     cpu[slow[j]] += recv_s * slower[j]
             first += count
-
-
-@cached_kernel
-def play_backward(
-    cpu: Any, latency_s: Any, rounds: int, send_s: float, busy_s: float, recv_s: float
-) -> None:
-    """Simulate rounds in which each rank sends one message to the rank before it, without noise,
-    slow ranks or a wait for the network interface. The times are those of `play`.
-
-    After k rounds a rank depends only on the k ranks that follow it. So a block of ranks, together
-    with a copy of those, can go through k rounds without leaving the first-level cache.
-    """
-    n = len(cpu)
-    written = np.zeros(_RANKS_PER_BLOCK + _ROUNDS_PER_BLOCK + 1)
-    # Both arrays repeat the first ranks after the last, so that the loops need no modulo.
-    before, late = np.empty(n + _ROUNDS_PER_BLOCK), np.empty(n + _ROUNDS_PER_BLOCK)
-    for r in range(n):
-        late[r] = latency_s[r]
-    for r in range(_ROUNDS_PER_BLOCK):
-        late[n + r] = late[r]
-    for done in range(0, rounds, _ROUNDS_PER_BLOCK):
-        steps = min(_ROUNDS_PER_BLOCK, rounds - done)
-        for r in range(n):
-            before[r] = cpu[r] + send_s
-        for r in range(steps):
-            before[n + r] = before[r]
-        for start in range(0, n, _RANKS_PER_BLOCK):
-            block, times, links = (
-                cpu[start : start + _RANKS_PER_BLOCK],
-                before[start:],
-                late[start:],
-            )
-            for r in range(len(block) + steps):
-                written[r] = times[r]
-            for _ in range(steps - 1):
-                # Each round invalidates one more of the copied ranks, starting at the far end.
-                # There are enough copies that the error never reaches the block itself.
-                for r in range(len(block) + _ROUNDS_PER_BLOCK):
-                    arrives = written[r + 1] + busy_s + links[r]
-                    written[r] = max(written[r], arrives) + recv_s + send_s
-            for r in range(len(block)):
-                block[r] = max(written[r], written[r + 1] + busy_s + links[r]) + recv_s
+    return 0

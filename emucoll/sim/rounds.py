@@ -22,7 +22,9 @@ import numpy.typing as npt
 from emucoll.collectives.rings import HEADER_BYTES, Ring
 from emucoll.collectives.schedule import NEXT, PREV, Exchange, Line, Part, Schedule, both_ways
 from emucoll.errors import UsageError
+from emucoll.sim import round_kernels
 from emucoll.sim.cost import Costs
+from emucoll.sim.kernels import Kernel, one_record
 from emucoll.sim.steady import Band, Hop, band, predict
 
 _ROUNDING = 1e-14
@@ -35,6 +37,8 @@ _MAX_MESSAGES_PER_CALL = 50_000_000
 """The most messages in one call of compiled code. They take about 0.1 s, during which no signal is
 handled and no progress is reported.
 """
+_PLAY = Kernel(round_kernels.play, step_s=10e-6, needs_arrays=True)
+"""A step is one message of up to a block of ranks."""
 Times: TypeAlias = npt.NDArray[np.float64]
 """Seconds, one value for each rank."""
 
@@ -218,7 +222,9 @@ class _RoundShape:
                 on_rounds(len(chunk))
             return
         if self._is_one_way(costs) and not slow:
-            self._simulate_one_way(times, cpu, costs, wiring)
+            line = self.lines[0]  # a ring that runs backward is the mirror image of the other
+            order = slice(None, None, 1 if line == NEXT else -1)
+            self._simulate_one_way(times, cpu[order], costs, wiring(line)[order])
             on_rounds(times)
             return
         no_noise, now = np.zeros(0), _FIRST_ROUNDS
@@ -255,14 +261,14 @@ class _RoundShape:
         return band(exchanges, costs.send_s * slower, costs.recv_s * slower)
 
     def _is_one_way(self, costs: Costs) -> bool:
-        """Return whether every message goes to the next rank, one at a time, and the network
+        """Return whether every message goes to the same neighbour, one at a time, and the network
         interface is always free again before the next message.
         """
-        alone = set(self.exchanges) <= {0, 1} and set(self.lines) == {NEXT}
+        alone = set(self.exchanges) <= {0, 1} and set(self.lines) in ({NEXT}, {PREV})
         return alone and costs.byte_s * max(self.sizes) <= costs.send_s + costs.recv_s
 
-    def _simulate_one_way(self, times: int, cpu: Times, costs: Costs, wiring: Wiring) -> None:
-        """Compute the result of all one-way rounds at once.
+    def _simulate_one_way(self, times: int, cpu: Times, costs: Costs, latency_s: Times) -> None:
+        """Compute the result of all one-way rounds at once. `latency_s` is that to each rank.
 
         In each exchange, a rank's delay either stays with it or travels to the next rank, which
         adds the link's latency and the message's transmission time. Of all paths that end at a
@@ -275,7 +281,7 @@ class _RoundShape:
         # Place p belongs to rank (p - total) mod n: ranks of earlier turns of the ring come first.
         first = -total % n
         places = np.arange(total + n)
-        way = np.cumsum(np.resize(np.roll(wiring(NEXT), -first), total + n))
+        way = np.cumsum(np.resize(np.roll(latency_s, -first), total + n))
         start = np.resize(np.roll(cpu, -first), total + n)
         longest = np.full(n, -np.inf)
         fewest, carried_s = 0, 0.0
@@ -303,9 +309,6 @@ class _RoundShape:
         slow: Mapping[int, float],
     ) -> None:
         """Simulate as many rounds as `places` has rows. `pool` is empty if there is no noise."""
-        # numba takes 64 to 100 MiB, so it is imported only when rounds are simulated.
-        from emucoll.sim import round_kernels
-
         n = len(cpu)
         exchanges = np.array(self.exchanges, dtype=np.int64)
         sources = np.array([-line % n for line in self.lines], dtype=np.int64)
@@ -315,41 +318,14 @@ class _RoundShape:
         # The kernel charges every rank the normal cost, so it needs only the slow ranks' excess.
         slower = np.array(list(slow.values()), dtype=np.float64) - 1.0
         at_once = max(1, _MAX_MESSAGES_PER_CALL // (n * len(self.lines)))
-        if (
-            self.lines == (PREV,)
-            and not (len(pool) or slow)
-            and _stays_free(cpu, wire, busy_s, costs)
-        ):
-            # The last round is left to the general kernel, which also updates `wire`.
-            places, skipped = places[-1:], len(places) - 1
-            for first in range(0, skipped, at_once):
-                rounds = min(at_once, skipped - first)
-                round_kernels.play_backward(
-                    cpu, latency_s[0], rounds, costs.send_s, busy_s[0], costs.recv_s
-                )
+        prices = one_record(round_kernels.PRICES, send_s=costs.send_s, recv_s=costs.recv_s)
+        shape = exchanges, sources, busy_s, latency_s
+        scratch = np.empty((max(self.exchanges), n + 1)), np.empty(len(slow))
+        steps = places.size * (1 + n / round_kernels.RANKS_PER_BLOCK + len(slow))
         for first in range(0, len(places), at_once):
-            round_kernels.play(
-                cpu,
-                wire,
-                exchanges,
-                sources,
-                busy_s,
-                latency_s,
-                pool,
-                places[first : first + at_once],
-                costs.send_s,
-                costs.recv_s,
-                slow_ranks,
-                slower,
-            )
-
-
-def _stays_free(cpu: Times, wire: Times, busy_s: Times, costs: Costs) -> bool:
-    """Return whether no message ever waits for the network interface, in rounds of one message.
-    The bound is low enough to hold however sums are rounded.
-    """
-    is_short = busy_s.max() <= max(costs.send_s, costs.recv_s)
-    return bool(is_short and np.all(wire <= cpu + costs.send_s))
+            chunk = places[first : first + at_once]
+            arrays = cpu, wire, *shape, pool, chunk, prices, slow_ranks, slower, *scratch
+            _PLAY.run(*arrays, steps=steps)
 
 
 def _window_max(values: Times, first: int, last: int, width: int) -> Times:

@@ -15,12 +15,13 @@ treated as a cycle in a frame of reference that moves with it.
 This module is pure.
 """
 
-from collections.abc import Callable, Sequence
-from functools import lru_cache
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+
+from emucoll.sim.kernels import Array, Kernel, read_only
 
 Floats = npt.NDArray[np.float64]
 CYCLE_ROUNDS = (1, 2)
@@ -135,13 +136,14 @@ def _predict_cycles(turn: Band, times: int, starts: Floats, same: float) -> Floa
     if _has_simple_cycle_above(Band(turn.reach, weights), 2 * same + _ROUNDING_OF_MEAN * pace):
         return None  # the search would only use up its sweeps
     upper, length = starts.copy(), np.zeros(len(starts), dtype=np.int64)
-    if not _compiled_search()(upper, length, weights, turn.reach, same, _MAX_SWEEPS):
+    by_distance, tolerance, steps = read_only(weights.T), np.array([same]), weights.size
+    if not _SEARCH.run(upper, length, by_distance, tolerance, steps=steps):
         return None  # a longer cycle than those tried sets the pace
     # A path can spend its spare rounds at these ranks without falling behind the pace, so the paths
     # through them give the lower bound.
     waits = own >= pace - same
     lower = np.where(waits, upper, -np.inf)
-    if not _compiled_search()(lower, length, weights, turn.reach, same, _MAX_SWEEPS):
+    if not _SEARCH.run(lower, length, by_distance, tolerance, steps=steps):
         return None
     if length.max() > times or not np.all(lower >= upper - same):
         return None
@@ -161,14 +163,15 @@ def _has_simple_cycle_above(turn: Band, mean_s: float) -> bool:
 
 
 def _find_longest_paths(
-    times: Any, length: Any, weights: Any, reach: int, same: float, most_sweeps: int
-) -> bool:
+    times: Array, length: Array, weights: Array, tolerance: Array, _number: int
+) -> int:
     """Find the longest paths of any length to each rank, and return False if they keep growing.
-    numba compiles this function. `times` gets the paths' durations, and `length` the number of
-    bands that each path passes.
+    `times` gets the paths' durations, and `length` the number of bands that each path passes.
+    `weights` are those of a `Band`, transposed. Times that differ by `tolerance[0]` or less count
+    as equal.
     """
-    n = len(times)
-    for _ in range(most_sweeps):
+    n, reach, same = len(times), len(weights) // 2, tolerance[0]
+    for _ in range(_MAX_SWEEPS):
         settled = True
         # Sweep up and then down, so that a path in either direction crosses many ranks at once.
         for number in range(2 * n):
@@ -177,7 +180,7 @@ def _find_longest_paths(
                 other = r - k
                 if not 0 <= other < n:  # a division for every rank would take most of the time
                     other %= n
-                time = times[other] + weights[r, reach + k]
+                time = times[other] + weights[reach + k][r]
                 if time > times[r] + same:
                     times[r] = time
                     length[r] = length[other] + 1
@@ -187,9 +190,5 @@ def _find_longest_paths(
     return False
 
 
-@lru_cache(maxsize=1)
-def _compiled_search() -> Callable[..., bool]:
-    # numba takes 64 to 100 MiB, so it is imported only when rounds are simulated.
-    from emucoll.sim.kernels import cached_kernel
-
-    return cached_kernel(_find_longest_paths)
+_SEARCH = Kernel(_find_longest_paths, step_s=0.7e-6)
+"""Its steps are the weights."""

@@ -5,7 +5,7 @@ Unlike in that module, a reply is written right after its request was read, and 
 overflows.
 
 Clients pass through stages, and belong to one team in each. What they do there is recorded once for
-each role (`emucoll.sim.store_programs`), and a compiled kernel steps all of them through these
+each role (`emucoll.sim.store_programs`), and a kernel steps all of them through these
 programs (`emucoll.sim.store_events`). This module is pure.
 """
 
@@ -16,11 +16,16 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from emucoll.sim import store_events as kernel
 from emucoll.sim.cost import Costs
+from emucoll.sim.event_heap import empty_heap
+from emucoll.sim.kernels import Kernel, one_record, read_only
 from emucoll.sim.store_programs import Client, Program, Recording, Slots, store_read_s
 
 Integers: TypeAlias = npt.NDArray[np.int64]
 _NO_NUMBER = -1
+_ADVANCE = Kernel(kernel.advance, step_s=20e-6)
+"""Its steps are the stages of all clients."""
 
 
 class Teams(NamedTuple):
@@ -68,33 +73,34 @@ def serve(
     """Simulate the clients of one store, which begin at `starts_s`. `scan_s` is the time that each
     open connection adds to accepting a new one.
     """
-    from emucoll.sim import store_events as kernel  # takes 64 to 100 MiB, so only when needed
-
     count, recording = len(starts_s), Recording(costs)
     parts = np.zeros((count, len(stages)), kernel.PART)
     slot_count, link_count = _record(stages, recording, parts)
-    codes = {code.name: code.value for code in kernel.Code}
+    codes = {name: code for code, name in enumerate(kernel.CODES)}
     rows = [(codes[code], *fields) for code, *fields in recording.operations]
     operations = np.array(rows, kernel.OPERATION)
 
-    store = np.zeros(1, kernel.STORE)
-    for name in ("send_s", "recv_s", "byte_s", "latency_s", "accept_s"):
-        store[name] = getattr(costs, name)
-    store["read_s"], store["scan_s"], store["running"] = store_read_s(costs), scan_s, kernel.NOBODY
-    store["events"], store["scheduled"], store["links"] = count, count, 1 + count
-    clients, events = np.zeros(count, kernel.CLIENT), np.zeros(count, kernel.EVENT)
+    prices = ("send_s", "recv_s", "byte_s", "latency_s", "accept_s")
+    store = one_record(
+        kernel.STORE,
+        links=1 + count,
+        running=kernel.NOBODY,
+        read_s=store_read_s(costs),
+        scan_s=scan_s,
+        **{name: getattr(costs, name) for name in prices},
+    )
+    clients = np.zeros(count, kernel.CLIENT)
     clients["now_s"], clients["stage"] = starts_s, -1
-    # A sorted array is a heap.
-    events["client"] = events["order"] = np.argsort(clients["now_s"], kind="stable")
-    events["at_s"] = clients["now_s"][events["client"]]
     awaited_keys = np.array(recording.awaited_keys, np.int64)
     slots, links = np.zeros(slot_count, kernel.SLOT), np.zeros(1 + count + link_count, kernel.LINK)
     tallies = np.zeros(max(len(recording.tallies), 1), kernel.TALLY)
     computed_s = np.full(recording.computed_count, np.nan)
 
     functions = {first: compute for compute, first in recording.computed.items()}
-    state = store, events, clients, parts, operations, awaited_keys, slots, links, tallies
-    while (index := kernel.advance(*state, computed_s)) != kernel.NOBODY:
+    programs = map(read_only, (parts, operations, awaited_keys))
+    state = store, empty_heap(count), clients, *programs, slots, links, tallies, computed_s
+    advance = _ADVANCE.bind(*state, steps=parts.size)
+    while (index := advance(0)) != kernel.NOBODY:
         # Compiled code cannot call a Python function, so it has returned for a computed sleep.
         first = int(operations[clients[index]["operation"]]["argument"])
         members = _team_of(index, parts[:, clients[index]["stage"]])

@@ -11,7 +11,9 @@ from typing import Any, NamedTuple, NoReturn
 
 import click
 import msgspec
+from click.core import ParameterSource
 
+from emucoll import compiling
 from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedCommand
 from emucoll.harness.cli.output import finish, write_stderr
@@ -68,6 +70,7 @@ class Invocation:
     on_failure: Callable[[RunResult], Output] | None = None
     """Makes the output of a failure, for a command to which `known_fields` is not enough."""
     _progress: Progress | None = None
+    _has_compiled: bool = False
 
     @property
     def progress(self) -> Progress:
@@ -79,6 +82,12 @@ class Invocation:
         if self._progress is None:
             self._progress = Progress(enabled=not self.quiet, verbose=bool(self.verbose))
         return self._progress
+
+    def note_compiling(self) -> None:
+        """Say why the command has to wait, the first time that it waits for the compiler."""
+        if not (self.quiet or self._has_compiled):
+            self._has_compiled = True
+            self.progress.note(compiling.NOTICE)
 
     def render(self, report: Report | str) -> str:
         """Return the text for stdout. A terminal gets only the verdict, unless `-v` was given."""
@@ -120,6 +129,11 @@ class Command(DocumentedCommand):
             if isinstance(error, click.BadParameter):
                 raise
             raise click.UsageError(f"{error.message.rstrip('.')}. {ARGUMENTS_HINT}", ctx) from None
+
+
+def is_on_command_line(name: str) -> bool:
+    """Return whether the user has given an option, even if with its default value."""
+    return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
 
 
 def own_arguments(words: list[str]) -> list[str]:
@@ -194,7 +208,7 @@ def _run_and_exit(
         **{name: values.pop(name) for name in _INVOCATION_OPTIONS if name in values}
     )
     try:
-        with closing(invocation):
+        with closing(invocation), compiling.notifying(invocation.note_compiling):
             output = function(invocation, **values)
     except RunFailed as error:
         output = _report_failure(invocation, document, error.result)

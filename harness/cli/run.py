@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
+from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command, is_on_command_line
 from emucoll.harness.cli.forkserver import start_fork_server_for
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
 from emucoll.harness.results.schema import RunResult
@@ -53,6 +53,7 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
     from emucoll.harness.runtime.repeat import check_repeats, run_repeatedly
     from emucoll.harness.runtime.report.build import build_report
+    from emucoll.harness.runtime.tcp.driver_choice import is_faster_in_python
     from emucoll.harness.scaling.history.recorder import HistoryRecorder
 
     progress = invocation.progress
@@ -60,6 +61,8 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     # The JSON of a failure has these fields, too.
     invocation.known_fields = {"spec": spec, "seed": spec.seed, "nranks": spec.nranks}
     check_repeats(spec, repeat, warmup)
+    if not is_on_command_line("driver") and is_faster_in_python(spec, repeat + warmup):
+        spec = replace(spec, skips_engine=True)
     if spec.leave is not None:  # a folder for the logs and dumps that a real job would leave
         make_empty_folder(spec.leave, "--leave")
     recorder = HistoryRecorder(spec, progress.note)

@@ -3,10 +3,9 @@
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
+from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command, is_on_command_line
 from emucoll.harness.cli.forkserver import start_fork_server_for
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching
 from emucoll.harness.cli.output import add_remarks, try_save_with_chart
@@ -74,7 +73,7 @@ def sweep(
         specs, repeat, file_seed = read_sweep_file(file, repeat)
         hosts = launch.pop_launch(options)
         specs = [on_hosts(run_spec, hosts) for run_spec in specs]
-        if file_seed is not None and not _is_on_command_line("seed"):
+        if file_seed is not None and not is_on_command_line("seed"):
             seed = file_seed
     spec = SweepSpec(runs=tuple(specs), repeat=1 if repeat is None else repeat, seed=seed, out=out)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
@@ -97,12 +96,7 @@ def _reject_run_options() -> None:
     """Raise UsageError if the command line has an option that belongs into the sweep's file."""
     allowed_beside_file = ("out", "seed", *launch.OPTIONS)
     for option in RUN_OPTIONS_BY_KEY.values():
-        if _is_on_command_line(option.name) and option.key not in allowed_beside_file:
+        if is_on_command_line(option.name) and option.key not in allowed_beside_file:
             raise UsageError(
                 f"{option.flag} cannot be combined with a sweep file. Put it into the file instead."
             )
-
-
-def _is_on_command_line(name: str) -> bool:
-    """Return whether the user has given an option, even if with its default value."""
-    return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE

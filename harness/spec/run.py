@@ -150,6 +150,10 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """The driver of ring AllGathers and store requests over TCP. Python does whatever the compiled
     engine cannot.
     """
+    skips_engine: bool = False
+    """True if Python runs instead of the compiled driver, because that was not compiled yet and the
+    run is too short to wait for it.
+    """
     serve: Literal["message-a-visit", "in-ring-order"] = "message-a-visit"
     """Whether a rank in lockstep takes one message when its worker visits it, or all that have
     come.
@@ -208,6 +212,12 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     def host_map(self) -> HostMap:
         """Return which ranks share an emulated host."""
         return HostMap(self.nranks, self.ranks_per_host)
+
+    @property
+    def uses_engine(self) -> bool:
+        """Whether the compiled engine may serve ring AllGathers and the store over sockets."""
+        is_wanted = self.driver == "compiled" and not self.skips_engine
+        return is_wanted and not self.hop_delay_s and self.program is None
 
     @property
     def replays_exactly(self) -> bool:

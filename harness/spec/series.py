@@ -22,8 +22,9 @@ def series_key(spec: Spec) -> Spec:
     # Groups that follow from a layout depend on the number of ranks, and so does the default
     # handshake timeout.
     groups = () if spec.group_layout else spec.groups
+    spec = msgspec.structs.replace(spec, groups=groups, nranks=0, handshake_s=0.0)
     return msgspec.structs.replace(
-        spec, groups=groups, nranks=0, handshake_s=0.0, out=None, leave=None, plan_revision=None
+        spec, out=None, leave=None, plan_revision=None, skips_engine=False
     )
 
 

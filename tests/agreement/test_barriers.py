@@ -2,6 +2,7 @@
 are played for all ranks at once what they take one by one.
 """
 
+import random
 from dataclasses import dataclass, replace
 
 import msgspec
@@ -23,8 +24,13 @@ from emucoll.harness.scaling.project.tasks import make_run_spec
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.skew import UniformSkew
+from emucoll.p2p import opening_frames
 from emucoll.plans import PLANS
 from emucoll.plans.steps import Gather
+from emucoll.sim.barrier import barrier_ends_s
+from emucoll.sim.loop import VirtualLoop
+from emucoll.sim.network import VirtualWorld
+from tests.agreement.test_formations import case_of, draw_costs
 
 CLUSTER = "h100-roce-98k"
 
@@ -161,3 +167,24 @@ def test_a_schedule_that_raises_fails_a_rank(cluster: Cluster) -> None:
     )
     assert result.error is not None
     assert "exchanges of 16 ranks" in f"{result.error.what} {result.error.evidence}"
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_the_computed_barrier_equals_that_of_running_ranks(seed: int) -> None:
+    draws = random.Random(seed)
+    costs, count = draw_costs(draws, coincide=seed % 4 == 0), draws.randint(1, 12)
+    costs = replace(costs, **dict.fromkeys(draws.sample(("recv_s", "accept_s"), seed % 3), 0.0))
+    hosts, tagged_apart = [draws.randint(0, 3) for _ in range(count)], seed % 2 == 0
+    # Late ranks find the connections of later rounds ahead in their queues.
+    starts_s = [round(draws.choice([0.0, draws.uniform(0, 0.01)]), 9) for _ in range(count)]
+    starts_s[draws.randrange(count)] = 0.0
+    spec, _ = case_of("ncclx", count)
+    job = resolve(spec).job(magic=1, comm="c", store=None, roots=(), check_in=None)
+    loop = VirtualLoop()
+    networks = [VirtualWorld(loop, costs).network(host) for host in hosts]
+    barriers = VectorizedBarriers(loop, costs, job, tagged_apart)
+    by_running = barriers.compute(networks, starts_s, starts_s)
+    loop.close()
+    computed = barrier_ends_s(starts_s, hosts, costs, opening_frames(tagged_apart))
+    # Only where costs are multiples of one unit may two connections come at the same moment.
+    assert computed == by_running or (computed is None and seed % 4 == 0)

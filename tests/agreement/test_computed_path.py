@@ -10,6 +10,7 @@ from emucoll.harness.scaling.profile.simulate import TimeBreakdown, simulate_bre
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import Cluster, Setting, find_cluster
 from tests.cases import covering_pairs
+from tests.kernels import kernels_compiled
 
 NEGLIGIBLE_S = 1e-12
 """Ranks find their sleep as a difference of times, which leaves pieces of a rounding error."""
@@ -46,11 +47,11 @@ def segments(breakdown: TimeBreakdown) -> list[tuple[str, str, float]]:
     ids=str,
 )
 def test_the_path_is_that_of_running_ranks(
-    n: int, runs_no_rank: bool, algorithm: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+    n: int, runs_no_rank: bool, algorithm: dict[str, Any]
 ) -> None:
-    assert_same_path(n, runs_no_rank, **algorithm)
-    monkeypatch.setattr("emucoll.sim.check_ins.MIN_COMPILED_RANKS", 2)
-    assert_same_path(n, runs_no_rank, **algorithm)
+    for is_compiled in (False, True):
+        with kernels_compiled(is_compiled):
+            assert_same_path(n, runs_no_rank, **algorithm)
 
 
 @pytest.mark.full

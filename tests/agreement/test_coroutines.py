@@ -12,7 +12,6 @@ import pytest
 from emucoll import api
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.runtime.simulation import vectorized_formations
 from emucoll.harness.runtime.simulation.run import run_on_cluster
 from emucoll.harness.runtime.simulation.times import make_setting
 from emucoll.harness.scaling.profile.simulate import simulate_breakdown
@@ -208,7 +207,6 @@ def test_a_schedule_keeps_its_connections_only_if_it_asks(n: int) -> None:
 def test_a_computed_lookup_takes_as_long_as_its_events(
     monkeypatch: pytest.MonkeyPatch, allgather: str
 ) -> None:
-    monkeypatch.setattr(vectorized_formations, "MIN_STORE_RANKS", 2)
     resolved = resolve(api.spec(np=75, allgather=allgather, **VIRTUAL))
     setting = make_setting(find_cluster(CLUSTER, 75), sequential_hosts(75, 8))
     computed = run_on_cluster(resolved, setting)

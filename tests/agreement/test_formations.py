@@ -13,7 +13,6 @@ import pytest
 from emucoll import api
 from emucoll.formation.nccl import NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
-from emucoll.harness.runtime.simulation import vectorized_formations as formations
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.simulation.times import make_setting
 from emucoll.harness.scaling.project.spec import ProjectSpec
@@ -24,9 +23,9 @@ from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import UniformSkew
 from emucoll.plans import PLANS
-from emucoll.sim import check_ins
 from emucoll.sim.cost import Costs
 from emucoll.trace import IDLE
+from tests.kernels import kernels_compiled
 
 CLUSTER = "h100-roce-98k"
 PLAYED = ["ncclx", "nccl-2.22.3", "nccl-2.30.7", "nccl-2.23.4+multiroot", "pytorch", "pytorch-2.16"]
@@ -43,11 +42,6 @@ class OwnRoot(NcclRoot):
 
 OWN_ROOT = replace(PLANS["nccl-2.30.7"], formation=OwnRoot())
 OWN_STORE = replace(PLANS["ncclx"], formation=OwnStoreRing())
-
-
-@pytest.fixture(autouse=True)
-def play_small_stores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(formations, "MIN_STORE_RANKS", 2)
 
 
 def case_of(plan: str, n: int, **options: Any) -> tuple[Spec, Setting]:
@@ -71,11 +65,11 @@ def compare(spec: Spec, setting: Setting) -> bool:
     """Assert that the times are those of full play, and return whether the shortcut was taken."""
     by_events, is_played = observe(spec, replace(setting, times_only=False))
     assert not is_played
-    in_numbers, is_played = observe(spec, setting)
+    with kernels_compiled(True):
+        in_numbers, is_played = observe(spec, setting)
     assert in_numbers == by_events
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(check_ins, "MIN_COMPILED_RANKS", 2)
-        if is_played and resolve(spec).nroots:
+    if is_played:
+        with kernels_compiled(False):
             assert observe(spec, setting) == (by_events, True)
     return is_played
 
@@ -190,8 +184,3 @@ def test_a_parent_of_process_groups_is_played_in_full(plan: str) -> None:
 @pytest.mark.parametrize("plan", ["OWN_ROOT", "OWN_STORE"])
 def test_a_subclass_is_played_in_full(plan: str) -> None:
     assert not compare(*case_of(f"{__name__}:{plan}", 8))
-
-
-def test_a_small_store_needs_no_compiled_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(formations, "MIN_STORE_RANKS", 9)
-    assert not compare(*case_of("ncclx", 8))

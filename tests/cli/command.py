@@ -193,8 +193,6 @@ class Commands:
             with suppress(OSError):  # how a terminal says that its last writer has gone
                 while more := screen.read(65536):
                     shown += more
-            # If colorama is installed, numba starts it, and it resets the colours at the exit.
-            shown = shown.removesuffix(b"\x1b[0m")
             return replace(running.end(), out=shown.replace(b"\r\n", b"\n"))
 
 

@@ -71,7 +71,7 @@ def test_runs_fall_back_to_python_without_the_compiled_engine(
     (site / "emucoll/engine/__pycache__").write_text("a file, so that no folder can be there")
     (site / "sitecustomize.py").write_text(machine)
     environment = {"PYTHONPATH": str(site), "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    with emucoll.start(*RUN, cwd=site, env=environment) as running:
+    with emucoll.start(*RUN, "--driver=compiled", cwd=site, env=environment) as running:
         result = running.end().document
     [text] = [each["text"] for each in result["warnings"] if each["code"] == "python-driver"]
     assert says in text and result["ok"] and result["allgathers"][0]["driver"] == "python"

@@ -79,7 +79,9 @@ def assert_starts(installed: Installed) -> None:
 def assert_works(installed: Installed) -> None:
     """It starts, compiles its code, and runs commands that need the other dependencies."""
     cache = {"XDG_CACHE_HOME": str(installed.folder / "cache")}
-    result = json.loads(installed("emucoll", "run", "-np", "16", "--json", **cache))
+    result = json.loads(
+        installed("emucoll", "run", "-np", "16", "--driver=compiled", "--json", **cache)
+    )
     assert result["allgathers"][0]["driver"] == "compiled"
     assert_starts(installed)
     for command in MORE_COMMANDS:

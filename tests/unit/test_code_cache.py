@@ -1,10 +1,8 @@
 """Compiled code is loaded only from files that nobody else can write."""
 
 import grp
-import importlib
 import os
 import pwd
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,13 +15,6 @@ from emucoll.code_cache import Folder
 NAME, CODE = "loop.machine", b"some code"
 OTHER_USER = 54321
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
-KERNEL = """
-from emucoll.sim.kernels import cached_kernel
-
-@cached_kernel
-def double(number):
-    return 2 * number
-"""
 
 
 @pytest.fixture
@@ -148,22 +139,3 @@ def test_a_users_private_group_may_write_the_folders(
     monkeypatch.chdir(tmp_path)
     with acting_as(users[0].pw_uid):
         assert code_cache.can_write([Folder(Path(), Path("cache"))])
-
-
-def test_a_numba_kernel_is_loaded_only_from_a_trusted_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def loads_from_cache() -> bool:
-        double = importlib.import_module("kernel").double
-        assert double(21) == 42
-        del sys.modules["kernel"]
-        return bool(double.stats.cache_hits)
-
-    (tmp_path / "kernel.py").write_text(KERNEL)
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    assert [loads_from_cache(), loads_from_cache()] == [False, True]
-    assert not list(tmp_path.rglob("*.nb[ic]")), "numba's own cache is not used"
-    for file in tmp_path.rglob("*.machine"):
-        file.chmod(0o666)
-    assert not loads_from_cache()

@@ -519,7 +519,7 @@ def _no_stall_warning(inputs: Inputs, example: EttPoint) -> RunWarning:
 
 def _projection_warnings(spec: EttSpec, sizes: list[int]) -> list[RunWarning]:
     """Return the warnings that `emucoll project` gives for these plans."""
-    # Imported here since it loads numba and scipy, which takes long.
+    # Imported here since it loads scipy and the simulation, which takes long.
     from emucoll.harness.scaling.project.projection import projection_warnings
 
     distinct = tuple(dict.fromkeys(sizes))

@@ -7,7 +7,7 @@ terms is chosen, and among equally short ones the closest.
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import combinations
-from math import log
+from math import inf, log
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
@@ -110,14 +110,13 @@ def exponent_between(n1: float, value1: float, n2: float, value2: float) -> floa
 
 
 def _fit_terms(names: Sequence[str], n: Array, observed: Array) -> tuple[float, dict[str, float]]:
-    """Fit a sum of the named TERMS to the values `observed` at sizes `n`, by non-negative least
-    squares. Return the largest relative error, and each term's factor.
+    """Fit a sum of the named TERMS to the values `observed` at sizes `n`, by least squares.
+    Return the largest relative error, and each term's factor. The error is infinite if a factor is
+    negative: the best sum without such factors has fewer terms, and was tried before.
     """
-    from scipy.optimize import nnls  # here, since it takes 60 MiB that most commands do not need
-
     # Dividing by the observed values makes the errors relative, and the target all ones.
     terms = np.stack([TERMS[name](n) / observed for name in names], axis=1)
     scale = terms.max(axis=0)  # the terms differ by orders of magnitude, so each is scaled to 1
-    factors, _ = nnls(terms / scale, np.ones(len(n)))
-    error = float(np.abs(terms / scale @ factors - 1).max())
+    factors = np.linalg.lstsq(terms / scale, np.ones(len(n)), rcond=None)[0]
+    error = float(np.abs(terms / scale @ factors - 1).max()) if factors.min() >= 0 else inf
     return error, dict(zip(names, factors / scale, strict=True))

@@ -138,7 +138,7 @@ class Host:
             case host_messages.ProbeConnections():
                 self._start_task(self._probe_connections(message.targets))
             case host_messages.Spawn():
-                self._start_task(self._spawn(message.names))
+                self._start_task(self._spawn(message))
             case host_messages.SendSignal():
                 self._processes[message.name].signal(signal.Signals[message.signal])
             case host_messages.PrepareLibrary():
@@ -220,11 +220,11 @@ class Host:
         )
         self._rpc.send(host_messages.LibraryPrepared(digest=build.digest))
 
-    async def _spawn(self, names: list[str]) -> None:
+    async def _spawn(self, request: host_messages.Spawn) -> None:
         """Start workers and servers, which connect to the controller themselves."""
-        for name in names:
+        for name in request.names:
             process = await self._launcher.start(
-                name, self._token.controller, self._token.credentials
+                name, self._token.controller, self._token.credentials, request.uses_engine
             )
             self._processes[name] = process
             self._rpc.send(host_messages.Spawned(name=name, pid=process.pid))

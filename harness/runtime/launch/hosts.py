@@ -203,7 +203,7 @@ class RemoteSite:
 
     # -- the site
 
-    async def start(self, names: Sequence[str]) -> AsyncIterator[Process]:
+    async def start(self, names: Sequence[str], uses_engine: bool) -> AsyncIterator[Process]:
         """Have all hosts start their processes at the same time, and yield each when it runs.
         Raises HarnessError if a host is lost.
         """
@@ -212,7 +212,8 @@ class RemoteSite:
             host, _address = self.places[name]
             by_host.setdefault(host, []).append(name)
         for host, processes in by_host.items():
-            self.rpc.send(HOST_PREFIX + host, host_messages.Spawn(names=processes))
+            spawn = host_messages.Spawn(names=processes, uses_engine=uses_engine)
+            self.rpc.send(HOST_PREFIX + host, spawn)
         for _ in names:
             # None means that the start was cancelled, or that a host is lost.
             if (process := await self._started_processes.get()) is None:

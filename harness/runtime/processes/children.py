@@ -19,6 +19,7 @@ import tempfile
 from collections.abc import Mapping
 from typing import IO, NamedTuple
 
+from emucoll import compiling
 from emucoll.errors import HarnessError
 from emucoll.harness.runtime.processes.forkserver import (
     RUN_MODULES,
@@ -115,10 +116,12 @@ class Launcher:
         self._pending_start: _PendingStart | None = None
         self._processes: dict[int, Process] = {}
 
-    async def start(self, name: str, endpoint: str, token: str) -> Process:
+    async def start(
+        self, name: str, endpoint: str, token: str, uses_engine: bool = False
+    ) -> Process:
         """Have the fork server start the process `name`, which connects to the controller at
-        `endpoint` and shows it `token`. Only one call may be in progress at a time. Raises
-        HarnessError.
+        `endpoint` and shows it `token`. With `uses_engine`, the compiled engine is loaded first.
+        Only one call may be in progress at a time. Raises HarnessError.
         """
         module = self._module_by_role[name.partition(" ")[0]]  # the role of "worker 3" is "worker"
         if self.lost is not None:  # the fork server has ended
@@ -133,11 +136,10 @@ class Launcher:
                 self._pending_start = _PendingStart(name, log, loop.create_future())
                 # If the fork server has ended, `_read_replies` reports that.
                 with contextlib.suppress(ConnectionError):
-                    request_process(
-                        connection,
-                        ProcessRequest(name, module, endpoint, os.getcwd(), cores, environment),
-                        log.fileno(),
+                    request = ProcessRequest(
+                        name, module, endpoint, os.getcwd(), cores, environment, uses_engine
                     )
+                    request_process(connection, request, log.fileno())
             except OSError as error:
                 text = f"the processes of the run could not be started: {error.strerror}"
                 raise HarnessError(text) from None
@@ -181,7 +183,7 @@ class Launcher:
             chunk = b""
         if not chunk:
             self._on_fork_server_exit()
-        # Each line is "ended PID CODE", "forked PID" or "failed WHY".
+        # Each line is "ended PID CODE", "forked PID", "compiling" or "failed WHY".
         *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
         for line in lines:
             event, _, details = line.decode().partition(" ")
@@ -193,6 +195,8 @@ class Launcher:
                 process = Process(self._pending_start.name, int(details), self._pending_start.log)
                 self._processes[process.pid] = process
                 self._pending_start.started.set_result(process)
+            elif event == "compiling":
+                compiling.announce()
             else:
                 self._fail_start(details)
 

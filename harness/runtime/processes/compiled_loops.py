@@ -2,16 +2,14 @@
 afterwards.
 """
 
-import os
 import platform
-import signal
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import cache
 from typing import NamedTuple
 
 from emucoll.engine import gather, gather_loop, store, store_loop
 from emucoll.engine.calling import CompiledLoop
+from emucoll.errors import HarnessError
 from emucoll.libc import Array
 
 LOOPS: dict[str, tuple[Callable[..., int], Callable[[int], Sequence[Array]]]] = {
@@ -28,53 +26,61 @@ class LoadedEngine(NamedTuple):
     obstacle: str | None = None
 
 
-@cache
 def load_engine(role: str) -> LoadedEngine:
     """Return the compiled event loop of a "worker" or the "store", or why this machine cannot have
-    it. The first call after an installation compiles it into a cache on disk.
+    it. The first call after an installation compiles both into a cache on disk.
     """
-    if platform.machine() != "x86_64":
-        obstacle = f"The compiled engine needs x86-64, but this machine is {platform.machine()}."
+    if (obstacle := _compile_loops()) is not None:
         return LoadedEngine(None, obstacle)
+    from emucoll.machine_code import compile_once
+
+    return LoadedEngine(compile_once(*_loops()[role]))
+
+
+def needs_compiling() -> bool:
+    """Return whether `load_engine` would have to wait for the compiler."""
+    if _find_obstacle() is not None:
+        return False
+    from emucoll.machine_code import is_compiled
+
+    return not all(is_compiled(*loop) for loop in _loops().values())
+
+
+@cache
+def _loops() -> dict[str, tuple[Callable[..., int], Sequence[Array]]]:
+    """Return each role's loop with empty arrays, since compiling needs only their types."""
+    return {role: (serve, allocate(0)) for role, (serve, allocate) in LOOPS.items()}
+
+
+def _find_obstacle() -> str | None:
+    """Return why this machine cannot run the loops; None if it can."""
+    if platform.machine() != "x86_64":
+        return f"The compiled engine needs x86-64, but this machine is {platform.machine()}."
     try:
         from emucoll import machine_code
     except (ImportError, OSError) as error:
-        return LoadedEngine(None, f"llvmlite cannot be loaded ({error}), so install it.")
-    serve, allocate = LOOPS[role]
-    memory = allocate(0)  # compiling needs only the types of the arrays
-    if not machine_code.is_kept(serve, memory):  # it is not in the cache yet
-        # A child process compiles it, and can hand it over only through the cache.
-        if not machine_code.can_keep(serve):
-            return LoadedEngine(
-                None,
-                "There is no safe folder in which to cache the compiled engine. Set XDG_CACHE_HOME "
-                "to a folder that only you can write to.",
-            )
-        with suppress(OSError):  # any failure shows in the check below
-            _compile_in_child(serve, memory)
-        if not machine_code.is_kept(serve, memory):
-            return LoadedEngine(
-                None,
-                "The engine could not be compiled and cached. Check that numba can be imported, "
-                "and that the disk is not full.",
-            )
-    return LoadedEngine(machine_code.compile_once(serve, memory))  # this only loads it now
+        return f"llvmlite cannot be loaded ({error}), so install it."
+    # Without a cache, every run would wait for the compiler again.
+    if not all(
+        machine_code.is_compiled(serve, memory) or machine_code.can_keep(serve)
+        for serve, memory in _loops().values()
+    ):
+        return (
+            "There is no safe folder in which to cache the compiled engine. Set XDG_CACHE_HOME "
+            "to a folder that only you can write to."
+        )
+    return None
 
 
-def _compile_in_child(serve: Callable[..., int], memory: Sequence[Array]) -> None:
-    """Compile the loop `serve` into the cache on disk, for arrays like those in `memory`. A child
-    process does it, so that workers, which are forked from this one, don't inherit numba's 130 MiB.
-    """
-    from emucoll.machine_code import compile_once
+@cache
+def _compile_loops() -> str | None:
+    """Compile and load the loops side by side. Return why that is impossible, or None."""
+    if (obstacle := _find_obstacle()) is not None:
+        return obstacle
+    from emucoll.machine_code import load_all
 
-    if (child_pid := os.fork()) == 0:
-        try:
-            compile_once(serve, memory)
-        finally:
-            os._exit(0)
     try:
-        os.waitpid(child_pid, 0)
-    except SystemExit:  # raised by the fork server's handler of SIGTERM
-        os.kill(child_pid, signal.SIGKILL)
-        os.waitpid(child_pid, 0)
-        raise
+        load_all(list(_loops().values()))
+    except HarnessError as error:
+        return f"The engine could not be compiled: {error}"
+    return None

@@ -22,6 +22,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
+from emucoll import compiling
 from emucoll.harness.runtime.processes import skip_cleanup
 
 RUN_MODULES = {
@@ -44,13 +45,14 @@ class ProcessRequest(NamedTuple):
     folder: str
     cores: list[int]
     environment: dict[str, str]
+    uses_engine: bool
 
 
 def request_process(connection: socket.socket, request: ProcessRequest, log: int) -> None:
     """Request a process whose output goes to the descriptor `log`.
 
     The answer is a line, `forked PID` or `failed WHY`. Another line, `ended PID CODE`, comes when
-    the process has ended.
+    the process has ended. The line `compiling` says that the answer will take a few seconds.
     """
     line = json.dumps(request).encode() + b"\n"
     sent = socket.send_fds(connection, [line], [log])  # it may send only a part of the line
@@ -146,10 +148,11 @@ class ForkServer:
             return None
         request, log = received
 
-        # Load the machine code of a worker or store before the fork, so that all share it.
-        compiled = importlib.import_module("emucoll.harness.runtime.processes.compiled_loops")
-        if (role := request.name.partition(" ")[0]) in compiled.LOOPS:
-            compiled.load_engine(role)
+        # Load the machine code of workers and the store before the fork, so that all share it.
+        if request.uses_engine:
+            compiled = importlib.import_module("emucoll.harness.runtime.processes.compiled_loops")
+            with compiling.notifying(lambda: _send_line(run, "compiling")):
+                compiled.load_engine("worker")
 
         # The new process must not get a signal before it has set its handlers.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})

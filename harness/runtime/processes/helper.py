@@ -13,11 +13,15 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from typing import IO, Any
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import IO, TYPE_CHECKING, Any
 
 from emucoll.errors import HarnessError
 from emucoll.harness.exit_codes import INTERRUPT_SIGNALS
+
+if TYPE_CHECKING:  # only a pool needs `multiprocessing`
+    from emucoll.harness.runtime.processes.forked import ForkedProcess
 
 _LOG_TAIL_BYTES = 4096
 """How much of the end of a log is read for its last lines."""
@@ -42,13 +46,30 @@ def send_to_parent(value: object) -> None:
     sys.stdout.flush()
 
 
+def _spawn(module: str, arguments: Sequence[object], log: IO[bytes]) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", module, *map(str, arguments)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=log,
+        process_group=0,  # so that Ctrl-C reaches only this process
+    )
+
+
 class Helper:
     """A process `python -m MODULE ARGUMENTS`, with pipes to its stdin and stdout."""
 
-    def __init__(self, module: str, *arguments: object, cleans_up: bool = False) -> None:
+    def __init__(
+        self,
+        module: str,
+        *arguments: object,
+        cleans_up: bool = False,
+        fork: "Callable[[IO[bytes]], ForkedProcess] | None" = None,
+    ) -> None:
         """Start `python -m module arguments`, with pipes to its stdin and stdout, and its stderr in
         a temporary file. `cleans_up` says that it has something to do when its stdin is closed,
-        also after an exception. Raises HarnessError.
+        also after an exception. `fork` starts the same in another way, given that file. Raises
+        HarnessError.
         """
         self._module, self._cleans_up = module, cleans_up
         self._buffer = b""
@@ -56,13 +77,7 @@ class Helper:
             self._log = stack.enter_context(tempfile.TemporaryFile())
             try:
                 with defer_signals():  # or a signal could leave the new process behind
-                    self._process = subprocess.Popen(
-                        [sys.executable, "-P", "-m", module, *map(str, arguments)],
-                        stdin=subprocess.PIPE,
-                        stdout=subprocess.PIPE,
-                        stderr=self._log,
-                        process_group=0,  # so that Ctrl-C reaches only this process
-                    )
+                    self._process = (fork or partial(_spawn, module, arguments))(self._log)
                     assert self._process.stdin is not None and self._process.stdout is not None
                     self._stdin, self._stdout = self._process.stdin, self._process.stdout
                     stack.callback(self._kill_and_close)

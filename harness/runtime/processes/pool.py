@@ -1,11 +1,12 @@
 """A pool of processes that call a function on many requests, as `multiprocessing.Pool` does.
 
-Each process runs this module: `python -m emucoll.harness.runtime.processes.pool FUNCTION FOLDER`.
-It reads one request per line of stdin, and writes one reply per line of stdout. Both are JSON, and
-are restored by the function's type annotations. The user's own modules are also looked for in
-FOLDER.
+Each process runs this module: `python -m emucoll.harness.runtime.processes.pool FUNCTION FOLDER`,
+or is a fork that does the same. It reads one request per line of stdin, and writes one reply per
+line of stdout. Both are JSON, and are restored by the function's type annotations. The user's own
+modules are also looked for in FOLDER.
 """
 
+import gc
 import json
 import os
 import pkgutil
@@ -13,14 +14,17 @@ import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar, get_type_hints
 
 import msgspec
 import numpy as np
 
+from emucoll import compiling
 from emucoll.errors import AlgorithmError, EmucollError, HarnessError, UsageError
 from emucoll.harness.runtime.processes import skip_cleanup
+from emucoll.harness.runtime.processes.forked import ForkedProcess, can_fork
 from emucoll.harness.runtime.processes.helper import Helper, init_helper, send_to_parent
 from emucoll.loading import look_in
 
@@ -28,6 +32,8 @@ REQUEST_TIMEOUT_S = 3600.0
 """The seconds after which a request fails. A simulation of 98,304 ranks takes one or two
 minutes.
 """
+_COMPILING = "compiling"
+"""What a process sends before its reply, when it begins to wait for the compiler."""
 RequestT = TypeVar("RequestT")
 ResultT = TypeVar("ResultT")
 
@@ -57,8 +63,10 @@ class ProcessPool(ExitStack):
         """
         function_path = f"{function.__module__}:{function.__name__}"
         while len(self._helpers) < min(self.max_processes, len(requests)):
-            # Each process runs this module's `main`, and ends when the pool is closed.
-            helper = Helper(__name__, function_path, os.getcwd())
+            # Each process runs `_serve`, and ends when the pool is closed.
+            arguments = function_path, os.getcwd()
+            fork = partial(ForkedProcess, partial(_serve, *arguments)) if can_fork() else None
+            helper = Helper(__name__, *arguments, fork=fork)
             self._helpers.append(self.enter_context(helper))
         idle: SimpleQueue[Helper] = SimpleQueue()
         for helper in self._helpers:
@@ -69,7 +77,8 @@ class ProcessPool(ExitStack):
             helper = idle.get()
             try:
                 helper.send(_to_json_value(request))
-                reply = helper.receive(REQUEST_TIMEOUT_S)
+                while (reply := helper.receive(REQUEST_TIMEOUT_S)) == _COMPILING:
+                    compiling.announce()
             finally:
                 idle.put(helper)
             if "algorithm_error" in reply:
@@ -103,28 +112,32 @@ def _from_json_value(value: object, target_type: type[ResultT]) -> ResultT:
     return msgspec.convert(value, target_type, dec_hook=lambda _type, items: np.array(items))
 
 
-def main(function_path: str, folder: str) -> None:
+def _serve(function_path: str, folder: str) -> None:
     """Answer the requests on stdin with the function `module:name`, until stdin ends. The user's
     own modules are also looked for in `folder`.
     """
     init_helper()
     skip_cleanup.collect_garbage_rarely()
+    skip_cleanup.keep_freed_memory()
     function = pkgutil.resolve_name(function_path)
     # The function has one parameter, whose annotation says how to decode a request.
     request_type, _result_type = get_type_hints(function).values()
     look_in(folder)
+    gc.freeze()  # collections skip what is imported so far
     for line in sys.stdin:
         try:
-            result = function(_from_json_value(json.loads(line), request_type))
+            with compiling.notifying(lambda: send_to_parent(_COMPILING)):
+                result = function(_from_json_value(json.loads(line), request_type))
         except AlgorithmError as error:
             send_to_parent({"algorithm_error": error.args})
         except EmucollError as error:
             send_to_parent({"error": str(error), "is_usage_error": isinstance(error, UsageError)})
         else:
             send_to_parent({"result": _to_json_value(result)})
-    if not skip_cleanup.needs_normal_exit():
-        skip_cleanup.end_at_once(0)
+        gc.collect(1)  # the next request can reuse the memory of this one's cycles
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    _serve(*sys.argv[1:])
+    if not skip_cleanup.needs_normal_exit():
+        skip_cleanup.end_at_once(0)

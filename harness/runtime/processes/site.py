@@ -25,8 +25,10 @@ class Site(Protocol):
 
     rpc: ControllerSocket
 
-    def start(self, names: Sequence[str]) -> AsyncIterator[Process]:
-        """Start these processes, and yield each when it runs. Raises HarnessError."""
+    def start(self, names: Sequence[str], uses_engine: bool) -> AsyncIterator[Process]:
+        """Start these processes, and yield each when it runs. With `uses_engine`, they share the
+        compiled engine. Raises HarnessError.
+        """
 
     def cancel_start(self) -> None:
         """Start no more processes."""
@@ -69,12 +71,14 @@ class LocalSite:
         self._sources = SourceAddresses(random.Random(secrets.randbits(64)))
         self._source_by_process: dict[str, str] = {}
 
-    async def start(self, names: Sequence[str]) -> AsyncIterator[Process]:
+    async def start(self, names: Sequence[str], uses_engine: bool) -> AsyncIterator[Process]:
         """Fork these processes one by one, and yield each. Raises HarnessError."""
         self._expected_names.update(names)  # only these may register with the controller
         for name in names:
             if not self._is_cancelled:
-                yield await self._launcher.start(name, self.rpc.endpoint, self.rpc.token)
+                yield await self._launcher.start(
+                    name, self.rpc.endpoint, self.rpc.token, uses_engine
+                )
 
     def cancel_start(self) -> None:
         """Start no more processes."""

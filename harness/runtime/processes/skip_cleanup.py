@@ -24,6 +24,19 @@ def collect_garbage_rarely() -> None:
     gc.set_threshold(50_000)
 
 
+def keep_freed_memory() -> None:
+    """Let glibc keep the memory of arrays of up to 32 MiB, instead of returning it to the kernel.
+    Getting it back page by page takes a quarter of the time of a vectorized simulation.
+    """
+    import ctypes
+
+    trim_threshold, mmap_threshold = -1, -3  # the numbers of these options in malloc.h
+    with suppress(AttributeError):  # another C library
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(trim_threshold, 1 << 30)
+        mallopt(mmap_threshold, 32 << 20)
+
+
 def needs_normal_exit() -> bool:
     """Return whether this process has run code that may count on the interpreter to finalize its
     objects, such as a user's module with a file that it never closes.

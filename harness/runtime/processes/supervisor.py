@@ -84,10 +84,10 @@ class Supervisor(ABC):
             name, message = await self._site.receive()
             self._on_message(name, message)
 
-    async def _start_processes(self, names: Sequence[str]) -> None:
+    async def _start_processes(self, names: Sequence[str], uses_engine: bool = False) -> None:
         """Start these processes, unless all are being stopped. Raises HarnessError."""
         async with self._start_lock:  # the fork server's client handles one request at a time
-            async for process in self._site.start(names):
+            async for process in self._site.start(names, uses_engine):
                 self._processes[process.name] = process
                 self._pids[process.name] = process.pid
                 self._create_task(self._watch_exit(process))

@@ -26,7 +26,7 @@ from emucoll.plans.steps import REST
 
 _MILD_WARNINGS = (
     *("start-window", "saturated-both-ways", "no-barrier"),
-    *("backlog_store", "backlog_root", "store-not-kept"),
+    *("backlog_store", "backlog_root", "store-not-kept", "not-compiled"),
 )
 _WARNINGS_IN_VERDICT = ("steps", "not-verified")
 """The warnings that the verdict of a successful run makes needless."""

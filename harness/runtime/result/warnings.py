@@ -87,6 +87,12 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
     obstacles = (report.engine_obstacle for report in outcome.finished.values())
     if gathers and (obstacle := next(filter(None, obstacles), None)):
         yield "python-driver", f"The AllGathers ran in the slower Python driver. {obstacle}"
+    if spec.skips_engine:
+        text = (
+            "The run was too short to wait for the compiler, so the store and the AllGathers ran "
+            "in Python. The counts are the same. To compare times, use --driver compiled."
+        )
+        yield "not-compiled", text
     if spec.plan_revision == FIRST_REVISION:
         text = f"The plan ran as it was before a correction. {as_sentence(CORRECTIONS)}"
         yield "corrected-plan", text

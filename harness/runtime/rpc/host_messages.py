@@ -85,6 +85,7 @@ class Spawn(msgspec.Struct, frozen=True, kw_only=True, tag="spawn"):
     """A request to start the processes of these names."""
 
     names: list[str]
+    uses_engine: bool = False
 
 
 class Spawned(msgspec.Struct, frozen=True, kw_only=True, tag="spawned"):

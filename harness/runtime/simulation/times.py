@@ -59,6 +59,8 @@ class Task(NamedTuple):
     """The sizes at which the AllGather is simulated instead, because it has too many messages."""
     script: ScriptJob | None = None
     """What a script does, whose default group `spec` describes."""
+    repeats: float = 1.0
+    """About how many times the work of this task its process has to do in all."""
 
 
 def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:

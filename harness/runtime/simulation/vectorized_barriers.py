@@ -2,8 +2,9 @@
 
 The duration of a barrier depends on how late each rank comes and on where the ranks are, and after
 an AllGather that is the same on most hosts. So each different case is simulated once, in a small
-virtual world of its own, with the code that ranks run. This is not possible with jitter or injected
-faults, because then no two barriers are alike.
+virtual world of its own, with the code that ranks run. If only times are wanted,
+`emucoll.sim.barrier` computes them faster. This is not possible with jitter or injected faults,
+because then no two barriers are alike.
 """
 
 import asyncio
@@ -17,8 +18,9 @@ import numpy as np
 from emucoll.harness.spec.profiles.clusters import Hosts
 from emucoll.net.counters import Counters
 from emucoll.net.waits import wait_readable
-from emucoll.p2p import PointToPoint, barrier
+from emucoll.p2p import PointToPoint, barrier, opening_frames
 from emucoll.rank import Job, Rank
+from emucoll.sim.barrier import barrier_ends_s
 from emucoll.sim.cost import Costs
 from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
@@ -43,6 +45,18 @@ class _BarrierCase(NamedTuple):
     """The time at which the rank's CPU is free."""
     hosts: tuple[int, ...]
     """The host of each rank; all 0 if the ranks are on one host."""
+
+
+def _make_case(
+    starts: Sequence[float], free_s: Sequence[float], hosts: Sequence[int]
+) -> _BarrierCase:
+    """Return the case of a barrier whose times are relative to the first arrival."""
+    return _BarrierCase(
+        starts=tuple(round(time, _ROUNDING_DIGITS) for time in starts),
+        cpu_free_s=tuple(round(time, _ROUNDING_DIGITS) for time in free_s),
+        # If all ranks are on one host, it does not matter which.
+        hosts=tuple(hosts) if len(set(hosts)) > 1 else (0,) * len(hosts),
+    )
 
 
 class _RankOutcome(NamedTuple):
@@ -85,6 +99,8 @@ class VectorizedBarriers:
         """The ranks that have reached a barrier, by all ranks of their host."""
         self._known: dict[_BarrierCase, list[_RankOutcome]] = {}
         """The cases that have been simulated so far."""
+        self._known_ends_s: dict[_BarrierCase, list[float]] = {}
+        """The cases of which only the times were wanted."""
 
     def reach(self, rank: Rank, network: VirtualNetwork, members: range) -> Awaitable[None]:
         """Return an awaitable that ends when `rank` has passed the barrier. It is simulated when
@@ -129,11 +145,12 @@ class VectorizedBarriers:
         to their counters.
         """
         first = min(starts)
-        outcomes = self._outcomes(
+        case = _make_case(
             [time - first for time in starts],
             [time - first for time in free_s],
             [network.host for network in networks],
         )
+        outcomes = self._outcomes(case)
         for network, outcome in zip(networks, outcomes, strict=True):
             network.cpu.free_at = first + outcome.free_s
             network.cpu.busy_s += outcome.busy_s
@@ -159,25 +176,23 @@ class VectorizedBarriers:
             # Rows are compared as bytes, which is much faster than `np.unique(axis=0)`.
             packed = rows.view(f"V{rows[0].nbytes}").ravel()
             _, examples, case_of_row = np.unique(packed, return_index=True, return_inverse=True)
-            passed_s = []
-            for row in rows[examples].tolist():
-                outcomes = self._outcomes(row[:size], row[:size], list(map(int, row[size:])))
-                passed_s.append([outcome.finish_s for outcome in outcomes])
+            passed_s = [
+                self._ends_s(_make_case(row[:size], row[:size], list(map(int, row[size:]))))
+                for row in rows[examples].tolist()
+            ]
             finish[ranks] = first_s + np.array(passed_s)[case_of_row]
         return finish
 
-    def _outcomes(
-        self, starts: Sequence[float], free_s: Sequence[float], hosts: Sequence[int]
-    ) -> list[_RankOutcome]:
-        """Return the outcomes of a barrier whose times are relative to the first arrival. Most
-        hosts are then the same case, which is simulated once.
-        """
-        case = _BarrierCase(
-            starts=tuple(round(time, _ROUNDING_DIGITS) for time in starts),
-            cpu_free_s=tuple(round(time, _ROUNDING_DIGITS) for time in free_s),
-            # If all ranks are on one host, it does not matter which.
-            hosts=tuple(hosts) if len(set(hosts)) > 1 else (0,) * len(hosts),
-        )
+    def _ends_s(self, case: _BarrierCase) -> list[float]:
+        """Return when each rank has passed a barrier that it has reached with a free CPU."""
+        if case not in self._known_ends_s:
+            frames = opening_frames(self._tagged_apart)
+            ends_s = barrier_ends_s(case.starts, case.hosts, self._costs, frames)
+            self._known_ends_s[case] = ends_s or [rank.finish_s for rank in self._outcomes(case)]
+        return self._known_ends_s[case]
+
+    def _outcomes(self, case: _BarrierCase) -> list[_RankOutcome]:
+        """Return the outcomes of a barrier. Each case is simulated once."""
         if case not in self._known:
             with ThreadPoolExecutor(1) as executor:  # an event loop cannot run within another
                 self._known[case] = executor.submit(self._run, case).result()

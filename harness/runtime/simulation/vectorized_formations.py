@@ -29,10 +29,6 @@ from emucoll.wire.nccl import HELLO_BYTES, root_ranks
 PhaseEnds: TypeAlias = dict[str, Times]
 """The time at which each rank ends each phase. A phase begins when the one before it ends."""
 
-MIN_STORE_RANKS = 2048
-"""The fewest ranks whose store is vectorized. That needs compiled code, and fewer ranks have
-formed event by event long before it is compiled.
-"""
 _MIN_WINDOW_BYTES = 4096
 """A window in which no message of a formation waits for room or is read in parts."""
 
@@ -80,8 +76,7 @@ def _find_successors(
     cannot be computed for this formation.
     """
     formation_type = type(cluster.plan.formation)  # a subclass may do anything
-    # With few ranks, simulating the store's events is faster than compiling the computation.
-    if formation_type is TcpStoreRing and job.nranks >= MIN_STORE_RANKS:
+    if formation_type is TcpStoreRing:
         if cluster.world.path is not None:  # the computation records no causes
             return None
         ends = _compute_store_exchange(cluster, job, starts)
@@ -140,27 +135,27 @@ def _compute_root_check_ins(
     if formation.check_in.collects and nroots > 1:
         return None
     # NCCL staggers the check-ins: a rank sleeps according to its place among its root's ranks.
-    staggers_s = [
-        formation.stagger_s(
-            local_id, ranks_of_root, job.uid_stagger_threshold, job.uid_stagger_rate
-        )
-        for ranks_of_root in (len(root_ranks(job.nranks, nroots, iroot)) for iroot in range(nroots))
-        for local_id in range(ranks_of_root)
-    ]
+    sizes = [len(root_ranks(job.nranks, nroots, iroot)) for iroot in range(nroots)]
+    threshold, rate = job.uid_stagger_threshold, job.uid_stagger_rate
+    by_size = {
+        size: np.array([formation.stagger_s(place, size, threshold, rate) for place in range(size)])
+        for size in set(sizes)
+    }
+    staggers_s = np.concatenate([by_size[size] for size in sizes])
     check_ins = check_in_all(
-        ranks=Newcomers(cluster.setting.hosts, starts, np.array(staggers_s)),
+        ranks=Newcomers(cluster.setting.hosts, starts, staggers_s),
         order=cluster.start_order(),
         root_hosts=[network.host for network in cluster.root_networks],
         layout=formation.check_in,
         costs=cluster.world.costs,
         backlog=LISTEN_BACKLOG,
-        keeps_log=cluster.world.path is not None,
+        needs_log=cluster.world.path is not None,
     )
     if check_ins is None:
         return None
     ends = {
         "bootstrap.create": starts,
-        "bootstrap.delay": starts + np.array(staggers_s),
+        "bootstrap.delay": starts + staggers_s,
         "bootstrap.send": check_ins.checked_in_s,
         "bootstrap.recv": check_ins.answered_s,
     }

@@ -15,7 +15,6 @@ from emucoll.collectives.schedule import keeps_connections
 from emucoll.collectives.script import Script, all_pairs
 from emucoll.formation.lookup import leaves_addresses_in_store
 from emucoll.formation.tcpstore import address_key
-from emucoll.harness.runtime.simulation import vectorized_formations
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.spec.faults import HostSlow, RankSlow
 from emucoll.harness.spec.profiles.clusters import Setting
@@ -171,7 +170,7 @@ def compute_lookup(cluster: SimulatedCluster, job: Job) -> Times | None:
     if lookups != [0] or plan.front is not None or not leaves_addresses_in_store(plan.formation):
         return None
     ranks, peers = np.divmod(all_pairs(plan.scripts(n).values()), n)
-    if n < vectorized_formations.MIN_STORE_RANKS or not len(ranks):
+    if not len(ranks):
         return None
     clients, key_counts = np.unique(ranks, return_counts=True)  # the others ask for nothing
     # WAIT and MULTI_GET have the same form: a header, and then each key with its length.

@@ -179,7 +179,7 @@ class Controller(Supervisor):
         """Start the servers and workers. A failure becomes an event of the run."""
         self._create_task(self._repeat_progress())
         try:
-            await self._start_processes([*self._servers, *self._workers])
+            await self._start_processes([*self._servers, *self._workers], self.spec.uses_engine)
         except HarnessError as error:
             if not self._stopping:  # otherwise the start was cancelled on purpose
                 self._handle_event(HarnessFailure(str(error)))
@@ -433,8 +433,6 @@ class Controller(Supervisor):
         check_ins = spec.nranks + (self._resolved.nroots if self._resolved.nroots > 1 else 0)
         # The controller kills libnccl's root and PyTorch's store; emucoll's own kill themselves.
         kills_itself = is_killed and not self._is_third_party(server)
-        # The store's compiled loop knows only the requests of a formation.
-        is_compiled = spec.driver != "python" and spec.program is None
         return messages.ServerSetup(
             kind=self._server_kind(server),
             nranks=spec.nranks,
@@ -450,7 +448,7 @@ class Controller(Supervisor):
             handshake_s=spec.handshake_s,
             deadline_s=spec.deadline_s,
             hop_delay_s=spec.hop_delay_s,
-            compiled_keys=spec.nranks * keys_per_rank if is_compiled else 0,
+            compiled_keys=spec.nranks * keys_per_rank if spec.uses_engine else 0,
             record=spec.is_recorded,
             kill_at=(check_ins + 1) // 2 if kills_itself else None,  # halfway through
             workers=self._site.address_owners(self._workers),

@@ -48,6 +48,7 @@ from emucoll.harness.runtime.tcp.layout import (
 )
 from emucoll.harness.runtime.tcp.local_work import is_charged, measure_charges
 from emucoll.harness.spec.resolved import Resolved
+from emucoll.plans.local import compile_all
 from emucoll.programs.program import PROGRAM
 
 PROGRESS_PAUSE_S_PER_WORKER = 2e-4
@@ -95,6 +96,7 @@ class TcpRun:
         """Time one rank's local work, if it is too much for every rank to do. The ranks will then
         sleep for that time instead (they are charged it).
         """
+        compile_all(local.work for local in self._resolved.local_work)  # once, not by each worker
         if is_charged(self._resolved):
             self._progress.note("Timing one rank's local work. All ranks will wait that long.")
         self._charges = measure_charges(self._resolved)

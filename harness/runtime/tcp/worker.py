@@ -178,7 +178,7 @@ class Worker:
         """Return the compiled engine, which runs ring AllGathers in machine code. Return None if
         the spec or this machine rules it out; Python runs them then.
         """
-        if self._spec.driver == "python" or self._spec.hop_delay_s or self._spec.program:
+        if not self._spec.uses_engine:
             return None
         compiled, self._engine_obstacle = load_engine("worker")
         if compiled is None:

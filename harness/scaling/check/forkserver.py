@@ -39,8 +39,6 @@ def serve() -> None:
         # This revision may lack the module. A real error is reported by the command that needs it.
         with suppress(Exception, SystemExit):
             importlib.import_module(module)
-    if "numba" in sys.modules:
-        _finish_loading_numba()
     gc.freeze()  # a command's garbage collection skips what is imported so far
     gc.enable()
     # Move the protocol away from stdin and stdout, so that commands cannot disturb it.
@@ -74,12 +72,6 @@ def _start_worker_forkserver() -> None:
         if control_socket is not None:  # this is the child
             importlib.import_module(server_module).serve(control_socket)
         return
-
-
-def _finish_loading_numba() -> None:
-    """Load what numba loads when its first kernel is called, which takes longer than its import."""
-    with suppress(Exception):  # with other internals, each command does that by itself
-        importlib.import_module("numba.core.registry").cpu_target.target_context.refresh()
 
 
 def _run_command(

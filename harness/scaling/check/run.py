@@ -54,7 +54,7 @@ def check(
             base_name = "the baseline"
             if baseline.revision is not None:
                 base_name += f" of {baseline.revision[:10]}"
-        side_by_side = stack.enter_context(SideBySide(here, trees, spec.runs))
+        side_by_side = stack.enter_context(SideBySide(here, trees, spec.runs, spec.measures))
         checker = Checker(spec, side_by_side, progress, baseline, force)
         # This makes the runs. Failed gates are sorted first, then inconclusive ones.
         gates = sorted(checker.evaluate_gates(), key=lambda gate: _VERDICT_ORDER[gate.verdict])
@@ -84,7 +84,7 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
     here = working_tree()
     patterns = compared_metrics(spec)  # names of metrics, which may have wildcards
     runs = []
-    with SideBySide(here, trees=[here], runs=spec.runs) as side_by_side:
+    with SideBySide(here, [here], spec.runs, spec.measures) as side_by_side:
         checker = Checker(spec, side_by_side, progress)
         checker.libraries.prepare(here, progress)
         for record in checker.records:

@@ -4,6 +4,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from emucoll.harness.results.metrics import is_count
 from emucoll.harness.scaling.profile.spec import has_own_lines
 from emucoll.harness.spec.launch import Launch, reject_attach
 from emucoll.harness.spec.run import Spec, on_hosts
@@ -105,6 +106,14 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The gates on your own code at 98,304 ranks: those on waiting, computation and memory, only
     that on computation, or none.
     """
+
+    @property
+    def measures(self) -> bool:
+        """True if a gate may judge a measured value, and not only counts and simulated times."""
+        return any(
+            gate.kind == "time" or (gate.kind == "law" and not all(map(is_count, gate.metrics)))
+            for gate in self.gates
+        )
 
     @property
     def needs_base(self) -> bool:

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
+from emucoll.compiling import ALWAYS_VARIABLE
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import HARNESS
 from emucoll.harness.results.codec import decode
@@ -35,7 +36,6 @@ from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.spec.names import user_modules
-from emucoll.harness.spec.profiles.clusters import MAX_BLOCKS_BY_EVENTS
 from emucoll.harness.spec.script import script_file
 from emucoll.harness.spec.workloads import workload_of
 
@@ -151,17 +151,19 @@ class SideBySide:
     server process that forks the runs.
     """
 
-    def __init__(self, here: Tree, trees: Sequence[Tree], runs: Sequence[Run] = ()) -> None:
+    def __init__(
+        self, here: Tree, trees: Sequence[Tree], runs: Sequence[Run] = (), measures: bool = True
+    ) -> None:
         """`here` is the working tree, `trees` are those that will run, and `runs` what they will
-        make. No process is started yet.
+        make. `measures` says that their times or their memory will be compared, so that all must
+        run as machine code. No process is started yet.
         """
         self.trees = list(trees)
+        self._variables = {HISTORY_VARIABLE: "off"} | ({ALWAYS_VARIABLE: "1"} if measures else {})
         needs_workers = not runs or any(workload_of(run.spec).uses_workers for run in runs)
         self._preloaded: tuple[str, ...] = (
             _PRELOADED if needs_workers else _PRELOADED_WITHOUT_WORKERS
         )
-        if any(map(_may_be_vectorized, runs)):
-            self._preloaded += ("numba",)
         # Reading the runs has imported their programs, so it is known whether these need PyTorch.
         if any(run.spec.program for run in runs) and _PYTORCH in sys.modules:
             self._preloaded += (_PYTORCH,)
@@ -277,7 +279,7 @@ class SideBySide:
         and with the history of runs turned off.
         """
         paths = filter(None, [str(self._hook_folders[tree]), os.environ.get("PYTHONPATH")])
-        return {**os.environ, HISTORY_VARIABLE: "off", "PYTHONPATH": os.pathsep.join(paths)}
+        return {**os.environ, **self._variables, "PYTHONPATH": os.pathsep.join(paths)}
 
     def _idle_servers(self, trees: Sequence[Tree]) -> list[ForkServer]:
         """Return a different fork server for each entry of `trees`, since a server runs one command
@@ -295,11 +297,6 @@ class SideBySide:
                     )
             chosen.append(servers[already_chosen])
         return chosen
-
-
-def _may_be_vectorized(run: Run) -> bool:
-    """Return whether a run is large enough for the simulator's kernels, which need numba."""
-    return run.spec.world == "virtual" and run.spec.nranks**2 > MAX_BLOCKS_BY_EVENTS
 
 
 def working_tree() -> Tree:

@@ -249,6 +249,12 @@ def _comparability_warnings(
     run_warnings = (warning for run in runs for warning in run.warnings)
     warnings += dict.fromkeys(warning for warning in run_warnings if warning.code == NOT_KNOWN)
     warnings += changed_plan_warnings(runs)
+    if len({run.spec.skips_engine for run in runs if run.spec is not None}) > 1:
+        text = (
+            "Some runs were too short to wait for the compiler, and ran in Python. Their times and "
+            "their memory differ from those of the others. Repeat them with --driver compiled."
+        )
+        warnings.append(RunWarning(code="not-compiled", text=text))
     if any(map(depends_on_timing, runs)):
         text = (
             "A program polled or lost races, so its counts depend on timing, and are judged like "

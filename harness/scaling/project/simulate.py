@@ -12,6 +12,7 @@ from emucoll.harness.runtime.simulation.times import Task, Times, group_phases, 
 from emucoll.harness.scaling.project.extrapolation import extrapolate
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.resolved import resolve
+from emucoll.sim.kernels import expect_repeats
 
 MAX_RANKS_IN_PROCESS = 3072
 """The most ranks, in all runs together, that are simulated in this process: the runs are over
@@ -28,17 +29,25 @@ class Simulators(ProcessPool):
 
         Raises HarnessError if a run fails, and UsageError if one is invalid.
         """
-        is_small = sum(task.spec.nranks for task in tasks) <= MAX_RANKS_IN_PROCESS
+        all_ranks = sum(task.spec.nranks for task in tasks)
+        is_small = len(tasks) < 2 or all_ranks <= MAX_RANKS_IN_PROCESS
         # Small tasks would be over before a helper process has started, unless some run already.
-        if self.max_processes == 1 or len(tasks) < 2 or (is_small and not self._helpers):
+        if self.max_processes == 1 or not tasks or (is_small and not self._helpers):
             times = []
             for task in tasks:
-                times.append(simulate(task))
+                times.append(simulate(task._replace(repeats=all_ranks / task.spec.nranks)))
                 done(len(times))
             return times
         # Tasks go to the helpers as JSON, and `sharing` (which ranks share a CPU) holds ranges.
         assert not any(task.setting.sharing for task in tasks), "ranges cannot be sent as JSON"
-        requests = [task._replace(setting=replace(task.setting, times_only=True)) for task in tasks]
+        ranks_per_process = all_ranks / min(self.max_processes, len(tasks))
+        requests = [
+            task._replace(
+                setting=replace(task.setting, times_only=True),
+                repeats=max(1.0, ranks_per_process / task.spec.nranks),
+            )
+            for task in tasks
+        ]
         return self.map(simulate, requests, lambda count, _times: done(count))
 
 
@@ -46,11 +55,16 @@ def simulate(task: Task) -> Times:
     """Simulate one run: the communicator of all ranks, then its process groups. Raises
     HarnessError if it fails, unless the task may.
     """
-    if task.may_fail:
-        try:
-            return simulate(task._replace(may_fail=False))
-        except EmucollError:
+    try:
+        with expect_repeats(task.repeats):
+            return _simulate(task)
+    except EmucollError:
+        if task.may_fail:
             return Times(0.0, {}, {}, has_failed=True)
+        raise
+
+
+def _simulate(task: Task) -> Times:
     if task.script is not None:
         return time_script(task)
     times = task.all_ranks or simulate_all_ranks(task)

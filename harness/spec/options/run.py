@@ -158,7 +158,8 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--driver",
             "Which implementation runs the ring AllGathers and the store. `compiled` is faster, "
-            "and falls back to Python for the cases that it does not support. Default: `compiled`.",
+            "and falls back to Python for the cases that it does not support. Default: `compiled`, "
+            "unless a short `emucoll run` would have to wait for the compiler.",
             click.Choice(["compiled", "python"], case_sensitive=False),
             rare=True,
         ),

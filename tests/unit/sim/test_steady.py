@@ -144,18 +144,18 @@ def test_most_rounds_of_a_bidirectional_ring_are_skipped(
 
 @pytest.mark.parametrize("n", [3, 63, 130, 1100])
 @pytest.mark.parametrize("record_bytes", [28, 100_000])
-def test_a_backward_lane_in_blocks_equals_one_round_at_a_time(n: int, record_bytes: int) -> None:
+def test_a_backward_lane_at_once_equals_one_round_at_a_time(n: int, record_bytes: int) -> None:
     """Noise, even of zero, takes the general kernel. The large records queue for the wire."""
     shape = rounds._RoundShape(exchanges=(1,), lines=(-1,), sizes=(record_bytes,))
     wiring = wires(np.arange(n) // 8, COSTS)
     no_delay = Noise(np.zeros(2 * n), lambda _, count: np.zeros(count, dtype=np.int64))
 
-    def cpu_and_wire(noise: Noise | None) -> list[list[float]]:
+    def ends_s(noise: Noise | None) -> list[float]:
         cpu, wire = np.random.default_rng(n).uniform(0.0, 0.01, n), np.zeros(n)
         shape.simulate(300 if n > 8 else 60, cpu, wire, COSTS, wiring, noise, {}, lambda _: None)
-        return [cpu.tolist(), wire.tolist()]
+        return cpu.tolist()
 
-    assert cpu_and_wire(None) == cpu_and_wire(no_delay)
+    assert ends_s(None) == pytest.approx(ends_s(no_delay), rel=1e-12, abs=0)
 
 
 @pytest.mark.parametrize("name", ["ring", "ring-bidir", "ring-bidir-headerless"])

@@ -8,7 +8,6 @@ import pytest
 
 from emucoll import api
 from emucoll.errors import UsageError
-from emucoll.harness.runtime.simulation import vectorized_formations
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.simulation.times import make_setting
 from emucoll.harness.scaling.project.projection import project, project_init_s
@@ -100,7 +99,6 @@ def test_senseless_values_are_reported_together() -> None:
 def test_a_skewed_start_is_computed_without_ranks_and_equals_events(
     plan: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(vectorized_formations, "MIN_STORE_RANKS", 2)
     n, name = 136, f"{BASE}+start.skew=normal:5ms:5ms"
     spec = api.spec(np=n, plan=plan, world="virtual", cluster=name)
     setting = make_setting(find_cluster(name, n), sequential_hosts(n, 8))

@@ -1,0 +1,33 @@
+"""Decides whether a single run over sockets is large enough to wait for the compiled engine."""
+
+from emucoll import compiling
+from emucoll.harness.runtime.processes.compiled_loops import needs_compiling
+from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
+
+COMPILE_S = 4.0
+"""About how many seconds it takes to compile the engine, on the machine on which the costs below
+were measured. Only their ratios matter.
+"""
+_SAVED_S_PER_RANK = 100e-6
+"""What the engine saves at the store."""
+_SAVED_S_PER_BLOCK = {"cut-through": 0.02e-6}
+_SAVED_S_PER_LOCKSTEP_BLOCK = 5e-6
+
+
+def is_faster_in_python(spec: Spec, runs: int) -> bool:
+    """Return whether so many runs of the spec would end sooner with `--driver python`, because the
+    engine is not compiled yet.
+    """
+    is_local = spec.world == "loopback" and spec.launch is None
+    if not (is_local and workload_of(spec).uses_workers and spec.uses_engine):
+        return False
+    # Each kind of groups has about as many AllGathers as the communicator of all ranks.
+    communicators, n = (1 + len(spec.groups)) * (1 + spec.restarts), spec.nranks
+    saved_s = n * _SAVED_S_PER_RANK
+    for gather in resolve(spec).plan.gathers:
+        block_s = _SAVED_S_PER_BLOCK.get(gather.schedule.flow, _SAVED_S_PER_LOCKSTEP_BLOCK)
+        saved_s += n * gather.rounds(n, spec.steps) * block_s
+    is_small = runs * communicators * saved_s < COMPILE_S
+    return is_small and not compiling.is_always_wanted() and needs_compiling()
