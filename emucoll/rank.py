@@ -187,7 +187,14 @@ class Rank:
         # communicator.
         if self.members is not None and isinstance(peer, int):
             peer = self.members[peer]
-        return Span(self, self.trace.indexes.get(name) or self.trace.phase(name), peer)
+        span = Span()
+        span.rank = self
+        span.peer = peer
+        try:
+            span.phase = self.trace.indexes[name]
+        except KeyError:
+            span.phase = self.trace.phase(name)
+        return span
 
     @contextmanager
     def member(

@@ -12,7 +12,6 @@ NCCL's timing lines.
 
 import asyncio
 from array import array
-from collections import defaultdict
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from functools import partial
 from time import monotonic, thread_time
@@ -69,7 +68,7 @@ class Trace:
         """The results of `phase` so far."""
         self._resumptions: dict[int, Callable[[], None]] = {}
         self._slot = 0
-        self._stretches: dict[int, float] = defaultdict(float)
+        self._stretches = [0.0]
         """The seconds on the monotonic clock by phase, since the CPU clock was read."""
         self._switched_at, self._cpu_read = monotonic(), thread_time()
         self.moved: Callable[[Timed], None] | None = None
@@ -91,6 +90,7 @@ class Trace:
             self.names.append(name)
             self.wall.append(array("d", bytes(8 * self.count)))
             self.cpu.append(0.0)
+            self._stretches.append(0.0)
         return index
 
     def switch(self, phase: int) -> None:
@@ -115,13 +115,14 @@ class Trace:
         """
         before, self._cpu_read = self._cpu_read, thread_time()
         self._switched_at, left_s = monotonic(), self._cpu_read - before
-        if short_s := sum(self._stretches.values()):
+        if short_s := sum(self._stretches):
             # The stretches are wall time. If the thread used less CPU time than their sum, it was
             # not running throughout, so they are scaled down.
             running = min(1.0, left_s / short_s)
-            for phase, stretch_s in self._stretches.items():
-                self.cpu[phase] += running * stretch_s
-            self._stretches.clear()
+            for phase, stretch_s in enumerate(self._stretches):
+                if stretch_s:
+                    self.cpu[phase] += running * stretch_s
+                    self._stretches[phase] = 0.0
             left_s = max(0.0, left_s - short_s)
         whole = sum(weights.values())
         for phase, weight in weights.items():
@@ -214,65 +215,81 @@ class Span:
     phase of the span that was opened last and is still open.
     """
 
-    __slots__ = ("_open", "_outer", "_outer_peer", "_outer_phase", "_peer", "_phase", "_rank",
-                 "_since", "_start")  # fmt: skip
+    # A rank enters eight spans while it forms, so this code is written for speed. There is no
+    # `__init__`, whose call would cost more than its work: `Rank.span` sets the first three fields.
+    __slots__ = ("_outer_peer", "_outer_phase", "_start", "outer", "peer", "phase", "rank", "since")
 
-    def __init__(self, rank: "Timed", phase: int, peer: int | str | None) -> None:
-        """`phase` is an index into the trace's names. `peer` is the rank or server that the rank
-        may wait for in this phase.
-        """
-        self._rank = rank
-        self._phase = phase
-        self._peer = peer
+    rank: Timed
+    phase: int
+    """An index into the trace's names."""
+    peer: int | str | None
+    """The rank or server that the rank may wait for in this phase."""
+    outer: "Span | None"
+    """The span that contains this one; None for an outermost one."""
+    since: float
+    """The time at which the span began, in seconds on the trace's clock."""
+    _start: float | None
+    """`since` plus what is excused; None once the span has ended."""
 
     def __enter__(self) -> None:
         """Begin the span."""
-        rank = self._rank
-        self._outer, self._outer_phase, self._outer_peer = rank.youngest, rank.phase, rank.peer
-        self._open = True
-        rank.youngest, rank.phase, rank.peer = self, self._phase, self._peer
+        rank = self.rank
+        self.outer = outer = rank.youngest
+        if outer is None:  # otherwise the outer span has these
+            self._outer_phase = rank.phase
+            self._outer_peer = rank.peer
+        rank.youngest = self
+        rank.phase = phase = self.phase
+        rank.peer = self.peer
         trace = rank.trace
         if trace.counts_cpu:
-            trace.switch(self._phase)
+            trace.switch(phase)
         if trace.moved is not None:
             trace.moved(rank)
-        # `excuse` moves `_start`, while `_since` keeps the true beginning for the span log.
-        self._start = self._since = trace.now()
-
-    @property
-    def outer(self) -> "Span | None":
-        """The span that contains this one; None for an outermost one."""
-        return self._outer
-
-    @property
-    def since(self) -> float:
-        """The time at which the span began, in seconds on the trace's clock."""
-        return self._since
+        now = trace.now
+        self._start = self.since = now()
 
     def excuse(self, s: float) -> None:
         """Leave `s` seconds out of the phase's wall time."""
-        self._start += s
+        if self._start is not None:
+            self._start += s
 
     def __exit__(self, kind: object, _error: object, _traceback: object) -> None:
         """End the span. After an error the rank stays in the phase, so that reports can name it."""
-        rank = self._rank
+        rank = self.rank
         trace = rank.trace
-        now = trace.now()
-        trace.wall[self._phase][rank.slot] += now - self._start
+        now = trace.now
+        ended = now()
+        trace.wall[self.phase][rank.slot] += ended - self._start  # type: ignore[operator]
+        self._start = None
         if trace.spans is not None:
-            trace.spans.add(rank.slot, self._phase, self._peer, self._since, now)
-        self._open = False
-        if kind is None:
-            # No `switch` here: the next span or resumption calls it, and little runs until then.
-            # Spans of concurrent Tasks can end in any order, so look for the youngest open one.
-            span = rank.youngest
-            while span is not None and not span._open:
-                rank.phase, rank.peer = span._outer_phase, span._outer_peer
-                span = rank.youngest = span._outer
-            if span is not None:
-                rank.phase, rank.peer = span._phase, span._peer
-            if trace.moved is not None:
-                trace.moved(rank)
+            trace.spans.add(rank.slot, self.phase, self.peer, self.since, ended)
+        if kind is not None:
+            return
+        # No `switch` here: the next span or resumption calls it, and little runs until then.
+        # Spans of concurrent Tasks can end in any order, so look for the youngest open one.
+        span = self.outer if rank.youngest is self else rank.youngest
+        if span is None or span._start is None:
+            _leave_ended_spans(rank)
+        else:
+            rank.youngest = span
+            rank.phase = span.phase
+            rank.peer = span.peer
+        if trace.moved is not None:
+            trace.moved(rank)
+
+
+def _leave_ended_spans(rank: Timed) -> None:
+    """Put a rank into the phase of its youngest open span, or into the one that it had before its
+    outermost span if none is open.
+    """
+    span = rank.youngest
+    while span is not None and span._start is None:
+        if span.outer is None:
+            rank.phase, rank.peer = span._outer_phase, span._outer_peer
+        span = rank.youngest = span.outer
+    if span is not None:
+        rank.phase, rank.peer = span.phase, span.peer
 
 
 class Metered(Coroutine[Any, Any, Any]):
@@ -280,13 +297,12 @@ class Metered(Coroutine[Any, Any, Any]):
     to slow it down if the rank is one of the injected slow ranks.
     """
 
-    __slots__ = ("_coroutine", "_rank", "_slow")
+    __slots__ = ("_coroutine", "_rank")
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], rank: "Timed") -> None:
         """Wrap the coroutine of one of the rank's Tasks."""
         self._coroutine = coroutine
         self._rank = rank
-        self._slow = rank.slow
 
     @property
     def rank(self) -> "Timed":
@@ -302,8 +318,8 @@ class Metered(Coroutine[Any, Any, Any]):
         """Resume the coroutine with a value."""
         rank = self._rank
         rank.trace.switch(rank.phase)
-        if self._slow > 1:
-            return slowly(self._coroutine.send, value, self._slow)
+        if rank.slow > 1.0:
+            return slowly(self._coroutine.send, value, rank.slow)
         return self._coroutine.send(value)
 
     def throw(self, *error: Any) -> Any:

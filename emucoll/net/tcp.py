@@ -90,7 +90,7 @@ class TcpChannel(Pollable):
         If `readable` is true, bytes may have arrived already, and the first read is tried at once.
         Otherwise it waits for an event.
         """
-        super().__init__()
+        Pollable.__init__(self)  # `super()` would cost as much as all the rest
         self._network = network
         self._sock = sock
         self._ahead = b""
@@ -107,7 +107,8 @@ class TcpChannel(Pollable):
         """See Channel.send."""
         counters = self._network.counters
         counters.messages += messages
-        counters.bytes_sent += len(data)
+        size = len(data)
+        counters.bytes_sent += size
         # New bytes must not overtake queued ones, even if the socket has room by now.
         if self._queue:
             self._queue += data
@@ -119,7 +120,7 @@ class TcpChannel(Pollable):
                 sent = 0
             except OSError as error:
                 raise self.error_for(error) from None
-            if sent == len(data):
+            if sent == size:
                 return READY
             self._queue = bytearray(memoryview(data)[sent:])
             self._await_writable()
@@ -383,17 +384,19 @@ class TcpChannel(Pollable):
 
     def ready(self, event: int) -> None:
         """Handle an `event` that the kernel reported, and resume the coroutines waiting for it."""
-        if event & GONE:
-            self._gone = True
-        if event & select.EPOLLOUT and self._queue:
-            self._write_queue()
-        if self.writer is not None and not self._queue:
-            self.writer.step()
+        if event != select.EPOLLIN or self.writer is not None:  # more than the usual arrival
+            if event & GONE:
+                self._gone = True
+            if event & select.EPOLLOUT and self._queue:
+                self._write_queue()
+            if self.writer is not None and not self._queue:
+                self.writer.step()
+            if not event & ~select.EPOLLOUT:
+                return
         # Errors and hang-ups resume the reader too, whose next read then reports them.
-        if event & ~select.EPOLLOUT:
-            self._readable = True
-            if self.reader is not None:
-                self.reader.step()
+        self._readable = True
+        if self.reader is not None:
+            self.reader.step()
 
     def error_for(self, error: OSError) -> Exception:
         """Return the exception for an error of the socket."""
@@ -403,20 +406,23 @@ class TcpChannel(Pollable):
 
     def close(self) -> None:
         """See Channel.close."""
-        if self._sock.fileno() < 0:
+        fd = self._sock.fileno()
+        if fd < 0:
             return
         # Closing cannot wait, so whatever the kernel does not take now is lost. Callers that need
         # all bytes delivered call `flush` first.
         if self._queue:
             self._write_queue()
-        self._network.channels[self._sock.fileno()] = None
-        self._broken = self._broken or self._queue is not None
-        self._queue = None
+        self._network.channels[fd] = None
+        if self._queue is not None:
+            self._broken, self._queue = True, None
         self._sock.close()
         self._readable = True  # so that a waiting reader tries to read and gets the error
-        for waits in (self.writer, self.reader):
-            if waits is not None:
-                waits.step()
+        writer, reader = self.writer, self.reader
+        if writer is not None:
+            writer.step()
+        if reader is not None:
+            reader.step()
 
     def abort(self) -> None:
         """Close the connection with a reset, which leaves no TIME_WAIT behind. For the end of a
@@ -435,7 +441,7 @@ class TcpListener(Pollable):
 
     def __init__(self, network: "TcpNetwork", sock: socket.SocketType, address: Address) -> None:
         """Take over a listening, non-blocking socket."""
-        super().__init__()
+        Pollable.__init__(self)
         self._network = network
         self._sock = sock
         self._registered = False
@@ -608,7 +614,7 @@ class TcpNetwork:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, self.receive_buffer_bytes)
             sock.bind((self.source, 0))
             sock.listen(backlog)
-            host, *port_and_scope = sock.getsockname()
+            name = sock.getsockname()
         except OSError as error:
             sock.close()
             why = (
@@ -618,7 +624,7 @@ class TcpNetwork:
             )
             raise ListenFailed(f"no listener on {self.source}: {why}") from None
         # Every rank has a listener, and interning lets all of them share one string for the host.
-        return self._listener_type(self, sock, Address(sys.intern(host), *port_and_scope))
+        return self._listener_type(self, sock, Address(sys.intern(name[0]), *name[1:]))
 
     def _socket(self) -> tuple[socket.SocketType, int]:
         """Return a new non-blocking socket and its descriptor."""

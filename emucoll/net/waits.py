@@ -9,6 +9,7 @@ import asyncio
 import types
 from asyncio.tasks import _enter_task, _leave_task  # asyncio provides them for other Task classes
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from emucoll.errors import DriveError
@@ -118,21 +119,26 @@ class Gate:
         """Begin closed."""
         self._waiting: dict[Stepped, None] = {}
 
-    def __await__(self) -> Generator[object, None, None]:
+    @types.coroutine
+    def wait(self, span: AbstractContextManager[None]) -> Generator[object, None, None]:
+        """Wait inside `span` until the gate opens. If the caller entered the span, it would need a
+        frame of its own in every waiting task.
+        """
         waiter = running_waiter()
         self._waiting[waiter] = None
         try:
-            yield waiter.waits_for
+            with span:
+                yield waiter.waits_for
         finally:
-            del self._waiting[waiter]
+            self._waiting.pop(waiter, None)
 
     def open(self) -> None:
         """Resume the waiting tasks in the event loop's next turn, in order of arrival."""
         asyncio.get_running_loop().call_soon(self._resume_all)
 
     def _resume_all(self) -> None:
-        # Iterate over a copy, because a resumed task removes itself.
-        for waiter in list(self._waiting):
+        waiting, self._waiting = list(self._waiting), {}  # an emptied one would keep its memory
+        for waiter in waiting:
             waiter.step()
 
 
@@ -225,7 +231,7 @@ class DirectTask(asyncio.Future[Any]):
         self, coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop | None = None
     ) -> None:
         """Start the coroutine in the next turn of `loop`, by default the running one."""
-        super().__init__(loop=loop)
+        asyncio.Future.__init__(self, loop=loop)
         self._coroutine = coroutine
         self._waits_for: asyncio.Future[Any] | None = None
         """The Future that the coroutine awaits; None while it runs or waits for the network."""
@@ -233,7 +239,7 @@ class DirectTask(asyncio.Future[Any]):
         """An exception to raise in the coroutine when it is next resumed."""
         self._cancels = 0
         """The number of pending requests to cancel the task."""
-        self.get_loop().call_soon(self.step)
+        self._loop.call_soon(self.step)
 
     def get_coro(self) -> Coroutine[Any, Any, Any]:
         """See asyncio.Task."""

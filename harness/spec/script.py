@@ -1,6 +1,5 @@
 """The workload in which a few real ranks run a user's torchrun script (`--script`)."""
 
-import importlib.metadata
 import importlib.util
 import re
 import shlex
@@ -69,6 +68,8 @@ def installed_torch() -> str:
     """Return the version of PyTorch, without importing it. Raises UsageError if there is none, or
     if emucoll does not know its internals.
     """
+    import importlib.metadata  # here, since every worker would inherit it, with email and zipfile
+
     known = join_words(KNOWN_RELEASES, "or")
     try:
         version = importlib.metadata.version("torch")

@@ -13,6 +13,7 @@ import random
 import signal
 import time
 from array import array
+from collections.abc import Awaitable
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -99,6 +100,7 @@ class Worker:
         self._series = TimeSeries(self._series_columns)
         self._network = make_network(setup.source, self._spec.hop_delay_s, self._trace.to_loop)
         self._clock = TcpClock()
+        self._loop = asyncio.get_running_loop()  # looking it up costs a system call
         self._admission_phase = self._trace.phase(ADMISSION)
         self._skew_phase = self._trace.phase(START_SKEW)
         self._idle_phase = self._trace.phase(IDLE)
@@ -153,7 +155,7 @@ class Worker:
         self._returned_at: float | None = None
         """When the last rank returned from a user's program."""
         # The CPU time of tasks that a rank creates is to count as that rank's.
-        asyncio.get_running_loop().set_task_factory(_metered_task)
+        self._loop.set_task_factory(_metered_task)
 
     def _create_ranks(self) -> list[Rank]:
         """Return the worker's ranks. A rank's slot is its index in this list."""
@@ -291,7 +293,7 @@ class Worker:
         for _ in range(min(count, MAX_ADMITTED_PER_TURN)):
             self._admit_next_rank()
         if count > MAX_ADMITTED_PER_TURN and not self._is_ending:
-            asyncio.get_running_loop().call_soon(self._admit_first, count - MAX_ADMITTED_PER_TURN)
+            self._loop.call_soon(self._admit_first, count - MAX_ADMITTED_PER_TURN)
 
     def _admit_next_rank(self) -> None:
         """Let the next rank start, at once or after its start skew. A rank that must never start
@@ -311,8 +313,8 @@ class Worker:
             self._launch(rank)
             return
         rank.phase = self._skew_phase
-        loop, admitted_at = asyncio.get_running_loop(), self._clock.now()
-        self._skew_timers.append(loop.call_later(late_s, self._launch_late, rank, admitted_at))
+        timer = self._loop.call_later(late_s, self._launch_late, rank, self._clock.now())
+        self._skew_timers.append(timer)
 
     def _launch_late(self, rank: Rank, admitted_at: float) -> None:
         """Record how long a rank was delayed by its start skew, and start it, unless the run has
@@ -330,7 +332,7 @@ class Worker:
         """Run a rank as a task of its own, whose CPU time is metered as that rank's."""
         rank.phase = self._idle_phase
         run = self._initialization.run if self._program is None else self._run_program
-        self._tasks[rank.slot] = _RankTask(Metered(run(rank), rank), self)
+        self._tasks[rank.slot] = _RankTask(Metered(run(rank), rank), self._loop, self)
 
     async def _run_program(self, rank: Rank) -> None:
         assert self._program is not None
@@ -362,16 +364,15 @@ class Worker:
         """Return the seconds since the ranks were started."""
         return self._clock.now() - self._began_at
 
-    async def _on_rank_formed(self, rank: Rank) -> None:
-        """Count a rank that has formed and admit the next one, then wait until all ranks of the run
-        have formed.
+    def _on_rank_formed(self, rank: Rank) -> Awaitable[None]:
+        """Count a rank that has formed and admit the next one. Return what waits until all ranks of
+        the run have formed.
         """
         self._formed_count += 1
         if self._formed_count == self._own_rank_count:
             self._rpc.send(self._formed_message())
         self._admit_next_rank()
-        with rank.span("bootstrap.barrier", peer="all"):
-            await self._all_formed
+        return self._all_formed.wait(rank.span("bootstrap.barrier", peer="all"))
 
     def _formed_message(self) -> messages.Formed:
         return messages.Formed(
@@ -562,7 +563,7 @@ class Worker:
         """Report a coroutine that was never awaited as a failure of the rank that is running, if
         there is one.
         """
-        rank = current_rank(asyncio.get_running_loop())
+        rank = current_rank(self._loop)
         if isinstance(rank, Rank):
             self._report_rank_failure(rank, error)
 
@@ -587,12 +588,12 @@ class _RankTask(DirectTask):
 
     __slots__ = ("_slot", "_worker")
 
-    def __init__(self, coroutine: Metered, worker: Worker) -> None:
-        super().__init__(coroutine)
+    def __init__(self, coroutine: Metered, loop: asyncio.AbstractEventLoop, worker: Worker) -> None:
+        DirectTask.__init__(self, coroutine, loop)
         self._slot, self._worker = coroutine.rank.slot, worker
 
     def set_result(self, result: object, /) -> None:
-        super().set_result(result)
+        DirectTask.set_result(self, result)
         self._worker.rank_returned(self._slot)
 
     def _fail(self, error: BaseException) -> None:
