@@ -11,7 +11,7 @@ from typing import Any
 
 from greenlet import getcurrent
 
-from emucoll.programs.calls import CallSite
+from emucoll.programs.counted_call import counted_call, is_being_counted
 from emucoll.programs.green import GreenThread, current_thread, run_thread
 from emucoll.programs.network_loop import NetworkLoop
 from emucoll.programs.patching import Patches, Redirect, refuse
@@ -21,8 +21,6 @@ from emucoll.programs.signals import is_main_thread
 from emucoll.source_files import is_users_file
 
 _READS = ("read", "readline", "readuntil", "readexactly")
-_IS_COUNTING = "_emucoll_is_counting"
-"""The attribute of a stream that is set while a call is counted, since its methods call others."""
 _real_sleep, _real_all_tasks = asyncio.sleep, asyncio.all_tasks
 _real_current_task = asyncio.current_task
 
@@ -170,7 +168,7 @@ def _sleep(process: EmulatedProcess, delay: float, result: object = None) -> Any
 def _call_stream(
     operation: str, process: EmulatedProcess, method: Any, stream: Any, *arguments: Any, **keys: Any
 ) -> Any:
-    if operation == "read" and vars(stream).get(_IS_COUNTING) is _real_current_task():
+    if operation == "read" and is_being_counted(stream):
         return method(stream, *arguments, **keys)
     return _count(process, operation, method, stream, *arguments, **keys)
 
@@ -185,22 +183,3 @@ def _count(
     coroutine: Any = counted_call(process, site, function, arguments, keywords)
     coroutine.__qualname__ = function.__qualname__  # for the report of a forgotten await
     return coroutine  # type: ignore[no-any-return]
-
-
-async def counted_call(
-    process: EmulatedProcess, site: CallSite, function: Any, arguments: Any, keywords: Any
-) -> Any:
-    """Await a call, and add its time and the bytes that it has read to `site`."""
-    clock = process.rank.clock
-    began_s, reader = clock.now(), vars(arguments[0]) if site.operation == "read" else None
-    if reader is not None:
-        reader[_IS_COUNTING] = _real_current_task()
-    try:
-        result = await function(*arguments, **keywords)
-    finally:
-        site.wait_s += clock.now() - began_s
-        if reader is not None:
-            reader.pop(_IS_COUNTING, None)
-    if reader is not None:
-        site.received_bytes += len(result)
-    return result

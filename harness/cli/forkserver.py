@@ -20,13 +20,13 @@ class UnwindAfterFork(BaseException):
         self.control = control
 
 
-def start_fork_server() -> None:
+def start_fork_server(for_programs: bool = True) -> None:
     """Start the fork server, from which the workers and servers of all runs are forked.
 
     Call it before more modules are imported, because all those processes inherit what is loaded.
     """
     with defer_signals():  # an import that a signal has interrupted cannot be repeated
-        control = fork_here()
+        control = fork_here(for_programs)
     if control is not None:  # only the new process gets the socket; it leaves the command
         raise UnwindAfterFork(control)
 
@@ -34,4 +34,4 @@ def start_fork_server() -> None:
 def start_fork_server_for(options: Mapping[str, object]) -> None:
     """Start the fork server if runs with these options have worker processes."""
     if options.get("world") != "virtual" and workload_type(options).uses_workers:
-        start_fork_server()
+        start_fork_server(for_programs=bool(options.get("program")))

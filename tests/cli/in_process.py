@@ -36,7 +36,7 @@ def in_process(*arguments: object, cwd: Path = Path()) -> Ended:
         patch.setattr(sys, "stderr", err)
         patch.setattr(tempfile, "tempdir", scratch)
         # A fork of pytest would go on to run tests. emucoll then starts a new interpreter instead.
-        patch.setattr(forkserver, "fork_here", lambda: None)
+        patch.setattr(forkserver, "fork_here", lambda _for_programs: None)
         with _restored_signals(), pytest.raises(SystemExit) as exit_request:
             run_command()
         assert os.listdir(scratch) == []

@@ -59,10 +59,12 @@ def request_process(connection: socket.socket, request: ProcessRequest, log: int
     connection.sendall(line[sent:])
 
 
-def preload_modules() -> None:
-    """Import the modules of workers and servers."""
+def preload_modules(for_programs: bool = True) -> None:
+    """Import the modules of workers and servers, by default also those that run a `--program`."""
     for module in RUN_MODULES.values():
         importlib.import_module(module)
+    if for_programs:
+        importlib.import_module("emucoll.harness.runtime.ranks.program")
 
 
 def serve(control: socket.socket) -> NoReturn:

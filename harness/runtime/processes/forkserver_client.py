@@ -108,19 +108,19 @@ def spawn_fork_server() -> tuple[ForkServerHandle, socket.socket]:
         return fork_server, fork_server.connect()
 
 
-def fork_here() -> socket.socket | None:
+def fork_here(for_programs: bool = True) -> socket.socket | None:
     """Fork this process to make the fork server that all further runs share.
 
     Modules that this command imports later are not in it. Nothing happens if this process has
     threads, or has a fork server already. Returns None in this process, and in the new one the
-    socket to pass to `forkserver.serve`.
+    socket to pass to `forkserver.serve`. `for_programs` is false if no run will have a `--program`.
 
     `emucoll check` calls this function by name in the trees of other revisions.
     """
     global _shared_fork_server
     if _shared_fork_server is not None:
         return None
-    preload_modules()
+    preload_modules(for_programs)
     if len(os.listdir("/proc/self/task")) > 1:  # it has other threads, which a fork would not copy
         return None
     gc.freeze()  # a collection would write to shared pages, and so copy them

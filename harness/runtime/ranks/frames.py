@@ -12,7 +12,7 @@ from types import CoroutineType, FrameType, GeneratorType
 
 import emucoll
 from emucoll.net.waits import DirectTask, drive, drive_all, within
-from emucoll.programs.coroutines import counted_call
+from emucoll.programs.counted_call import counted_call
 from emucoll.programs.green import run_thread
 from emucoll.programs.patching import Redirect
 from emucoll.source_files import is_users_file

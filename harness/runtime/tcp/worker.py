@@ -16,7 +16,7 @@ from array import array
 from collections.abc import Awaitable
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -29,7 +29,6 @@ from emucoll.harness.runtime.processes.compiled_loops import load_engine
 from emucoll.harness.runtime.processes.usage import core_wait_s, cpu_s, rss_bytes
 from emucoll.harness.runtime.ranks.fault_injection import RankFaults
 from emucoll.harness.runtime.ranks.initialization import Initialization
-from emucoll.harness.runtime.ranks.program import ProgramRanks
 from emucoll.harness.runtime.ranks.rank_report import report_ranks
 from emucoll.harness.runtime.ranks.stacks import report_stacks
 from emucoll.harness.runtime.ranks.state import (
@@ -61,6 +60,9 @@ from emucoll.spans import SpanLog
 from emucoll.trace import IDLE, Metered, Trace, current_rank
 from emucoll.wire.address import unpack_address
 from emucoll.wire.nccl import layout_of_size, unpack_unique_ids
+
+if TYPE_CHECKING:
+    from emucoll.harness.runtime.ranks.program import ProgramRanks
 
 MIN_PROGRESS_PAUSE_S, MAX_PROGRESS_PAUSE_S = 0.05, 0.5
 """The shortest and the longest pause between two progress messages, in seconds."""
@@ -232,6 +234,9 @@ class Worker:
         )
         self._initialization.start(job, unpack_unique_ids(start.group_ids))
         if self._spec.program is not None:
+            # Only the workers of a program carry these modules (see `forkserver.preload_modules`).
+            from emucoll.harness.runtime.ranks.program import ProgramRanks
+
             ports_folder = self._setup.ports_folder
             self._program = ProgramRanks(
                 self._resolved,
@@ -268,7 +273,7 @@ class Worker:
         elif not self._own_rank_count:  # all are external, so no rank will finish here
             self._finish()
 
-    async def _finish_program(self, program: ProgramRanks) -> None:
+    async def _finish_program(self, program: "ProgramRanks") -> None:
         await program.finish()
         self._finish()
 
