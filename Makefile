@@ -18,7 +18,7 @@
 #   make lint          ruff (checks and format), mypy --strict, import-linter
 #   make docs          builds the manual as a site in build/site, with MkDocs in strict mode
 #   make reference     regenerates the pages in docs/reference from the code
-#   make bench         emucoll beside C programs, SimPy and earlier commits, as ratios (most of an hour)
+#   make bench         emucoll beside C programs, SimPy and an earlier commit, as ratios (most of an hour)
 #   make clean         removes .venv and everything that was built or measured here
 #
 # PYTHON names the interpreter, EMUCOLL_CACHE the one folder for wheels and big downloads.
@@ -117,7 +117,7 @@ docs: $(VENV)/.installed-dev
 reference: $(VENV)/.installed-dev
 	$(VENV)/bin/python -m docs.tools.reference
 
-bench: $(BUILD)/ring_limit $(BUILD)/allgather_limit $(BUILD)/formation_limit $(BUILD)/98e21c2 $(BUILD)/bf5692b $(VENV)/.installed
+bench: $(BUILD)/ring_limit $(BUILD)/allgather_limit $(BUILD)/formation_limit $(BUILD)/0a02cfc7 $(VENV)/.installed
 	EMUCOLL_HISTORY=off $(VENV)/bin/python -m benchmarks.run $(BENCH_ARGS)
 
 clean:
@@ -154,7 +154,7 @@ $(VENV)/.compiled: tests/kernels.py emucoll/code_cache.py emucoll/compiler.py em
 	@$(VENV)/bin/python -m tests.kernels
 	@touch $@
 
-$(BUILD)/98e21c2 $(BUILD)/bf5692b:
+$(BUILD)/0a02cfc7:
 	@mkdir -p $(@D)
 	git archive --prefix=$(@F)/ $(@F) | tar -x -C $(@D)
 

@@ -5,87 +5,108 @@ sides must give the same answer.
 import math
 import sys
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 
-from benchmarks.pairs import BASE, Benchmarks, Figure, command_of, figures_of, now_and_then
+from benchmarks.pairs import BASE, NO_WORSE, Benchmarks, Figure, figures_of, now_and_then
 from benchmarks.simpy_root import CLUSTER
 
 VIRTUAL = f"run --world virtual --cluster {CLUSTER}"
-PROJECT = f"project -np 98304 --cluster {CLUSTER}"
-WARM_UPS = (
-    f"project --plan ncclx-2025 -np 4096 --cluster {CLUSTER} --draws 0 --no-advice",
-    f"project --plan pytorch-2.15 -np 1024 --cluster {CLUSTER} --draws 0 --groups tp=8,dp=*",
-    f"{VIRTUAL} -np 1024 --allgather recursive-doubling",
-)
+PROJECT = f"project --cluster {CLUSTER}"
+Answer = Callable[[dict], list]
 
 
-@cache
-def compile_loops() -> None:
-    """Let both sides compile their loops, as they would have on any day but the first."""
-    for command in WARM_UPS:
-        now_and_then(BASE, *command.split())
+def same_on_both_sides(command: str, answer: Answer) -> tuple[dict, dict]:
+    """Return the results of this checkout and of BASE, whose answers may differ by rounding."""
+    now, base = now_and_then(*command.split())
+    for ours, theirs in zip(answer(now), answer(base), strict=True):
+        if ours != theirs and not (isinstance(ours, float) and math.isclose(ours, theirs)):
+            raise SystemExit(f"emucoll {command} answers {answer(now)}, and {BASE} {answer(base)}")
+    return now, base
 
 
-def against_base(command: str, time: str, answer: Callable[[dict], object], figure: Figure) -> None:
+def against_base(command: str, time: str, answer: Answer, figure: Figure) -> None:
     """Add the `time`, "wall_s" or "cpu_s", of a command on both sides."""
-    compile_loops()
-    now, base = now_and_then(BASE, *command.split())
-    if answer(now) != answer(base):
-        raise SystemExit(f"emucoll {command} answers {answer(now)}, and {BASE} {answer(base)}")
+    now, base = same_on_both_sides(command, answer)
     figure.pairs.append((now[time], base[time]))
 
 
-def projected_times(result: dict) -> object:
+def projected_times(result: dict) -> list:
     """Return the total of a projection, its interval, and what its advice saves."""
     (plan,) = result["plans"]
     savings_s = [advice["saves_s"] for advice in result["advice"]]
-    return plan["total_s"], plan["low_s"], plan["high_s"], savings_s
+    return [plan["total_s"], plan["low_s"], plan["high_s"], *savings_s]
 
 
-def simulated_time(result: dict) -> object:
+def simulated_time(result: dict) -> list:
     """Return the total of a run in virtual time."""
-    return result["total_s"]
+    return [result["total_s"]]
 
 
-def verdict(result: dict) -> object:
+def verdict(result: dict) -> list:
     """Return the bottleneck that a profile names."""
     return [result["verdict"][key] for key in ("entity", "phase", "resource")]
 
 
-def bruck_memory(figure: Figure) -> None:
-    """Add the peak memory of `bruck` with 98,304 ranks in virtual time, against 4 GiB."""
-    result = command_of(None, *f"{VIRTUAL} -np 98304 --allgather bruck".split())
-    figure.pairs.append((result["simulation"]["peak_rss_bytes"] / 2**30, 4.0))
+def bruck_memory(by_limit: Figure, by_base: Figure) -> None:
+    """Add the peak memory of `bruck` with 98,304 ranks in virtual time."""
+    results = same_on_both_sides(f"{VIRTUAL} -np 98304 --allgather bruck", simulated_time)
+    now, base = (result["simulation"]["peak_rss_bytes"] / 2**30 for result in results)
+    by_limit.pairs.append((now, 4.0))
+    by_base.pairs.append((now, base))
 
 
-def event_rate(figure: Figure) -> None:
+def event_rate(by_simpy: Figure, by_base: Figure) -> None:
     """Add the CPU seconds in which emucoll and SimPy simulate the root's formation."""
-    ours = command_of(None, *f"{VIRTUAL} -np 98304 --formation nccl-root --allgather none".split())
+    command = f"{VIRTUAL} -np 98304 --formation nccl-root --allgather none"
+    ours, base = same_on_both_sides(command, simulated_time)
     theirs = figures_of(sys.executable, "-m", "benchmarks.simpy_root", "98304")
     if not math.isclose(ours["total_s"], theirs["total_s"], rel_tol=1e-6):
         raise SystemExit(f"emucoll simulates {ours['total_s']} s, and SimPy {theirs['total_s']} s")
-    figure.pairs.append((ours["simulation"]["cpu_s"], theirs["cpu_s"]))
+    by_simpy.pairs.append((ours["simulation"]["cpu_s"], theirs["cpu_s"]))
+    by_base.pairs.append((ours["simulation"]["cpu_s"], base["simulation"]["cpu_s"]))
 
 
-_MEGATRON = "--plan pytorch-2.15 --groups megatron:tp=8,cp=2,ep=8,pp=16 --draws 0"
+def _row(
+    name: str, command: str, answer: Answer, time: str = "wall", bound: str = NO_WORSE
+) -> Benchmarks:
+    measure = partial(against_base, command, f"{time.lower()}_s", answer)
+    return {measure: [Figure(f"{name}: {time} ÷ {BASE}", bound, "s")]}
+
+
+def _default_projection(plan: str, n: int) -> Benchmarks:
+    command = f"{PROJECT} --plan {plan} -np {n}"
+    return _row(f"project {plan}, {n:,}, defaults", command, projected_times, bound="<= 0.45")
+
+
+def _single_projection(plan: str) -> Benchmarks:
+    command = f"{PROJECT} --plan {plan} -np 98304 --draws 0 --no-advice"
+    return _row(f"project {plan}, no interval", command, projected_times)
+
+
+_MEGATRON = "-np 98304 --plan pytorch-2.15 --groups megatron:tp=8,cp=2,ep=8,pp=16 --draws 0"
 _PROFILE = "profile --plan nccl-2.22.3 -np 192,256,512,1024,2048 --target 98304"
 _BACKWARD = f"{VIRTUAL} -np 98304 --formation examples.backward:Backward"
 _DOUBLING = f"{VIRTUAL} -np 98304 --allgather recursive-doubling"
-_ROWS = (
-    ("project with its interval", f"{PROJECT} --plan ncclx-2025", "wall", projected_times, 0.15),
-    ("project with groups", f"{PROJECT} {_MEGATRON}", "wall", projected_times, 0.4),
-    ("profile", _PROFILE, "wall", verdict, 0.35),
-    ("virtual bruck, 8,192", f"{VIRTUAL} -np 8192 --allgather bruck", "wall", simulated_time, 0.15),
-    ("virtual Backward, 98,304", _BACKWARD, "CPU", simulated_time, 0.5),
-    ("virtual recursive-doubling, 98,304", _DOUBLING, "CPU", simulated_time, 0.5),
-)
-COMMANDS: Benchmarks = {
-    **{
-        partial(against_base, command, f"{time.lower()}_s", answer): [
-            Figure(f"{name}: {time} ÷ {BASE}", f"<= {bound}", "s")
-        ]
-        for name, command, time, answer, bound in _ROWS
-    },
-    bruck_memory: [Figure("virtual bruck, 98,304: peak memory ÷ 4 GiB", "<= 1", "GiB")],
-    event_rate: [Figure("virtual nccl-root, 98,304: CPU ÷ SimPy", "", "s")],
+SHORT_COMMANDS: Benchmarks = {
+    **_default_projection("pytorch-2.15", 16384),
+    **_default_projection("nccl-2.27.7", 65536),
+    **_default_projection("ncclx-2025", 98304),
+    **_single_projection("ncclx"),
+    **_single_projection("nccl-2.22.3"),
+    **_single_projection("nccl-2.30.7"),
+    **_row("virtual bruck, 8,192", f"{VIRTUAL} -np 8192 --allgather bruck", simulated_time),
+}
+LONG_COMMANDS: Benchmarks = {
+    **_row("project with groups", f"{PROJECT} {_MEGATRON}", projected_times),
+    **_row("profile", _PROFILE, verdict),
+    **_row("virtual Backward, 98,304", _BACKWARD, simulated_time, "CPU"),
+    **_row("virtual recursive-doubling, 98,304", _DOUBLING, simulated_time, "CPU"),
+    bruck_memory: [
+        Figure("virtual bruck, 98,304: peak memory ÷ 4 GiB", "<= 1", "GiB"),
+        Figure(f"virtual bruck, 98,304: peak memory ÷ {BASE}", NO_WORSE, "GiB"),
+    ],
+    event_rate: [
+        Figure("virtual nccl-root, 98,304: CPU ÷ SimPy", "", "s"),
+        Figure(f"virtual nccl-root, 98,304: CPU ÷ {BASE}", NO_WORSE, "s"),
+    ],
 }

@@ -11,13 +11,22 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from emucoll.compiling import ALWAYS_VARIABLE
 from emucoll.harness.scaling.check.core_swapping import rotate_cores
 
 BUILD = Path("build/bench")
-RELEASE = "98e21c2"
-"""The first release, which `make bench` unpacks into BUILD."""
-BASE = "bf5692b"
-"""The commit against which the speed of whole commands is measured. It is unpacked, too."""
+BASE = "0a02cfc7"
+"""The commit with which emucoll's speed is compared. `make bench` unpacks it into BUILD."""
+NO_WORSE = "<= 1.05"
+"""The bound of a time or of memory, divided by that of BASE."""
+_VIRTUAL = "--cluster h100-roce-98k"
+_WARM_UPS = (
+    "run -np 16 --plan nccl-2.22.3",
+    f"project {_VIRTUAL} --plan ncclx-2025,nccl-2.22.3 -np 4096 --draws 0 --no-advice",
+    f"project {_VIRTUAL} --plan pytorch-2.15 -np 1024 --draws 0 --groups tp=8,dp=*",
+    f"run --world virtual {_VIRTUAL} -np 1024 --allgather recursive-doubling",
+    f"run --world virtual {_VIRTUAL} -np 1024 --allgather bruck",
+)
 
 
 @dataclass
@@ -46,9 +55,9 @@ def c_program(name: str, *arguments: object) -> dict[str, float]:
     return figures_of(str(BUILD / name), *map(str, arguments))
 
 
-def figures_of(*command: str) -> dict[str, float]:
+def figures_of(*command: str, commit: str | None = None) -> dict[str, float]:
     """Run a program, and return the `name=value` pairs that it prints."""
-    output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    output = subprocess.check_output(command, env=environment_of(commit), text=True)
     pairs = (word.split("=", 1) for word in output.split() if "=" in word)
     return {key: float(value) for key, value in pairs}
 
@@ -81,14 +90,19 @@ def side_by_side(nranks: int, *runs: Sequence[object]) -> list[dict]:
     return results
 
 
+def environment_of(commit: str | None) -> dict[str, str]:
+    """Return the environment in which Python imports a commit's emucoll, or this checkout's."""
+    folder = Path() if commit is None else BUILD / commit
+    return {**os.environ, "PYTHONPATH": str(folder.resolve())}
+
+
 def command_of(commit: str | None, *arguments: object) -> dict:
     """Run a command of an earlier commit, or with None of this checkout. Return its result, with
     the `wall_s` and `cpu_s` of all its processes.
     """
     folder = Path() if commit is None else BUILD / commit
-    module = "harness.cli.main" if commit == RELEASE else "emucoll"
-    command = [sys.executable, "-m", module, *map(str, arguments), "--json", "--quiet"]
-    environment = {**os.environ, "PYTHONPATH": str(folder.resolve())}
+    command = [sys.executable, "-m", "emucoll", *map(str, arguments), "--json", "--quiet"]
+    environment = environment_of(commit)
     before = os.times()
     done = subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True)
     after = os.times()
@@ -97,9 +111,17 @@ def command_of(commit: str | None, *arguments: object) -> dict:
     return json.loads(done.stdout) | {"wall_s": after.elapsed - before.elapsed, "cpu_s": cpu_s}
 
 
-def now_and_then(commit: str, *arguments: object) -> tuple[dict, dict]:
-    """Run a command of this checkout, then the same of `commit`, and return their results."""
-    return command_of(None, *arguments), command_of(commit, *arguments)
+def now_and_then(*arguments: object) -> tuple[dict, dict]:
+    """Run a command of this checkout, then the same of BASE, and return their results."""
+    return command_of(None, *arguments), command_of(BASE, *arguments)
+
+
+def compile_loops() -> None:
+    """Let both sides compile all their loops, as they would have on any day but the first."""
+    os.environ[ALWAYS_VARIABLE] = "1"
+    for command in _WARM_UPS:
+        now_and_then(*command.split())
+    del os.environ[ALWAYS_VARIABLE]
 
 
 Benchmarks = dict[Callable[..., None], list[Figure]]

@@ -7,29 +7,28 @@ counts.
 """
 
 import argparse
+import re
 import sys
 import tempfile
-import time
 from functools import partial
 from itertools import chain
 
-import numpy as np
-
-from benchmarks.commands import COMMANDS
+from benchmarks.commands import LONG_COMMANDS, SHORT_COMMANDS
+from benchmarks.first_use import FIRST_USES
 from benchmarks.formation import LARGE_FORMATIONS, SMALL_FORMATIONS
 from benchmarks.pairs import (
-    RELEASE,
+    BASE,
+    NO_WORSE,
     Benchmarks,
     Figure,
     c_program,
     command_of,
+    compile_loops,
     emucoll,
+    figures_of,
     now_and_then,
     side_by_side,
 )
-from emucoll.collectives import ALLGATHERS
-from emucoll.sim.cost import Costs
-from emucoll.sim.rounds import Noise, play, wires
 
 ASKED_TRANSFERS_PER_S = 1.5e8
 
@@ -66,20 +65,19 @@ def lockstep(one_way: Figure, both_ways: Figure, in_ring_order: Figure) -> None:
     )
 
 
-def lockstep_released(allgather: str, figure: Figure) -> None:
+def lockstep_by_base(flags: str, figure: Figure) -> None:
     """CPU seconds of the first 50 steps of 1,000 ranks."""
-    pair = now_and_then(
-        RELEASE, "run", "-np", 1000, "--allgather", allgather, "--steps=50", "--workers=1"
-    )
-    now, released = (phase(each, "bootstrap.ring")["cpu_s"] for each in pair)
-    figure.pairs.append((now, released))
+    pair = now_and_then("run", "-np", 1000, "--steps=50", "--workers=1", *flags.split())
+    now, base = (phase(result, "bootstrap.ring")["cpu_s"] for result in pair)
+    figure.pairs.append((now, base))
 
 
-def pipelined(by_c: Figure, by_release: Figure) -> None:
+def pipelined(by_c: Figure, by_base: Figure) -> None:
     """Bytes a second of one core: cut-through, 6,000 ranks, 28 bytes, one worker."""
-    now, released = map(bytes_per_s, now_and_then(RELEASE, "run", "-np", 6000, "--workers", 1))
-    by_c.pairs.append((now, c_program("ring_limit", 6000, 5999, 28, 262144)["bytes_per_s"]))
-    by_release.pairs.append((now, released))
+    now, base = now_and_then("run", "-np", 6000, "--workers", 1)
+    limit = c_program("ring_limit", 6000, 5999, 28, 262144)["bytes_per_s"]
+    by_c.pairs.append((bytes_per_s(now), limit))
+    by_base.pairs.append((now["allgathers"][0]["seconds"], base["allgathers"][0]["seconds"]))
 
 
 def recording(figure: Figure) -> None:
@@ -96,91 +94,74 @@ def recording(figure: Figure) -> None:
     figure.pairs.append((with_spans_s, without_s))
 
 
-def main_job(
-    wall: Figure, bandwidth: Figure, memory: Figure, forming: Figure, scaling: Figure
-) -> None:
-    """The run of `make demo`, against the release and against fewer ranks."""
+def main_job(*figures: Figure) -> None:
+    """The run of `make demo`, against BASE, a C program with the same bytes, and fewer ranks."""
     with tempfile.TemporaryDirectory() as folder:
-        now, released = (
+        now, base = (
             command_of(commit, "run", "-np", 98304, "--out", f"{folder}/{commit}")
-            for commit in (None, RELEASE)
+            for commit in (None, BASE)
         )
-    wall.pairs.append((now["wall_s"], released["wall_s"]))
-    bandwidth.pairs.append((bytes_per_s(now), bytes_per_s(released)))
-    memory.pairs.append(
-        (now["memory"]["rss_bytes_per_rank"], released["memory"]["rss_bytes_per_rank"])
+    gather_s = now["allgathers"][0]["seconds"]
+    pairs = (
+        (now["wall_s"], base["wall_s"]),
+        (now["formation"]["seconds"], base["formation"]["seconds"]),
+        (gather_s, base["allgathers"][0]["seconds"]),
+        (gather_s, c_program("allgather_limit", 98304)["seconds"]),
+        (now["memory"]["rss_bytes_per_rank"], base["memory"]["rss_bytes_per_rank"]),
+        (now["formation"]["ranks_per_s"], emucoll(6144, "--steps", 1)["formation"]["ranks_per_s"]),
+        (bytes_per_s(now), bytes_per_s(emucoll(12288))),
     )
-    forming.pairs.append(
-        (now["formation"]["ranks_per_s"], emucoll(6144, "--steps", 1)["formation"]["ranks_per_s"])
-    )
-    scaling.pairs.append((bytes_per_s(now), bytes_per_s(emucoll(12288))))
+    for figure, pair in zip(figures, pairs, strict=True):
+        figure.pairs.append(pair)
 
 
-def demo_allgather(figure: Figure) -> None:
-    """Wall seconds of the AllGather of `make demo`, against the C program with the same bytes."""
-    ours = emucoll(98304)["allgathers"][0]["seconds"]
-    figure.pairs.append((ours, c_program("allgather_limit", 98304)["seconds"]))
-
-
-def projection(plan: str, figure: Figure) -> None:
-    """Wall seconds of a projection to 98,304 ranks, when both sides have compiled their loops."""
-    flags = "project", "--plan", plan, "--cluster", "h100-roce-98k", "--draws", 0, "-np"
-    for n in (98304,) if figure.pairs else (8192, 98304):
-        now, released = command_of(None, *flags, n, "--no-advice"), command_of(RELEASE, *flags, n)
-    figure.pairs.append((now["wall_s"], released["wall_s"]))
-
-
-def vectorised_ring(figure: Figure) -> None:
-    """Transfers (a size and a block) a second of one core, of the first rounds of a ring of 98,304
-    in virtual time, with noise of its own for every message; against what is asked.
+def noisy_ring(by_rate: Figure, by_base: Figure) -> None:
+    """Transfers (a size and a block) a second of one core, of a ring in virtual time with noise of
+    its own for every message.
     """
-    n, rounds = 98304, 400
-    costs = Costs(latency_s=50e-6, intra_host_latency_s=15e-6, send_s=5e-6, recv_s=5e-6)
-    draws = np.random.default_rng(1)
-    pool = draws.exponential(5e-6, 1 << 20)
-    noise = Noise(pool, lambda below, count: draws.integers(below, size=count))
-    wiring = wires(np.arange(n) // 8, costs)
-    play(ALLGATHERS["ring"], 10, 120, np.zeros(n), costs, wiring, noise)  # what compiles it
-    began = time.process_time()
-    play(ALLGATHERS["ring"], rounds, 120, np.zeros(n), costs, wiring, noise)
-    figure.pairs.append((n * rounds / (time.process_time() - began), ASKED_TRANSFERS_PER_S))
+    script = sys.executable, "-P", "benchmarks/noisy_ring.py"
+    now, base = (figures_of(*script, commit=side)["transfers_per_s"] for side in (None, BASE))
+    by_rate.pairs.append((now, ASKED_TRANSFERS_PER_S))
+    by_base.pairs.append((1e9 / now, 1e9 / base))
 
 
 SMALL: Benchmarks = {
+    **FIRST_USES,
+    **SHORT_COMMANDS,
     lockstep: [
         Figure("ring: messages/s per core ÷ C with headers", ">= 0.95", "messages/s"),
         Figure("ring-bidir: messages/s per core ÷ C with headers", ">= 1.2", "messages/s"),
         Figure("ring in ring order: messages/s per core ÷ C in ring order", ">= 0.9", "messages/s"),
     ],
     **{
-        partial(lockstep_released, name): [Figure(f"{name}: CPU ÷ {RELEASE}", "< 1", "s")]
-        for name in ("ring", "ring-bidir", "ring-bidir-headerless")
+        partial(lockstep_by_base, f"--allgather {name}"): [
+            Figure(f"{name}: CPU ÷ {BASE}", NO_WORSE, "s")
+        ]
+        for name in ("ring", "ring-bidir", "ring-bidir-headerless", "ring --serve=in-ring-order")
     },
     pipelined: [
         Figure("ring-pipelined, 6,000 ranks: bytes/s ÷ C", ">= 0.5", "bytes/s"),
-        Figure(f"ring-pipelined, 6,000 ranks: bytes/s ÷ {RELEASE}", ">= 2", "bytes/s"),
+        Figure(f"ring-pipelined, 6,000 ranks: wall ÷ {BASE}", NO_WORSE, "s"),
     ],
     **SMALL_FORMATIONS,
     recording: [Figure("CPU with every span kept ÷ without", "<= 1.05", "s")],
-    vectorised_ring: [
-        Figure("98,304 in virtual time, noisy ring ÷ 150M transfers/s", ">= 1", "transfers/s")
+    noisy_ring: [
+        Figure("98,304 in virtual time, noisy ring ÷ 150M transfers/s", ">= 1", "transfers/s"),
+        Figure(f"98,304 in virtual time, noisy ring: CPU ÷ {BASE}", NO_WORSE, "ns"),
     ],
 }
 LARGE: Benchmarks = {
-    **COMMANDS,
+    **LONG_COMMANDS,
     **LARGE_FORMATIONS,
-    demo_allgather: [Figure("the demo's AllGather: wall ÷ C", "<= 1.25", "s")],
     main_job: [
-        Figure(f"the demo's run: wall ÷ {RELEASE}", "<= 0.5", "s"),
-        Figure(f"ring-pipelined, 98,304 ranks: bytes/s ÷ {RELEASE}", ">= 2", "bytes/s"),
-        Figure(f"memory per rank at 98,304 ÷ {RELEASE}", "<= 1.1", "bytes"),
+        Figure(f"the demo's run: wall ÷ {BASE}", NO_WORSE, "s"),
+        Figure(f"the demo's formation: wall ÷ {BASE}", NO_WORSE, "s"),
+        Figure(f"the demo's AllGather: wall ÷ {BASE}", NO_WORSE, "s"),
+        Figure("the demo's AllGather: wall ÷ C", "<= 1.25", "s"),
+        Figure(f"the demo's memory per rank ÷ {BASE}", NO_WORSE, "bytes"),
         Figure("formation, tcpstore: ranks/s at 98,304 ÷ at 6,144", ">= 0.7", "ranks/s"),
         Figure("ring-pipelined: bytes/s at 98,304 ÷ at 12,288", ">= 0.8", "bytes/s"),
     ],
-    **{
-        partial(projection, plan): [Figure(f"project {plan}: wall ÷ {RELEASE}", f"<= {bound}", "s")]
-        for plan, bound in (("ncclx", 0.25), ("nccl-2.22.3", 0.4), ("nccl-2.30.7", 0.4))
-    },
 }
 
 
@@ -189,11 +170,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeat", type=int, default=5, help="pairs of the small figures [5]")
     parser.add_argument("--large", type=int, default=1, help="pairs of those that take minutes [1]")
-    parser.add_argument("--only", default="", help="figures whose name has this in it [all]")
+    parser.add_argument("--only", default="", help="a pattern for the figures' names [all]")
     options = parser.parse_args()
+    compile_loops()
     for benchmarks, repeat in ((SMALL, options.repeat), (LARGE, options.large)):
         for measure, figures in [*benchmarks.items()] * repeat:
-            if any(options.only in figure.name for figure in figures):
+            if any(re.search(options.only, figure.name) for figure in figures):
                 measure(*figures)
                 for figure in figures:
                     ours, theirs = figure.pairs[-1]
