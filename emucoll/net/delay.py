@@ -26,7 +26,7 @@ from heapq import heappop, heappush
 from itertools import count
 
 from emucoll.errors import ConnectionClosed, NetworkError
-from emucoll.net.base import Address, Buffer
+from emucoll.net.base import Buffer
 from emucoll.net.tcp import GONE, TcpChannel, TcpListener, TcpNetwork
 from emucoll.net.waits import Pollable, begin_read_wait, never_inside_drive, wait_readable
 
@@ -260,9 +260,9 @@ class LateListener(TcpListener):
 
     __slots__ = ("_error", "_taken")
 
-    def __init__(self, network: "LateNetwork", sock: socket.SocketType, address: Address) -> None:
+    def __init__(self, network: "LateNetwork", sock: socket.SocketType, port: int) -> None:
         """See TcpListener."""
-        super().__init__(network, sock, address)
+        super().__init__(network, sock, port)
         self._taken: deque[TcpChannel] = deque()
         self._error: NetworkError | None = None
         self._watch()

@@ -24,6 +24,7 @@ import termios
 import types
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from contextlib import suppress
+from typing import Any
 
 from emucoll.errors import ConnectFailed, ConnectionClosed, DeadlineExceeded, ListenFailed
 from emucoll.net.base import LISTEN_BACKLOG, Address, Buffer, Channel
@@ -437,20 +438,26 @@ class TcpChannel(Pollable):
 class TcpListener(Pollable):
     """A bound, listening socket (implements `emucoll.net.base.Listener`)."""
 
-    __slots__ = ("_network", "_registered", "_sock", "address", "hear_of")
+    __slots__ = ("_network", "_port", "_registered", "_sock", "hear_of")
 
-    def __init__(self, network: "TcpNetwork", sock: socket.SocketType, address: Address) -> None:
-        """Take over a listening, non-blocking socket."""
+    def __init__(self, network: "TcpNetwork", sock: socket.SocketType, port: int) -> None:
+        """Take over a non-blocking socket that listens on the network's own address."""
         Pollable.__init__(self)
         self._network = network
         self._sock = sock
         self._registered = False
-        self.address = address
+        self._port = port
         self.hear_of: Callable[[TcpChannel, str], None] | None = None
         """An optional function that is called with each accepted connection and the peer's IP
         address.
         """
         network.channels[sock.fileno()] = self
+
+    @property
+    def address(self) -> Address:
+        """See Listener.address. Keeping it would cost every rank memory."""
+        host, _, *flowinfo_and_scope = self._network.bound_name
+        return Address(host, self._port, *flowinfo_and_scope)
 
     async def accept(self) -> TcpChannel:
         """See Listener.accept. Skips peers that closed the connection before it was accepted."""
@@ -570,6 +577,8 @@ class TcpNetwork:
         """
         self.source = source
         """The address of this process's listeners and outgoing connections."""
+        self.bound_name: tuple[Any, ...] = ()
+        """The kernel's name of the newest listener. Those of the others differ only in the port."""
         self.counters = Counters()
         self.epoll = select.epoll()
         self.channels: list[Watched | None] = [None]
@@ -614,7 +623,7 @@ class TcpNetwork:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, self.receive_buffer_bytes)
             sock.bind((self.source, 0))
             sock.listen(backlog)
-            name = sock.getsockname()
+            self.bound_name = sock.getsockname()
         except OSError as error:
             sock.close()
             why = (
@@ -623,8 +632,7 @@ class TcpNetwork:
                 else error.strerror
             )
             raise ListenFailed(f"no listener on {self.source}: {why}") from None
-        # Every rank has a listener, and interning lets all of them share one string for the host.
-        return self._listener_type(self, sock, Address(sys.intern(name[0]), *name[1:]))
+        return self._listener_type(self, sock, self.bound_name[1])
 
     def _socket(self) -> tuple[socket.SocketType, int]:
         """Return a new non-blocking socket and its descriptor."""

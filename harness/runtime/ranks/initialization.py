@@ -143,10 +143,8 @@ class Initialization:
         """The point-to-point connections by the rank's slot and the listener's name. There is one
         object for each, since it keeps the connections that come before they are expected.
         """
-        self._listeners: list[tuple[Listener, ...]] = [()] * setup.count
-        """The listeners of each rank by its slot, in the order of `Plan.published`; empty until the
-        rank has formed.
-        """
+        self._extra_listeners: list[tuple[Listener, ...]] = [()] * setup.count
+        """The listeners that each rank has besides that of its ring, by its slot."""
         self._groups = Groups(
             resolved,
             ranks,
@@ -189,10 +187,15 @@ class Initialization:
                 )  # compiles it
         return compiled
 
+    def _listeners_of(self, slot: int) -> tuple[Listener, ...]:
+        """Return a rank's listeners in the order of `Plan.published`; none until it has formed."""
+        ring = self.rings[slot]
+        return () if ring is None else (ring.listener, *self._extra_listeners[slot])
+
     def published_addresses(self) -> bytes:
         """Return the addresses of all ranks' listeners, 28 bytes each; zeros for external ranks."""
         packed, zeros = bytearray(), bytes(ADDRESS_BYTES * len(self.plan.published))
-        for listeners in self._listeners:
+        for listeners in map(self._listeners_of, range(len(self.rings))):
             for listener in listeners:
                 packed += pack_address(listener.address)
             if not listeners:
@@ -303,11 +306,10 @@ class Initialization:
             name = self._resolved.formation_name
             raise UsageError(f"formation {name} returned {ring!r}: expected a Ring")
         self.rings[rank.slot] = ring
-        self._listeners[rank.slot] = (ring.listener,)
         if self.plan.listeners:
             with rank.span("bootstrap.listen"):
                 extra_listeners = tuple(rank.network.listen() for _ in self.plan.listeners)
-            self._listeners[rank.slot] += extra_listeners
+            self._extra_listeners[rank.slot] = extra_listeners
         self._set_intra_host_delay(rank.rank, ring)
         if not self._setup.keep_store:  # close what the framework's start-up has left open
             for connection in rank.kept:
@@ -437,7 +439,7 @@ class Initialization:
         """
         connections = self._p2p.get((rank.slot, name))
         if connections is None:
-            listener = self._listeners[rank.slot][self.plan.published.index(name)]
+            listener = self._listeners_of(rank.slot)[self.plan.published.index(name)]
             connections = PointToPoint(rank, self.job, listener, self._tagged_apart)
             self._p2p[rank.slot, name] = connections
         return connections

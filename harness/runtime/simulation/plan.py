@@ -263,7 +263,7 @@ class VectorizedInitialization(Initialization):
         """Write the listeners' addresses of a rank that has formed into the expected records, and
         count the rank as formed. Vectorized AllGathers have no records.
         """
-        listeners = self._listeners[rank.slot]
+        listeners = self._listeners_of(rank.slot)
         for gather in self.plan.gathers:
             if gather.phase not in self._vectorized_phases:
                 table = self._gather_calls[gather.phase].table
@@ -546,7 +546,7 @@ class VectorizedInitialization(Initialization):
 
     def _address(self, listener: str, rank: int) -> Address:
         """Return the address of a rank's listener. All ranks are in this process."""
-        return self._listeners[rank][self.plan.published.index(listener)].address
+        return self._listeners_of(rank)[self.plan.published.index(listener)].address
 
 
 class _ParkedRanks:

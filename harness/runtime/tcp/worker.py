@@ -136,8 +136,8 @@ class Worker:
                 rank.phase = self._trace.phase(EXTERNAL)
 
         # The state of the run.
-        self._tasks: dict[int, DirectTask] = {}
-        """The tasks of the ranks that run, by slot."""
+        self._tasks: list[DirectTask | None] = [None] * setup.count
+        """The task of each rank by its slot; None unless it runs."""
         self._totals_s = array("d", bytes(8 * setup.count))
         """The total time of each rank, by slot; 0 until it has finished."""
         self._all_formed = Gate()
@@ -345,12 +345,12 @@ class Worker:
 
     def rank_failed(self, slot: int, error: BaseException) -> None:
         """Report the exception that has ended a rank."""
-        del self._tasks[slot]
+        self._tasks[slot] = None
         self._report_rank_failure(self._ranks[slot], error)
 
     def rank_returned(self, slot: int) -> None:
         """Record a rank's total time. The last rank to finish reports the results of all."""
-        del self._tasks[slot]
+        self._tasks[slot] = None
         rank, wall = self._ranks[slot], self._trace.wall
         # The rank's own time begins after its wait for admission and its start skew.
         began = self._began_at + wall[self._admission_phase][slot] + wall[self._skew_phase][slot]
@@ -420,7 +420,8 @@ class Worker:
             self._rpc.send(messages.RankStacks())
             return
         first, job = self._setup.first, self._initialization.job
-        self._rpc.send(report_stacks(self._ranks, first, self._tasks, self._totals_s, job, running))
+        tasks = dict(enumerate(self._tasks))
+        self._rpc.send(report_stacks(self._ranks, first, tasks, self._totals_s, job, running))
 
     def _vitals(self) -> Vitals:
         """Return what a live page shows of this worker."""
@@ -577,7 +578,7 @@ class Worker:
         self._is_ending = True
         for handle in self._skew_timers:
             handle.cancel()
-        for task in list(self._tasks.values()):
+        for task in filter(None, self._tasks):
             task.cancel()
         if self._progress_task is not None:
             self._progress_task.cancel()
