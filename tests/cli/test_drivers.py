@@ -2,14 +2,19 @@
 
 import platform
 import shutil
+from collections.abc import Callable
 from itertools import product
 from pathlib import Path
+from shutil import ignore_patterns
 
 import pytest
 
 from emucoll.collectives import ALLGATHERS
+from emucoll.compiling import ALWAYS_VARIABLE, NOTICE
 from emucoll.formation import FORMATIONS
-from tests.cli.command import CHECKOUT, Commands
+from emucoll.harness.runtime.tcp import driver_choice
+from emucoll.harness.spec.options.run import complete_spec
+from tests.cli.command import CHECKOUT, Commands, Ended
 
 pytestmark = pytest.mark.skipif(platform.machine() != "x86_64", reason="the engine is for x86-64")
 RUN = ("run", "-np", 17, "--workers", 2, "--json")
@@ -75,3 +80,72 @@ def test_runs_fall_back_to_python_without_the_compiled_engine(
         result = running.end().document
     [text] = [each["text"] for each in result["warnings"] if each["code"] == "python-driver"]
     assert says in text and result["ok"] and result["allgathers"][0]["driver"] == "python"
+
+
+@pytest.fixture
+def run(emucoll: Commands, tmp_path: Path) -> Callable[..., Ended]:
+    """Run commands of a new installation, which has no machine code yet."""
+    site = tmp_path / "site"
+    shutil.copytree(CHECKOUT / "emucoll", site / "emucoll", ignore=ignore_patterns("*.machine"))
+    environment = {
+        "PYTHONPATH": str(site),
+        "XDG_CACHE_HOME": str(tmp_path / "cache"),
+        "EMUCOLL_STATE": str(tmp_path / "state"),
+        "EMUCOLL_HISTORY": "10",
+    }
+
+    def run(*arguments: object) -> Ended:
+        with emucoll.start(*arguments, cwd=tmp_path, env=environment) as running:
+            return running.end()
+
+    return run
+
+
+@pytest.mark.ci
+def test_a_short_run_does_not_wait_for_the_compiler(
+    run: Callable[..., Ended], tmp_path: Path
+) -> None:
+    first = run(*RUN, "--out", "first")
+    assert not list(tmp_path.rglob("*.machine"))
+    compiling = run(*RUN, "--driver", "compiled")
+    later = run(*RUN, "--out", "later")
+    runs = first, compiling, later
+    drivers = [ended.document["allgathers"][0]["driver"] for ended in runs]
+    assert drivers == ["python", "compiled", "compiled"]
+    assert ["not-compiled" in ended.warnings for ended in runs] == [True, False, False]
+    assert [ended.err.count(NOTICE) for ended in runs] == [0, 1, 0]
+    compared = run("compare", "first", "later", "--json")
+    assert compared.document["ok"] and "not-compiled" in compared.warnings
+    for metric, series in (("total_s", 2), ("ranks.requests", 1)):
+        assert len(run("history", metric, "--json").document["series"]) == series
+
+
+@pytest.mark.full
+def test_a_check_waits_for_the_compiler_only_if_it_judges_a_time(
+    run: Callable[..., Ended], tmp_path: Path
+) -> None:
+    for kind, metric, compiles in (("exact", "ranks.requests", False), ("time", "total_s", True)):
+        gate = f'[[gates]]\n{kind} = "{metric}"\nat-most = 500\n'
+        (tmp_path / "check.toml").write_text(f"[[runs]]\nnp = 8\n{gate}")
+        assert run("check", "check.toml", "--json").document["ok"]
+        assert any(tmp_path.rglob("*.machine")) == compiles
+
+
+@pytest.mark.parametrize(
+    ("options", "runs", "is_skipped"),
+    [
+        ({"nranks": 256}, 1, True),
+        ({"nranks": 256}, 100, False),
+        ({"nranks": 98304}, 1, False),
+        ({"nranks": 1024, "allgather": "ring"}, 1, False),
+        ({"nranks": 1024, "allgather": "bruck"}, 1, True),
+    ],
+)
+def test_a_long_run_waits_for_the_compiler(
+    options: dict[str, object], runs: int, is_skipped: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(driver_choice, "needs_compiling", lambda: True)
+    spec = complete_spec(options)
+    assert driver_choice.is_faster_in_python(spec, runs) == is_skipped
+    monkeypatch.setenv(ALWAYS_VARIABLE, "1")
+    assert not driver_choice.is_faster_in_python(spec, runs)

@@ -10,10 +10,10 @@ COMPILE_S = 4.0
 """About how many seconds it takes to compile the engine, on the machine on which the costs below
 were measured. Only their ratios matter.
 """
-_SAVED_S_PER_RANK = 100e-6
+_SAVED_S_PER_RANK = 200e-6
 """What the engine saves at the store."""
-_SAVED_S_PER_BLOCK = {"cut-through": 0.02e-6}
-_SAVED_S_PER_LOCKSTEP_BLOCK = 5e-6
+_SAVED_S_PER_BLOCK = {"cut-through": 0.02e-6, "lockstep": 10e-6}
+"""What it saves in an AllGather, by the flow of the schedule."""
 
 
 def is_faster_in_python(spec: Spec, runs: int) -> bool:
@@ -27,7 +27,7 @@ def is_faster_in_python(spec: Spec, runs: int) -> bool:
     communicators, n = (1 + len(spec.groups)) * (1 + spec.restarts), spec.nranks
     saved_s = n * _SAVED_S_PER_RANK
     for gather in resolve(spec).plan.gathers:
-        block_s = _SAVED_S_PER_BLOCK.get(gather.schedule.flow, _SAVED_S_PER_LOCKSTEP_BLOCK)
-        saved_s += n * gather.rounds(n, spec.steps) * block_s
+        if not gather.has_peers(n):  # the engine runs only rings
+            saved_s += n * gather.rounds(n, spec.steps) * _SAVED_S_PER_BLOCK[gather.schedule.flow]
     is_small = runs * communicators * saved_s < COMPILE_S
     return is_small and not compiling.is_always_wanted() and needs_compiling()

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.changed_plans import changed_plan_warnings
-from emucoll.harness.results.metrics import extract_metrics
+from emucoll.harness.results.metrics import extract_metrics, is_count
 from emucoll.harness.results.schema import Repeat, RunResult, RunWarning
 from emucoll.harness.scaling.history.schema import HistoryResult, Point, Series
 from emucoll.harness.scaling.history.store import History
@@ -27,8 +27,8 @@ class _SeriesKey(NamedTuple):
     kind: str | None
     repository: str | None
     machine: str | None
-    variables: tuple[str, ...]
-    """The user's settings of a real library, as NAME=VALUE."""
+    conditions: tuple[str, ...]
+    """The user's settings of a real library as NAME=VALUE, and whether the engine was skipped."""
 
 
 def filter_runs(
@@ -60,7 +60,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
         metrics = extract_metrics(result)
         known_metrics.update(metrics)
         if metric in metrics:
-            unit, key = metrics[metric].unit, _series_key(entry, result)
+            unit, key = metrics[metric].unit, _series_key(entry, result, metric)
             results.append(result)
             # A run with --repeat keeps a few times for each repeat. Other metrics have one value.
             repeats = result.repeats if metric in Repeat.__struct_fields__ else []
@@ -79,7 +79,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     names = series_names(tuple(key.spec for key in values_by_series))
     series = [
         Series(
-            name=" ".join([names[key.spec], *key.variables]),
+            name=" ".join([names[key.spec], *key.conditions]),
             nranks=key.nranks,
             kind=key.kind,
             repository=key.repository,
@@ -94,21 +94,24 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     return HistoryResult(ok=True, warnings=warnings, metric=metric, unit=unit, series=series)
 
 
-def _series_key(entry: PastRun, result: RunResult) -> _SeriesKey:
+def _series_key(entry: PastRun, result: RunResult, metric: str) -> _SeriesKey:
     """Return what a run must share with others to be compared with them over commits. Its deadline
     and `--no-record` make no difference, so they are set to fixed values; nor does the machine of a
-    simulated run.
+    simulated run, nor the driver for a count.
     """
     assert result.spec is not None, "a saved run has a spec"
     host = result.environment if result.kind == "measured" else None
     variables = {} if result.library is None else result.library.variables
+    conditions = [f"{name}={value}" for name, value in variables.items()]
+    if result.spec.skips_engine and not is_count(metric):
+        conditions.append("(not compiled)")
     return _SeriesKey(
         spec=replace(series_key(result.spec), deadline_s=0.0, record=True),
         nranks=entry.nranks,
         kind=result.kind,
         repository=None if entry.commit is None else entry.commit.repository,
         machine=None if host is None else f"{host.cores} cores of {host.cpu_model or 'a CPU'}",
-        variables=tuple(f"{name}={value}" for name, value in variables.items()),
+        conditions=tuple(conditions),
     )
 
 
