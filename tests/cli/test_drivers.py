@@ -2,6 +2,7 @@
 
 import platform
 import shutil
+import signal
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path
@@ -83,19 +84,24 @@ def test_runs_fall_back_to_python_without_the_compiled_engine(
 
 
 @pytest.fixture
-def run(emucoll: Commands, tmp_path: Path) -> Callable[..., Ended]:
-    """Run commands of a new installation, which has no machine code yet."""
+def new_installation(tmp_path: Path) -> dict[str, str]:
+    """The environment of an installation that has no machine code yet."""
     site = tmp_path / "site"
     shutil.copytree(CHECKOUT / "emucoll", site / "emucoll", ignore=ignore_patterns("*.machine"))
-    environment = {
+    return {
         "PYTHONPATH": str(site),
         "XDG_CACHE_HOME": str(tmp_path / "cache"),
         "EMUCOLL_STATE": str(tmp_path / "state"),
         "EMUCOLL_HISTORY": "10",
     }
 
+
+@pytest.fixture
+def run(
+    emucoll: Commands, tmp_path: Path, new_installation: dict[str, str]
+) -> Callable[..., Ended]:
     def run(*arguments: object) -> Ended:
-        with emucoll.start(*arguments, cwd=tmp_path, env=environment) as running:
+        with emucoll.start(*arguments, cwd=tmp_path, env=new_installation) as running:
             return running.end()
 
     return run
@@ -120,6 +126,17 @@ def test_a_short_run_does_not_wait_for_the_compiler(
         assert len(run("history", metric, "--json").document["series"]) == series
 
 
+@pytest.mark.ci
+def test_an_interrupt_ends_the_compilers(
+    emucoll: Commands, tmp_path: Path, new_installation: dict[str, str]
+) -> None:
+    with emucoll.start(*RUN, "--driver=compiled", cwd=tmp_path, env=new_installation) as running:
+        running.until(lambda: NOTICE in running.err)
+        running.process.send_signal(signal.SIGINT)
+        assert running.end().exit_code == 130
+    assert not list(tmp_path.rglob("*.machine")), "the command has waited for them"
+
+
 @pytest.mark.full
 def test_a_check_waits_for_the_compiler_only_if_it_judges_a_time(
     run: Callable[..., Ended], tmp_path: Path
@@ -127,7 +144,8 @@ def test_a_check_waits_for_the_compiler_only_if_it_judges_a_time(
     for kind, metric, compiles in (("exact", "ranks.requests", False), ("time", "total_s", True)):
         gate = f'[[gates]]\n{kind} = "{metric}"\nat-most = 500\n'
         (tmp_path / "check.toml").write_text(f"[[runs]]\nnp = 8\n{gate}")
-        assert run("check", "check.toml", "--json").document["ok"]
+        ended = run("check", "check.toml", "--json")
+        assert ended.document["ok"] and (NOTICE in ended.err) == compiles
         assert any(tmp_path.rglob("*.machine")) == compiles
 
 

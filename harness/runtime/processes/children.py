@@ -114,6 +114,7 @@ class Launcher:
         self.lost: ProcessLoss | None = None
         """How the fork server has ended; None while it runs. Its end kills all processes."""
         self._pending_start: _PendingStart | None = None
+        self._is_compiling = False
         self._processes: dict[int, Process] = {}
 
     async def start(
@@ -162,11 +163,11 @@ class Launcher:
         return self._connection
 
     def cancel_start(self) -> None:
-        """Abort a start that is in progress. A fork server that was started for this run alone is
-        terminated, since it may be importing for a long time yet.
+        """Abort a start that is in progress. A fork server that was started for this run alone, or
+        that compiles, is terminated, since it may not answer for a long time yet.
         """
         has_own_fork_server = self._fork_server is not shared_fork_server()
-        if has_own_fork_server and self._is_starting():
+        if (has_own_fork_server or self._is_compiling) and self._is_starting():
             assert self._fork_server is not None
             self._fork_server.terminate()
 
@@ -187,6 +188,7 @@ class Launcher:
         *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
         for line in lines:
             event, _, details = line.decode().partition(" ")
+            self._is_compiling = event == "compiling"
             if event == "ended":
                 pid, code = map(int, details.split())
                 self._processes[pid].record_exit(code)
@@ -195,7 +197,7 @@ class Launcher:
                 process = Process(self._pending_start.name, int(details), self._pending_start.log)
                 self._processes[process.pid] = process
                 self._pending_start.started.set_result(process)
-            elif event == "compiling":
+            elif self._is_compiling:
                 compiling.announce()
             else:
                 self._fail_start(details)

@@ -109,7 +109,12 @@ def _to_json_value(value: object) -> Any:
 
 def _from_json_value(value: object, target_type: type[ResultT]) -> ResultT:
     """Undo `_to_json_value`."""
-    return msgspec.convert(value, target_type, dec_hook=lambda _type, items: np.array(items))
+    return msgspec.convert(
+        value,
+        target_type,
+        str_keys=True,  # JSON has turned the keys of all dicts into strings
+        dec_hook=lambda _type, items: np.array(items),
+    )
 
 
 def _serve(function_path: str, folder: str) -> None:

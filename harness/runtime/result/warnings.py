@@ -89,8 +89,9 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
         yield "python-driver", f"The AllGathers ran in the slower Python driver. {obstacle}"
     if spec.skips_engine:
         text = (
-            "The run was too short to wait for the compiler, so the store and the AllGathers ran "
-            "in Python. The counts are the same. To compare times, use --driver compiled."
+            "The store and the AllGathers ran in Python, since compiling them would take longer "
+            "than it saves in this run. The counts are the same. To compare times, use "
+            "--driver compiled."
         )
         yield "not-compiled", text
     if spec.plan_revision == FIRST_REVISION:

@@ -16,12 +16,17 @@ _SAVED_S_PER_BLOCK = {"cut-through": 0.02e-6, "lockstep": 10e-6}
 """What it saves in an AllGather, by the flow of the schedule."""
 
 
+def runs_engine_here(spec: Spec) -> bool:
+    """Return whether a run of the spec would use the compiled engine on this machine."""
+    is_local = spec.world == "loopback" and spec.launch is None
+    return is_local and workload_of(spec).uses_workers and spec.uses_engine
+
+
 def is_faster_in_python(spec: Spec, runs: int) -> bool:
     """Return whether so many runs of the spec would end sooner with `--driver python`, because the
     engine is not compiled yet.
     """
-    is_local = spec.world == "loopback" and spec.launch is None
-    if not (is_local and workload_of(spec).uses_workers and spec.uses_engine):
+    if not runs_engine_here(spec):
         return False
     # Each kind of groups has about as many AllGathers as the communicator of all ranks.
     communicators, n = (1 + len(spec.groups)) * (1 + spec.restarts), spec.nranks

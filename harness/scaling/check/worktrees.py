@@ -25,7 +25,9 @@ from emucoll.harness.exit_codes import HARNESS
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.processes.compiled_loops import load_engine
 from emucoll.harness.runtime.processes.signals import record_signals
+from emucoll.harness.runtime.tcp.driver_choice import runs_engine_here
 from emucoll.harness.scaling.check.core_swapping import partition_cores, rotate_cores
 from emucoll.harness.scaling.check.forkserver_client import ForkServer
 from emucoll.harness.scaling.check.git import git, last_line
@@ -159,6 +161,7 @@ class SideBySide:
         run as machine code. No process is started yet.
         """
         self.trees = list(trees)
+        self._needs_engine = measures and any(runs_engine_here(run.spec) for run in runs)
         self._variables = {HISTORY_VARIABLE: "off"} | ({ALWAYS_VARIABLE: "1"} if measures else {})
         needs_workers = not runs or any(workload_of(run.spec).uses_workers for run in runs)
         self._preloaded: tuple[str, ...] = (
@@ -184,6 +187,8 @@ class SideBySide:
         """Write each tree's import hook, which makes its processes load that tree's modules, into a
         temporary folder. Processes are started later, when they are needed.
         """
+        if self._needs_engine:  # otherwise each tree would compile it, without a word
+            load_engine("worker")
         with ExitStack() as stack:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="emucoll-imports-"))
             for number, (tree, audit) in enumerate(self.imports.items()):

@@ -165,6 +165,7 @@ def _missing_path_message(path: Path) -> str:
     # A bare word may be a mistyped branch or commit.
     if "/" not in name and "." not in name:
         text += "\nTo compare git revisions, pass two that exist in this repository."
+        text += " To compare runs, save them with --out DIR. Their ids are not accepted."
     return text
 
 

@@ -19,6 +19,9 @@ from emucoll.errors import UsageError, NetworkError
 def total(numbers: npt.NDArray[np.int64]) -> int:
     return int(numbers.sum())
 
+def doubled_keys(names: dict[int, str]) -> dict[int, str]:
+    return {2 * key: name for key, name in names.items()}
+
 def fail(is_usage_error: bool) -> None:
     raise (UsageError if is_usage_error else NetworkError)("as requested")
 """
@@ -44,3 +47,9 @@ def test_results_are_in_the_order_of_the_requests(functions: ModuleType) -> None
 def test_an_error_is_raised_in_the_caller(functions: ModuleType, error: type[Exception]) -> None:
     with ProcessPool(1) as pool, pytest.raises(error, match=r"^as requested$"):
         pool.map(functions.fail, [error is UsageError], lambda *_: None)
+
+
+def test_the_keys_of_a_dict_keep_their_type(functions: ModuleType) -> None:
+    """A start skew has such a dict of ranks."""
+    with ProcessPool(1) as pool:
+        assert pool.map(functions.doubled_keys, [{5: "late"}], lambda *_: None) == [{10: "late"}]
