@@ -138,7 +138,7 @@ async def start(world: World, formation: str) -> tuple[Worker, Controller]:
         charges={},
     )
     worker = Worker(cast(RpcClient, controller), setup)
-    worker._tasks[NRANKS] = serving  # ends with the worker
+    worker._tasks.append(serving)  # ends with the worker
     worker.handle(
         Start(
             store=pack_address(listener.address), unique_ids=b"", group_ids=b"", check_in_bytes=None
