@@ -20,7 +20,7 @@ import llvmlite.binding as llvm
 
 from emucoll import libc
 from emucoll.loop_forms import compiled_form
-from emucoll.machine_code import OUTPUT_MARK, Request, called_functions, cpu_features
+from emucoll.machine_code import OUTPUT_MARK, Request, called_functions
 
 _OPTIONS = {
     # Wrappers for Python and C would take most of the time to compile.
@@ -58,7 +58,7 @@ def compile_function(request: Request) -> bytes:
     target = llvm.Target.from_default_triple()
     machine = target.create_target_machine(
         cpu=llvm.get_host_cpu_name(),
-        features=cpu_features(),
+        features=_cpu_features(),
         opt=3,
         reloc="static" if target.name.startswith("x86") else "default",  # the same as numba's
         codemodel="jitdefault",
@@ -87,6 +87,15 @@ def _link_c_functions(numba: Any, names: dict[str, Any]) -> None:
                 for kind in (value.restype, *value.argtypes)
             )
             names[name] = numba.types.ExternalFunction(value.__name__, returns(*takes))
+
+
+def _cpu_features() -> str:
+    """Return the extensions of this CPU's instruction set, as LLVM names them."""
+    try:
+        features: str = llvm.get_host_cpu_features().flatten()
+    except RuntimeError:  # LLVM does not know how to ask this kind of CPU
+        return ""
+    return features
 
 
 def _wrapper_code(symbol: str, name: str, kinds: list[str]) -> str:

@@ -2,7 +2,7 @@
 
 numba compiles a loop in a process of its own (`emucoll.compiler`), which takes a few seconds.
 Merely importing numba would cost a process one second of CPU and 130 MiB. So the code is kept in
-`emucoll.code_cache` and loaded by llvmlite alone, which takes 0.1 s and 50 MiB.
+`emucoll.code_cache` and loaded by `emucoll.object_code`, or else by llvmlite alone.
 
 A loop takes arrays and one integer, and returns an integer. It allocates nothing, and raises
 nothing but a failed `assert`. It may call Python functions of the same kind, and those of
@@ -19,16 +19,16 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from itertools import takewhile
 from pathlib import Path
 from types import FunctionType
 from typing import Any, NamedTuple, TypeAlias
 
 import llvmlite
-import llvmlite.binding as llvm
 import numpy as np
 import numpy.typing as npt
 
-from emucoll import code_cache, compiling, libc
+from emucoll import code_cache, compiling, libc, object_code
 from emucoll.errors import HarnessError
 from emucoll.loop_forms import compiled_form
 
@@ -43,6 +43,8 @@ row by row.
 
 OUTPUT_MARK = b"\0machine code\0"
 """What precedes each function in the compiler's output, in which its imports may print, too."""
+
+_CPU_FIELDS = ("cpu\t", "model", "flags", "Features", "features", "CPU part", "isa")
 
 _engine: Any = None
 """The LLVM engine that holds the code of all functions that this process has loaded."""
@@ -118,8 +120,16 @@ def _as_arguments(arrays: Sequence[Array]) -> list[int]:
 
 def _load(output: bytes) -> Callable[..., int]:
     """Load what the compiler has put out, and return its function as ctypes calls it."""
-    global _engine
     symbol, _, code = output.partition(b"\n")
+    address = object_code.load(code, symbol.decode()) or _load_with_llvm(code, symbol.decode())
+    return ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p, ctypes.c_int64)(address)
+
+
+def _load_with_llvm(code: bytes, symbol: str) -> int:
+    """Load object code of any kind, and return the address of its function `symbol`."""
+    import llvmlite.binding as llvm
+
+    global _engine
     if _engine is None:
         llvm.initialize_native_target()
         llvm.initialize_native_asmprinter()
@@ -127,8 +137,8 @@ def _load(output: bytes) -> Callable[..., int]:
         _engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
     _engine.add_object_file(llvm.ObjectFileRef.from_data(code))
     _engine.finalize_object()
-    called = ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p, ctypes.c_int64)
-    return called(_engine.get_function_address(symbol.decode()))
+    address: int = _engine.get_function_address(symbol)
+    return address
 
 
 # -- the cache on disk
@@ -162,7 +172,7 @@ def _file_name(function: Loop, kinds: Kinds) -> str:
     """Return the name of the cached file. It depends on the source, the kinds of arrays and the
     CPU.
     """
-    target = f"{llvmlite.__version__} {llvm.get_host_cpu_name()} {cpu_features()}"
+    target = f"{llvmlite.__version__} {_describe_cpu()}"
     cache_key = hashlib.sha256(repr((target, kinds)).encode())
     sources = dict.fromkeys(map(_source_of, called_functions(function)))
     # `libc` has constants, and the compiler's file sets its options and the calling convention.
@@ -172,13 +182,12 @@ def _file_name(function: Loop, kinds: Kinds) -> str:
     return f"{stem}.{cache_key.hexdigest()[:16]}{code_cache.SUFFIX}"
 
 
-def cpu_features() -> str:
-    """Return the extensions of this CPU's instruction set, as LLVM names them."""
-    try:
-        features: str = llvm.get_host_cpu_features().flatten()
-    except RuntimeError:  # LLVM does not know how to ask this kind of CPU
-        return ""
-    return features
+@cache
+def _describe_cpu() -> str:
+    """Return the CPU's model and the extensions of its instruction set, as Linux names them."""
+    with open("/proc/cpuinfo") as file:
+        first_core = takewhile(str.strip, file)
+        return "".join(line for line in first_core if line.startswith(_CPU_FIELDS))
 
 
 def called_functions(function: Loop) -> list[Loop]:
