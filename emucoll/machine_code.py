@@ -45,9 +45,10 @@ OUTPUT_MARK = b"\0machine code\0"
 """What precedes each function in the compiler's output, in which its imports may print, too."""
 
 _CPU_FIELDS = ("cpu\t", "model", "flags", "Features", "features", "CPU part", "isa")
+"""The lines of /proc/cpuinfo that decide which code a CPU can run, on all architectures."""
 
 _engine: Any = None
-"""The LLVM engine that holds the code of all functions that this process has loaded."""
+"""The LLVM engine that holds the code which `emucoll.object_code` could not load."""
 _loaded: dict[tuple[Loop, Kinds], Callable[..., int]] = {}
 """The loaded functions, as ctypes calls them."""
 

@@ -45,8 +45,8 @@ def load(code: bytes, symbol: str) -> int | None:
     rows = code[table : table + count * _SECTION.size]
     sections = [_Section(*row) for row in _SECTION.iter_unpack(rows)]
     # The file is used as it is, so each section must be constant, and aligned where it lies.
-    used = (each for each in sections if each.size)
-    if any(each.flags & _SHF_WRITE or each.offset % (each.alignment or 1) for each in used):
+    used = (section for section in sections if section.size)
+    if any(part.flags & _SHF_WRITE or part.offset % (part.alignment or 1) for part in used):
         return None
     image = mmap.mmap(-1, len(code), mmap.MAP_PRIVATE)
     image[:] = code

@@ -12,7 +12,6 @@ from emucoll.harness.scaling.check.forkserver_client import ForkServer
 
 CHECKOUT = Path(__file__).resolve().parents[1]
 IMPORTED_ON_DEMAND = (
-    "llvmlite.binding",
     "scipy.stats",
     "jinja2",
     "plotly.offline",

@@ -101,7 +101,7 @@ def compiled(work: LocalWork) -> Callable[[Data], Callable[[int], int]]:
     """
     two = work.data(_TWO_RANKS)
     if work.code.__module__ == __name__:
-        # It takes 50 MiB, so only processes that run loops import it.
+        # It needs llvmlite, so only processes that run loops import it.
         from emucoll.machine_code import compile_once
 
         return compile_once(work.code, two)

@@ -80,7 +80,7 @@ class Kernel:
         """Return the loop as a function of its integer. `steps` is the work of all calls of that
         function. Raises HarnessError if the loop cannot be compiled.
         """
-        from emucoll import machine_code  # takes 50 MiB, so only when needed
+        from emucoll import machine_code  # it needs llvmlite, which most commands do without
 
         needs_s = steps * self.step_s
         is_worth_compiling = self._interpreted_s + needs_s * _expected_repeats >= COMPILE_S

@@ -92,6 +92,14 @@ def test_machine_code_is_cached_even_if_users_disable_numba(source: Path) -> Non
         assert done.stdout.split() == [*announced, str(2 * 111 + 7), "False"]
 
 
+@pytest.mark.ci
+def test_llvm_loads_what_emucolls_own_loader_cannot(
+    source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("emucoll.object_code.load", lambda *_: None)
+    assert called(7) == TOTAL + 7
+
+
 def compilers_started(call: Callable[[], object]) -> int:
     started: list[None] = []
     with compiling.notifying(lambda: started.append(None)):
