@@ -22,10 +22,24 @@ from tests.interop.store_proxy import recorded_requests
 
 VIRTUAL = {"world": "virtual", "cluster": "ethernet-64"}
 WORLDS = {"virtual": VIRTUAL, "sockets": {}, "torch": {"store": "torch"}}
+REAL_TRIES = 4
+IMPATIENT_CLIENT = "TCPStore(HOST, PORT, 9, True, 0.99"
 BARRIER, BARRIER_RANKS = "examples.elastic_barrier:main", 8
 
 
 def observe_real_store() -> dict[str, str]:
+    """PyTorch's server looks up each client's name. If the resolver is slow, the client with the
+    short timeout cannot even connect, which says nothing about the store, so all is done again.
+    """
+    for _ in range(REAL_TRIES):
+        outcomes = _observe_new_server()
+        (impatient,) = (text for call, text in outcomes.items() if IMPATIENT_CLIENT in call)
+        if "DistNetworkError" not in impatient:
+            break
+    return outcomes
+
+
+def _observe_new_server() -> dict[str, str]:
     server = dist.TCPStore("127.0.0.1", _free_port(), is_master=True, multi_tenant=True)
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(server.port))
     return store_calls.observe(dist.TCPStore("127.0.0.1", server.port))
