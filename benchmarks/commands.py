@@ -7,7 +7,15 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
-from benchmarks.pairs import BASE, NO_WORSE, Benchmarks, Figure, figures_of, now_and_then
+from benchmarks.pairs import (
+    BASE,
+    NO_WORSE,
+    Benchmarks,
+    Figure,
+    figures_of,
+    now_and_then,
+    now_beside_then,
+)
 from benchmarks.simpy_root import CLUSTER
 
 VIRTUAL = f"run --world virtual --cluster {CLUSTER}"
@@ -15,19 +23,29 @@ PROJECT = f"project --cluster {CLUSTER}"
 Answer = Callable[[dict], list]
 
 
-def same_on_both_sides(command: str, answer: Answer) -> tuple[dict, dict]:
-    """Return the results of this checkout and of BASE, whose answers may differ by rounding."""
-    now, base = now_and_then(*command.split())
-    for ours, theirs in zip(answer(now), answer(base), strict=True):
+def assert_same_answer(results: list[dict], answer: Answer) -> None:
+    """End the benchmarks if this checkout and BASE differ by more than rounding."""
+    now, base = map(answer, results)
+    for ours, theirs in zip(now, base, strict=True):
         if ours != theirs and not (isinstance(ours, float) and math.isclose(ours, theirs)):
-            raise SystemExit(f"emucoll {command} answers {answer(now)}, and {BASE} {answer(base)}")
-    return now, base
+            raise SystemExit(f"emucoll answers {now}, but {BASE} answers {base}")
 
 
-def against_base(command: str, time: str, answer: Answer, figure: Figure) -> None:
-    """Add the `time`, "wall_s" or "cpu_s", of a command on both sides."""
-    now, base = same_on_both_sides(command, answer)
-    figure.pairs.append((now[time], base[time]))
+def wall_time(command: str, answer: Answer, figure: Figure) -> None:
+    """Add the wall time of a command on both sides."""
+    now, base = results = now_and_then(*command.split())
+    assert_same_answer(results, answer)
+    figure.pairs.append((now["wall_s"], base["wall_s"]))
+
+
+def simulation_cost(options: str, key: str, figure: Figure) -> dict:
+    """Add what a run in virtual time costs on both sides, by its `key` in `simulation`.
+    Return the result of this checkout.
+    """
+    now, base = results = now_beside_then(*VIRTUAL.split(), *options.split())
+    assert_same_answer(results, simulated_time)
+    figure.pairs.append((now["simulation"][key], base["simulation"][key]))
+    return now
 
 
 def projected_times(result: dict) -> list:
@@ -49,28 +67,26 @@ def verdict(result: dict) -> list:
 
 def bruck_memory(by_limit: Figure, by_base: Figure) -> None:
     """Add the peak memory of `bruck` with 98,304 ranks in virtual time."""
-    results = same_on_both_sides(f"{VIRTUAL} -np 98304 --allgather bruck", simulated_time)
-    now, base = (result["simulation"]["peak_rss_bytes"] / 2**30 for result in results)
-    by_limit.pairs.append((now, 4.0))
-    by_base.pairs.append((now, base))
+    now = simulation_cost("-np 98304 --allgather bruck", "peak_rss_bytes", by_base)
+    by_limit.pairs.append((now["simulation"]["peak_rss_bytes"] / 2**30, 4.0))
 
 
 def event_rate(by_simpy: Figure, by_base: Figure) -> None:
     """Add the CPU seconds in which emucoll and SimPy simulate the root's formation."""
-    command = f"{VIRTUAL} -np 98304 --formation nccl-root --allgather none"
-    ours, base = same_on_both_sides(command, simulated_time)
+    ours = simulation_cost("-np 98304 --formation nccl-root --allgather none", "cpu_s", by_base)
     theirs = figures_of(sys.executable, "-m", "benchmarks.simpy_root", "98304")
     if not math.isclose(ours["total_s"], theirs["total_s"], rel_tol=1e-6):
         raise SystemExit(f"emucoll simulates {ours['total_s']} s, and SimPy {theirs['total_s']} s")
     by_simpy.pairs.append((ours["simulation"]["cpu_s"], theirs["cpu_s"]))
-    by_base.pairs.append((ours["simulation"]["cpu_s"], base["simulation"]["cpu_s"]))
 
 
-def _row(
-    name: str, command: str, answer: Answer, time: str = "wall", bound: str = NO_WORSE
-) -> Benchmarks:
-    measure = partial(against_base, command, f"{time.lower()}_s", answer)
-    return {measure: [Figure(f"{name}: {time} ÷ {BASE}", bound, "s")]}
+def _row(name: str, command: str, answer: Answer, bound: str = NO_WORSE) -> Benchmarks:
+    return {partial(wall_time, command, answer): [Figure(f"{name}: wall ÷ {BASE}", bound, "s")]}
+
+
+def _large_simulation(name: str, options: str) -> Benchmarks:
+    measure = partial(simulation_cost, f"-np 98304 {options}", "cpu_s")
+    return {measure: [Figure(f"virtual {name}, 98,304: CPU ÷ {BASE}", NO_WORSE, "s")]}
 
 
 def _default_projection(plan: str, n: int) -> Benchmarks:
@@ -85,8 +101,6 @@ def _single_projection(plan: str) -> Benchmarks:
 
 _MEGATRON = "-np 98304 --plan pytorch-2.15 --groups megatron:tp=8,cp=2,ep=8,pp=16 --draws 0"
 _PROFILE = "profile --plan nccl-2.22.3 -np 192,256,512,1024,2048 --target 98304"
-_BACKWARD = f"{VIRTUAL} -np 98304 --formation examples.backward:Backward"
-_DOUBLING = f"{VIRTUAL} -np 98304 --allgather recursive-doubling"
 SHORT_COMMANDS: Benchmarks = {
     **_default_projection("pytorch-2.15", 16384),
     **_default_projection("nccl-2.27.7", 65536),
@@ -99,11 +113,11 @@ SHORT_COMMANDS: Benchmarks = {
 LONG_COMMANDS: Benchmarks = {
     **_row("project with groups", f"{PROJECT} {_MEGATRON}", projected_times),
     **_row("profile", _PROFILE, verdict),
-    **_row("virtual Backward, 98,304", _BACKWARD, simulated_time, "CPU"),
-    **_row("virtual recursive-doubling, 98,304", _DOUBLING, simulated_time, "CPU"),
+    **_large_simulation("Backward", "--formation examples.backward:Backward"),
+    **_large_simulation("recursive-doubling", "--allgather recursive-doubling"),
     bruck_memory: [
         Figure("virtual bruck, 98,304: peak memory ÷ 4 GiB", "<= 1", "GiB"),
-        Figure(f"virtual bruck, 98,304: peak memory ÷ {BASE}", NO_WORSE, "GiB"),
+        Figure(f"virtual bruck, 98,304: peak memory ÷ {BASE}", NO_WORSE, "bytes"),
     ],
     event_rate: [
         Figure("virtual nccl-root, 98,304: CPU ÷ SimPy", "", "s"),

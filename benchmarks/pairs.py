@@ -6,6 +6,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -63,31 +64,8 @@ def figures_of(*command: str, commit: str | None = None) -> dict[str, float]:
 
 
 def emucoll(nranks: int, *arguments: object) -> dict:
-    """Run `emucoll run`; its result."""
-    return side_by_side(nranks, arguments)[0]
-
-
-def side_by_side(nranks: int, *runs: Sequence[object]) -> list[dict]:
-    """Run `emucoll run` with the arguments of each, at the same time, on cores that they exchange:
-    their results.
-    """
-    command = [sys.executable, "-m", "emucoll.harness.cli.main", "run", "-np", str(nranks)]
-    with ExitStack() as open_files:
-        files = [open_files.enter_context(tempfile.TemporaryFile()) for _ in runs]
-        processes = [
-            subprocess.Popen([*command, "--json", "--quiet", *map(str, arguments)], stdout=file)
-            for arguments, file in zip(runs, files, strict=True)
-        ]
-        rotate_cores(processes)
-        results = []
-        for process, file in zip(processes, files, strict=True):
-            process.wait()
-            file.seek(0)
-            results.append(json.loads(file.read()))
-    for result in results:
-        if not result["ok"]:
-            raise SystemExit(f"emucoll run -np {nranks} failed: {result['error']}")
-    return results
+    """Run `emucoll run` of this checkout, and return its result."""
+    return command_of(None, "run", "-np", nranks, *arguments)
 
 
 def environment_of(commit: str | None) -> dict[str, str]:
@@ -96,24 +74,50 @@ def environment_of(commit: str | None) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(folder.resolve())}
 
 
-def command_of(commit: str | None, *arguments: object) -> dict:
-    """Run a command of an earlier commit, or with None of this checkout. Return its result, with
-    the `wall_s` and `cpu_s` of all its processes.
+def side_by_side(*commands: tuple[str | None, Sequence[object]]) -> list[dict]:
+    """Run commands at the same time, each of an earlier commit or with None of this checkout, and
+    return their results. They exchange their cores, so that the drift of a shared machine's speed
+    cancels out of the ratio of their CPU times.
     """
-    folder = Path() if commit is None else BUILD / commit
-    command = [sys.executable, "-m", "emucoll", *map(str, arguments), "--json", "--quiet"]
-    environment = environment_of(commit)
-    before = os.times()
-    done = subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True)
-    after = os.times()
-    cpu_s = after.children_user + after.children_system
-    cpu_s -= before.children_user + before.children_system
-    return json.loads(done.stdout) | {"wall_s": after.elapsed - before.elapsed, "cpu_s": cpu_s}
+    with ExitStack() as open_files:
+        files = [open_files.enter_context(tempfile.TemporaryFile()) for _ in commands]
+        processes = [
+            subprocess.Popen(
+                [sys.executable, "-m", "emucoll", *map(str, arguments), "--json", "--quiet"],
+                cwd=None if commit is None else BUILD / commit,
+                env=environment_of(commit),
+                stdout=file,
+                stderr=subprocess.DEVNULL,  # the JSON has any error
+            )
+            for (commit, arguments), file in zip(commands, files, strict=True)
+        ]
+        if len(processes) > 1:
+            rotate_cores(processes)
+        results = []
+        for process, file in zip(processes, files, strict=True):
+            exit_code = process.wait()
+            file.seek(0)
+            if exit_code:
+                raise SystemExit(f"{process.args} exited with {exit_code}: {file.read(2000)!r}")
+            results.append(json.loads(file.read()))
+    return results
 
 
-def now_and_then(*arguments: object) -> tuple[dict, dict]:
+def command_of(commit: str | None, *arguments: object) -> dict:
+    """Run one command alone, and return its result with its `wall_s`."""
+    began = time.monotonic()
+    (result,) = side_by_side((commit, arguments))
+    return result | {"wall_s": time.monotonic() - began}
+
+
+def now_and_then(*arguments: object) -> list[dict]:
     """Run a command of this checkout, then the same of BASE, and return their results."""
-    return command_of(None, *arguments), command_of(BASE, *arguments)
+    return [command_of(commit, *arguments) for commit in (None, BASE)]
+
+
+def now_beside_then(*arguments: object) -> list[dict]:
+    """Do the same side by side, for a command of which only CPU time or memory is compared."""
+    return side_by_side((None, arguments), (BASE, arguments))
 
 
 def compile_loops() -> None:
@@ -124,5 +128,5 @@ def compile_loops() -> None:
     del os.environ[ALWAYS_VARIABLE]
 
 
-Benchmarks = dict[Callable[..., None], list[Figure]]
+Benchmarks = dict[Callable[..., object], list[Figure]]
 """Each function adds one pair to each of its figures."""

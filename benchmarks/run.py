@@ -27,6 +27,7 @@ from benchmarks.pairs import (
     emucoll,
     figures_of,
     now_and_then,
+    now_beside_then,
     side_by_side,
 )
 
@@ -67,7 +68,7 @@ def lockstep(one_way: Figure, both_ways: Figure, in_ring_order: Figure) -> None:
 
 def lockstep_by_base(flags: str, figure: Figure) -> None:
     """CPU seconds of the first 50 steps of 1,000 ranks."""
-    pair = now_and_then("run", "-np", 1000, "--steps=50", "--workers=1", *flags.split())
+    pair = now_beside_then("run", "-np", 1000, "--steps=50", "--workers=1", *flags.split())
     now, base = (phase(result, "bootstrap.ring")["cpu_s"] for result in pair)
     figure.pairs.append((now, base))
 
@@ -84,10 +85,10 @@ def recording(figure: Figure) -> None:
     """CPU seconds of all of a run whose spans are all kept, against the same with none kept: a
     whole initialization of 4,096 ranks, AllGathers cut to 8 steps, so that there are many spans.
     """
-    flags = "--plan", "nccl-2.27.7", "--steps", 8
+    run = "run", "-np", 4096, "--plan", "nccl-2.27.7", "--steps", 8
     with tempfile.TemporaryDirectory() as folder:  # only what is kept is recorded
         record, none = (f"--out={folder}/{name}" for name in ("recorded", "not"))
-        results = side_by_side(4096, (*flags, record), (*flags, none, "--no-record"))
+        results = side_by_side((None, (*run, record)), (None, (*run, none, "--no-record")))
     with_spans_s, without_s = (
         each["work"]["ranks"]["cpu_s"] + each["work"]["root"]["cpu_s"] for each in results
     )
