@@ -85,6 +85,8 @@ def _times_per_rank(spec: Spec, outcome: Outcome, placement: Placement) -> Times
         packed = (worker.phases.get(name, bytes(len(worker.totals))) for worker in workers)
         times[name] = np.frombuffer(b"".join(packed))  # one float64 for each rank
     times["total"] = np.frombuffer(b"".join(worker.totals for worker in workers))
+    if not spec.external_ranks:
+        return times
     return {name: np.delete(column, list(spec.external_ranks)) for name, column in times.items()}
 
 
@@ -436,18 +438,26 @@ def _phase_statistics(
     charged, not measured, if it is or contains one of the `charged` phases.
     """
     is_charged = any(phase == name or phase.startswith(f"{name}.") for phase in charged)
-    # Not np.quantile: it imports numpy's masked arrays, a tenth of the start of a short run.
-    p50, p99 = np.interp((0.5, 0.99), np.linspace(0.0, 1.0, len(times)), np.sort(times))
+    ascending = np.sort(times)
     return Phase(
         name=name,
         mean_s=float(times.mean()),
-        p50_s=float(p50),
-        p99_s=float(p99),
-        max_s=float(times.max()),
+        p50_s=_quantile(ascending, 0.5),
+        p99_s=_quantile(ascending, 0.99),
+        max_s=float(ascending[-1]),
         cpu_s=cpu_s,
         kind="charged" if is_charged else "measured",
         within=within,
     )
+
+
+def _quantile(ascending: npt.NDArray[np.float64], share: float) -> float:
+    """Return what `np.quantile` would. That imports numpy's masked arrays, which is a tenth of the
+    start of a short run.
+    """
+    below, fraction = divmod(share * (len(ascending) - 1), 1)
+    low, high = ascending[int(below) : int(below) + 2][[0, -1]].tolist()
+    return float(low + (high - low) * fraction)
 
 
 def _work_by_role(outcome: Outcome, measured: EngineMeasurements) -> WorkByRole:

@@ -51,9 +51,10 @@ def _make_case(
     starts: Sequence[float], free_s: Sequence[float], hosts: Sequence[int]
 ) -> _BarrierCase:
     """Return the case of a barrier whose times are relative to the first arrival."""
+    rounded = {time: round(time, _ROUNDING_DIGITS) for time in {*starts, *free_s}}
     return _BarrierCase(
-        starts=tuple(round(time, _ROUNDING_DIGITS) for time in starts),
-        cpu_free_s=tuple(round(time, _ROUNDING_DIGITS) for time in free_s),
+        starts=tuple(map(rounded.__getitem__, starts)),
+        cpu_free_s=tuple(map(rounded.__getitem__, free_s)),
         # If all ranks are on one host, it does not matter which.
         hosts=tuple(hosts) if len(set(hosts)) > 1 else (0,) * len(hosts),
     )

@@ -6,11 +6,13 @@ promised, there is no result. The caller sees to it that each rank has a CPU of 
 there is no jitter and no fault.
 """
 
+from functools import lru_cache
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
 from emucoll.collectives.schedule import PREV
+from emucoll.formation.base import Formation
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
@@ -137,11 +139,7 @@ def _compute_root_check_ins(
     # NCCL staggers the check-ins: a rank sleeps according to its place among its root's ranks.
     sizes = [len(root_ranks(job.nranks, nroots, iroot)) for iroot in range(nroots)]
     threshold, rate = job.uid_stagger_threshold, job.uid_stagger_rate
-    by_size = {
-        size: np.array([formation.stagger_s(place, size, threshold, rate) for place in range(size)])
-        for size in set(sizes)
-    }
-    staggers_s = np.concatenate([by_size[size] for size in sizes])
+    staggers_s = np.concatenate([_staggers_s(formation, size, threshold, rate) for size in sizes])
     check_ins = check_in_all(
         ranks=Newcomers(cluster.setting.hosts, starts, staggers_s),
         order=cluster.start_order(),
@@ -160,6 +158,12 @@ def _compute_root_check_ins(
         "bootstrap.recv": check_ins.answered_s,
     }
     return ComputedFormation(ends, check_ins)
+
+
+@lru_cache(maxsize=8)
+def _staggers_s(formation: Formation, ranks: int, threshold: int, rate: float) -> Times:
+    """Return how long each of a root's ranks sleeps. It is the same in all samples of a cluster."""
+    return np.array([formation.stagger_s(place, ranks, threshold, rate) for place in range(ranks)])
 
 
 def _connect_ring(successor_known: Times, latency_s: Times, costs: Costs) -> tuple[Times, Times]:
