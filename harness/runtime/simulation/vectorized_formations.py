@@ -12,7 +12,6 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from emucoll.collectives.schedule import PREV
-from emucoll.formation.base import Formation
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
@@ -132,6 +131,7 @@ def _compute_root_check_ins(
 ) -> ComputedFormation | None:
     """Compute `NcclRoot.form` until each rank has its root's answer; None if that is impossible."""
     formation, nroots = cluster.plan.formation, len(job.roots)
+    assert isinstance(formation, NcclRoot)
     # A root that collects all check-ins before it answers (older NCCL) rejects its ranks if it is
     # one of several roots.
     if formation.check_in.collects and nroots > 1:
@@ -161,7 +161,7 @@ def _compute_root_check_ins(
 
 
 @lru_cache(maxsize=8)
-def _staggers_s(formation: Formation, ranks: int, threshold: int, rate: float) -> Times:
+def _staggers_s(formation: NcclRoot, ranks: int, threshold: int, rate: float) -> Times:
     """Return how long each of a root's ranks sleeps. It is the same in all samples of a cluster."""
     return np.array([formation.stagger_s(place, ranks, threshold, rate) for place in range(ranks)])
 
