@@ -258,7 +258,7 @@ def test_local_work_is_charged_at_one_ranks_loop() -> None:
 
 
 @pytest.mark.parametrize(
-    ("loop", "n"), [("allgathers.ring_check", 4096), *in_full_tier(("rest.same_process", 2048))]
+    ("loop", "n"), [("allgathers.ring_check", 2048), *in_full_tier(("rest.same_process", 2048))]
 )
 @pytest.mark.alone
 def test_charged_work_grows_as_n_squared(loop: str, n: int) -> None:
@@ -266,7 +266,8 @@ def test_charged_work_grows_as_n_squared(loop: str, n: int) -> None:
     process, for the machine's speed changes from one second to the next.
 
     The loop over pairs reads 104 bytes a rank. From 4,096 to 8,192 ranks these outgrow a core's
-    cache of 512 KiB, and it takes 4.7 times as long there.
+    cache of 512 KiB, and it takes 4.7 times as long there. Likewise, a ring of 8,192 ranks fills
+    the first-level cache of 32 KiB, which another thread of the core may share.
     """
 
     def off() -> float:
