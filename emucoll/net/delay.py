@@ -27,7 +27,8 @@ from itertools import count
 
 from emucoll.errors import ConnectionClosed, NetworkError
 from emucoll.net.base import Buffer
-from emucoll.net.tcp import GONE, TcpChannel, TcpListener, TcpNetwork
+from emucoll.net.tcp import TcpListener, TcpNetwork
+from emucoll.net.tcp_channel import GONE, TcpChannel
 from emucoll.net.waits import Pollable, begin_read_wait, never_inside_drive, wait_readable
 
 _CLOCK_MONOTONIC, _NONBLOCK, _CLOEXEC, _ABSOLUTE = 1, 0o4000, 0o2000000, 1  # from <sys/timerfd.h>

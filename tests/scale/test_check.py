@@ -127,9 +127,9 @@ HARMLESS = {
         STORE, "       replies: list[bytes] = []\n", "       replies = list[bytes]()\n"
     ),
     "renamed in the driver": Edit("emucoll/collectives/driver.py", "fresh", "just_received"),
-    "renamed in the network": Edit("emucoll/net/tcp.py", "waits_for", "awaited"),
+    "renamed in the network": Edit("emucoll/net/tcp_channel.py", "waits_for", "awaited"),
     "an import more": Edit(
-        "emucoll/net/tcp.py", "import termios\n", "import termios\nimport textwrap  # noqa\n"
+        "emucoll/net/tcp.py", "import mmap\n", "import mmap\nimport textwrap  # noqa\n"
     ),
     "a longer docstring": Edit(
         "emucoll/net/waits.py", "Resume the coroutine.", "Resume the coroutine that waits."
