@@ -52,9 +52,9 @@ madvise = _declare("madvise", c_int32, c_int64, c_int64, c_int32)
 errno_location = _declare("__errno_location", c_int64)
 
 
-def integers(*fields: str) -> np.dtype[np.void]:
-    """Return the type of a C structure of 64-bit integers."""
-    return np.dtype([(name, np.int64) for name in fields], align=True)
+def integers(*fields: str, bits: int = 64) -> np.dtype[np.void]:
+    """Return the type of a C structure of integers."""
+    return np.dtype([(name, f"int{bits}") for name in fields], align=True)
 
 
 def address_of(array: Array) -> int:

@@ -6,9 +6,9 @@ A rank is in at most one collective at a time, but the ranks of a process may be
 
 import math
 import os
-import types
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
+from typing import Any
 
 import numpy as np
 
@@ -58,27 +58,62 @@ def allocate(count: int) -> Memory:
     )
 
 
-class _Guest:
-    """A rank while it is in the loop. It is registered as the reader of its channels."""
+class Guest(Generator[object, None, None]):
+    """A rank while it is in the loop. It is registered as the reader of its channels.
 
-    __slots__ = ("engine", "slot", "next", "prev", "waiter", "stop")
+    The rank awaits this object, until it has left the loop. If it stopped early, the Python driver
+    then continues in its place. A generator that did this would take three times the memory.
+    """
+
+    __slots__ = ("engine", "rank", "collective", "next", "prev", "waiter", "stop", "wrapped")
     waits_for = None
 
     def __init__(
-        self, engine: "Engine", slot: int, to_next: TcpChannel, to_prev: TcpChannel
+        self,
+        engine: "Engine",
+        rank: Rank,
+        collective: Collective,
+        to_next: TcpChannel,
+        to_prev: TcpChannel,
     ) -> None:
-        self.engine, self.slot, self.next, self.prev = engine, slot, to_next, to_prev
+        self.engine, self.rank, self.collective = engine, rank, collective
+        self.next, self.prev = to_next, to_prev
         self.waiter: Stepped = running_waiter()
         self.stop: tuple[int, bytes, int] | None = None
         """Set if the rank stopped early: the connection, the bytes that were read from it but not
         accepted, and its errno.
         """
+        self.wrapped: Coroutine[Any, Any, None] | None = None
+        """The Python driver, once it has taken over."""
 
     def step(self) -> None:
         """Notify the engine that a channel was closed, or has an event that was polled before the
         rank entered the loop.
         """
         self.engine.notice(self)
+
+    def __await__(self) -> Generator[object, None, None]:
+        return self
+
+    def send(self, value: None = None, /) -> object:
+        """Suspend the rank if it is in the loop, and otherwise let it go on."""
+        if self.wrapped is None:
+            if self.engine.holds(self):
+                return self.waiter.waits_for
+            if self.stop is None:
+                self.collective.compiled_ranks += 1
+                raise StopIteration
+            self.wrapped = self.engine.go_on_in_python(self)
+        return self.wrapped.send(value)
+
+    __next__ = send
+
+    def throw(self, *error: Any) -> object:
+        """Raise an exception in the rank, as when it is cancelled. It leaves the loop."""
+        if self.wrapped is not None:
+            return self.wrapped.throw(*error)
+        self.engine.dismiss(self)
+        raise error[0]
 
 
 class Engine:
@@ -106,7 +141,7 @@ class Engine:
         self._memory.control["epoll"] = network.epoll.fileno()
         self._memory.control["in_ring_order"] = in_ring_order
         self._serve = compiled(self._memory)
-        self._guests: list[_Guest | None] = [None] * trace.count
+        self._guests: list[Guest | None] = [None] * trace.count
         self._guest_count = 0
         self._arrived: list[int] = []
         """For each rank that is not in the memory yet: its slot, then the first fields of its RANK
@@ -151,7 +186,7 @@ class Engine:
         if not self.can_go_on or not self._guest_count:
             self.can_go_on = True
             self._network.dispatcher.lend(self)
-        guest = self._guests[rank.slot] = _Guest(self, rank.slot, to_next, to_prev)
+        guest = self._guests[rank.slot] = Guest(self, rank, collective, to_next, to_prev)
         self._guest_count += 1
         self._arrived += (
             rank.slot,
@@ -163,27 +198,22 @@ class Engine:
         )
         if len(self._arrived) >= _MAX_ARRIVED:
             self._admit_arrived()
-        return self._stay(guest, rank, collective)
+        return guest
 
-    @types.coroutine
-    def _stay(
-        self, guest: _Guest, rank: Rank, collective: Collective
-    ) -> Generator[object, None, None]:
-        """Wait until the rank has left the loop. If it stopped, continue in the Python driver."""
-        try:
-            yield guest.waiter.waits_for
-        finally:
-            if self._guests[guest.slot] is guest:  # it was cancelled
-                self._release([guest.slot])
-        if guest.stop is None:
-            collective.compiled_ranks += 1
-        else:
-            yield from self._go_on_in_python(guest, rank, collective)
+    def holds(self, guest: Guest) -> bool:
+        """Return whether a rank is still in the loop."""
+        return self._guests[guest.rank.slot] is guest
 
-    async def _go_on_in_python(self, guest: _Guest, rank: Rank, collective: Collective) -> None:
+    def dismiss(self, guest: Guest) -> None:
+        """Take a rank out of the loop before its collective is over, unless it has left already."""
+        if self.holds(guest):
+            self._release([guest.rank.slot])
+
+    async def go_on_in_python(self, guest: Guest) -> None:
+        """Run the rest of a stopped rank's collective in the Python driver."""
         assert guest.stop is not None
-        places = self._hand_over(guest, collective, *guest.stop)
-        await run_from(rank, {NEXT: guest.next, PREV: guest.prev}, collective, places)
+        places = self._hand_over(guest, *guest.stop)
+        await run_from(guest.rank, {NEXT: guest.next, PREV: guest.prev}, guest.collective, places)
 
     def _add_collective(self, collective: Collective) -> int | None:
         """Describe a collective to the loop, and return its index; None if it cannot be run."""
@@ -303,25 +333,25 @@ class Engine:
         count, kept[0] = kept.item(), 0
         return [(fd, event) for event, fd, _ in self._memory.events[:count].tolist()]
 
-    def notice(self, guest: _Guest) -> None:
+    def notice(self, guest: Guest) -> None:
         """Update the loop with events that a rank's channels received outside it."""
         self._admit_arrived()
         for end, channel in zip(
-            self._memory.ends[guest.slot], (guest.next, guest.prev), strict=True
+            self._memory.ends[guest.rank.slot], (guest.next, guest.prev), strict=True
         ):
             fd, is_readable, is_gone, _ = channel.lend(guest)
             if fd < 0:
                 guest.stop = 0, b"", 0
-                self._release([guest.slot])
+                self.dismiss(guest)
                 guest.waiter.step()
                 return
             end["is_readable"] |= is_readable
             end["is_gone"] |= is_gone
-        self.can_go_on = self._memory.is_marked[guest.slot] = True
+        self.can_go_on = self._memory.is_marked[guest.rank.slot] = True
 
     # -- ranks leave
 
-    def _release(self, slots: list[int]) -> list[_Guest]:
+    def _release(self, slots: list[int]) -> list[Guest]:
         """Take ranks out of the loop, and give their connections back to the channels."""
         # A cancelled rank may still be in `_arrived`, and its state is read from the memory below.
         self._admit_arrived()
@@ -331,29 +361,28 @@ class Engine:
         memory.end_of_fd[ends[..., 0]] = NO_END
         memory.is_marked[slots] = False
         for guest, (to_next, to_prev) in zip(guests, ends[..., 1:4].tolist(), strict=True):
-            self._guests[guest.slot] = None
+            self._guests[guest.rank.slot] = None
             guest.next.take_back(*to_next)
             guest.prev.take_back(*to_prev)
         if not self._guest_count:
             self._network.dispatcher.lend(None)
         return guests
 
-    def _hand_over(
-        self, guest: _Guest, collective: Collective, connection: int, unread: bytes, errno: int
-    ) -> list[Place]:
+    def _hand_over(self, guest: Guest, connection: int, unread: bytes, errno: int) -> list[Place]:
         """Return the place at which each lane of a stopped rank continues. In lockstep the Python
         driver handles only whole messages, so a partly received message is put back into its
         channel, and a partly sent one is completed.
         """
-        memory, channels, table = self._memory, (guest.next, guest.prev), collective.table
+        memory, channels, collective = self._memory, (guest.next, guest.prev), guest.collective
+        table = collective.table
         if errno:  # the kernel reports a socket's error only once, so Python would not see it
             raise channels[connection].error_for(OSError(errno, os.strerror(errno)))
         channels[connection].put_back(unread)
-        lanes = memory.lanes[guest.slot, : collective.schedule.lanes].tolist()
+        lanes = memory.lanes[guest.rank.slot, : collective.schedule.lanes].tolist()
         if collective.schedule.flow == "cut-through":
             _, sent_bytes, _, received_bytes = lanes[0]
             return [Place(sent_bytes, received_bytes)]
-        number, rank, *_ = memory.ranks[guest.slot].item()
+        number, rank, *_ = memory.ranks[guest.rank.slot].item()
         header, places = table.record_bytes.to_bytes(HEADER_BYTES, "little"), []
         for lane, (sent, sent_bytes, received, received_bytes) in enumerate(lanes):
             transfers = memory.transfers[memory.programs[number, lane]["first"] :]
@@ -373,5 +402,5 @@ class Engine:
 
 
 def _as_integers(records: Array) -> Array:
-    """Return a view of a structured array whose last axis is the fields."""
-    return records.view(np.int64).reshape(*records.shape, -1)
+    """Return a view of a structured array whose last axis is the fields, which have one type."""
+    return records.view(records.dtype[0]).reshape(*records.shape, -1)

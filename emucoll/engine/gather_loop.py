@@ -77,7 +77,7 @@ COLLECTIVE = integers(
 )
 PROGRAM = integers("first", "count")
 """The transfers of one lane of a collective."""
-RANK = integers("collective", "number", "phase", "state")
+RANK = integers("collective", "number", "phase", "state", bits=32)
 END = integers(
     "fd",
     "is_readable",  # False once a read has emptied the socket, until its next event
@@ -85,6 +85,7 @@ END = integers(
     "ahead",  # the byte that was read beyond the last message, or NO_BYTE
     "is_full",  # True once a write has filled the socket, until its next event
     "hears_of_room",  # epoll reports EPOLLOUT
+    bits=32,
 )
 """A rank's end of a connection."""
 LANE = integers("sent", "sent_bytes", "received", "received_bytes")

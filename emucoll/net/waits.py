@@ -8,6 +8,7 @@ Task at all; but it may only wait for Channels.
 import asyncio
 import types
 from asyncio.tasks import _enter_task, _leave_task  # asyncio provides them for other Task classes
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -110,36 +111,48 @@ def running_waiter() -> Stepped:
     return _Waiter() if _running is None else _running
 
 
+class _NextStep:
+    """An awaitable that suspends a DirectTask until its next `step`."""
+
+    if TYPE_CHECKING:
+
+        def __await__(self) -> Generator[object, None, None]: ...
+
+    else:
+        __await__ = (_CHANNEL_WAIT,).__iter__  # a generator would take five times the memory
+
+
 class Gate:
-    """A one-time event for which thousands of tasks can wait. With a Future, each of them would
-    cost an event-loop handle.
+    """A one-time event for which thousands of DirectTasks can wait. With a Future, each of them
+    would cost an event-loop handle.
     """
 
     def __init__(self) -> None:
         """Begin closed."""
-        self._waiting: dict[Stepped, None] = {}
+        self._tasks: deque[DirectTask] = deque()
+        self._spans: deque[AbstractContextManager[None]] = deque()
 
-    @types.coroutine
-    def wait(self, span: AbstractContextManager[None]) -> Generator[object, None, None]:
-        """Wait inside `span` until the gate opens. If the caller entered the span, it would need a
-        frame of its own in every waiting task.
+    def wait(self, span: AbstractContextManager[None]) -> Awaitable[None]:
+        """Enter `span`, and return what the running task must await at once. The gate ends the span
+        when it opens, unless the task was cancelled. If the caller did that, it would need a frame
+        of its own in every waiting task.
         """
-        waiter = running_waiter()
-        self._waiting[waiter] = None
-        try:
-            with span:
-                yield waiter.waits_for
-        finally:
-            self._waiting.pop(waiter, None)
+        assert isinstance(_running, DirectTask), "only a DirectTask can wait at a gate"
+        span.__enter__()
+        self._tasks.append(_running)
+        self._spans.append(span)
+        return _NextStep()
 
     def open(self) -> None:
         """Resume the waiting tasks in the event loop's next turn, in order of arrival."""
         asyncio.get_running_loop().call_soon(self._resume_all)
 
     def _resume_all(self) -> None:
-        waiting, self._waiting = list(self._waiting), {}  # an emptied one would keep its memory
-        for waiter in waiting:
-            waiter.step()
+        while self._tasks:
+            task, span = self._tasks.popleft(), self._spans.popleft()
+            if not task.done():
+                span.__exit__(None, None, None)
+                task.step()
 
 
 class _Waiter:

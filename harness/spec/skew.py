@@ -4,8 +4,6 @@ slow hosts.
 This module has data only. `emucoll.harness.spec.start_times` samples the times.
 """
 
-from statistics import NormalDist
-
 import msgspec
 
 
@@ -66,6 +64,8 @@ def normal_score(place: int, count: int) -> float:
     """Return the expected value of the sample at `place`, from 1, among `count` sorted samples of
     the standard normal distribution (Blom's approximation).
     """
+    from statistics import NormalDist  # every worker imports this module, and few need this
+
     return NormalDist().inv_cdf((place - 0.375) / (count + 0.25))
 
 

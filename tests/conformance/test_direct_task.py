@@ -1,13 +1,14 @@
 """DirectTask: as asyncio's own Task to whoever runs in one, but resumed by the network itself."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
 
 from emucoll.net.base import Channel, drive, within
-from emucoll.net.waits import DirectTask
+from emucoll.net.waits import DirectTask, Gate
 from tests.worlds import World, settle
 
 
@@ -179,3 +180,27 @@ async def test_it_refuses_what_cannot_be_awaited() -> None:
     coroutine: Coroutine[Any, Any, None] = odd()
     with pytest.raises(RuntimeError, match="bad yield: 7"):
         await DirectTask(coroutine)
+
+
+async def test_a_gate_ends_each_span_and_resumes_its_task_in_order_unless_it_is_cancelled() -> None:
+    gate, seen = Gate(), []
+
+    @contextmanager
+    def span(name: str) -> Iterator[None]:
+        seen.append(f"{name} waits")
+        yield
+        seen.append(f"{name} has waited")
+
+    async def waits(name: str) -> None:
+        await gate.wait(span(name))
+        seen.append(f"{name} goes on")
+
+    a, b, c = (DirectTask(waits(name)) for name in "abc")
+    await asyncio.sleep(0)
+    b.cancel()
+    await asyncio.wait([b])
+    assert seen == ["a waits", "b waits", "c waits"]
+    gate.open()
+    await _both(a, c)
+    assert seen[3:] == ["a has waited", "a goes on", "c has waited", "c goes on"]
+    assert b.cancelled()

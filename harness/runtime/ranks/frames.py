@@ -11,6 +11,7 @@ from functools import cache
 from types import CoroutineType, FrameType, GeneratorType
 
 import emucoll
+from emucoll.engine.gather import Guest
 from emucoll.net.waits import DirectTask, drive, drive_all, within
 from emucoll.programs.counted_call import counted_call
 from emucoll.programs.green import run_thread
@@ -75,7 +76,7 @@ def _frames_of_any(candidates: Iterable[object], depth: int) -> list[FrameType]:
 def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
     """Yield the frame of a coroutine, then that of the coroutine which it awaits, and so on."""
     while True:
-        if isinstance(coroutine, Metered):
+        if isinstance(coroutine, Metered | Guest):
             coroutine = coroutine.wrapped
         if isinstance(coroutine, CoroutineType):
             frame, coroutine = coroutine.cr_frame, coroutine.cr_await

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from emucoll.collectives import ALLGATHERS
+from emucoll.collectives import ALLGATHERS, driver
 from emucoll.collectives.driver import Collective, run
 from emucoll.collectives.schedule import NEXT, PREV, Line
 from emucoll.collectives.table import RecordTable
@@ -20,6 +20,7 @@ from emucoll.engine.program import translate
 from emucoll.engine.table_file import TableFile
 from emucoll.errors import ConnectionClosed
 from emucoll.harness.runtime.ranks.fault_injection import _CorruptingChannel, _SentCount
+from emucoll.harness.runtime.ranks.frames import waiting_frames
 from emucoll.net.base import Channel
 from emucoll.net.clock import TcpClock
 from emucoll.net.tcp import TcpNetwork
@@ -172,6 +173,23 @@ def test_other_sockets_are_served_and_a_cancelled_rank_keeps_its_own() -> None:
             await asyncio.wait([waiting])
             ring.lines[0][NEXT].send(b"after")
             assert await ring.lines[1][PREV].recv(5) == b"after"
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("number", [1, 2], ids=["direct task", "task of asyncio"])
+def test_a_rank_that_python_took_over_shows_its_stack_and_can_be_cancelled(number: int) -> None:
+    async def main() -> None:
+        async with ring_of(4) as ring:
+            collective = collective_of("ring-pipelined", 4, 28)
+            waiting = ring.start(number, collective)
+            ring.lines[number - 1][NEXT].send(b"no record begins with this")
+            while all(f.f_code.co_filename != driver.__file__ for f in waiting_frames(waiting)):
+                await asyncio.sleep(0)  # `ring_of` fails the test if that frame never shows
+            waiting.cancel()
+            await asyncio.wait([waiting])
+            assert waiting.cancelled()
+            assert ring.lines[number][PREV].is_idle()
 
     asyncio.run(main())
 
