@@ -33,8 +33,7 @@ from emucoll.trace import Metered
 
 CHUNK_BYTES = 256 * 1024
 """The most bytes that a rank reads at once from a stream of blocks. With 64 KiB, the kernel's TCP
-memory grows up to its pressure threshold, windows shrink and reads fall to 7 KB; see
-docs/measurements.md.
+memory grows up to its pressure threshold, windows shrink and reads fall to 7 KB.
 """
 PEER_CHUNK_BYTES = 64 * 1024
 """The most bytes of a message to a peer that a rank holds in memory at once. It is small because

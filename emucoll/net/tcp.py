@@ -35,7 +35,7 @@ from emucoll.net.waits import (
 )
 
 SCRATCH_BYTES = 256 * 1024
-"""The most bytes that `recv_some` returns. With reads of 64 KiB, the kernel's TCP memory fills up."""
+"""The most bytes that `recv_some` returns. With smaller reads, the kernel's TCP memory fills up."""
 
 _IP_BIND_ADDRESS_NO_PORT = 24  # from <linux/in.h>; only later versions of Python have it
 _MORE_DESCRIPTORS = 1024

@@ -126,8 +126,9 @@ def test_the_meshes_of_gloo_exhaust_the_descriptors_of_ranks_before_the_store() 
 @pytest.mark.full
 def test_an_overloaded_root_is_estimated_from_small_sizes() -> None:
     changes = "+somaxconn=256+syn_retries=1+connect_retries=0+between_hosts=1ms"
-    (failure,) = project_on(CLUSTER + changes, "nccl-2.30.7", 512).fails
-    assert not failure.exact
+    failure, overflow = project_on(CLUSTER + changes, "nccl-2.30.7", 512).fails
+    assert failure.key == "limits.connect_retries" and not failure.exact
+    assert "overflows an `int`" in overflow.what  # this release has that limit on any cluster
     assert run_command(failure.command, failure.from_n * 2 // 3).ok
     assert not run_command(failure.command, failure.from_n * 3 // 2).ok
 
