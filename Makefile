@@ -117,7 +117,7 @@ docs: $(VENV)/.installed-dev
 reference: $(VENV)/.installed-dev
 	$(VENV)/bin/python -m docs.tools.reference
 
-bench: $(BUILD)/ring_limit $(BUILD)/allgather_limit $(BUILD)/formation_limit $(BUILD)/0a02cfc7 $(VENV)/.installed
+bench: $(BUILD)/ring_limit $(BUILD)/allgather_limit $(BUILD)/formation_limit $(BUILD)/0a02cfc7 $(VENV)/.installed-dev
 	EMUCOLL_HISTORY=off $(VENV)/bin/python -m benchmarks.run $(BENCH_ARGS)
 
 clean:
