@@ -60,6 +60,17 @@ def _line_of_jump(code: CodeType, offset: int) -> int:
     return next(lines, code.co_firstlineno)
 
 
+def frame_to_charge(frame: FrameType | None) -> FrameType | None:
+    """Return the frame whose time a signal has sampled in `frame`. Signals are often handled as a
+    function begins. It has done nothing by then, so the time is that of the line which calls it.
+    """
+    if frame is None or frame.f_lasti < 0:
+        return frame
+    opcode, argument = frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 2]
+    # The two lowest bits are 0 at a function's start, and not after a `yield` or an `await`.
+    return frame.f_back if opcode == dis.opmap["RESUME"] and not argument & 3 else frame
+
+
 def stack_of(frame: FrameType | None) -> Stack:
     """Return the frames that led to `frame`."""
     frames = []

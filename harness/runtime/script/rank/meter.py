@@ -15,6 +15,7 @@ from emucoll.harness.runtime.script.rank.alarm import Alarm
 from emucoll.harness.runtime.script.rank.frames import (
     OWN_FOLDER,
     TRANSPARENT,
+    frame_to_charge,
     stack_of,
     transparent,
 )
@@ -84,7 +85,7 @@ class Meter:
             spent_s = time.process_time() - self._sampled_at
             self._charge_memory(frame)
             if self._count_time(frame, spent_s):
-                self.samples[stack := stack_of(frame)].cpu_s += spent_s
+                self.samples[stack := stack_of(frame_to_charge(frame))].cpu_s += spent_s
                 if int(self.cpu_s) > int(self.cpu_s - spent_s):
                     self.on_progress(stack)
         finally:
