@@ -37,7 +37,8 @@ def source_in_torch(location: str) -> str:
 
 @pytest.mark.ci
 def test_planted_time_and_memory_are_named(scripts: Scripts) -> None:
-    options = ("-np", "512,1024,4096", "--real-ranks", "0", "--out", "out")
+    # Two sizes must show a growth. At 1,024 ranks, the tables fit into memory that imports freed.
+    options = ("-np", "512,2048,4096", "--real-ranks", "0", "--out", "out")
     ended = scripts.command("profile", "--script", scripts.write(PLANTED), *options)
     result = ended.document
     assert ended.exit_code == 0 and result["script"]["real_ranks"] == [0]
