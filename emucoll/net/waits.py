@@ -134,8 +134,8 @@ class Gate:
 
     def wait(self, span: AbstractContextManager[None]) -> Awaitable[None]:
         """Enter `span`, and return what the running task must await at once. The gate ends the span
-        when it opens, unless the task was cancelled. If the caller did that, it would need a frame
-        of its own in every waiting task.
+        when it opens, unless the task was cancelled. A `with` block around the wait would cost
+        every waiting task another frame.
         """
         assert isinstance(_running, DirectTask), "only a DirectTask can wait at a gate"
         span.__enter__()
