@@ -176,6 +176,8 @@ class Statement(NamedTuple):
     """Such a statement is not wrapped in a pipe, since a path may have spaces."""
     table: Table | None = None
     """A small table for a terminal, which does not show the sections."""
+    is_source: bool = False
+    """Whether the text is a line of source code, which a page sets as code."""
 
 
 def labelled(label: str, texts: Iterable[str]) -> list[Statement]:

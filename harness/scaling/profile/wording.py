@@ -197,7 +197,7 @@ class Wording:
         text = f"The code is at {short_path(finding.location)}{function}"
         if finding.source_line is None:
             return [Statement("code", f"{text}.", has_path=True)]
-        source = Statement("", finding.source_line, has_path=True)
+        source = Statement("", finding.source_line, has_path=True, is_source=True)
         calls = [
             Statement("", f"called from {caller}", has_path=True)
             for caller in finding.callers[: -_MAX_CALLERS - 1 : -1]
