@@ -2,7 +2,7 @@
 
 numba compiles a loop in a process of its own (`emucoll.compiler`), which takes a few seconds.
 Merely importing numba would cost a process one second of CPU and 130 MiB. So the code is kept in
-`emucoll.code_cache` and loaded by `emucoll.object_code`, or else by llvmlite alone.
+`emucoll.code_cache` and loaded by llvmlite alone, which takes 0.1 s.
 
 A loop takes arrays and one integer, and returns an integer. It allocates nothing, and raises
 nothing but a failed `assert`. It may call Python functions of the same kind, and those of
@@ -21,14 +21,14 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 import llvmlite
 import numpy as np
 import numpy.typing as npt
 
-from emucoll import code_cache, compiling, libc, object_code
+from emucoll import code_cache, compiling, libc
 from emucoll.errors import HarnessError
 from emucoll.loop_forms import compiled_form
 
@@ -47,8 +47,6 @@ OUTPUT_MARK = b"\0machine code\0"
 _CPU_FIELDS = ("cpu\t", "model", "flags", "Features", "features", "CPU part", "isa")
 """The lines of /proc/cpuinfo that decide which code a CPU can run, on all architectures."""
 
-_engine: Any = None
-"""The LLVM engine that holds the code which `emucoll.object_code` could not load."""
 _loaded: dict[tuple[Loop, Kinds], Callable[..., int]] = {}
 """The loaded functions, as ctypes calls them."""
 
@@ -120,26 +118,31 @@ def _as_arguments(arrays: Sequence[Array]) -> list[int]:
 
 
 def _load(output: bytes) -> Callable[..., int]:
-    """Load what the compiler has put out, and return its function as ctypes calls it."""
+    """Load what the compiler has put out, and return its function as ctypes calls it. Raises
+    HarnessError if LLVM does not work on this machine.
+    """
     symbol, _, code = output.partition(b"\n")
-    address = object_code.load(code, symbol.decode()) or _load_with_llvm(code, symbol.decode())
+    try:
+        # A process that only looks into the cache does without LLVM's time and memory.
+        import llvmlite.binding as llvm
+
+        llvm.check_jit_execution()
+    except (ImportError, OSError) as error:
+        raise HarnessError(f"LLVM cannot load machine code: {error}") from None
+    engine = _llvm_engine(llvm)
+    engine.add_object_file(llvm.ObjectFileRef.from_data(code))
+    engine.finalize_object()
+    address = engine.get_function_address(symbol.decode())
     return ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p, ctypes.c_int64)(address)
 
 
-def _load_with_llvm(code: bytes, symbol: str) -> int:
-    """Load object code of any kind, and return the address of its function `symbol`."""
-    import llvmlite.binding as llvm
-
-    global _engine
-    if _engine is None:
-        llvm.initialize_native_target()
-        llvm.initialize_native_asmprinter()
-        machine = llvm.Target.from_default_triple().create_target_machine(jit=True)
-        _engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
-    _engine.add_object_file(llvm.ObjectFileRef.from_data(code))
-    _engine.finalize_object()
-    address: int = _engine.get_function_address(symbol)
-    return address
+@cache
+def _llvm_engine(llvm: ModuleType) -> Any:
+    """Return the engine that holds the code of all loaded functions, and so must stay alive."""
+    llvm.initialize_native_target()
+    llvm.initialize_native_asmprinter()
+    machine = llvm.Target.from_default_triple().create_target_machine(jit=True)
+    return llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
 
 
 # -- the cache on disk

@@ -92,12 +92,13 @@ def test_machine_code_is_cached_even_if_users_disable_numba(source: Path) -> Non
         assert done.stdout.split() == [*announced, str(2 * 111 + 7), "False"]
 
 
-@pytest.mark.ci
-def test_llvm_loads_what_emucolls_own_loader_cannot(
-    source: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("emucoll.object_code.load", lambda *_: None)
-    assert called(7) == TOTAL + 7
+def test_cached_code_is_an_error_where_llvm_is_broken(monkeypatch: pytest.MonkeyPatch) -> None:
+    ring = RING_CHECK_NESTED.data(Extent(4, 8, 1))
+    compile_once(RING_CHECK_NESTED.code, ring)
+    monkeypatch.setattr("emucoll.machine_code._loaded", {})
+    monkeypatch.setitem(sys.modules, "llvmlite.binding", None)
+    with pytest.raises(HarnessError, match="LLVM cannot load machine code"):
+        compile_once(RING_CHECK_NESTED.code, ring)
 
 
 def compilers_started(call: Callable[[], object]) -> int:

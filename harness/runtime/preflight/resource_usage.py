@@ -110,7 +110,9 @@ class Costs:
     """Constants for the estimates, measured on 2 cores with kernel 6.18."""
 
     worker_base_bytes: int = 37 << 20
-    """The resident memory of a worker before its first rank: interpreter, uvloop, numpy, pyzmq."""
+    """The memory of a worker before its first rank: interpreter, uvloop, numpy, pyzmq and LLVM. Its
+    resident memory is 48 MiB, but it shares most of that with the other workers.
+    """
     worker_bytes_per_rank: int = 7 << 10
     record_copies_per_rank: int = 2
     """How many records a rank may hold in lockstep: one that comes in and one that goes out."""
