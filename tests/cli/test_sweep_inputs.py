@@ -1,5 +1,6 @@
 """A sweep never mixes runs from before and after an edit of the user's files."""
 
+import json
 import shutil
 import subprocess
 import sys
@@ -136,6 +137,21 @@ def test_a_generated_module_is_no_edit(project: Path) -> None:
         assert (
             subprocess.run([sys.executable, "-m", "emucoll", *command], cwd=project).returncode == 0
         )
+
+
+def test_a_folder_that_was_taken_for_installed_packages_resumes(
+    emucoll: Commands, project: Path
+) -> None:
+    """In such a folder, emucoll 0.4.0 listed only the module of the program itself."""
+    folder = project.rename(project.with_name("my-packages"))
+    command = *SWEEP.split(), "--program", "job:main", "-np"
+    assert emucoll(*command, 2, cwd=folder).exit_code == 0
+    (listing,) = folder.glob("kept/runs/*/inputs.json")
+    files = json.loads(listing.read_text())
+    listing.write_text(json.dumps([file for file in files if "helpers" not in file["name"]]))
+    assert emucoll(*command, "2,3", cwd=folder).exit_code == 0
+    append(folder / "helpers/prefix.py")
+    assert "helpers/prefix.py has changed" in emucoll(*command, "2,3", cwd=folder).error["what"]
 
 
 def test_a_module_that_was_edited_after_its_import_is_refused(

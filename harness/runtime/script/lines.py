@@ -3,17 +3,14 @@
 import importlib.util
 import linecache
 import os
-import re
-import sys
 from functools import cache
 from pathlib import Path
 from typing import TypedDict
 
 from emucoll.harness.results.script import ScriptLine
 from emucoll.harness.runtime.script.messages import Frame, Stack
-from emucoll.source_files import is_users_file
+from emucoll.source_files import installed_path, is_own_file, is_users_file
 
-_IN_PACKAGES = re.compile(r".*/(?:site|dist)-packages/(.+)")
 _PLUMBING = (
     *("torch/distributed/distributed_c10d.py", "torch/distributed/c10d_logger.py"),
     *("torch/distributed/_functional_collectives.py", "torch/distributed/checkpoint/utils.py"),
@@ -34,31 +31,26 @@ class LineFields(TypedDict):
 
 
 @cache
-def _installed_folders() -> list[tuple[str, str]]:
-    """Return each folder that is not the user's own, with the entry of `sys.path` that holds it.
-    Those are the targets of `pip install --target`, and PyTorch in a checkout of its source.
+def _path_in_package(file: str) -> str | None:
+    """Return the file of an installed package as it would be imported, and None for other files.
+    PyTorch counts as installed even in a checkout of its source.
     """
-    entries = (Path(entry).absolute() for entry in sys.path)
-    targets = [path for path in entries if path != Path.cwd() and any(path.glob("*.dist-info"))]
-    folders = [(target, target) for target in targets]
-    if (spec := importlib.util.find_spec("torch")) and spec.origin:
-        folders.append((Path(spec.origin).parent, Path(spec.origin).parents[1]))
-    return [(f"{folder}{os.sep}", f"{entry}{os.sep}") for folder, entry in folders]
+    torch = _torch_folder()
+    if torch is not None and Path(file).is_relative_to(torch):
+        return os.path.relpath(file, torch.parent)
+    return installed_path(file)
 
 
 @cache
-def _path_in_package(file: str) -> str | None:
-    """Return the file of an installed package as it would be imported, and None for other files."""
-    if match := _IN_PACKAGES.fullmatch(file):
-        return match[1]
-    entries = (entry for folder, entry in _installed_folders() if file.startswith(folder))
-    return next(map(file.removeprefix, entries), None)
+def _torch_folder() -> Path | None:
+    spec = importlib.util.find_spec("torch")
+    return Path(spec.origin).parent if spec and spec.origin else None
 
 
 @cache
 def is_users_own(file: str) -> bool:
-    """Return whether a file is neither Python's nor that of an installed package."""
-    return is_users_file(file) and not file.startswith("<") and not _path_in_package(file)
+    """Return whether a file is neither Python's, nor PyTorch's, nor an installed package's."""
+    return is_own_file(file) and not _path_in_package(file)
 
 
 def _is_source(file: str) -> bool:

@@ -59,8 +59,8 @@ def check_same_stop(base: RunResult, candidate: RunResult, folders: Sequence[Pat
 
 def _stops(result: RunResult, folder: Path) -> set[str]:
     """Return the text of the lines at which ranks have stopped."""
-    ranks = [] if result.script is None else result.script.ranks
-    places = (rank.stopped_at.rpartition(":") for rank in ranks if rank.stopped_at)
+    assert result.script is not None, "only a script has --until"
+    places = (rank.stopped_at.rpartition(":") for rank in result.script.ranks if rank.stopped_at)
     linecache.checkcache()  # Python code may make several checks, with edits between them
     return {linecache.getline(str(folder / file), int(line)).strip() for file, _, line in places}
 

@@ -17,6 +17,7 @@ from urllib.parse import unquote, urlparse
 
 from emucoll.harness.scaling.check.git import git, list_files
 from emucoll.harness.scaling.check.import_hook import Rules, is_inside
+from emucoll.source_files import installation_folders
 
 _PROJECT_FILES = ("pyproject.toml", "setup.cfg", "setup.py")
 _SOURCE_FOLDERS = ("src", "lib", "python")
@@ -285,8 +286,7 @@ class Repository:
         """
         tree = self._working_tree
         folders = [sys.prefix, sys.base_prefix, *map(sysconfig.get_path, ("stdlib", "purelib"))]
-        # pip leaves a RECORD file wherever it installs, for example with --target.
-        folders += [entry for entry in sys.path if any(Path(entry).glob("*.dist-info/RECORD"))]
+        folders += map(str, installation_folders())
         resolved = {Path(folder).resolve() for folder in folders}
         inside = [folder for folder in resolved if tree.top in folder.parents]
         # A folder whose Python files are in git holds the repository's own code.

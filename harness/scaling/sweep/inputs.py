@@ -22,13 +22,14 @@ from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.storage import check_writable, save_file
 from emucoll.harness.runtime.library.build import file_digest
 from emucoll.harness.runtime.library.environment import users_files
-from emucoll.harness.scaling.sweep.imports import loaded_own_modules, own_modules, script_inputs
 from emucoll.harness.scaling.sweep.spec import Point
 from emucoll.harness.scaling.sweep.store import HOW_TO_COMPARE, HOW_TO_RESUME, RunLibrary
 from emucoll.harness.spec.named_files import cluster_files
 from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.script import script_file
 from emucoll.loading import imported_with
+from emucoll.source_files import loaded_own_modules, own_modules, script_inputs
 
 INPUTS_FILE = "inputs.json"
 _MAX_FILES_NAMED = 5
@@ -67,7 +68,7 @@ class _Sources(NamedTuple):
         if self.root.startswith("libnccl:"):
             paths += filter(os.path.isfile, [self.root.removeprefix("libnccl:")])
         if self.script is not None:
-            paths += script_inputs(self.script, self.script_args)
+            paths += script_inputs(script_file(self.script), self.script_args)
         by_path = {os.path.normpath(path): path for path in paths}
         return _read_files(by_path | own_modules(self.modules))
 
@@ -109,7 +110,9 @@ class SweptInputs:
                 names = {file.name for file in stored}
                 others = (file for file in stored if file.name not in digests)
                 changed += (file for file in _edited(others) if not _was_temporary(file))
-                changed += (file for file in expected[run_id] if file.name not in names)
+                added = (file for file in expected[run_id] if file.name not in names)
+                # Up to 0.4.0, the modules in a folder such as `my-packages` were not listed.
+                changed += (file for file in added if "-packages" not in os.path.abspath(file.path))
             if changed:
                 raise UsageError(
                     f"{_describe_change(changed)} since the saved run {run_id} was made, so the "

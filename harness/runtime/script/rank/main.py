@@ -36,6 +36,7 @@ from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY
 from emucoll.harness.runtime.script.rank.meter import METER
 from emucoll.harness.runtime.script.rank.until import Breakpoint
 from emucoll.harness.spec.script import script_file
+from emucoll.source_files import loaded_files
 
 
 def install() -> None:
@@ -132,19 +133,12 @@ def _finish(stopped_at: Stack | None) -> NoReturn:
             peak_gpu_bytes=GPU_MEMORY.peak,
             samples=dict(METER.samples),
             groups=groups.GROUPS.created,
-            module_files=_module_files(),
+            module_files=tuple(loaded_files(list(sys.modules)).values()),
             stopped_at=stopped_at,
             trust=LINK.trust,
             started_processes=OBSERVER.started_processes,
         )
     )
-
-
-def _module_files() -> tuple[str, ...]:
-    # An attribute of a lazy module would import it, so only the namespaces are read.
-    modules = (each for each in list(sys.modules.values()) if issubclass(type(each), ModuleType))
-    files = (object.__getattribute__(module, "__dict__").get("__file__") for module in modules)
-    return tuple(file for file in files if isinstance(file, str))
 
 
 def _end_with(message: Finished | Failed) -> NoReturn:
