@@ -5,8 +5,10 @@ from collections.abc import Sequence
 from xml.etree import ElementTree
 
 from emucoll.harness.formatting import one_line, printable, printable_lines
+from emucoll.harness.report.terminal import table_lines
+from emucoll.harness.scaling.check.report import gates_table
 from emucoll.harness.scaling.check.schema import CheckResult, GateResult
-from emucoll.harness.scaling.check.verdict import describe_gate
+from emucoll.harness.scaling.check.verdict import describe_gate, describe_line, group_by_line
 
 
 def render_junit(result: CheckResult) -> bytes:
@@ -70,13 +72,16 @@ def _bound_key(gate: GateResult) -> tuple[float, str]:
 
 
 def render_annotations(result: CheckResult) -> str:
-    """Return GitHub workflow commands: an error for each failed gate, and a warning for each
-    inconclusive one.
+    """Return GitHub workflow commands: an error for each line or other gate that fails, and a
+    warning for each inconclusive gate.
     """
-    lines = []
-    for gate in result.gates:
-        if gate.verdict != "pass":
-            level = "error" if gate.verdict == "fail" else "warning"
-            message = describe_gate(gate).replace("%", "%25")  # workflow commands escape with %
-            lines.append(f"::{level} title=emucoll check::{message}\n")
-    return "".join(lines)
+    commands = []
+    for gates in group_by_line([gate for gate in result.gates if gate.verdict != "pass"]):
+        level = "error" if gates[0].verdict == "fail" else "warning"
+        lines = [describe_gate(gates[0])]
+        if len(gates) > 1:
+            lines = [describe_line(gates), *table_lines(gates_table(gates), width=None, prefix="")]
+        # Workflow commands escape with %, and %0A is a line break.
+        message = "%0A".join(line.replace("%", "%25") for line in lines)
+        commands.append(f"::{level} title=emucoll check::{message}\n")
+    return "".join(commands)

@@ -35,7 +35,7 @@ def build_report(result: CheckResult, show_passed: bool = False) -> Report:
         title=title,
         setup="",  # the verdict names the revisions, so that a comment on a pull request does, too
         verdict=build_verdict(result, gates, setup),
-        sections=[Section("gates", heading, [_gates_table(gates)])],
+        sections=[Section("gates", heading, [gates_table(gates)])],
         explains_error=True,
     )
 
@@ -53,13 +53,14 @@ def _report_without_check(result: CheckResult, error: RunError, title: str) -> R
     )
 
 
-def _gates_table(gates: Sequence[GateResult]) -> Table:
+def gates_table(gates: Sequence[GateResult]) -> Table:
     """Return a row for each gate, with both sides' values and the verdict."""
     head = ("gate", "runs", "ranks", "base", "candidate", "allowed", "ratio", "verdict")
     rows = []
     for gate in gates:
         values = (format_value(gate, value) for value in (gate.base, gate.candidate, gate.bound))
-        ratio = format_or_dash(gate.ratio, ".4g")
+        is_large = gate.ratio is not None and gate.ratio >= 1000  # it needs no exponent
+        ratio = format_or_dash(gate.ratio, ".0f" if is_large else ".4g")
         has_confidence_interval = None not in (gate.ratio, gate.low, gate.high)
         if has_confidence_interval and gate.low != gate.high:
             ratio += f" ({gate.low:.3g}-{gate.high:.3g})"

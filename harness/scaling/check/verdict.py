@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import (
     as_sentence,
+    format_duration,
     format_quantity,
     join_words,
     one_line,
@@ -22,17 +23,24 @@ from emucoll.harness.scaling.check.schema import (
 )
 
 _OUTCOMES = {"pass": "passed", "fail": "failed", "inconclusive": "could not be decided"}
+_LONG_S = 7200
+"""From this time on, a value is given in hours."""
 
 
 def build_verdict(
     result: CheckResult, listed_gates: Sequence[GateResult], sides: str
 ) -> list[Statement]:
-    """Return the verdict, the notes of the gates that the report lists, and the advice. `sides`
-    says what was compared.
+    """Return the verdict, what is known about the gates that the report lists, and the advice.
+    `sides` says what was compared.
     """
     # An inconclusive check is ok if the user lets it pass.
     label = "FAILED" if result.verdict == "fail" else "PASSED" if result.ok else "UNCLEAR"
-    notes = (f"{gate.name}: {gate.note}" for gate in listed_gates if gate.note)
+    notes = []
+    for gates in group_by_line(listed_gates):
+        if len(gates) > 1:
+            notes.append(describe_line(gates))
+        elif gates[0].note:
+            notes.append(f"{gates[0].name}: {gates[0].note}")
     statements = [
         Statement(label, _describe_outcome(result), is_failure=label != "PASSED"),
         *labelled("detail", notes),
@@ -124,6 +132,27 @@ def _has_compared_nothing(result: CheckResult) -> bool:
     return any(gate.name == COMPARISON_GATE for gate in result.gates)
 
 
+def group_by_line(gates: Sequence[GateResult]) -> list[list[GateResult]]:
+    """Return the gates that each line of the user's code fails, in the order of their first. A gate
+    that blames no line is a group of its own.
+    """
+    groups: dict[str | int, list[GateResult]] = {}
+    for index, gate in enumerate(gates):
+        groups.setdefault(gate.location or index, []).append(gate)
+    return list(groups.values())
+
+
+def describe_line(gates: Sequence[GateResult]) -> str:
+    """Return one paragraph about a line that fails all these gates.
+
+    Their notes describe the same fault, so only the one that says most is shown. That of a gate at
+    the target has the cause and the remedy, and that of a `law` gate has the growth.
+    """
+    best = max(gates, key=lambda gate: (gate.metric.startswith("target."), gate.kind == "law"))
+    metrics = join_words(list(dict.fromkeys(gate.metric for gate in gates)))
+    return one_line(f"{best.location} fails {len(gates):,} gates, on {metrics}. {best.note or ''}")
+
+
 def describe_gate(gate: GateResult) -> str:
     """Return a gate's result as sentences on one line, for readers who do not see the table."""
     outcome = f"The gate '{gate.name}' {_OUTCOMES[gate.verdict]}"
@@ -144,4 +173,6 @@ def format_value(gate: GateResult, value: float | str | None) -> str:
     """Format a number in the gate's unit. Text, such as a bound on growth, stays as it is."""
     if isinstance(value, str):
         return value
+    if gate.unit == "s" and value is not None and value >= _LONG_S:
+        return format_duration(value)
     return format_quantity(value, gate.unit, digits=5, exact=True)

@@ -7,6 +7,7 @@ from xml.etree import ElementTree
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from emucoll.harness.formatting import printable
 from emucoll.harness.report.markdown import render_markdown
@@ -89,7 +90,8 @@ def test_names_are_names_in_markdown() -> None:
 
 
 def test_no_control_character_reaches_a_terminal() -> None:
-    result = checked("a.toml", gate("\x1b[31mred\n::error::x"))
+    odd = gate("\x1b[31mred\n::error::x")
+    result = checked("a.toml", odd, *[replace(odd, location=odd.of)] * 2)
     for text in (render_full(build_report(result)), render_annotations(result)):
         assert "\x1b" not in text
         assert not [line for line in text.splitlines() if line.startswith("::error::")]
@@ -146,3 +148,23 @@ def test_a_failure_without_a_base_is_not_called_a_regression() -> None:
     result.verdict = "fail"
     advice = explain_verdict(result, has_baseline=False).next
     assert advice == "Fix what made the gates fail. If a limit is too strict, raise it in a.toml."
+
+
+def test_a_line_that_fails_several_gates_is_explained_once() -> None:
+    counted = replace(gate("job"), location="job.py:7", note="It sends more: wait(key)")
+    law = replace(counted, kind="law", bound="n", note="It grows as n²: wait(key)")
+    target = replace(counted, kind="projection", metric="target.waiting_s", unit="s")
+    target = replace(target, candidate=222_620.0, ratio=222_620.0, note="Use add: wait(key)")
+    elsewhere = replace(gate("job"), location="job.py:9", note="It connects: connect()")
+    result = checked("a.toml", counted, elsewhere, law, target, gate("one"), gate("another"))
+    report, annotations = build_report(result), render_annotations(result)
+    for text in (render_full(report), render_markdown(report), annotations):
+        words = " ".join(text.replace("# ", "").split())
+        assert "job.py:7 fails 3 gates, on ranks.messages and target.waiting_s. Use add" in words
+        assert (words.count("wait(key)"), words.count("connect()")) == (1, 1)
+        assert "61.8 h" in words and "e+0" not in words
+    assert annotations.count("::error") == len(annotations.splitlines()) == 4
+    junit = render_junit(result).decode()
+    assert junit.count("<failure") == 6 and "the candidate has 61.8 h" in junit
+    # Without a profile, the growth says most.
+    assert "It grows as n²" in render_annotations(checked("a.toml", counted, law))
