@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 from emucoll.harness.runtime.processes.forkserver_client import fork_here
 from emucoll.harness.runtime.processes.helper import defer_signals
+from emucoll.harness.runtime.workloads import RUNNERS
 from emucoll.harness.spec.workloads import workload_type
 
 
@@ -33,5 +34,6 @@ def start_fork_server(for_programs: bool = True) -> None:
 
 def start_fork_server_for(options: Mapping[str, object]) -> None:
     """Start the fork server if runs with these options have worker processes."""
-    if options.get("world") != "virtual" and workload_type(options).uses_workers:
-        start_fork_server(for_programs=bool(options.get("program")))
+    workload = workload_type(options)
+    if options.get("world") != "virtual" and workload.uses_workers:
+        start_fork_server(for_programs=RUNNERS[workload].ranks is not None)

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from emucoll.harness.formatting import join_words, printable
 from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.revisions import CORRECTIONS, FIRST_REVISION
 
 
@@ -11,7 +12,7 @@ def revision_of(result: RunResult) -> int | None:
     """Return the revision of emucoll's plans that a run had; None if it had no such plan or
     failed.
     """
-    if not result.ok or result.spec is None or not result.spec.has_revised_plan:
+    if not result.ok or result.spec is None or not workload_of(result.spec).has_revised_plan:
         return None
     return result.plan_revision or FIRST_REVISION
 

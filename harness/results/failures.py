@@ -7,6 +7,7 @@ from emucoll.harness.exit_codes import INTERRUPTED, UNDECIDED, USAGE, exit_code_
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 
 
 def error_from_exception(error: EmucollError) -> RunError:
@@ -69,8 +70,9 @@ def failure_from_exception(error: EmucollError, spec: Spec | None = None) -> Run
 
 
 def has_met_limit(result: RunResult) -> bool:
-    """Return whether a limit of emucoll has ended a script, which may well be correct."""
-    if result.script is None or result.error is None:
+    """Return whether a limit of emucoll has ended a run of code that may well be correct."""
+    # A run that was refused before it began has no environment.
+    if result.error is None or result.spec is None or result.environment is None:
         return False
-    limits = (ErrorCode.CANNOT_EMULATE, ErrorCode.DOES_NOT_FIT)
-    return result.exit_code == UNDECIDED or result.error.code in limits
+    limit_codes = workload_of(result.spec).limit_codes
+    return result.exit_code == UNDECIDED or result.error.code in limit_codes

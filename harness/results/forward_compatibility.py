@@ -6,7 +6,7 @@ both cases a warning is added to the result. Every other mismatch is an error.
 """
 
 import types
-from typing import Any, Literal, Protocol, TypeAlias, TypeVar, Union, get_args, get_origin
+from typing import Any, Literal, TypeAlias, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
@@ -14,7 +14,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.schema import Document, RunWarning
 from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.run import NO_ALLGATHER
-from emucoll.programs.program import PROGRAM
+from emucoll.harness.spec.workloads import workload_type
 
 NOT_KNOWN = "not-known"
 """The code of the warning that a result has values which this release does not know."""
@@ -29,17 +29,6 @@ AnyDocument = TypeVar("AnyDocument", bound=Document)
 AnyStruct = TypeVar("AnyStruct", bound=msgspec.Struct)
 _Unknown: TypeAlias = dict[str, list[str]]
 """The JSON paths at which each unknown value occurs, by value."""
-
-
-class AlgorithmNames(Protocol):
-    """The names in a spec that refer to plans and algorithms."""
-
-    @property
-    def plan(self) -> str | None: ...  # noqa: D102
-    @property
-    def formation(self) -> str | None: ...  # noqa: D102
-    @property
-    def allgather(self) -> str | None: ...  # noqa: D102
 
 
 def decode_newer(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
@@ -61,20 +50,16 @@ def writer_release(result: Document) -> str:
     return "a newer emucoll" if environment is None else f"emucoll {environment.version}"
 
 
-def unknown_names(spec: AlgorithmNames) -> list[str]:
+def unknown_names(spec: msgspec.Struct) -> list[str]:
     """Return the plan, or the formation and the AllGather, that `spec` names and this release does
     not have, each as text such as `plan 'nccl-3.0'`.
     """
-    if spec.formation == PROGRAM:
-        return []
-    names: dict[Literal["plan", "formation", "AllGather"], str | None] = {"plan": spec.plan}
-    if spec.plan is None:  # a plan brings its own formation and AllGathers
-        allgather = None if spec.allgather in ("", NO_ALLGATHER) else spec.allgather
-        names = {"formation": spec.formation, "AllGather": allgather}
-    unknown = []
-    for kind, name in names.items():
+    fields = msgspec.structs.asdict(spec)
+    workload, unknown = workload_type(fields), []
+    for kind in ("plan", "formation", "AllGather"):
+        name = fields[kind.lower()]
         try:
-            if name is not None:
+            if name not in (None, "", NO_ALLGATHER) and workload.supports(kind.lower()):
                 check_known_name(kind, name)  # raises UsageError for an unknown name
         except UsageError:
             unknown.append(f"{kind} {name!r}")

@@ -4,16 +4,17 @@ Metrics of kind "exact" count the protocol's own work and have no noise; all oth
 """
 
 from difflib import get_close_matches
-from typing import Literal, NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.results.schema import Library, RunResult
+from emucoll.harness.results.schema import Library, MetricKind, RunResult
 from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.results.work import Work, sum_known
+from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
+from emucoll.harness.spec.workloads import workload_of
 
-Kind: TypeAlias = Literal["exact", "cpu", "memory", "time"]
 COUNTS = ("messages", "bytes", "connections", "requests")
 """Counts that every role (ranks, root, store) has."""
 _OTHER_COUNTS = ("transfers", "rounds", "wrong", "descriptors_per_rank")
@@ -57,7 +58,7 @@ class Metric(NamedTuple):
 
     value: float
     unit: str
-    kind: Kind
+    kind: MetricKind
 
 
 def extract_metrics(result: RunResult) -> dict[str, Metric]:
@@ -66,14 +67,11 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
     is: counts are "exact", while "time", "cpu" and "memory" are measured.
     """
     is_simulated = result.kind == "simulated"
-    # Simulated values have no noise, unless measured CPU time has passed as virtual time.
-    has_measured_cpu = bool(
-        result.library or result.script or (result.spec and result.spec.charge_cpu)
-    )
-    is_exact = is_simulated and not has_measured_cpu
+    workload = workload_of(result.spec or Spec(nranks=1))
+    is_exact = is_simulated and not workload.has_measured_cpu
     metrics: dict[str, Metric] = {}
 
-    def add(name: str, value: float | None, unit: str = "", kind: Kind = "exact") -> None:
+    def add(name: str, value: float | None, unit: str = "", kind: MetricKind = "exact") -> None:
         """Add a metric to `metrics`, unless the run has no value for it."""
         if value is not None:
             metrics[name] = Metric(float(value), unit, "exact" if is_exact else kind)
@@ -81,7 +79,7 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
     add("total_s", result.total_s, "s", "time")
     if result.script is not None:
         return metrics | _script_metrics(result.script)
-    if result.program is None:
+    if workload.forms_ring:
         formation_s = None if result.formation is None else result.formation.seconds
         add("formation_s", formation_s, "s", "time")
         add("transfers", sum_known(allgather.transfers for allgather in result.allgathers))

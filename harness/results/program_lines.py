@@ -85,9 +85,10 @@ def depends_on_timing(result: RunResult) -> bool:
     """Return whether a program has polled or lost races in a run that does not replay exactly, so
     that another run would have other counts.
     """
-    if result.program is None or result.spec is None or result.spec.replays_exactly:
+    if result.program is None or result.spec is None:
         return False
-    return any(call.retries for call in result.program.calls)
+    has_real_timing = result.spec.world != "virtual" or result.spec.charge_cpu
+    return has_real_timing and any(call.retries for call in result.program.calls)
 
 
 def name_line(location: str, function: str) -> str:

@@ -17,6 +17,7 @@ from emucoll.harness.results.spans import Recording
 from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, load
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.text_files import is_file, is_folder
+from emucoll.harness.spec.workloads import workload_of
 
 _EXPECTED_DIRECTORY = "expected the directory that emucoll run --out wrote"
 
@@ -80,8 +81,8 @@ def check_ranks_recorded(run: RecordedRun, requested: Sequence[int]) -> None:
 
 def explain_no_recording(result: RunResult) -> str:
     """Return the reason why a run has no recording, and how to get one."""
-    if result.script is not None:
-        return "a script's ranks are not traced. `emucoll profile --script` draws a flame graph"
+    if result.spec is not None and (reason := workload_of(result.spec).why_not_traced):
+        return reason
     if result.spec is not None and not result.spec.record:
         return "it was made with --no-record. Run again without that option"
     if result.error is not None:

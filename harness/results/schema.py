@@ -24,6 +24,7 @@ GLOO_WARNING = "gloo-left-out"
 """The code of the warning that a layout lacks the gloo groups of its framework."""
 NAMES_WARNING = "group-names-differ"
 """The code of the warning that the real job would hang with `--group-callers members`."""
+MetricKind: TypeAlias = Literal["exact", "cpu", "memory", "time"]
 
 
 class RunWarning(msgspec.Struct, frozen=True, kw_only=True):

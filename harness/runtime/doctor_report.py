@@ -4,17 +4,36 @@ from collections.abc import Sequence
 
 from emucoll.harness.formatting import format_bytes, pluralize
 from emucoll.harness.report.model import Block, Line, Report, Section, Statement, Table, labelled
-from emucoll.harness.results.schema import DoctorResult, Estimate
+from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.schema import DoctorResult, Estimate, Limit, RunWarning
 from emucoll.harness.runtime.preflight.choose_layout import (
     Layout,
     describe_fit,
     describe_largest_fit,
 )
+from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
 
 _UNLIMITED = 2**62
 """The kernel reports a limit that is not set as a number near 2^63."""
 _STATUS_IF_EXCEEDED = {"refuse": "REFUSED", "warn": "warning", "info": "note"}
+
+
+def doctor_result(
+    spec: Spec, fits: bool, limits: list[Limit], warnings: list[RunWarning]
+) -> DoctorResult:
+    """Return the result of examining `spec` on this machine."""
+    return DoctorResult(
+        kind="projected",  # nothing was run, so nothing was measured
+        spec=spec,
+        environment=read_environment(LOOP),
+        seed=spec.seed,
+        ok=fits,
+        warnings=warnings,
+        fits=fits,
+        limits=limits,
+    )
 
 
 def build_report(

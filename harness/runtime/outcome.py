@@ -40,8 +40,8 @@ class Outcome:
 
     stage: Stage = Stage.LAUNCHING
     """The stage in which the run ended or failed."""
-    runs_program: bool = False
-    """True if the ranks run a user's program, which takes the place of the stage FORMING."""
+    forms_ring: bool = True
+    """False if the ranks run a user's program, which takes the place of the stage FORMING."""
     trouble: Trouble | None = None
     formation_s: float | None = None
     formed_s: dict[str, float] = field(default_factory=dict)

@@ -1,6 +1,7 @@
-"""Chooses the engine for a spec: real sockets on this machine or on several hosts, with emulated
-ranks, a script or a real library, or virtual time.
-"""
+"""Runs a spec with its workload's engine: on this machine, on several hosts or in virtual time."""
+
+from collections.abc import Callable
+from pkgutil import resolve_name
 
 from emucoll.errors import AlgorithmError
 from emucoll.harness.report.progress import Progress
@@ -8,6 +9,7 @@ from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import prepare_directory, save
+from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.run import Spec
 
 
@@ -16,50 +18,26 @@ def run(spec: Spec, progress: Progress) -> RunResult:
     is impossible there; every other failure is described in the result.
     """
     try:
-        return _run_in_its_world(spec, progress)
+        return _choose_engine(spec)(spec, progress)
     except AlgorithmError as error:
-        return _keep_failure(failure_from_exception(error, spec), spec.out)
+        return keep_result(failure_from_exception(error, spec), spec.out)
 
 
-def _keep_failure(failed: RunResult, out: str | None) -> RunResult:
-    """Save the result of a run that failed before it began, if `out` names a folder; return it."""
+def keep_result(result: RunResult, out: str | None) -> RunResult:
+    """Save the result of a run that has no other files, if `out` names a folder; return it."""
     if out is not None:
         with lock_directory(out):
             prepare_directory(out)
-            try_save(failed, lambda: save(failed, ranks={}, directory=out))
-    return failed
+            try_save(result, lambda: save(result, ranks={}, directory=out))
+    return result
 
 
-def _run_in_its_world(spec: Spec, progress: Progress) -> RunResult:
-    # Only the engine that is needed is imported: that of virtual time takes half a second.
-    if spec.script is not None:
-        from emucoll.harness.runtime.script.run import run as run_script
-
-        return run_script(spec, progress)
-    if spec.library is not None:
-        return _run_library(spec, progress)
+def _choose_engine(spec: Spec) -> Callable[[Spec, Progress], RunResult]:
+    runner = runner_of(spec)
+    name = runner.run
     if spec.world == "virtual":
-        from emucoll.harness.runtime.simulation.run import run as run_simulated
-
-        return run_simulated(spec, progress)
-    if spec.launch is not None:
-        from emucoll.harness.runtime.launch.run import run as run_on_hosts
-
-        return run_on_hosts(spec, progress)
-    from emucoll.harness.runtime.tcp.loopback import run as run_loopback
-
-    return run_loopback(spec, progress)
-
-
-def _run_library(spec: Spec, progress: Progress) -> RunResult:
-    if spec.real == "bootstrap":
-        from emucoll.harness.runtime.library.bootstrap.run import run as run_bootstrap
-
-        return run_bootstrap(spec, progress)
-    if spec.launch is not None:
-        from emucoll.harness.runtime.launch.library_run import run as run_on_hosts
-
-        return run_on_hosts(spec, progress)
-    from emucoll.harness.runtime.library.run import run as run_here
-
-    return run_here(spec, progress)
+        name = runner.run_in_virtual_time or name
+    elif spec.launch is not None:
+        name = runner.run_on_hosts or name
+    engine: Callable[[Spec, Progress], RunResult] = resolve_name(name)
+    return engine

@@ -246,7 +246,7 @@ def check_root_count(resolved: Resolved) -> None:
     multiroot_names = [other.name for other in FORMATIONS.values() if other.ranks_per_root]
     alternative = (
         f"--formation {' or '.join(multiroot_names)}"
-        if spec.plan is None
+        if resolved.workload.supports("formation")
         else f"a plan with {MULTIROOT}"
     )
     raise UsageError(

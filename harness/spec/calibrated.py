@@ -44,7 +44,7 @@ def with_calibrated_phases(resolved: Resolved, init_s: Mapping[str, float]) -> R
     keys. A formation with one AllGather, or a program, is no initialization of NCCL and stays.
     """
     spec, plan = resolved.spec, resolved.plan
-    if spec.plan is None or not init_s:
+    if not (resolved.workload.has_nccl_timers and init_s):
         return resolved
     return replace(
         resolved,

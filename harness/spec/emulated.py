@@ -1,6 +1,6 @@
 """The workloads in which emucoll's own ranks emulate an initialization."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from emucoll.errors import ErrorCode, UsageError
@@ -28,6 +28,10 @@ class FormationWorkload(Workload):
     """The ranks form a ring, and run one AllGather."""
 
     kind, noun, metrics = "formation", "a formation with an AllGather", _METRICS
+
+    @classmethod
+    def is_chosen(cls, options: Mapping[str, object]) -> bool:
+        return True  # it is the default
 
     @classmethod
     def fill_in(cls, fields: dict[str, Any]) -> None:
@@ -58,6 +62,7 @@ class PlanWorkload(Workload):
     """The ranks run the whole initialization of a release."""
 
     kind, noun, metrics = "plan", "a plan", _METRICS
+    has_nccl_timers = True
     _refusals = dict.fromkeys(_ALGORITHM_FIELDS, "A plan has its own formation and AllGathers.")
 
     @classmethod
@@ -80,7 +85,7 @@ class PlanWorkload(Workload):
         return plan if spec.nvls and spec.host_map.most > 1 else without_nvls(plan)
 
     def check(self) -> None:
-        if self.spec.plan_revision is not None and not self.spec.has_revised_plan:
+        if self.spec.plan_revision is not None and not self.has_revised_plan:
             raise UsageError(
                 "--plan-revision does not apply to a plan that is read from a file.",
                 error_code=ErrorCode.UNSUPPORTED_OPTION,
@@ -97,3 +102,7 @@ class PlanWorkload(Workload):
         if spec.plan_file is None or len(contents) == 1:
             return spec.label
         return f"{spec.label} (content {spec.plan_file.fingerprint})"
+
+    @property
+    def has_revised_plan(self) -> bool:
+        return self.spec.plan_file is None  # a user's `Plan` may be made of emucoll's parts

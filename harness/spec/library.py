@@ -4,7 +4,7 @@ import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from pathlib import Path
-from typing import Any, ClassVar, NoReturn
+from typing import Any, ClassVar
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import pluralize
@@ -64,6 +64,7 @@ class LibraryWorkload(Workload):
         ),
     )
     uses_workers = False
+    has_measured_cpu = True
     profile_sizes = (1024, 2048, 4096, 8192, 16384)
 
     @classmethod
@@ -95,9 +96,6 @@ class LibraryWorkload(Workload):
                     error_code=ErrorCode.UNSUPPORTED_OPTION,
                 )
             fields["group_init"] = _GROUP_INITS[asked]
-
-    def load_plan(self) -> NoReturn:
-        raise UsageError("--library works only with run, doctor, sweep, profile and check")
 
     def check(self) -> None:
         check_hosts(self.spec)

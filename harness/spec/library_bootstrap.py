@@ -1,6 +1,6 @@
 """The workload in which all ranks of a real NCCL run its bootstrap (`--real bootstrap`)."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from emucoll.errors import ErrorCode, UsageError
@@ -31,6 +31,10 @@ class BootstrapWorkload(LibraryWorkload):
     )
 
     @classmethod
+    def is_chosen(cls, options: Mapping[str, object]) -> bool:
+        return super().is_chosen(options) and options.get("real") == "bootstrap"
+
+    @classmethod
     def refusal(cls, field: str) -> str | None:
         if field in _SIMULATED_FIELDS:
             return None
@@ -41,8 +45,6 @@ class BootstrapWorkload(LibraryWorkload):
         if fields["launch"] is not None:
             raise UsageError("--real bootstrap runs in one process. Leave out --launcher.")
         super().fill_in(fields)
-        fields["world"] = "virtual"
-        fields["cluster"] = fields["cluster"] or DEFAULT_CLUSTER
         if (fields["allgather"] or "").lower() == NO_ALLGATHER:
             fields["allgather"] = NO_ALLGATHER
 

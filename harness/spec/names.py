@@ -6,8 +6,6 @@ from emucoll.collectives import ALL_ALLGATHERS
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.spec.plan_file import is_plan_file
-from emucoll.harness.spec.run import Spec
-from emucoll.harness.spec.script import script_file
 from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.loading import is_path
 from emucoll.plans import PLANS
@@ -34,10 +32,3 @@ def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str)
     raise UsageError(
         f"{error}. For your own {kind}, write module:name.", error_code=error.error_code
     )
-
-
-def user_modules(spec: Spec) -> list[str]:
-    """Return the modules that a spec names for the user's own code, as in `module:name`."""
-    names = (spec.program, spec.plan, spec.formation, spec.allgather)
-    modules = [name.partition(":")[0] for name in names if name and is_path(name)]
-    return modules if spec.script is None or script_file(spec.script) else [spec.script]

@@ -7,7 +7,7 @@ from emucoll.harness.spec.faults import RankCorrupt, WorkerKill
 from emucoll.harness.spec.workload import RING_METRICS, Metrics, Workload
 from emucoll.loading import find_program
 from emucoll.plans.steps import Plan
-from emucoll.programs.program import PROGRAM
+from emucoll.programs.program import PROGRAM, Program
 
 _REPLACED_FIELDS = (
     *("plan", "formation", "allgather", "record_bytes", "steps", "channels", "plan_revision"),
@@ -31,6 +31,8 @@ class ProgramWorkload(Workload):
             *("rss_bytes_per_rank", "peak_rss_bytes"),
         ),
     )
+    forms_ring = False
+    makes_own_calls = True
     profile_sizes = (8, 16, 32, 64, 128)
     _refusals = dict.fromkeys(
         _REPLACED_FIELDS, "The ranks run only the program, without a ring, a root or an AllGather."
@@ -45,7 +47,10 @@ class ProgramWorkload(Workload):
         fields["formation"] = PROGRAM
 
     def load_plan(self) -> Plan:
-        return find_program(self.spec.label).plan
+        return self.load_program().plan
+
+    def load_program(self) -> Program:
+        return find_program(self.spec.label)
 
     def check(self) -> None:
         spec, name = self.spec, self.spec.label
@@ -56,7 +61,7 @@ class ProgramWorkload(Workload):
                     "AllGather.",
                     error_code=ErrorCode.UNSUPPORTED_OPTION,
                 )
-        is_async = find_program(name).is_async
+        is_async = self.load_program().is_async
         if is_async and spec.launch is not None:
             raise UsageError(
                 f"--launcher does not apply to {name}, which is a coroutine. Its ranks find each "

@@ -13,8 +13,8 @@ from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.plan_file import load_plan
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workload import Workload
 from emucoll.harness.spec.workloads import workload_of
-from emucoll.loading import find_program
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort
 from emucoll.plans.steps import Barrier, Local, Plan, on_hosts
@@ -40,10 +40,15 @@ class Resolved:
     calibrated_group_plan: Plan | None = None
     """The plan of the process groups, if a cluster adds phases to it; else they run `plan`."""
 
+    @cached_property
+    def workload(self) -> Workload:
+        """Return what the ranks run."""
+        return workload_of(self.spec)
+
     @property
     def program(self) -> Program | None:
         """Return the user's program, if the ranks run one in place of the plan."""
-        return None if self.spec.program is None else find_program(self.spec.program)
+        return self.workload.load_program()
 
     @cached_property
     def groups(self) -> GroupPlan:
@@ -137,11 +142,12 @@ def resolve(spec: Spec) -> Resolved:
     """Look up the plan, or the formation and AllGather, that `spec` names. Raises the errors of
     `emucoll.loading`.
     """
-    plan = on_hosts(workload_of(spec).load_plan(), spec.ranks_per_host)
+    workload = workload_of(spec)
+    plan = on_hosts(workload.load_plan(), spec.ranks_per_host)
     return Resolved(
         spec=spec,
         plan=plan,
-        formation_name=spec.formation if spec.plan is None else plan.formation.name,
+        formation_name=spec.formation if workload.supports("formation") else plan.formation.name,
         extent=Extent(
             spec.nranks, spec.ranks_per_host, spec.channels or plan.channels(spec.host_map)
         ),

@@ -214,30 +214,11 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
         return HostMap(self.nranks, self.ranks_per_host)
 
     @property
-    def uses_engine(self) -> bool:
-        """Whether the compiled engine may serve ring AllGathers and the store over sockets."""
-        is_wanted = self.driver == "compiled" and not self.skips_engine
-        return is_wanted and not self.hop_delay_s and self.program is None
-
-    @property
-    def replays_exactly(self) -> bool:
-        """Return whether every run of this spec has the same times and counts."""
-        has_measured_cpu = self.charge_cpu or self.library is not None or self.script is not None
-        return self.world == "virtual" and not has_measured_cpu
-
-    @property
     def label(self) -> str:
         """Return what runs, in a word or two, such as `nccl-2.27.7` or `tcpstore ring`."""
         allgather = "alone" if self.allgather == NO_ALLGATHER else self.allgather
         name = self.script or self.library or self.program or self.plan
         return name or f"{self.formation} {allgather}"
-
-    @property
-    def has_revised_plan(self) -> bool:
-        """Return whether what runs depends on the revision of emucoll's plans. A user's `Plan` may
-        be made of their parts.
-        """
-        return self.plan is not None and self.plan_file is None
 
     @property
     def is_recorded(self) -> bool:

@@ -5,11 +5,10 @@ import re
 import shlex
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import join_words
-from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.run import Spec, is_utf8
 from emucoll.harness.spec.user_text import quoted
 from emucoll.harness.spec.workload import Metrics, Workload
@@ -104,6 +103,13 @@ class ScriptWorkload(Workload):
         counts=("script.groups", "script.collectives", "script.collective_bytes", "store.requests"),
     )
     uses_workers = False
+    forms_ring = False
+    makes_own_calls = True
+    has_measured_cpu = True
+    limit_codes = (ErrorCode.CANNOT_EMULATE, ErrorCode.DOES_NOT_FIT)
+    why_not_traced = (
+        "a script's ranks are not traced. `emucoll profile --script` draws a flame graph"
+    )
     time_error_s = 0.25  # one garbage collection among PyTorch's objects takes about 0.1 s
     profile_sizes = (256, 512, 1024, 2048, 4096)
 
@@ -124,15 +130,11 @@ class ScriptWorkload(Workload):
                 f"--launcher does not apply to {cls.noun}. {cls.refusal('launch')}",
                 error_code=ErrorCode.UNSUPPORTED_OPTION,
             )
-        fields["formation"], fields["world"] = FORMATION, "virtual"
-        fields["cluster"] = fields["cluster"] or DEFAULT_CLUSTER
+        fields["formation"] = FORMATION
         fields["script_args"] = tuple(fields["script_args"])
         if fields["real_ranks"]:
             # Rank 0 is the source of most broadcasts, and does work that no other rank does.
             fields["real_ranks"] = tuple(sorted({0, *fields["real_ranks"]}))
-
-    def load_plan(self) -> NoReturn:
-        raise UsageError("--script works only with run, sweep, profile, project and check")
 
     def check(self) -> None:
         spec = self.spec
@@ -201,6 +203,9 @@ class ScriptWorkload(Workload):
         return Path(self.spec.label).name
 
     @property
-    def source_folder(self) -> Path | None:
-        file = script_file(self.spec.label)
-        return None if file is None else file.resolve().parent
+    def user_modules(self) -> list[str]:
+        return [self.spec.label] if self.source_file is None else []
+
+    @property
+    def source_file(self) -> Path | None:
+        return script_file(self.spec.label)

@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+from msgspec.structs import asdict
+
 from emucoll.harness.spec.emulated import FormationWorkload, PlanWorkload
 from emucoll.harness.spec.library import LibraryWorkload
 from emucoll.harness.spec.library_bootstrap import BootstrapWorkload
@@ -13,6 +15,7 @@ from emucoll.harness.spec.workload import Workload
 WORKLOADS: tuple[type[Workload], ...] = (
     ScriptWorkload,
     ProgramWorkload,
+    BootstrapWorkload,
     LibraryWorkload,
     PlanWorkload,
     FormationWorkload,
@@ -22,13 +25,9 @@ WORKLOADS: tuple[type[Workload], ...] = (
 
 def workload_type(options: Mapping[str, object]) -> type[Workload]:
     """Return the kind of workload that options ask for, by the names of a spec's fields."""
-    chosen = (workload for workload in WORKLOADS if options.get(workload.kind) is not None)
-    workload = next(chosen, FormationWorkload)
-    is_bootstrap = workload is LibraryWorkload and options.get("real") == "bootstrap"
-    return BootstrapWorkload if is_bootstrap else workload
+    return next(workload for workload in WORKLOADS if workload.is_chosen(options))
 
 
 def workload_of(spec: Spec) -> Workload:
     """Return what the ranks of `spec` run."""
-    options: dict[str, object] = {kind.kind: getattr(spec, kind.kind) for kind in WORKLOADS}
-    return workload_type({**options, "real": spec.real})(spec)
+    return workload_type(asdict(spec))(spec)

@@ -11,6 +11,7 @@ import msgspec
 
 from emucoll.harness.results.schema import FullQueue, RunResult, RunWarning
 from emucoll.harness.runtime.preflight.limits import Limit
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.net.kernel_limits import LISTEN_BACKLOG, STORE_BACKLOG
 
 QUEUE_WARNING = "accept-queue-full"
@@ -59,7 +60,8 @@ def _explain_queue(queue: FullQueue, result: RunResult) -> tuple[str, str]:
     """Return what happened at a queue, and what helps in this run."""
     nranks = result.nranks or 0
     owner = queue.who if queue.who[-1].isdigit() else f"the {queue.who}"  # "root 0", "the store"
-    if result.spec is not None and result.spec.program and queue.who != "store":
+    has_own_servers = result.spec is not None and workload_of(result.spec).makes_own_calls
+    if has_own_servers and queue.who != "store":
         limited_by = "the server's `backlog`, which is 100 by default, or by net.core.somaxconn"
         remedy = "Raise the `backlog` of start_server, and net.core.somaxconn on the server's host."
     elif queue.backlog < (asked := _asked_backlog(queue.who)):

@@ -18,6 +18,7 @@ from emucoll.harness.runtime.failure.hang_analysis import Hang, evidence_lines, 
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.rpc.messages import RankStacks
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 
 MAX_PLACES_NAMED = 3
 """The most lines of code that one sentence names."""
@@ -130,7 +131,7 @@ def _do_stacks_explain_better(hang: Hang, stacks: Stacks, error: RunError) -> bo
     # These causes lie outside the user's code, and `error` names them.
     if hang.spec.inject or is_any_absent or stacks.silent or hang.is_root_blocked():
         return False
-    if hang.spec.program is not None:  # its spans name no rank
+    if not workload_of(hang.spec).forms_ring:  # so the spans name no rank
         return True
     # Peers connect in any order, so the one that an accepting rank's span names may have come.
     accepting = {rank for report in hang.outcome.stacks.values() for rank in report.accepting}

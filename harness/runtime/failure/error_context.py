@@ -24,7 +24,7 @@ def worker_index(name: str) -> int:
 
 def describe_activity(outcome: Outcome) -> str:
     """Return what was going on when the run failed, as a clause that follows `while`."""
-    if outcome.runs_program and outcome.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING):
+    if not outcome.forms_ring and outcome.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING):
         return "the program was running"
     return {
         Stage.LAUNCHING: "the processes were starting",
@@ -42,7 +42,7 @@ def describe_progress(spec: Spec, outcome: Outcome) -> str:
     if outcome.stage in _STAGES_AFTER_FORMATION:  # the workers' last reports may be older
         formed = spec.nranks
     gathered = sum(progress.gathered for progress in outcome.progress.values())
-    if outcome.runs_program:
+    if not outcome.forms_ring:
         return f"{gathered:,} of {spec.nranks:,} ranks had finished the program."
     return (
         f"{formed:,} of {spec.nranks:,} ranks had joined the ring, and {gathered:,} had finished."

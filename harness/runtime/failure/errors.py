@@ -5,6 +5,7 @@ This module works on what processes reported, and is pure.
 """
 
 import signal
+from pkgutil import resolve_name
 from typing import NamedTuple, assert_never
 
 from emucoll.errors import ErrorCode
@@ -27,7 +28,6 @@ from emucoll.harness.runtime.failure.injected_faults import (
     find_blamed_faults,
     injected_cause,
 )
-from emucoll.harness.runtime.failure.program import explain_program_error
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.processes.children import FORK_SERVER_NAME, describe_exit
 from emucoll.harness.runtime.rpc.client import EXIT_CONTROLLER_LOST
@@ -43,6 +43,7 @@ from emucoll.harness.runtime.state_machine import (
     Standstill,
     UsageMistake,
 )
+from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.faults import Fault, RankCorrupt, RankRaise, ServerKill, WorkerKill
 from emucoll.harness.spec.run import Spec
 
@@ -118,8 +119,9 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
             exit_code = HARNESS if is_hang else WRONG
             error = _explain_failed_rank(spec, failure)
             is_injected = error.next == REMOVE_FAULTS or cluster_faults_cause(spec)
-            if spec.program is not None and failure.report.kind == "raised" and not is_injected:
-                error = explain_program_error(spec, outcome, failure.report, error)
+            explain = runner_of(spec).explain_exception
+            if explain is not None and failure.report.kind == "raised" and not is_injected:
+                error = resolve_name(explain)(spec, outcome, failure.report, error)
             return error, exit_code
         case UsageMistake(what):
             code, remedy = ErrorCode.INVALID_INPUT, "Correct the command."

@@ -33,11 +33,12 @@ from emucoll.harness.runtime.state_machine import DeadlineMissed, Interruption, 
 from emucoll.harness.runtime.tcp.layout import resource_demand
 from emucoll.harness.runtime.tcp.run import TcpRun
 from emucoll.harness.runtime.validation import check_killed_workers, validate_run
+from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.launch import Launch
-from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.options.remarks import has_remark, remark
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.loading import own_search_path
 
 MAX_PORT_WAIT_S, PROBE_PAUSE_S = 65.0, 5.0
@@ -146,13 +147,13 @@ async def probe_hosts(
     """Return each host's software, resources and addresses. Raises UsageError if they cannot
     work together.
     """
-    modules = probe.with_user_imports(user_modules(spec))  # all hosts must have the same code
+    modules = probe.with_user_imports(workload_of(spec).user_modules)  # to compare the hosts' code
     request = host_messages.ProbeHost(
         folder=os.getcwd(),
         modules=modules,
         network=network,
         ipv6=spec.ip == "6",
-        search_path=own_search_path() if spec.program else [],
+        search_path=own_search_path() if runner_of(spec).ranks else [],
     )
     answers = await asyncio.gather(
         *(site.ask(name, request, host_messages.HostFacts) for name in names)

@@ -1,28 +1,22 @@
 """Builds the report of a run, whatever its ranks ran."""
 
 import shlex
+from pkgutil import resolve_name
 
 from msgspec.structs import replace
 
 from emucoll.harness.report.model import Report
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.report.emulated import RunReporter
-from emucoll.harness.runtime.report.library import LibraryReporter
-from emucoll.harness.runtime.report.library_bootstrap import BootstrapReporter
-from emucoll.harness.runtime.report.program import ProgramReporter
-from emucoll.harness.runtime.report.script import ScriptReporter
+from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.run import Spec
-from emucoll.harness.spec.workloads import workload_of
-
-_REPORTERS = {"program": ProgramReporter, "script": ScriptReporter, "library": LibraryReporter}
 
 
 def reporter_for(result: RunResult) -> RunReporter:
     """Return the builder of the result's report."""
     spec = result.spec or Spec(nranks=result.nranks or 0)
-    if spec.real == "bootstrap":
-        return BootstrapReporter(result, spec)
-    return _REPORTERS.get(workload_of(spec).kind, RunReporter)(result, spec)
+    reporter: type[RunReporter] = resolve_name(runner_of(spec).reporter)
+    return reporter(result, spec)
 
 
 def build_report(

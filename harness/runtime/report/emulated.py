@@ -111,6 +111,8 @@ class RunReporter:
     def describe_success(self) -> str:
         """Say what the ranks of a successful run have achieved."""
         gathers, ranks = self.result.allgathers, self.all_ranks
+        if not self.workload.forms_ring:
+            return f"{ranks} finished."
         if not gathers:
             return f"{ranks} formed the ring. No AllGather ran, so nothing has verified the ring."
         verified = "No block was verified."

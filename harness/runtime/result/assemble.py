@@ -43,7 +43,6 @@ from emucoll.harness.runtime.rpc.messages import (
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.plans.steps import REST, Plan
-from emucoll.programs.program import PROGRAM
 from emucoll.spans import PEER_STORE
 from emucoll.trace import IDLE
 
@@ -176,7 +175,7 @@ def add_measurements(
         wrong=wrong if gathers else None,  # None: without an AllGather nothing was verified
         wrong_blocks=wrong_blocks[:MAX_WRONG_BLOCKS_SHOWN],
         restarts=list(map(_summarize_bring_up, bring_ups)) if outcome.earlier else [],
-        phases=_summarize_phases(resolved.plan, times, finished, measured.charges),
+        phases=_summarize_phases(resolved, times, finished, measured.charges),
         charged_s=sum(measured.charges.values()) if measured.charges else None,
         work=_work_by_role(outcome, measured),
         hot_keys=[
@@ -369,12 +368,12 @@ def _summarize_allgather(resolved: Resolved, index: int, finished: list[Finished
 
 
 def _summarize_phases(
-    plan: Plan, times: Times, finished: list[Finished], charges: dict[str, float]
+    resolved: Resolved, times: Times, finished: list[Finished], charges: dict[str, float]
 ) -> list[Phase]:
     """Return the statistics of each phase over all ranks. They end with the time outside all phases
     (`rest`), and the CPU time of the workers' event loops (`loop`).
     """
-    within = _containing_phases(plan, times)
+    within = _containing_phases(resolved, times)
     cpu: defaultdict[str, float] = defaultdict(float)
     for worker in finished:
         for name, seconds in worker.cpu_s.items():
@@ -396,15 +395,16 @@ def _summarize_phases(
     return [*phases, rest, Phase(name="loop", cpu_s=cpu["loop"], within=OUTSIDE)]
 
 
-def _containing_phases(plan: Plan, times: Times) -> dict[str, str | None]:
+def _containing_phases(resolved: Resolved, times: Times) -> dict[str, str | None]:
     """Return for each phase the phase that contains it, or None for an outermost one.
 
     By its name, `a.b` is within `a`. Phases before a rank's start are OUTSIDE its total time. Any
     other phase was named freely by a formation, and so is within the bootstrap.
     """
+    plan = resolved.plan
     outermost = {BOOTSTRAP, "groups", *(step.phase.partition(".")[0] for step in plan.steps)}
-    if plan.formation.name == PROGRAM:
-        outermost.add(PROGRAM)
+    if not resolved.workload.forms_ring:
+        outermost.add(plan.formation.name)
     if plan.front is not None:  # the framework's start-up, such as PyTorch's
         outermost.add(plan.front.name)
     containers: dict[str, str | None] = {}

@@ -3,6 +3,7 @@ that.
 """
 
 from collections.abc import Callable
+from pkgutil import resolve_name
 
 from emucoll.harness.exit_codes import HARNESS, INTERRUPTED, USAGE
 from emucoll.harness.results.recording import pack_recording
@@ -19,9 +20,9 @@ from emucoll.harness.runtime.result.assemble import (
     build_recording,
     describe_servers,
 )
-from emucoll.harness.runtime.result.program import add_program
 from emucoll.harness.runtime.result.snapshot import build_snapshot, ground_truth
 from emucoll.harness.runtime.result.warnings import collect_warnings
+from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.plans.revisions import CURRENT_REVISION
 
@@ -38,6 +39,7 @@ def finish_run(
     run.
     """
     spec = resolved.spec
+    revision = spec.plan_revision or CURRENT_REVISION
     result = RunResult(
         kind="measured",
         spec=spec,
@@ -50,13 +52,13 @@ def finish_run(
         workers=len(placement.shares),
         servers=describe_servers(resolved, outcome),
         start_window=placement.window,
-        plan_revision=(spec.plan_revision or CURRENT_REVISION) if spec.has_revised_plan else None,
+        plan_revision=revision if resolved.workload.has_revised_plan else None,
     )
     times: Times = {}
     if outcome.trouble is None:
         result, times = add_measurements(result, resolved, placement, outcome, measured)
-        if spec.program is not None:
-            add_program(result, resolved, outcome)
+        if (complete := runner_of(spec).complete_result) is not None:
+            resolve_name(complete)(result, resolved, outcome)
     else:
         result.error, result.exit_code = explain_failure(spec, outcome)
     adapt(result)

@@ -72,14 +72,14 @@ class ClusterTime:
     def _simulate(self, task: Task) -> Times:
         job = self._recorded.job
         try:
-            return time_script(task._replace(script=job))
+            return time_script(task, job)
         except (EmucollError, MemoryError) as error:
             text = (
                 "The time leaves out connecting to the store and the process groups, because "
                 f"emucoll could not simulate them: {str(error) or 'it ran out of memory'}."
             )
             self.warnings.append(RunWarning(code="groups-not-simulated", text=text))
-            return time_script(task._replace(script=msgspec.structs.replace(job, connections=())))
+            return time_script(task, msgspec.structs.replace(job, connections=()))
 
     def groups_s(self, kind: KindKey) -> float | None:
         """Return the time to connect a kind of groups, or None if that was left out."""

@@ -70,8 +70,10 @@ class SimulatedCluster:
         self.spec = spec = resolved.spec
         self.resolved, self.plan, self.setting = resolved, resolved.plan, setting
         # Timeouts of `weak_s` or more count as deadlines: if only those remain, the run has hung.
-        # A program may expect its timeouts, so all of those expire.
-        weak_s = spec.deadline_s if spec.program else min(60.0, spec.deadline_s)
+        # The user's code may expect its own timeouts, so all of those expire.
+        weak_s = (
+            spec.deadline_s if resolved.workload.makes_own_calls else min(60.0, spec.deadline_s)
+        )
         self.loop = self.loop_type(weak_s=weak_s)
         self._id_rng = random.Random(f"virtual {spec.seed}")
         jitter_rng, loss_rng = (
@@ -110,7 +112,7 @@ class SimulatedCluster:
         self.store_network: VirtualNetwork | None = None
         self._server_tasks: list[DirectTask] = []
         # The progress so far.
-        self.outcome = Outcome(stage=Stage.FORMING, runs_program=spec.program is not None)
+        self.outcome = Outcome(stage=Stage.FORMING, forms_ring=resolved.workload.forms_ring)
         self.totals = array("d", [0.0]) * spec.nranks
         """The total time of each rank in seconds; 0 until it has finished."""
         self.formed = 0
@@ -123,8 +125,8 @@ class SimulatedCluster:
         """
         spec = self.spec
         has_peers = any(gather.has_peers(spec.nranks) for gather in self.plan.gathers)
-        needs_ranks = has_peers or spec.groups or spec.program or self.world.path is not None
-        return self.setting.times_only and not needs_ranks
+        needs_ranks = has_peers or spec.groups or self.world.path is not None
+        return self.setting.times_only and self.resolved.workload.forms_ring and not needs_ranks
 
     def create_ranks(self) -> None:
         """Create every rank with its CPU, unless that is done. The ranks do not run yet."""
@@ -224,7 +226,7 @@ class SimulatedCluster:
             network.costs = replace(network.costs, recv_s=network.costs.store_read_s)
         listener = network.listen(STORE_BACKLOG)
         self.store = self._make_store(network)
-        if self.spec.program is not None:  # replies and later reads wait for the busy CPU
+        if self.resolved.workload.makes_own_calls:  # replies and later reads wait for the busy CPU
             self.store.on_batch = lambda request: network.cpu.spend(
                 self.loop.time(), network.costs.batch.store_s(request)
             )

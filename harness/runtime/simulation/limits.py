@@ -26,8 +26,8 @@ class LimitWatch:
         if self._limits.nofile is not None:
             cluster.world.max_descriptors = self._limits.nofile
             cluster.world.on_too_many_descriptors = self._fail_for_descriptors
-        # A program sets the timeouts of its stores itself.
-        if self._limits.store_timeout_s is not None and cluster.spec.program is None:
+        has_own_timeouts = cluster.resolved.workload.makes_own_calls
+        if self._limits.store_timeout_s is not None and not has_own_timeouts:
             cluster.loop.end_at(self._limits.store_timeout_s, self._check_store_calls)
 
     def _fail(self, error: RunError) -> None:

@@ -18,7 +18,6 @@ from emucoll.harness.runtime.ranks.state import count_checked_in, count_phases, 
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.simulation.strategy import is_vectorized
 from emucoll.harness.runtime.state_machine import Stage
-from emucoll.harness.spec.workloads import workload_of
 from emucoll.programs.program import PROGRAM
 
 UPDATE_INTERVAL_S = 1.0
@@ -92,7 +91,7 @@ class SimulatedProgress:
         """Show the share of the current stage that is done, and its time left."""
         run, n = self._run, self._run.spec.nranks
         phases: Counter[str] = count_phases(run.ranks, run.totals, run.trace.names)
-        if run.outcome.runs_program:  # how far a rank has come in its program is not known
+        if not run.outcome.forms_ring:  # so it is not known how far a rank has come
             self._progress.update(phases, n, PROGRAM, run.done / n, None)
         else:
             stage, share = run.outcome.stage, self._stage_share(phases)
@@ -116,7 +115,7 @@ class SimulatedProgress:
         run, now_s = self._run, self._run.loop.time()
         messages = sum(network.counters.messages for network in run.networks)
         totals: dict[str, float] = {"ranks formed": run.formed, "messages": messages}
-        if not workload_of(run.spec).has_metric("formation_s"):
+        if not run.outcome.forms_ring:
             del totals["ranks formed"]
         slowest = slowest_ranks(run.ranks, first=0, trace=run.trace, elapsed_s=now_s)
         board.post_vitals("workers", Vitals(at_s=now_s, totals=totals, slowest=slowest))

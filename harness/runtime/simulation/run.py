@@ -41,8 +41,6 @@ MIN_BYTES_PER_RANK = 2048
 
 def check_virtual_options(spec: Spec) -> None:
     """Raise UsageError if the spec has options that are impossible in virtual time."""
-    if spec.library is not None:  # its workload has refused what it does not support
-        return
     if spec.cluster is None:
         raise UsageError(
             "--world virtual needs --cluster. Give a cluster file, or one of "

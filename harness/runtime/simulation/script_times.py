@@ -17,7 +17,7 @@ from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.simulation.communicators import Communicators
 from emucoll.harness.runtime.simulation.groups import GROUP_PHASES, GroupProjection, KindFigures
-from emucoll.harness.runtime.simulation.script_job import Connection
+from emucoll.harness.runtime.simulation.script_job import Connection, ScriptJob
 from emucoll.harness.runtime.simulation.script_traffic import store_load_s, transfers_s
 from emucoll.harness.runtime.simulation.times import Task, Times, group_phases, time_all_ranks
 from emucoll.harness.spec.calibrated import with_calibrated_phases
@@ -41,15 +41,14 @@ class _Shape(NamedTuple):
     hosts: int
 
 
-def time_script(task: Task) -> Times:
-    """Return the times of `task.script`, whose phases add up to the total. Raises HarnessError if
+def time_script(task: Task, job: ScriptJob) -> Times:
+    """Return the times of a script's job, whose phases add up to the total. Raises HarnessError if
     the simulation of a communicator fails.
     """
-    job, costs = task.script, task.setting.costs
-    assert job is not None
+    costs = task.setting.costs
     phases, kinds, all_ranks = {SCRIPT_CPU: job.cpu_s}, [], Times(0.0, {}, {})
     if job.connections:
-        all_ranks = time_all_ranks(task)
+        all_ranks = time_all_ranks(task._replace(needs_leads=True))
         longest_s = all_ranks.longest_s
         if skew_s := longest_s.get(START_SKEW, 0.0):
             phases[START_SKEW] = skew_s

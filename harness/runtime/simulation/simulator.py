@@ -11,6 +11,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, nullcontext, redirect_stdout, suppress
+from pkgutil import resolve_name
 from typing import Any
 
 import msgspec
@@ -46,6 +47,7 @@ from emucoll.harness.runtime.state_machine import (
     RankFailure,
     Standstill,
 )
+from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.faults import RankCrash
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
@@ -138,8 +140,7 @@ class VirtualRun(SimulatedCluster):
             self.create_ranks()
         self._job = self._start_servers()
         initialization = VectorizedInitialization(self, self._job)
-        if self.spec.program is not None:
-            self._prepare_program(self._job)
+        self._prepare_program(self._job)
         if initialization.formed_s is None:  # the ring formation could not be computed beforehand
             all_ranks = self._start_ranks(initialization)
         else:
@@ -158,9 +159,12 @@ class VirtualRun(SimulatedCluster):
         self.outcome.finished[WORKER] = self._report_ranks(initialization, ended_s)
 
     def _prepare_program(self, job: Job) -> None:
-        """Patch this process for the user's program, until the simulation has ended."""
+        """Patch this process for the user's code, if the ranks run any, until the end."""
+        if (ranks := runner_of(self.spec).ranks) is None:
+            return
+        make_ranks: type[ProgramRanks] = resolve_name(ranks)
         occupy_cpu = self._occupy_cpu if self.spec.charge_cpu else None
-        self._program = ProgramRanks(
+        self._program = make_ranks(
             self.resolved,
             job,
             self.faults,

@@ -50,7 +50,7 @@ def choose_strategy(cluster: SimulatedCluster) -> Strategy:
     # AllGathers are all small enough for events can afford the events of its barriers, too.
     are_hosts_alike = not (world.jitter or world.links or spec.inject)
     # A formation without AllGathers is computed only where nothing but its time is wanted.
-    is_formation_alone = not plan.gathers and spec.program is None
+    is_formation_alone = not plan.gathers and cluster.resolved.workload.forms_ring
     is_only_timed = needs_only_times and not records_critical_path and not setting.sharing
     vectorizes_barriers = are_hosts_alike and (
         bool(vectorized) or (is_formation_alone and is_only_timed)

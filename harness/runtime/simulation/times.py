@@ -61,6 +61,8 @@ class Task(NamedTuple):
     """What a script does, whose default group `spec` describes."""
     repeats: float = 1.0
     """About how many times the work of this task its process has to do in all."""
+    needs_leads: bool = False
+    """Whether `Times.leads_s` is needed although `spec` has no groups."""
 
 
 def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
@@ -94,10 +96,10 @@ def time_all_ranks(task: Task) -> Times:
 
     def note_ends(simulator: VirtualRun) -> None:
         nonlocal allgather_s
-        if task.spec.groups or task.script:
+        if task.spec.groups or task.needs_leads:
             ends_s = simulator.ends_s()
             leads_s.extend((ends_s.max() - ends_s).tolist())
-        if spec.plan is None and resolved.plan.gathers:
+        if resolved.workload.supports("allgather") and resolved.plan.gathers:
             allgather_s = _time_after_last_start(simulator, resolved.plan.gathers[-1].phase)
 
     result = run_on_cluster(resolved, task.setting, on_success=note_ends)

@@ -55,6 +55,7 @@ from emucoll.harness.runtime.state_machine import (
     UsageMistake,
 )
 from emucoll.harness.runtime.tcp.stack_poll import StackPoll
+from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.faults import ServerKill, WorkerKill
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.loading import own_search_path
@@ -103,9 +104,10 @@ class Controller(Supervisor):
         self._charges = charges or {}
         self._resolved = resolved
         self._formation = resolved.plan.formation
+        self._uses_engine = resolved.workload.uses_engine
         self.spec = spec = resolved.spec
         self.placement = placement
-        self.outcome = Outcome(pids=self._pids, runs_program=spec.program is not None)
+        self.outcome = Outcome(pids=self._pids, forms_ring=resolved.workload.forms_ring)
 
         # Servers that the user has started already get no process of this run.
         self._external_store, self._external_root = external_store(spec), external_root(spec)
@@ -161,7 +163,7 @@ class Controller(Supervisor):
         Raises HarnessError if the run cannot begin.
         """
         with self._catch_signals() as signals, ExitStack() as stack:
-            if site is None and self.spec.program is not None:
+            if site is None and self._resolved.workload.makes_own_calls:
                 self._ports_folder = stack.enter_context(
                     TemporaryDirectory(prefix="emucoll-ports-")
                 )
@@ -179,7 +181,7 @@ class Controller(Supervisor):
         """Start the servers and workers. A failure becomes an event of the run."""
         self._create_task(self._repeat_progress())
         try:
-            await self._start_processes([*self._servers, *self._workers], self.spec.uses_engine)
+            await self._start_processes([*self._servers, *self._workers], self._uses_engine)
         except HarnessError as error:
             if not self._stopping:  # otherwise the start was cancelled on purpose
                 self._handle_event(HarnessFailure(str(error)))
@@ -308,7 +310,8 @@ class Controller(Supervisor):
             case messages.Printed():
                 self._on_output(message.line)
             case messages.RankFailed():
-                if self.outcome.runs_program and is_timeout(message) and not self.state.trouble:
+                has_timed_out = self._resolved.workload.makes_own_calls and is_timeout(message)
+                if has_timed_out and not self.state.trouble:
                     self.stack_poll.start()  # the answers come while further failures are awaited
                 self._handle_event(RankFailure(name, message))
             case messages.Broken():
@@ -407,7 +410,7 @@ class Controller(Supervisor):
                 report_check_ins=self._kill_at_check_ins is not None,
                 kill_at_first_block=index in workers_to_kill,
                 folder=os.getcwd(),
-                search_path=own_search_path() if spec.program else [],
+                search_path=own_search_path() if runner_of(spec).ranks else [],
                 keep_store=self._keep_store,
                 attempt=self._attempt,
                 charges=self._charges,
@@ -448,7 +451,7 @@ class Controller(Supervisor):
             handshake_s=spec.handshake_s,
             deadline_s=spec.deadline_s,
             hop_delay_s=spec.hop_delay_s,
-            compiled_keys=spec.nranks * keys_per_rank if spec.uses_engine else 0,
+            compiled_keys=spec.nranks * keys_per_rank if self._uses_engine else 0,
             record=spec.is_recorded,
             kill_at=(check_ins + 1) // 2 if kills_itself else None,  # halfway through
             workers=self._site.address_owners(self._workers),

@@ -19,7 +19,7 @@ _SAVED_S_PER_BLOCK = {"cut-through": 0.02e-6, "lockstep": 10e-6}
 def runs_engine_here(spec: Spec) -> bool:
     """Return whether a run of the spec would use the compiled engine on this machine."""
     is_local = spec.world == "loopback" and spec.launch is None
-    return is_local and workload_of(spec).uses_workers and spec.uses_engine
+    return is_local and workload_of(spec).uses_engine
 
 
 def is_faster_in_python(spec: Spec, runs: int) -> bool:

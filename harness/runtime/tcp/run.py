@@ -232,7 +232,7 @@ class TcpRun:
         for report in reports:
             ranks_by_phase.update(report.phases)
         nranks = self._spec.nranks
-        if controller.outcome.runs_program:  # how far a rank has come in its program is not known
+        if not controller.outcome.forms_ring:  # so it is not known how far a rank has come
             returned = sum(report.gathered for report in reports)
             self._progress.update(ranks_by_phase, nranks, PROGRAM, returned / nranks, None)
             return

@@ -15,6 +15,7 @@ import time
 from array import array
 from collections.abc import Awaitable
 from pathlib import Path
+from pkgutil import resolve_name
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -46,6 +47,7 @@ from emucoll.harness.runtime.ranks.unawaited import report_missing_awaits
 from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.tcp.time_series import TimeSeries
+from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.loading import look_in
@@ -182,7 +184,7 @@ class Worker:
         """Return the compiled engine, which runs ring AllGathers in machine code. Return None if
         the spec or this machine rules it out; Python runs them then.
         """
-        if not self._spec.uses_engine:
+        if not self._resolved.workload.uses_engine:
             return None
         compiled, self._engine_obstacle = load_engine("worker")
         if compiled is None:
@@ -233,12 +235,10 @@ class Worker:
             attempt=self._setup.attempt,
         )
         self._initialization.start(job, unpack_unique_ids(start.group_ids))
-        if self._spec.program is not None:
-            # Only the workers of a program carry these modules (see `forkserver.preload_modules`).
-            from emucoll.harness.runtime.ranks.program import ProgramRanks
-
+        if (ranks := runner_of(self._spec).ranks) is not None:
+            make_ranks: type[ProgramRanks] = resolve_name(ranks)
             ports_folder = self._setup.ports_folder
-            self._program = ProgramRanks(
+            self._program = make_ranks(
                 self._resolved,
                 job,
                 self._faults,
@@ -431,7 +431,7 @@ class Worker:
             totals={
                 **(
                     {"ranks formed": self._formed_count}
-                    if self._spec.program is None
+                    if self._resolved.workload.forms_ring
                     else {"ranks done": self._finished_count}
                 ),
                 "connections": counters.connects,
@@ -559,8 +559,9 @@ class Worker:
 
     def _series_columns(self) -> dict[str, float]:
         """Return the worker's columns for its time series."""
+        formed = {"formed": float(self._formed_count)}
         return {
-            **({} if self._spec.program else {"formed": float(self._formed_count)}),
+            **(formed if self._resolved.workload.forms_ring else {}),
             "done": float(self._finished_count),
             "descriptors": float(self._network.held_descriptors),
         }

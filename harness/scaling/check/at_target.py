@@ -17,7 +17,7 @@ from emucoll.harness.scaling.check.schema import CheckVerdict, GateResult
 from emucoll.harness.scaling.check.spec import ProfileGates, Run
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
-from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, has_own_lines
+from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
 BUDGETS_S: dict[ProfileGates, int] = {"computation": 12, "all": 30}
@@ -42,9 +42,7 @@ class Profiles(NamedTuple):
 def profile_arguments(run: Run, gates: ProfileGates) -> list[str]:
     """Return the command line that profiles the user's code of a run."""
     spec = run.spec
-    code = ["--formation", spec.formation] if spec.program is None else ["--program", spec.program]
-    if spec.allgather is not None and has_own_lines(spec.allgather):
-        code += ["--allgather", spec.allgather, "--record-bytes", str(spec.record_bytes)]
+    code = run.rules.profile_options(spec)
     words = ["profile", *code, "--budget", f"{BUDGETS_S[gates]}s"]
     # Runs with and without the default cluster then share one profile.
     if spec.cluster not in (None, DEFAULT_CLUSTER):

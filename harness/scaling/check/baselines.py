@@ -90,4 +90,4 @@ def load_as_base(
 def has_corrected_plan(baseline: Baseline | None, run: Run) -> bool:
     """Return whether the run's plan has been corrected since the baseline was made."""
     is_older = baseline is not None and baseline.plan_revision < CURRENT_REVISION
-    return is_older and run.spec.has_revised_plan
+    return is_older and run.workload.has_revised_plan

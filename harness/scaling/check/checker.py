@@ -54,7 +54,7 @@ from emucoll.harness.scaling.check.schema import (
 from emucoll.harness.scaling.check.script_sources import check_same_stop, have_same_files
 from emucoll.harness.scaling.check.scripts import blame_script_line, remove_varying_lines
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate
-from emucoll.harness.scaling.check.unchecked import describe_scripts, describe_unchecked
+from emucoll.harness.scaling.check.unchecked import describe_unchecked
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
     count_changed_files,
@@ -197,8 +197,8 @@ class Checker:
         )
 
     def _skip_larger_if_stopped(self, record: RunRecord) -> None:
-        """Drop the larger runs of a script that has not finished. Each may take long to fail."""
-        if record.run.spec.script is None or not record.has_stopped:
+        """Drop the larger sizes of a run that has not finished, if each may take long to fail."""
+        if not record.run.rules.has_slow_runs or not record.has_stopped:
             return
         nranks = record.run.spec.nranks
         larger = [other for other in self.records if other.run.spec.nranks > nranks]
@@ -214,8 +214,12 @@ class Checker:
     def describe_unchecked(self, gates: Sequence[GateResult]) -> list[str]:
         """Return what the runs that were made, and these judged gates, could not have noticed."""
         made = msgspec.structs.replace(self._spec, runs=tuple(each.run for each in self.records))
-        scripts = [record.script for record in self.records if record.script is not None]
-        return [*self._skipped, *describe_unchecked(made, gates), *describe_scripts(scripts, made)]
+        texts = [*self._skipped, *describe_unchecked(made, gates)]
+        for rules in dict.fromkeys(run.rules for run in made.runs):
+            records = [record for record in self.records if record.run.rules == rules]
+            results = [record.latest for record in records if record.latest is not None]
+            texts += rules.unchecked([record.run.spec for record in records], results)
+        return texts
 
     def _with_gates_at_target(self, results: list[GateResult]) -> list[GateResult]:
         """Profile the user's code in both revisions, and add the gates on the profiles."""
@@ -327,7 +331,11 @@ class Checker:
         # A simulated run would give the same values again.
         measured = [record for record in group if not record.run.is_simulated]
         calls = {record.run.spec.nranks: record.calls for record in group if record.calls.candidate}
-        lines = {record.run.spec.nranks: record.script_lines for record in group if record.script}
+        lines = {
+            record.run.spec.nranks: record.script_lines
+            for record in group
+            if record.script_lines.candidate
+        }
         while True:
             series = self._collect_values(metric, group)
             series, counted_lines, left_out = remove_varying_lines(series, lines)
@@ -380,10 +388,12 @@ class Checker:
         base = None if self._base is None else files[self._base]
         return LoadedFiles(base=base, candidate=files[self._candidate])
 
-    def _has_run_same_script(self) -> bool:
+    def _has_loaded_same_files(self) -> bool:
         loaded, tops = self.loaded_files(), [tree.top for tree in self._side_by_side.trees]
         return (
-            all(record.script for record in self.records)
+            all(
+                record.run.rules.warns_of_same_files and record.candidate for record in self.records
+            )
             and bool(loaded.base)
             and loaded.base == loaded.candidate
             and have_same_files(tops, loaded.candidate)
@@ -421,7 +431,7 @@ class Checker:
                 f"The counts of {', '.join(self._timing_dependent)} depend on timing, so the gates "
                 "leave out retries and calls whose number varies."
             )
-            if any(run.spec.program for run in self._spec.runs):
+            if any(run.workload.supports("charge_cpu") for run in self._spec.runs):
                 texts["timing-dependent"] += (
                     ' To gate all calls, use world = "virtual" without charge-cpu, which repeats '
                     "exactly."
@@ -443,7 +453,7 @@ class Checker:
             texts["same-code"] = (
                 "The base and the candidate are the same commit, so they cannot differ."
             )
-        elif self._has_run_same_script():
+        elif self._has_loaded_same_files():
             texts["same-code"] = (
                 "The script and the modules that it imports from this repository are the same on "
                 "both sides. Only other files, such as a configuration, can have made a difference."
@@ -464,6 +474,6 @@ def _required_metrics(gate: Gate, records: Sequence[RunRecord]) -> list[str]:
     """Return those of a gate's metrics that some run must have, or the gate would pass untested.
     The others may be those of a server or a phase that only some algorithms have.
     """
-    if not any(record.uses_workers for record in records):
+    if not any(record.run.workload.uses_workers for record in records):
         return [name for name in gate.metrics if not is_common_metric(name)]
     return [name for name in gate.metrics if name.startswith(LIBRARY_METRIC_PREFIX)]

@@ -16,7 +16,7 @@ from emucoll.harness.scaling.check.schema import (
 )
 from emucoll.harness.scaling.check.worktrees import Tree
 from emucoll.harness.spec.named_files import named_files
-from emucoll.harness.spec.script import script_file
+from emucoll.harness.spec.workloads import workload_of
 
 ALL_RUNS_GATE = "every run ends well"
 """The name of the gate that every check has beside those in its file."""
@@ -61,7 +61,7 @@ def _is_new_run(record: RunRecord, base_failure: RunResult, base_tree: Tree) -> 
     or a file that the candidate adds.
     """
     # A library that the base cannot run is an error, whatever the message's words.
-    if record.run.spec.library is None and lacks_feature(base_failure):
+    if not record.run.rules.is_built and lacks_feature(base_failure):
         return True
     return base_failure.exit_code == USAGE and bool(files_missing_in_base(record, base_tree))
 
@@ -71,8 +71,9 @@ def files_missing_in_base(record: RunRecord, base_tree: Tree) -> list[str]:
     folder = base_tree.folder
     files = named_files(record.run.spec)
     # The base's own spec is missing if it has rejected the run, so the candidate names the file.
-    if record.script is not None and script_file(record.script.name) is not None:
-        files.append(record.script.name)
+    spec = None if record.latest is None else record.latest.spec
+    if spec is not None and (source := workload_of(spec).source_file) is not None:
+        files.append(str(source))
     return [file for file in files if not (folder / file).exists()]
 
 

@@ -25,6 +25,7 @@ from emucoll.harness.scaling.check.spec import (
     ProfileGates,
     Run,
 )
+from emucoll.harness.scaling.check.workloads import CHECKS
 from emucoll.harness.spec.numbers import has_dotted_thousands, parse_number, parse_share
 from emucoll.harness.spec.options.grids import RUNS_EXAMPLE, Table, expand_tables, parse_tables
 from emucoll.harness.spec.options.remarks import remark
@@ -34,7 +35,7 @@ from emucoll.harness.spec.toml_files import count_as_text, read_toml
 from emucoll.harness.spec.units import parse_size, parse_time
 from emucoll.harness.spec.user_text import quoted
 from emucoll.harness.spec.workload import LIBRARY_METRIC_PREFIX
-from emucoll.harness.spec.workloads import workload_of
+from emucoll.harness.spec.workloads import workload_type
 
 _GATES_EXAMPLE = 'exact = ["messages", "bytes"], or law, projection or time'
 """What a gate's table may hold, as error messages show it."""
@@ -83,7 +84,6 @@ def _parse_profile(
     path: str, given: object, runs: Sequence[Run], gates: Sequence[Gate]
 ) -> ProfileGates | None:
     """Return which gates apply to the profiles of the user's code. Raises UsageError."""
-    programs = [run for run in runs if run.spec.program is not None]
     if given is not None and not isinstance(given, bool):
         raise UsageError(f"{path}: profile is {given!r}: expected true or false")
     if given and not any(run.can_be_profiled for run in runs):
@@ -94,7 +94,8 @@ def _parse_profile(
     gates_time = any(
         gate.kind == "projection" and gate.needs_base and gate.of in (None, run.name)
         for gate in gates
-        for run in programs
+        for run in runs
+        if run.rules.hides_computation
     )
     return "computation" if gates_time else None
 
@@ -113,7 +114,7 @@ def _parse_runs(file: str, content: object) -> list[Run]:
     for table, build in zip(tables, builds, strict=True):
         if build is not None and (not build.strip() or "\0" in build):
             raise UsageError(f"{file}: {table.where}: build is {build!r}: expected a shell command")
-        if build is not None and "library" not in table.content:
+        if build is not None and not CHECKS[workload_type(table.content)].is_built:
             raise UsageError(
                 f"{file}: {table.where}: build needs library, which names the file that it writes"
             )
@@ -171,7 +172,7 @@ def _parse_slack(gate: Gate, given: object, runs: Sequence[Run]) -> float:
         return slack
     if gate.kind != "time" or gate.above_base is None:
         return 0.0
-    workloads = (workload_of(run.spec) for run in runs)
+    workloads = (run.workload for run in runs)
     return min(each.time_error_s for each in workloads if any(map(each.has_metric, gate.metrics)))
 
 
@@ -241,7 +242,7 @@ def _parse_percentage(given: object) -> float:
 
 def _check_gate_fits_runs(gate: Gate, runs: Sequence[Run]) -> None:
     """Raise UsageError if none of the gate's `runs` can yield the values that it needs."""
-    workloads = [workload_of(run.spec) for run in runs]
+    workloads = [run.workload for run in runs]
     for name in gate.metrics:
         if any(workload.has_metric(name) for workload in workloads):
             continue
@@ -255,16 +256,13 @@ def _check_gate_fits_runs(gate: Gate, runs: Sequence[Run]) -> None:
             f"its time is {metrics.main}."
         )
     if gate.kind == "projection" and not any(run.is_simulated for run in runs):
-        if any(run.spec.script for run in runs):
-            raise UsageError(
-                "the times of a script include measured CPU time and vary from run to run. Put "
-                "them in a time gate."
-            )
-        if any(run.spec.charge_cpu for run in runs):
-            raise UsageError(
-                "with charge-cpu, the times include measured CPU time and vary from run to run. "
-                "Put them in a time gate, or leave out charge-cpu."
-            )
+        for workload in workloads:
+            if workload.spec.world == "virtual":
+                remedy = ", or leave out charge-cpu" if workload.spec.charge_cpu else ""
+                raise UsageError(
+                    f"the times of {workload.describe()} include measured CPU time and vary from "
+                    f"run to run. Put them in a time gate{remedy}."
+                )
         raise UsageError('a projection gate needs runs with world = "virtual" and a cluster')
     if gate.kind == "time" and all(run.is_simulated for run in runs):
         raise UsageError('a time gate needs runs that are measured. Leave out world = "virtual".')

@@ -4,20 +4,17 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from emucoll.harness.exit_codes import HARNESS
-from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.metrics import (
     Metric,
     extract_metrics,
 )
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.results.script_lines import line_costs
 from emucoll.harness.scaling.check.programs import Calls
 from emucoll.harness.scaling.check.scripts import ScriptLines
 from emucoll.harness.scaling.check.spec import CheckSpec, Run
 from emucoll.harness.spec.series import series_key, series_names
-from emucoll.harness.spec.workloads import workload_of
 
 
 @dataclass(eq=False)
@@ -39,8 +36,8 @@ class RunRecord:
     """A program's calls by line, which belong to the metrics of `base` and `candidate`."""
     script_lines: ScriptLines = field(default_factory=lambda: ScriptLines([], []))
     """The same for a script."""
-    script: ScriptResult | None = None
-    """What a script did in the candidate's latest successful run."""
+    latest: RunResult | None = None
+    """The candidate's latest successful result."""
     undecided: RunResult | None = None
     """The first result of either side that a limit of emucoll has ended."""
     is_undecided_in_base: bool = False
@@ -53,42 +50,31 @@ class RunRecord:
     @property
     def has_retries(self) -> bool:
         """True if the code has polled or retried, so that its counts depend on timing."""
-        if self.script is not None:
-            return any(call.op == "check" for call in self.script.store_calls)
+        if self.latest is not None and self.latest.script is not None:
+            return any(call.op == "check" for call in self.latest.script.store_calls)
         calls = (call for side in self.calls for repeat in side for call in repeat)
         return not self.run.is_simulated and any(call.retries for call in calls)
 
-    @property
-    def uses_workers(self) -> bool:
-        """True if the ranks run in emucoll's workers, which record their phases."""
-        return workload_of(self.run.spec).uses_workers
-
     def explain(self, failure: RunResult) -> str:
         """Return why a repeat of this run failed."""
-        error = failure.error
-        assert error is not None
-        # Outside the workers, the evidence is only a log, which says less than the cause.
-        detail = error.evidence if self.uses_workers else error.cause or error.evidence
-        if failure.script is not None:  # these errors are whole sentences
-            parts = (error.what, error.evidence, error.cause)
-            return " ".join(as_sentence(part) for part in parts if part)
-        return error.what if detail is None else f"{error.what.rstrip('.')}: {detail}"
+        assert failure.error is not None
+        return self.run.rules.explain(failure.error)
 
     def add(self, base: RunResult | None, candidate: RunResult) -> None:
         """Record one repeat: each side's metrics, or its failure if that is its first. If the
         candidate failed, the base's result is dropped. `base` is None if no revision runs as the
         base.
         """
-        if not candidate.ok and not _is_limit_of_emucoll(candidate, base):
+        if not candidate.ok and not self._is_limit_of_emucoll(candidate, base):
             self.failure = self.failure or candidate
             return
-        is_base_limited = base is not None and _is_limit_of_emucoll(base, candidate)
+        is_base_limited = base is not None and self._is_limit_of_emucoll(base, candidate)
         if not candidate.ok or is_base_limited:
             if self.undecided is None:
                 self.undecided = base if candidate.ok else candidate
                 self.is_undecided_in_base = candidate.ok
             return
-        self.script = candidate.script
+        self.latest = candidate
         for lines, result in zip(self.script_lines, (base, candidate), strict=True):
             if result is not None and result.ok and result.script is not None:
                 lines.append(line_costs(result.script))
@@ -101,13 +87,13 @@ class RunRecord:
         elif base is not None:
             self.base_failure = self.base_failure or base
 
-
-def _is_limit_of_emucoll(result: RunResult, other_side: RunResult | None) -> bool:
-    """Return whether a script's run has failed in a way that says nothing about the change."""
-    if result.script is not None and result.exit_code == HARNESS:
-        # A deadline or a lost process counts against the change unless both sides end so.
-        return other_side is not None and other_side.exit_code == HARNESS
-    return has_met_limit(result)
+    def _is_limit_of_emucoll(self, result: RunResult, other_side: RunResult | None) -> bool:
+        """Return whether a run has failed in a way that says nothing about the change."""
+        has_begun = result.environment is not None
+        if self.run.rules.may_outgrow_machine and has_begun and result.exit_code == HARNESS:
+            # A deadline or a lost process counts against the change unless both sides end so.
+            return other_side is not None and other_side.exit_code == HARNESS
+        return has_met_limit(result)
 
 
 def name_runs(spec: CheckSpec) -> list[str]:

@@ -5,10 +5,11 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from emucoll.harness.results.metrics import is_count
-from emucoll.harness.scaling.profile.spec import has_own_lines
+from emucoll.harness.scaling.check.workloads import CHECKS, WorkloadCheck
 from emucoll.harness.spec.launch import Launch, reject_attach
 from emucoll.harness.spec.run import Spec, on_hosts
-from emucoll.loading import is_path
+from emucoll.harness.spec.workload import Workload
+from emucoll.harness.spec.workloads import workload_of
 
 GateKind: TypeAlias = Literal["exact", "law", "projection", "time"]
 """The kinds of gates; `Gate` describes each."""
@@ -44,15 +45,24 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         return self.words if self.spec.launch is None else (*self.words, *self.spec.launch.words())
 
     @property
+    def workload(self) -> Workload:
+        """What the ranks run."""
+        return workload_of(self.spec)
+
+    @property
+    def rules(self) -> WorkloadCheck:
+        """How that workload is checked."""
+        return CHECKS[type(self.workload)]
+
+    @property
     def can_be_profiled(self) -> bool:
         """True if a profile can blame the lines of the run's program or algorithms."""
-        spec = self.spec
-        return spec.program is not None or is_path(spec.formation) or has_own_lines(spec.allgather)
+        return bool(self.rules.profile_options(self.spec))
 
     @property
     def is_simulated(self) -> bool:
         """True if all of the run's time is simulated, so that its values have no noise."""
-        return self.spec.replays_exactly
+        return self.workload.replays_exactly
 
 
 class Gate(msgspec.Struct, frozen=True, kw_only=True):

@@ -37,8 +37,6 @@ from emucoll.harness.scaling.check.sources import Checkout, Repository
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
 from emucoll.harness.scaling.profile.schema import ProfileResult
-from emucoll.harness.spec.names import user_modules
-from emucoll.harness.spec.script import script_file
 from emucoll.harness.spec.workloads import workload_of
 
 Result = TypeVar("Result", RunResult, ProfileResult)
@@ -54,7 +52,6 @@ _PRELOADED = (
 """Modules that nearly every run imports. They are imported once for all runs."""
 _PRELOADED_WITHOUT_WORKERS = (*_PRELOADED[:2], "emucoll.harness.runtime.library.run")
 """The same if no run has ranks in emucoll's worker processes."""
-_PYTORCH = "torch.distributed"
 _SOURCE_ENDINGS = (".py", ".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".cuh")
 _OWN_WORKTREE = re.compile(r"worktree (?P<parent>.*/emucoll-(?P<pid>\d+)-\w+)/[^/]+")
 """Matches a worktree that this module made, as `git worktree list` prints it, with its path and the
@@ -163,14 +160,14 @@ class SideBySide:
         self.trees = list(trees)
         self._needs_engine = measures and any(runs_engine_here(run.spec) for run in runs)
         self._variables = {HISTORY_VARIABLE: "off"} | ({ALWAYS_VARIABLE: "1"} if measures else {})
-        needs_workers = not runs or any(workload_of(run.spec).uses_workers for run in runs)
+        needs_workers = not runs or any(run.workload.uses_workers for run in runs)
         self._preloaded: tuple[str, ...] = (
             _PRELOADED if needs_workers else _PRELOADED_WITHOUT_WORKERS
         )
         # Reading the runs has imported their programs, so it is known whether these need PyTorch.
-        if any(run.spec.program for run in runs) and _PYTORCH in sys.modules:
-            self._preloaded += (_PYTORCH,)
-        modules = {module for run in runs for module in user_modules(run.spec)}
+        slow_modules = {module for run in runs for module in run.rules.preloaded}
+        self._preloaded += tuple(sorted(slow_modules & sys.modules.keys()))
+        modules = {module for run in runs for module in run.workload.user_modules}
         # The working tree is examined even if it does not run, since installed copies of the
         # repository come from it.
         checkouts = {tree: tree.checkout() for tree in dict.fromkeys([here, *trees])}
@@ -256,8 +253,9 @@ class SideBySide:
         for tree, result in zip(trees, results, strict=True):
             expected_hosts[tree] += len(result.hosts) if result.ok else 0
             # A script's file is executed, so the hook does not see it.
-            if result.script is not None and script_file(result.script.name) is not None:
-                self.imports[tree].record_script(str((tree.folder / result.script.name).resolve()))
+            source = None if result.spec is None else workload_of(result.spec).source_file
+            if source is not None:
+                self.imports[tree].record_script(str((tree.folder / source).resolve()))
         for tree, expected in expected_hosts.items():
             audit = self.imports[tree]
             audit.read_logs(self._hook_folders[tree])

@@ -29,6 +29,7 @@ from emucoll.harness.runtime.report.ranks_chart import ranks_section
 from emucoll.harness.runtime.report.tables import is_partial
 from emucoll.harness.scaling.compare.report import lines_table
 from emucoll.harness.scaling.compare.runs import changed_traffic
+from emucoll.harness.spec.workloads import workload_of
 
 _HATCHED = {"shape": "/", "fillmode": "overlay", "fgcolor": "var(--page)", "size": 6}
 """The pattern of A's bars. Their colours are those of the phases, as B's are."""
@@ -57,7 +58,7 @@ def two_runs_page(a: Side, b: Side) -> Page:
         _metrics_section(a.result, b.result),
     ]
     for letter, side in (("A", a), ("B", b)):
-        if side.result.script is None:  # a script's ranks are never traced
+        if side.result.spec is None or not workload_of(side.result.spec).why_not_traced:
             ranks = ranks_section(side.result, side.recording, colours, side.command)
             sections.append(_label_section(letter, ranks))
     return Page("Two runs", sections)

@@ -25,14 +25,14 @@ from emucoll.harness.results.environment import (
     environment_differences,
 )
 from emucoll.harness.results.forward_compatibility import NOT_KNOWN
-from emucoll.harness.results.metrics import Kind, Metric, extract_metrics
+from emucoll.harness.results.metrics import Metric, extract_metrics
 from emucoll.harness.results.program_lines import (
     QUANTITY_BY_COUNT,
     LineChange,
     changed_lines,
     depends_on_timing,
 )
-from emucoll.harness.results.schema import RunError, RunResult, RunWarning
+from emucoll.harness.results.schema import MetricKind, RunError, RunResult, RunWarning
 from emucoll.harness.results.script_lines import traffic_by_line
 from emucoll.harness.scaling.compare.operands import Pair, Runs
 from emucoll.harness.scaling.compare.schema import CompareResult, LineRow, Operand, Row
@@ -65,7 +65,7 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
     candidate_machine = _environment(pair.candidate)
     machine_differences = environment_differences(_environment(pair.base), candidate_machine)
     # Counts and memory can be compared across machines, but seconds cannot.
-    kinds: set[Kind] = {"exact", "memory"}
+    kinds: set[MetricKind] = {"exact", "memory"}
     if force or not machine_differences:
         kinds |= {"cpu", "time"}
     rows: list[Row] = []
@@ -113,12 +113,13 @@ def _with_common_library(pair: Pair) -> list[Runs]:
     paths = [{run.spec.library for run in side.points if run.spec} - {None} for side in sides]
     if any(len(own) != 1 for own in paths):
         return sides
-    name = " → ".join(dict.fromkeys(os.path.basename(own.pop() or "") for own in paths))
+    name = " → ".join(dict.fromkeys(os.path.basename(path or "") for (path,) in paths))
+    names = {path: name for (path,) in paths}
 
     def renamed(run: RunResult) -> RunResult:
-        if run.spec is None or run.spec.library is None:
+        if run.spec is None:
             return run
-        return replace(run, spec=replace(run.spec, library=name))
+        return replace(run, spec=replace(run.spec, library=names.get(run.spec.library)))
 
     return [Runs(side.name, [*map(renamed, side.points)], side.is_sweep) for side in sides]
 
@@ -177,7 +178,7 @@ def _compare_configuration(
     key: tuple[str, int],
     base_runs: Sequence[RunResult],
     candidate_runs: Sequence[RunResult],
-    kinds: set[Kind],
+    kinds: set[MetricKind],
     in_pairs: bool,
 ) -> Iterator[Row]:
     """Yield a row for each metric of one configuration whose kind is in `kinds`. `in_pairs` means

@@ -10,7 +10,6 @@ from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.history.store import History, runs_to_keep
 from emucoll.harness.scaling.sweep.schema import Commit
-from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
 
@@ -59,7 +58,7 @@ def find_commit(spec: Spec) -> Commit | None:
     folder = workload_of(spec).source_folder
     if folder is not None and (commit := _read_commit(folder, algorithm_file=None)):
         return commit
-    for module in map(sys.modules.get, user_modules(spec)):
+    for module in map(sys.modules.get, workload_of(spec).user_modules):
         if module is not None and module.__file__ is not None:
             file = Path(module.__file__).resolve()
             if (commit := _read_commit(file.parent, file.name)) is not None:

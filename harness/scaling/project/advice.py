@@ -22,6 +22,7 @@ from emucoll.harness.scaling.project.schema import Advice
 from emucoll.harness.scaling.project.script_changes import propose_script_changes
 from emucoll.harness.scaling.project.simulate import Simulators
 from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.run import Spec
 
 
@@ -66,7 +67,7 @@ def advise(
             setting="\n".join(change.setting for change in trial.changes),
             command=project_command(trial.job),
             check=None
-            if trial.task.extrapolate_from or trial.task.script
+            if trial.task.extrapolate_from or projection_of(job).recorder
             else run_command(trial.job, trial.task.spec, trial.total_s),
             plan=job.names[0],
             n=job.n[0],

@@ -76,12 +76,10 @@ def project_plan(
     groups = [_project_groups(figures, by_size) for figures in times.groups]
     # `within` maps each phase to the one that contains it, so a leaf is not among its values.
     leaf_phases = [name for name in times.phases if name not in times.within.values()]
-    # A script has phases of its own, and those of NCCL only if it has a process group.
-    of_nccl = times.phases if spec.script is None else times.longest_s
     return ProjectedPlan(
         groups=groups,
         group_init=(spec.group_init or default_group_init(None if plan in spec.pairs else plan))
-        if groups and spec.script is None
+        if groups and spec.workload.supports("group_init")
         else None,
         dominant_kind=max(groups, key=lambda group: group.seconds).kind if groups else None,
         name=plan,
@@ -92,7 +90,8 @@ def project_plan(
         held_out_error=max(errors, default=None),
         largest_phase=max(leaf_phases, key=lambda name: times.phases[name]),
         phases=phases,
-        left_out=left_out_phases(of_nccl) if of_nccl else [],
+        # A script without a process group initializes no communicator, so it leaves nothing out.
+        left_out=left_out_phases(times.longest_s) if times.longest_s else [],
         allgather_s=times.allgather_s,
         extrapolated_from=list(times.extrapolated_from),
     )

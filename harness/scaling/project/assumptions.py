@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from emucoll.harness.formatting import format_size
 from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.job_settings import store_timeout_of
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import Resolved
@@ -21,11 +22,11 @@ def _of_job(spec: ProjectSpec, run: Resolved) -> Iterator[str]:
         yield "all ranks start at once"
     if spec.ranks_per_host is None:
         yield f"{host_sizes(run.spec.ranks_per_host)[0]} ranks per host"
-    if run.spec.plan is None:
+    if run.workload.supports("record_bytes"):
         if spec.record_bytes is None and run.plan.gathers:
             yield f"records of {format_size(run.plan.gathers[0].record_bytes)}"
-    elif spec.script is not None:
-        yield "the ranks that did not run behave like the real ones"
+    elif assumption := projection_of(spec).assumption:
+        yield assumption
     elif not spec.groups:
         yield "no process groups"
     if run.spec.group_init == "first_use" and spec.used_groups is None:

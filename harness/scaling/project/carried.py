@@ -19,6 +19,7 @@ from emucoll.harness.spec.profiles.loader import Value
 from emucoll.harness.spec.releases import parse_release
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import LateRanks, expected_last_start_s, format_skew
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.releases import nccl_release_of, nearest_nccl_plan
 
@@ -80,7 +81,7 @@ def _carried_skew(
 
 
 def _carried_timers(values: Mapping[str, Value], run: Spec) -> Iterator[tuple[str, float, str]]:
-    if run.plan is None:
+    if not workload_of(run).has_nccl_timers:
         return
     for timer, key in timer_keys(values, "first_init").items():
         beside = _BESIDE_THE_PLAN.get(timer)
@@ -97,7 +98,7 @@ def _carried_timers(values: Mapping[str, Value], run: Spec) -> Iterator[tuple[st
 
 def _group_keys(values: Mapping[str, Value], run: Spec) -> list[str]:
     """Return the keys of the times that each communicator of the run's process groups pays."""
-    if run.plan is None or run.group_init not in PYTORCH_INITS:
+    if not workload_of(run).has_nccl_timers or run.group_init not in PYTORCH_INITS:
         return []
     return list(timer_keys(values, group_init_kind(run)).values())
 

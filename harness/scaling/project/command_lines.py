@@ -9,6 +9,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.groups import format_groups
 from emucoll.harness.spec.layouts import Layout
 from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY
@@ -75,7 +76,7 @@ def _options(job: ProjectSpec) -> Iterator[tuple[str, list[str]]]:
         flag = "-np" if name == "n" else f"--{name.replace('_', '-')}"
         if value == field.default or name in ("groups_text", "script_args"):
             continue
-        if name == "plan" and job.script is not None:  # it follows from the installed PyTorch
+        if name == "plan" and projection_of(job).choose_plan:
             continue
         if name == "deadline_s":
             yield name, ["--deadline", f"{value:g}s"]

@@ -16,6 +16,7 @@ from emucoll.harness.results.phases import AFTER_LAST, WAIT_FOR_LAST
 from emucoll.harness.runtime.simulation.times import Task, Times
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.hosts import host_sizes
 
 MAX_SAMPLE_MESSAGES = 600_000
@@ -29,7 +30,7 @@ _NO_ALLGATHER = "none"
 
 def has_too_many_messages(run: Spec, limit: int = MAX_MESSAGES) -> bool:
     """Return whether the run's only AllGather is a coroutine with more messages than `limit`."""
-    if run.plan is not None:
+    if not workload_of(run).supports("allgather"):
         return False
     schedules = (gather.schedule for gather in resolve(run).plan.gathers)
     return any(

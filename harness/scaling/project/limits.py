@@ -29,6 +29,7 @@ from emucoll.harness.scaling.project.simulate import simulate_all_ranks
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import roots_at_size, skew_at_size
 from emucoll.harness.scaling.project.verdict import describe_failure
+from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.job_settings import (
     StoreTimeout,
     open_files_setting,
@@ -365,7 +366,7 @@ class _Job:
         has_listed_groups = spec.groups and self._layout is None
         if limit.key not in _LIFTED or has_listed_groups or spec.rank_order != "host":
             return None
-        if spec.script is not None:  # a script may not work at that size, and no limit ends its run
+        if projection_of(spec).recorder:  # it may not work at that size, and no limit ends its run
             return None
         if self._by_size[self._largest].extrapolated_from:  # `run` would refuse the AllGather
             return None

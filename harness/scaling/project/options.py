@@ -7,7 +7,8 @@ from typing import Any
 import msgspec
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.scaling.project.spec import SCRIPT_FIELDS, ProjectSpec
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.layouts import parse_grouping
 from emucoll.harness.spec.options.keywords import parse_keywords
 from emucoll.harness.spec.options.option import (
@@ -21,15 +22,10 @@ from emucoll.harness.spec.options.option import (
     ParsedType,
 )
 from emucoll.harness.spec.options.run import OUTPUT, PROCESS_GROUPS, RUN_OPTIONS, options_of_run
-from emucoll.harness.spec.script import ScriptWorkload, installed_torch, plan_of_torch
 from emucoll.loading import look_in_working_folder
 
 # The commands of the advice repeat --groups, so its text is kept beside the groups.
 _GROUPS_AND_TEXT = ParsedType("groups", lambda text: (parse_grouping(text), text))
-_DECIDED_BY_SCRIPT = (
-    *("plan", "formation", "allgather", "record_bytes"),
-    *("groups", "group_init", "group_callers", "group_barrier", "used_groups"),
-)
 PROJECT_OPTIONS: OptionGroups = {
     "Job and cluster": [
         Option(
@@ -141,18 +137,15 @@ def make_project_spec(options: Mapping[str, Any]) -> ProjectSpec:
     fields["groups"], fields["groups_text"] = options.get("groups", ((), None))
     spec = ProjectSpec(**fields)
     _refuse_misplaced(spec)
-    if spec.script is None:
+    if (choose_plan := projection_of(spec).choose_plan) is None:
         return spec
-    return msgspec.structs.replace(spec, plan=(plan_of_torch(installed_torch()),))
+    return msgspec.structs.replace(spec, plan=(choose_plan(),))
 
 
 def _refuse_misplaced(spec: ProjectSpec) -> None:
     """Raise UsageError for an option that needs a script, or that a script replaces."""
     default = ProjectSpec(n=spec.n, cluster=spec.cluster)
     flags = {option.name: option.flag for group in PROJECT_OPTIONS.values() for option in group}
-    for name in SCRIPT_FIELDS if spec.script is None else _DECIDED_BY_SCRIPT:
+    for name, why in projection_of(spec).refusals.items():
         if getattr(spec, name) != getattr(default, name):
-            why = "needs --script"
-            if spec.script is not None:
-                why = f"does not apply to a script. {ScriptWorkload.refusal(name)}"
             raise UsageError(f"{flags[name]} {why}", error_code=ErrorCode.UNSUPPORTED_OPTION)

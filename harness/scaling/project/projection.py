@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -70,10 +72,14 @@ from emucoll.harness.scaling.project.uncertainty import (
     total_time_per_sample,
     with_values,
 )
+from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.layouts import Grouping, scalable_layout
 from emucoll.harness.spec.plan_file import content_of
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
 from emucoll.harness.spec.resolved import resolve
+
+if TYPE_CHECKING:
+    from emucoll.harness.scaling.project.script import RecordedScript
 
 MAX_SAMPLED_RANKS = 2048
 """The largest number of ranks with which sampled values are simulated."""
@@ -145,12 +151,9 @@ def project(
     check_runs(spec, cluster)
     order_warnings = rank_order_warnings(spec)
     sizes = _sizes_for_growth(spec) if detailed else sorted(spec.n)
-    recorded = None
-    if spec.script is not None:
-        # Imported here, so that other projections start without the code that runs scripts.
-        from emucoll.harness.scaling.project.script import RecordedScript
-
-        recorded = RecordedScript(spec, cluster, script_progress or Progress(enabled=False))
+    recorded: RecordedScript | None = None
+    if (recorder := projection_of(spec).recorder) is not None:
+        recorded = resolve_name(recorder)(spec, cluster, script_progress or Progress(enabled=False))
     script_of_size = recorded.job_of_size if recorded else lambda _: None
     largest = spec.names[0], max(spec.n)
 
@@ -261,7 +264,7 @@ def _sizes_for_growth(spec: ProjectSpec) -> list[int]:
             largest // layout.min_nranks // 2**halvings for halvings in range(MIN_SIZES_TO_FIT)
         )
         return sorted({*spec.n, *(count * layout.min_nranks for count in replicas if count > 1)})
-    if spec.groups or spec.script:  # a file has groups of one size, and a script may refuse others
+    if spec.groups or projection_of(spec).recorder:  # a file has groups of one size
         return sorted(spec.n)
     # A rank alone on the last host slows a whole ring, so where --ranks-per-host is a
     # pattern of unequal hosts, the added sizes are multiples of its period.
@@ -294,7 +297,9 @@ class _Simulations:
         of each such value if `detailed`.
         """
         spec, largest = self.spec, max(self.spec.n)
-        samples = sample_clusters(self.cluster, spec.draws, spec.seed, spec.script is not None)
+        samples = sample_clusters(
+            self.cluster, spec.draws, spec.seed, spec.workload.makes_own_calls
+        )
         raised = self._raise_each_value() if spec.draws and detailed else {}
         # Large sizes take the factors of a smaller one, which is cheaper to simulate.
         stand_ins = {n: _sampling_size(n, spec.groups) for n in spec.n} if spec.draws else {}
@@ -319,7 +324,7 @@ class _Simulations:
     def _factors(self, times: Times, unchanged: Times, varied: Sequence[Times]) -> PhaseFactors:
         """Return the factors for the phases of `times`, from the runs at a smaller size."""
         factors = phase_factors(unchanged, varied)
-        if self.spec.script is None:
+        if projection_of(self.spec).recorder is None:
             return factors
         # A script may create some kinds of groups only in a large job.
         return dict.fromkeys(times.phases, np.ones(len(varied))) | factors
@@ -333,7 +338,7 @@ class _Simulations:
                 {**values, key: value._replace(value=value.value * (1 + _VALUE_CHANGE))},
             )
             for key, value in values.items()
-            if is_uncertain(key, value, has_batches=self.spec.script is not None)
+            if is_uncertain(key, value, has_batches=self.spec.workload.makes_own_calls)
         }
 
     def failures(self, nominal: dict[PlanAndSize, Times]) -> list[Failure]:

@@ -66,7 +66,7 @@ def simulate(task: Task) -> Times:
 
 def _simulate(task: Task) -> Times:
     if task.script is not None:
-        return time_script(task)
+        return time_script(task, task.script)
     times = task.all_ranks or simulate_all_ranks(task)
     if not task.spec.groups:
         return times

@@ -19,6 +19,8 @@ from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import INT_MAX, MAX_CHANNELS, Spec
 from emucoll.harness.spec.run import check as check_run
 from emucoll.harness.spec.skew import StartSkew
+from emucoll.harness.spec.workload import Workload
+from emucoll.harness.spec.workloads import workload_type
 from emucoll.hosts import RanksPerHost
 from emucoll.plans.steps import Plan
 
@@ -86,6 +88,11 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     real_ranks: tuple[int, ...] = ()
     deadline_s: float | None = None
     """The time limit for each run of the script. None: as in a run."""
+
+    @property
+    def workload(self) -> type[Workload]:
+        """What the first of `names` runs."""
+        return workload_type({"script": self.script, "plan": self.plan or None})
 
     @property
     def pairs(self) -> dict[str, Spec]:

@@ -21,15 +21,15 @@ from emucoll.harness.formatting import join_words, pluralize, printable
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.storage import check_writable, save_file
 from emucoll.harness.runtime.library.build import file_digest
-from emucoll.harness.runtime.library.environment import users_files
 from emucoll.harness.scaling.sweep.spec import Point
 from emucoll.harness.scaling.sweep.store import HOW_TO_COMPARE, HOW_TO_RESUME, RunLibrary
+from emucoll.harness.scaling.sweep.workloads import sweep_of
 from emucoll.harness.spec.named_files import cluster_files
-from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.run import Spec
-from emucoll.harness.spec.script import script_file
+from emucoll.harness.spec.series import series_key
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.loading import imported_with
-from emucoll.source_files import loaded_own_modules, own_modules, script_inputs
+from emucoll.source_files import loaded_own_modules, own_modules
 
 INPUTS_FILE = "inputs.json"
 _MAX_FILES_NAMED = 5
@@ -53,22 +53,19 @@ class _Sources(NamedTuple):
     modules: tuple[str, ...]
     cluster: str | None
     root: str
-    has_library: bool
-    script: str | None
-    script_args: tuple[str, ...]
+    own_files: tuple[str, ...]
+    """The files that only this workload reads."""
 
     @classmethod
     def of(cls, spec: Spec) -> "_Sources":
-        modules, has_library = tuple(user_modules(spec)), spec.library is not None
-        return cls(modules, spec.cluster, spec.root, has_library, spec.script, spec.script_args)
+        modules, own_files = workload_of(spec).user_modules, sweep_of(spec).input_files(spec)
+        return cls(tuple(modules), spec.cluster, spec.root, tuple(own_files))
 
     def read(self) -> list[InputFile]:
         """Return the files as they are now. Raises UsageError for a broken cluster file."""
-        paths = [*cluster_files(self.cluster), *(users_files() if self.has_library else ())]
+        paths = [*cluster_files(self.cluster), *self.own_files]
         if self.root.startswith("libnccl:"):
             paths += filter(os.path.isfile, [self.root.removeprefix("libnccl:")])
-        if self.script is not None:
-            paths += script_inputs(script_file(self.script), self.script_args)
         by_path = {os.path.normpath(path): path for path in paths}
         return _read_files(by_path | own_modules(self.modules))
 
@@ -79,15 +76,16 @@ class SweptInputs:
     def __init__(self, specs: Sequence[Spec], library: RunLibrary) -> None:
         """Raises UsageError for a broken cluster file, and for a module whose import is stale."""
         self._library = library
-        self._files = {sources: sources.read() for sources in set(map(_Sources.of, specs))}
+        self._sources = {series: _Sources.of(series) for series in set(map(series_key, specs))}
+        self._files = {sources: sources.read() for sources in set(self._sources.values())}
         self._computed_imports = {
             sources: _read_files(loaded_own_modules(imported_with(sources.modules)))
             for sources in self._files
         }
         """The modules that were seen to be imported, since the source may not have their names."""
-        in_this_process = (spec for spec in specs if spec.world == "virtual" and not spec.script)
-        for sources in set(map(_Sources.of, in_this_process)):
-            _reject_stale_modules(self._files[sources])
+        for series, sources in self._sources.items():
+            if series.world == "virtual" and workload_of(series).uses_workers:  # in this process
+                _reject_stale_modules(self._files[sources])
 
     def check_stored(self, points: Sequence[Point]) -> list[RunWarning]:
         """Raise UsageError if a file has changed since a stored run was made. Return a warning if
@@ -129,10 +127,9 @@ class SweptInputs:
         saved = self._save(point)
         known_modules = set(sys.modules)
         yield
-        sources = _Sources.of(point.spec)
-        if (
-            sources.modules and not sources.script
-        ):  # in virtual time, the ranks have run in this process
+        sources = self._sources[series_key(point.spec)]
+        # In virtual time, the workers' ranks have run in this process.
+        if sources.modules and workload_of(point.spec).uses_workers:
             imported = loaded_own_modules(sys.modules.keys() - known_modules)
             self._computed_imports[sources] += _read_files(imported)
         if self._all_files(point.spec) != saved:
@@ -142,7 +139,7 @@ class SweptInputs:
         """Note the files that a script's ranks have imported. Only a run can tell them."""
         known = {file.path for file in self._all_files(spec)}
         new = result.script.files if result.script else []
-        self._computed_imports[_Sources.of(spec)] += _read_files(
+        self._computed_imports[self._sources[series_key(spec)]] += _read_files(
             {path: path for path in new if path not in known}
         )
 
@@ -153,10 +150,10 @@ class SweptInputs:
 
     def _expected(self, spec: Spec) -> list[InputFile]:
         """Return the files that are known before a run starts."""
-        return self._files[_Sources.of(spec)]
+        return self._files[self._sources[series_key(spec)]]
 
     def _all_files(self, spec: Spec) -> list[InputFile]:
-        files = (*self._computed_imports[_Sources.of(spec)], *self._expected(spec))
+        files = (*self._computed_imports[self._sources[series_key(spec)]], *self._expected(spec))
         return list({file.name: file for file in files}.values())
 
     def _save(self, point: Point) -> list[InputFile]:

@@ -11,7 +11,8 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.library.bootstrap.link import link
 from emucoll.harness.runtime.library.build import file_digest, prepare
 from emucoll.harness.runtime.library.environment import users_variables
-from emucoll.harness.scaling.sweep.store import HOW_TO_COMPARE
+from emucoll.harness.scaling.sweep.spec import Point
+from emucoll.harness.scaling.sweep.store import HOW_TO_COMPARE, RunLibrary
 from emucoll.harness.spec.run import Spec
 
 
@@ -39,10 +40,20 @@ class SweptLibraries:
             return f"other values of {', '.join(names)}"
         return None
 
-    def check_stored(self, run_id: str, result: RunResult) -> None:
-        """Raise UsageError if a stored run does not belong with those that would be made now."""
-        if (change := self.describe_change(result)) is not None:
-            raise UsageError(
-                f"the saved run {run_id} was made with {change}, so the sweep cannot be resumed\n"
-                f"Choose another --out. {HOW_TO_COMPARE}"
-            )
+    def review_stored(self, points: Sequence[Point], stored: RunLibrary) -> set[Point]:
+        """Raise UsageError if a stored run does not belong with those that would be made now.
+        Return those that have failed: they do not record their build, so they are made again.
+        """
+        failed = set()
+        for point in points:
+            if point.spec.library is None or point.id not in stored:
+                continue
+            result = stored.load(point.id)
+            if result.library is None:
+                failed.add(point)
+            elif (change := self.describe_change(result)) is not None:
+                raise UsageError(
+                    f"the saved run {point.id} was made with {change}, so the sweep cannot be "
+                    f"resumed\nChoose another --out. {HOW_TO_COMPARE}"
+                )
+        return failed

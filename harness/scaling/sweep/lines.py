@@ -19,7 +19,7 @@ def fit_lines(series: str, results: Sequence[RunResult]) -> list[LineLaw]:
     runs: list[tuple[int, dict[tuple[str, str], list[SourceLine]]]] = []
     quantities: Sequence[Quantity] = ()
     for result in results:
-        if result.spec is not None and (result.program or (result.script and result.ok)):
+        if result.spec is not None and result.ok:
             quantities, lines = traffic_by_line(result)
             runs.append((result.spec.nranks, {}))
             for line in lines:  # a script's line has an entry for each size of its collectives

@@ -3,10 +3,14 @@
 from collections.abc import Sequence
 from datetime import datetime
 
+from msgspec.structs import asdict
+
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.model import Block, Line, Row, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.scaling.sweep.schema import PastRun, RunsResult, StoredRun
+from emucoll.harness.scaling.sweep.workloads import SWEEPS
+from emucoll.harness.spec.workloads import workload_type
 
 
 def render_runs(result: RunsResult) -> str:
@@ -27,7 +31,7 @@ def render_runs(result: RunsResult) -> str:
 
 def _stored_runs_table(head: tuple[str, ...], runs: Sequence[StoredRun]) -> Table:
     """Return a sweep's runs. Real libraries get a column, since ids do not tell them apart."""
-    if not any(run.library for run in runs):
+    if not any(SWEEPS[workload_type(asdict(run))].compares_builds for run in runs):
         return _runs_table(head, [_run_row(run) for run in runs], runs)
     rows = [(*_run_row(run), _describe_run(run)) for run in runs]
     return _runs_table((*head, "workload"), rows, runs)
@@ -35,7 +39,7 @@ def _stored_runs_table(head: tuple[str, ...], runs: Sequence[StoredRun]) -> Tabl
 
 def _runs_table(head: tuple[str, ...], rows: Sequence[Row], runs: Sequence[StoredRun]) -> Table:
     """Return a table of runs, without the time of ring formation if none forms a ring."""
-    if runs and all(run.program or run.script for run in runs):
+    if runs and not any(workload_type(asdict(run)).forms_ring for run in runs):
         column = head.index("formation")
         head = (*head[:column], *head[column + 1 :])
         rows = [(*row[:column], *row[column + 1 :]) for row in rows]

@@ -4,7 +4,6 @@ import shlex
 from collections.abc import Mapping, Sequence
 from operator import itemgetter
 from statistics import median
-from typing import NamedTuple
 
 from emucoll.harness.formatting import format_number, format_quantity, pluralize
 from emucoll.harness.report.common import describe_build, describe_saving
@@ -18,57 +17,9 @@ from emucoll.harness.scaling.sweep.growth import format_growth
 from emucoll.harness.scaling.sweep.schema import Law, LineLaw, SweepResult
 from emucoll.harness.scaling.sweep.spec import Point, SweepSpec, list_points
 from emucoll.harness.scaling.sweep.verdict import build_verdict, group_repeats
+from emucoll.harness.scaling.sweep.workloads import SWEEPS, WorkloadSweep, sweep_of
 from emucoll.harness.spec.library import library_names
-from emucoll.harness.spec.workload import Kind
-from emucoll.harness.spec.workloads import workload_of
 
-
-class _Layout(NamedTuple):
-    """How the tables show the runs of one kind of workload."""
-
-    columns: tuple[str, ...]
-    """The metrics that get a column, if any run has them."""
-    interleaves_series: bool = False
-    """Whether rows of the same size, or of the same metric, stand together. Otherwise those of the
-    same series do.
-    """
-
-
-_EMULATED = _Layout(
-    ("total_s", "formation_s", "ranks.cpu_s", "store.cpu_s", "root.cpu_s", "rss_bytes_per_rank")
-)
-_LAYOUTS: dict[Kind, _Layout] = {
-    "formation": _EMULATED,
-    "plan": _EMULATED,
-    "program": _Layout(
-        (
-            *("total_s", "ranks.requests", "ranks.connections", "ranks.bytes", "store.bytes"),
-            *("ranks.cpu_s", "store.cpu_s", "rss_bytes_per_rank"),
-        )
-    ),
-    "script": _Layout(
-        (
-            *("total_s", "script.cpu_s", "script.peak_rss_bytes", "script.groups"),
-            *("script.collectives", "script.collective_bytes", "store.requests"),
-        )
-    ),
-    # Of NCCL's timers, these grow the most. Libraries are swept to compare two builds.
-    "library": _Layout(
-        (
-            *("library.cpu_s", "library.timers.bootstrap", "library.timers.allgathers"),
-            *("library.timers.connections", "library.timers.rest", "library.peak_rss_bytes"),
-        ),
-        interleaves_series=True,
-    ),
-}
-"""Kinds with the same layout share a table. The tables are printed in this order."""
-_BOOTSTRAP = _Layout(
-    (
-        *("total_s", "formation_s", "root.cpu_s", "library.root_descriptors", "library.chain"),
-        *("ranks.connections", "ranks.bytes"),
-    ),
-    interleaves_series=True,
-)
 _HEADINGS = {
     "total_s": "total\n(s)",
     "formation_s": "formation\n(s)",
@@ -111,18 +62,17 @@ def build_report(result: SweepResult) -> Report:
     spec = result.spec
     assert spec is not None, "a sweep that has run has a spec"
     runs = dict(zip(list_points(spec), result.points, strict=True))
-    runs_by_layout: dict[_Layout, dict[Point, RunResult]] = {
-        key: {} for key in (*_LAYOUTS.values(), _BOOTSTRAP)
+    runs_by_layout: dict[WorkloadSweep, dict[Point, RunResult]] = {
+        key: {} for key in SWEEPS.values()
     }
     for point, run in runs.items():
-        layout = _LAYOUTS[workload_of(point.spec).kind]
-        runs_by_layout[_BOOTSTRAP if point.spec.real == "bootstrap" else layout][point] = run
+        runs_by_layout[sweep_of(point.spec)][point] = run
     used = {layout: own for layout, own in runs_by_layout.items() if own}
     programs = dict.fromkeys(line.of for line in result.lines)
     tables: list[Block] = [
         _library_lines(result.points),
         *(_runs_table(group_repeats(spec, own), layout) for layout, own in used.items()),
-        _growth_table(result.laws, any(layout.interleaves_series for layout in used)),
+        _growth_table(result.laws, any(layout.compares_builds for layout in used)),
         *(_lines_table(result.lines, program) for program in programs),
     ]
     failures = _failures_section(runs)
@@ -169,12 +119,14 @@ def _library_lines(results: Sequence[RunResult]) -> list[Line]:
     return lines
 
 
-def _runs_table(repeats: Mapping[tuple[str, int], Sequence[RunResult]], layout: _Layout) -> Table:
+def _runs_table(
+    repeats: Mapping[tuple[str, int], Sequence[RunResult]], layout: WorkloadSweep
+) -> Table:
     """Return a row for each size of each series, with the medians of its successful repeats."""
     succeeded = (run for runs in repeats.values() for run in runs if run.ok)
     available = {metric for run in succeeded for metric in extract_metrics(run)}
     shown = [metric for metric in layout.columns if metric in available]
-    order = sorted(repeats, key=itemgetter(1)) if layout.interleaves_series else sorted(repeats)
+    order = sorted(repeats, key=itemgetter(1)) if layout.compares_builds else sorted(repeats)
     rows = []
     for series, nranks in order:
         runs = repeats[series, nranks]
@@ -184,7 +136,7 @@ def _runs_table(repeats: Mapping[tuple[str, int], Sequence[RunResult]], layout: 
             values = [metrics[metric].value for metrics in found if metric in metrics]
             cells.append(_median_and_spread([value / _DIVISORS.get(metric, 1) for value in values]))
         rows.append((series, nranks, f"{len(found)}/{len(runs)}", *cells))
-    head = ("workload", "ranks", "runs\nok", *(_HEADINGS[metric] for metric in shown))
+    head = ("workload", "ranks", "runs\nok", *(_HEADINGS.get(name, name) for name in shown))
     return Table(head, rows, is_data=True)
 
 

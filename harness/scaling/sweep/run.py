@@ -34,7 +34,7 @@ from emucoll.harness.scaling.sweep.spec import (
 )
 from emucoll.harness.scaling.sweep.store import HOW_TO_RESUME, RunLibrary
 from emucoll.harness.scaling.sweep.verdict import explain_failures
-from emucoll.harness.spec.script import installed_torch
+from emucoll.harness.scaling.sweep.workloads import sweep_of
 from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.workloads import workload_of
@@ -64,7 +64,8 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
     interrupted. A run that fails does not end the sweep: it is one of the result's points.
     """
     check_sweep(spec)
-    _check_simulated_runs(spec)
+    for run_spec in spec.runs:
+        sweep_of(run_spec).check(run_spec)
     real_libraries = SweptLibraries(spec.runs)
     library = RunLibrary(spec.out)
     inputs = SweptInputs(spec.runs, library)
@@ -74,7 +75,7 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
                 f"{spec.out} already contains {pluralize(len(stored_ids), 'run')}. Add --resume to "
                 "continue that sweep, or choose another --out."
             )
-        to_repeat = _review_library_runs(spec, library, real_libraries)
+        to_repeat = real_libraries.review_stored(list_points(spec), library)
         notices = inputs.check_stored(list_points(spec))
         prepare_directory(spec.out)
         spec, revision_notices = _with_stored_revision(spec, library)
@@ -106,48 +107,20 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
     )
 
 
-def _check_simulated_runs(spec: SweepSpec) -> None:
-    """Raise UsageError for options that virtual time rejects, before a run is stored as failed."""
-    if any(run_spec.script for run_spec in spec.runs):
-        installed_torch()
-    if simulated := [run_spec for run_spec in spec.runs if run_spec.world == "virtual"]:
-        # Imported only now, since the simulator takes half a second to import.
-        from emucoll.harness.runtime.simulation.run import check_virtual_options
-
-        for run_spec in simulated:
-            check_virtual_options(run_spec)
-
-
-def _review_library_runs(
-    spec: SweepSpec, library: RunLibrary, real_libraries: SweptLibraries
-) -> set[Point]:
-    """Raise UsageError if a stored run of a real library cannot be kept. Return those that have
-    failed: they do not record their build, so they are made again.
-    """
-    failed = set()
-    for point in list_points(spec):
-        if point.spec.library is not None and point.id in library:
-            result = library.load(point.id)
-            real_libraries.check_stored(point.id, result)
-            if result.library is None:
-                failed.add(point)
-    return failed
-
-
 def _with_stored_revision(
     spec: SweepSpec, library: RunLibrary
 ) -> tuple[SweepSpec, list[RunWarning]]:
     """Return the sweep with its plans as they were for the stored runs, so that old and new runs
     are comparable, and a notice if they have been corrected since.
     """
-    has_plans = any(run_spec.has_revised_plan for run_spec in spec.runs)
+    has_plans = any(workload_of(run_spec).has_revised_plan for run_spec in spec.runs)
     stored = library.plan_revision() if has_plans else None
     if stored is None:
         return spec, []
     revision = None if stored == CURRENT_REVISION else stored
     runs = tuple(
         msgspec.structs.replace(run_spec, plan_revision=revision)
-        if run_spec.has_revised_plan
+        if workload_of(run_spec).has_revised_plan
         else run_spec
         for run_spec in spec.runs
     )

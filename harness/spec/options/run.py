@@ -558,6 +558,8 @@ def complete_spec(given: Mapping[str, Any]) -> Spec:
     workload = workload_type(fields)
     refuse_unsupported(workload, fields)
     workload.fill_in(fields)
+    if "loopback" not in workload.worlds:
+        fields |= {"world": "virtual", "cluster": fields["cluster"] or DEFAULT_CLUSTER}
     # The default timeout grows with the ranks: with many on few cores, one can be silent for long.
     if fields["handshake_s"] is None:
         extra_s = HANDSHAKE_S_PER_RANK * max(0, fields["nranks"])  # nranks is not checked yet

@@ -1,16 +1,21 @@
 """Each kind of workload refuses exactly the options that it says it does not support."""
 
 import shlex
+from pkgutil import resolve_name
 
 import pytest
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.cli.run import run
+from emucoll.harness.runtime.workloads import RUNNERS
+from emucoll.harness.scaling.check.workloads import CHECKS
+from emucoll.harness.scaling.sweep.workloads import SWEEPS
 from emucoll.harness.spec import launch
+from emucoll.harness.spec.library_bootstrap import BootstrapWorkload
 from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY, make_spec
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workload import Workload
-from emucoll.harness.spec.workloads import WORKLOADS, workload_of
+from emucoll.harness.spec.workloads import WORKLOADS, workload_of, workload_type
 
 CHOOSERS = {
     "script": "--script tests.unit.programs.samples",
@@ -53,7 +58,8 @@ VALUES = {
 }
 """For each option that takes a value, one that is not its default."""
 SWITCHES = {"nvls": "--no-nvls", "charge_cpu": "--charge-cpu", "record": "--no-record"}
-each_kind = pytest.mark.parametrize("workload", WORKLOADS, ids=lambda workload: workload.kind)
+BY_OWN_OPTION = [workload for workload in WORKLOADS if workload is not BootstrapWorkload]
+each_kind = pytest.mark.parametrize("workload", BY_OWN_OPTION, ids=lambda workload: workload.kind)
 
 
 def parse(flags: str) -> Spec:
@@ -82,6 +88,18 @@ def test_an_option_chooses_the_kind(workload: type[Workload]) -> None:
     assert type(workload_of(parse(CHOOSERS[workload.kind]))) is workload
 
 
+def test_the_bootstrap_needs_both_of_its_options() -> None:
+    assert type(workload_of(parse(f"{CHOOSERS['library']} --real bootstrap"))) is BootstrapWorkload
+    assert workload_type({"real": "bootstrap"}) is not BootstrapWorkload
+
+
+@pytest.mark.parametrize("workload", WORKLOADS)
+def test_every_table_has_the_workload(workload: type[Workload]) -> None:
+    assert workload in SWEEPS and workload in CHECKS
+    for name in filter(None, RUNNERS[workload]):
+        assert callable(resolve_name(name))
+
+
 @each_kind
 def test_an_option_is_refused_exactly_if_it_is_not_supported(workload: type[Workload]) -> None:
     for key, option in RUN_OPTIONS_BY_KEY.items():
@@ -98,7 +116,7 @@ def test_an_option_is_refused_exactly_if_it_is_not_supported(workload: type[Work
 
 @each_kind
 def test_a_kind_refuses_the_options_that_choose_later_kinds(workload: type[Workload]) -> None:
-    for other in WORKLOADS[WORKLOADS.index(workload) + 1 :]:
+    for other in BY_OWN_OPTION[BY_OWN_OPTION.index(workload) + 1 :]:
         assert not workload.supports(other.kind)
         message = refusal(f"{CHOOSERS[other.kind]} {CHOOSERS[workload.kind]}") or ""
         assert message.startswith(f"--{other.kind} does not apply to {workload.noun}. ")

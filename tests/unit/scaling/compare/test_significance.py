@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from emucoll.harness.results.metrics import Kind
+from emucoll.harness.results.schema import MetricKind
 from emucoll.harness.scaling.compare.significance import compare_samples
 
 DRAWS = np.random.default_rng(7)
@@ -29,7 +29,9 @@ def noisy(middle: float, spread: float, count: int = 8) -> list[float]:
         (noisy(1.0, 0.5), noisy(1.1, 0.5), "time", "noise"),
     ],
 )
-def test_verdicts(base: list[float], candidate: list[float], kind: Kind, verdict: str) -> None:
+def test_verdicts(
+    base: list[float], candidate: list[float], kind: MetricKind, verdict: str
+) -> None:
     found = compare_samples(base, candidate, kind, np.random.default_rng(1))
     assert found.verdict == verdict, found
 

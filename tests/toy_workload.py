@@ -1,0 +1,91 @@
+"""A workload that emucoll does not have: it adds up a file of costs, and starts no rank.
+
+`--program FILE.cost` chooses it, so it needs no field of its own in `Spec`. Each line of the file,
+such as `3 n^2`, is a number of messages that n ranks send, one after the other.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from emucoll.harness.exit_codes import OK
+from emucoll.harness.report.model import Report, Statement
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.schema import RunResult, WorkByRole
+from emucoll.harness.results.work import Work
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workload import Metrics, Workload
+
+MESSAGE_S = 1e-6
+COLUMNS = ("total_s", "ranks.messages")
+
+
+class ToyWorkload(Workload):
+    kind, noun, worlds = "program", "a file of costs", ("virtual",)
+    metrics = Metrics(main="total_s", main_subject="The time", fitted=COLUMNS)
+    uses_workers = False
+    forms_ring = False
+
+    @classmethod
+    def is_chosen(cls, options: Mapping[str, object]) -> bool:
+        return str(options.get("program")).endswith(".cost")
+
+    @classmethod
+    def fill_in(cls, fields: dict[str, Any]) -> None:
+        fields["formation"] = "toy"
+
+    def check(self) -> None:
+        messages_by_line(self.source_file, self.spec.nranks)
+
+    def describe(self) -> str:
+        return f"the costs in {self.source_file}"
+
+    @property
+    def source_file(self) -> Path:
+        return Path(self.spec.label)
+
+
+def messages_by_line(file: Path, nranks: int) -> dict[str, int]:
+    """Return the messages that each line stands for, by `file:line`."""
+    messages = {}
+    for number, line in enumerate(file.read_text().splitlines(), start=1):
+        factor, power = map(int, line.split(" n^"))
+        messages[f"{file}:{number}"] = factor * nranks**power
+    return messages
+
+
+def run(spec: Spec, progress: Progress) -> RunResult:
+    # The runtime is imported late, because it imports the table that imports this module.
+    from emucoll.harness.runtime.run import keep_result
+
+    messages = sum(messages_by_line(Path(spec.label), spec.nranks).values())
+    result = RunResult(
+        kind="simulated",
+        spec=spec,
+        environment=read_environment("virtual"),
+        ok=True,
+        exit_code=OK,
+        nranks=spec.nranks,
+        total_s=messages * MESSAGE_S,
+        work=WorkByRole(ranks=Work(messages=messages)),
+    )
+    return keep_result(result, spec.out)
+
+
+def examine(spec: Spec) -> Report:
+    from emucoll.harness.runtime.doctor_report import build_report, doctor_result
+
+    result = doctor_result(spec, fits=True, limits=[], warnings=[])
+    return build_report(result, [Statement("OK", "The costs can be read.")])
+
+
+def default_check(given: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "runs": [{**given, "np": "8..128"}],
+        "gates": [
+            {"exact": "ranks.messages"},
+            {"law": "ranks.messages", "at-most": "base"},
+            {"projection": "total_s"},
+        ],
+    }
