@@ -3,7 +3,9 @@
 from collections.abc import Iterable, Iterator
 
 from emucoll.harness.spec import launch
+from emucoll.harness.spec.library_bootstrap import BootstrapWorkload
 from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY
+from emucoll.harness.spec.workload import Workload
 from emucoll.harness.spec.workloads import WORKLOADS
 
 INTRODUCTION = """\
@@ -16,11 +18,14 @@ Options that are not listed apply to all kinds. The same rules hold in every oth
 that has the option, and in check files and `emucoll.api`. If you give an option that does not \
 apply, the command fails with the error code `unsupported-option`, and says why."""
 _KINDS = WORKLOADS[::-1]
+_CHOSEN_BY: dict[type[Workload], str] = {BootstrapWorkload: "--real bootstrap"}
+"""The headings of the workloads that the option of their `kind` does not choose alone."""
 
 
 def render() -> str:
     """Return the page."""
-    lines = [_row("", (f"`--{kind.kind}`" for kind in _KINDS)), f"|{'---|' * (len(_KINDS) + 1)}"]
+    options = (_CHOSEN_BY.get(kind, f"--{kind.kind}") for kind in _KINDS)
+    lines = [_row("", (f"`{option}`" for option in options)), f"|{'---|' * (len(_KINDS) + 1)}"]
     lines.append(_row("Worlds", (", ".join(kind.worlds) for kind in _KINDS)))
     lines.append(_row("Main metric", (f"`{kind.metrics.main}`" for kind in _KINDS)))
     return "\n".join([INTRODUCTION, "", *lines, *_option_rows()]) + "\n"

@@ -71,8 +71,8 @@ def failure_from_exception(error: EmucollError, spec: Spec | None = None) -> Run
 
 def has_met_limit(result: RunResult) -> bool:
     """Return whether a limit of emucoll has ended a run of code that may well be correct."""
-    # A run that was refused before it began has no environment.
-    if result.error is None or result.spec is None or result.environment is None:
+    # A run that was refused before it began has no kind.
+    if result.error is None or result.spec is None or result.kind is None:
         return False
     limit_codes = workload_of(result.spec).limit_codes
     return result.exit_code == UNDECIDED or result.error.code in limit_codes

@@ -89,7 +89,7 @@ class RunRecord:
 
     def _is_limit_of_emucoll(self, result: RunResult, other_side: RunResult | None) -> bool:
         """Return whether a run has failed in a way that says nothing about the change."""
-        has_begun = result.environment is not None
+        has_begun = result.kind is not None
         if self.run.rules.may_outgrow_machine and has_begun and result.exit_code == HARNESS:
             # A deadline or a lost process counts against the change unless both sides end so.
             return other_side is not None and other_side.exit_code == HARNESS
