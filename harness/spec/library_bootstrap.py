@@ -14,7 +14,8 @@ MAX_RANKS = 1 << 20
 """The most ranks, whose stacks take a fifth of the address space."""
 _SIMULATED_FIELDS = ("allgather", "record_bytes", "world", "cluster", "start_skew")
 _AFTER_BOOTSTRAP = "The ranks stop before they could create groups. Use --real all."
-_REFUSALS = {"groups": _AFTER_BOOTSTRAP, "group_init": _AFTER_BOOTSTRAP}
+_ONE_PROCESS = "--real bootstrap runs in one process. Leave out --launcher."
+_REFUSALS = {"groups": _AFTER_BOOTSTRAP, "group_init": _AFTER_BOOTSTRAP, "launch": _ONE_PROCESS}
 
 
 class BootstrapWorkload(LibraryWorkload):
@@ -43,7 +44,7 @@ class BootstrapWorkload(LibraryWorkload):
     @classmethod
     def fill_in(cls, fields: dict[str, Any]) -> None:
         if fields["launch"] is not None:
-            raise UsageError("--real bootstrap runs in one process. Leave out --launcher.")
+            raise UsageError(_ONE_PROCESS)
         super().fill_in(fields)
         if (fields["allgather"] or "").lower() == NO_ALLGATHER:
             fields["allgather"] = NO_ALLGATHER
