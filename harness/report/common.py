@@ -16,6 +16,9 @@ from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document, Library
 from emucoll.harness.results.work import Work
 
+COMMAND_PATTERN = r"[a-z][\w-]* [\w ./=:,…-]+"
+"""A command that a sentence advises between backticks. Markdown and HTML show it as code."""
+
 
 def warning_notes(result: Document) -> Notes:
     """Return the result's warnings as a list, which is printed as `WARNING code: text`."""

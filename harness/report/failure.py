@@ -7,7 +7,7 @@ stderr.
 
 from emucoll.harness.formatting import pluralize, printable
 from emucoll.harness.reflow import Reflowable
-from emucoll.harness.report.model import Block, Indented, Line, Table, Text
+from emucoll.harness.report.model import Block, Indented, Labelled, Line, Table, Text
 from emucoll.harness.report.stacks import stack_lines
 from emucoll.harness.report.terminal import WIDTH, text_lines
 from emucoll.harness.results.schema import Document, RunError, RunResult, Waiting
@@ -41,13 +41,9 @@ def failure_lines(result: Document, prefix: str = "# ") -> list[Block]:
     wrong_blocks = _wrong_block_lines(result) if isinstance(result, RunResult) else []
     lines: list[Block] = [Line(line, prefix) for line in wrong_blocks]
     if (error := result.error) is not None:
-        where = _describe_location(error, has_workers=result.kind != "simulated") or None
-        details = {"where": where, "evidence": error.evidence, "cause": error.cause}
-        details["next"] = error.next  # advice on what to do
         lines += _labelled_lines(prefix, "FAILED: ", error.what)
-        for label, text in details.items():
-            if text is not None:
-                lines += _labelled_lines(prefix, f"  {label}: ", text)
+        for label, text in _details(result, error).items():
+            lines += _labelled_lines(prefix, f"  {label}: ", text)
         lines += [Line(f"  {line}", prefix) for line in error.traceback]
         lines += [Line(line, prefix) for line in _waiting_lines(error.waiting)]
     elif not result.ok:
@@ -55,9 +51,17 @@ def failure_lines(result: Document, prefix: str = "# ") -> list[Block]:
     return lines
 
 
+def _details(result: Document, error: RunError) -> dict[str, str]:
+    """Return what is known about the error, by label."""
+    where = _describe_location(error, has_workers=result.kind != "simulated") or None
+    details = {"where": where, "evidence": error.evidence, "cause": error.cause, "next": error.next}
+    return {label: text for label, text in details.items() if text is not None}
+
+
 def _describe_location(error: RunError, has_workers: bool) -> str:
     """Return where the error happened, such as `rank 7, phase bootstrap.ring, peer 6`."""
-    parts = {name: f"{name} {value}" for name, value in _location(error)}
+    values = {name: getattr(error, name) for name in ("rank", "phase", "peer", "worker", "host")}
+    parts = {name: f"{name} {value}" for name, value in values.items() if value is not None}
     if not has_workers:
         parts.pop("worker", None)
     if error.rank is None:
@@ -70,12 +74,6 @@ def _describe_location(error: RunError, has_workers: bool) -> str:
         parts["rank"] += " (never started)"
         del parts["phase"]
     return ", ".join(parts.values())
-
-
-def _location(error: RunError) -> list[tuple[str, int | str]]:
-    """Return where the error happened, as pairs like `("rank", 7)`. Unknown parts are left out."""
-    names = ("rank", "phase", "peer", "worker", "host")
-    return [(name, value) for name in names if (value := getattr(error, name)) is not None]
 
 
 def _wrong_block_lines(result: RunResult) -> list[str]:
@@ -128,14 +126,17 @@ def failure_blocks(result: Document) -> list[Block]:
     error = result.error
     if error is None:
         return [] if result.ok else [Text("FAILED", look="bad")]
-    details = {"evidence": error.evidence, "likely cause": error.cause, "next": error.next}
-    rows = _location(error) + [(label, text) for label, text in details.items() if text is not None]
+    details = [
+        # Several lines are the output of a program, whose indentation matters.
+        Labelled(label, [Text(text, "code" if "\n" in text else "plain")])
+        for label, text in _details(result, error).items()
+    ]
     wrong_blocks = result.wrong_blocks if isinstance(result, RunResult) else []
     wrong_rows = [(wrong.rank, wrong.block, wrong.what) for wrong in wrong_blocks]
     wrong_caption = "Wrong blocks, sorted by their distance from the sender"
     return [
-        Text(f"FAILED: {error.what}", look="bad"),
-        Table(("", ""), rows, text_columns=2).unless_empty(),
+        Labelled("FAILED", [Text(error.what, look="bad")]),
+        *details,
         Text("\n".join(error.traceback), look="lines") if error.traceback else None,
         None if error.stacks is None else Text(render_stacks(error.stacks), look="lines"),
         _waiting_table(error.waiting).unless_empty(),

@@ -3,13 +3,14 @@
 import re
 
 from emucoll.harness.formatting import as_sentence, one_line, printable_lines
-from emucoll.harness.report.common import warning_notes
+from emucoll.harness.report.common import COMMAND_PATTERN, warning_notes
 from emucoll.harness.report.model import (
     Block,
     Chart,
     Flame,
     Folded,
     Indented,
+    Labelled,
     Legend,
     Line,
     Notes,
@@ -29,8 +30,8 @@ _MARKUP = re.compile(
 """Characters that would act as markup in a table's cell or a list's item. An underscore within a
 word does not.
 """
-_COMMAND = re.compile(r"(?<!`)( ?`[a-z][\w-]* [\w ./=:,…-]+`(?!`) ?)")
-"""A command that a sentence advises, which is shown as code, with the spaces around it."""
+_COMMAND = re.compile(rf"(?<!`)( ?`{COMMAND_PATTERN}`(?!`) ?)")
+"""A command with its backticks, and the spaces around it."""
 _MENTION = re.compile(r"@(?=\w)")
 """An `@` that would notify the user whose name follows."""
 
@@ -81,7 +82,7 @@ def _list_item(statement: Statement) -> str:
 def _paragraphs(block: Block) -> list[str]:
     """Return the Markdown of a block, in parts that need an empty line between them."""
     match block:
-        case None | Chart() | Flame() | Legend() | Folded():
+        case None | Chart() | Flame() | Legend() | Folded() | Labelled():
             return []
         case str():
             return [escape_markdown(block)]

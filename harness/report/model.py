@@ -93,8 +93,8 @@ class Notes(Struct, frozen=True):
 
 class Text(Struct, frozen=True):
     """A styled paragraph. Its `look` is `lead` for a verdict, `bad` for a failure, `quiet` for
-    an explanation, `heading` for the title of a section's part, `code` for a command, and `lines`
-    for a command's output, which is not wrapped.
+    an explanation, `heading` for the title of a section's part, `code` for a command or a line of
+    source, and `lines` for a command's output, which is not wrapped.
     """
 
     text: str
@@ -132,11 +132,18 @@ class Flame(Struct, frozen=True):
     sources: Sequence[tuple[str, str]] = ()
 
 
-PageBlock: TypeAlias = Text | Table | Chart | Flame | Legend | Folded
+class Labelled(Struct, frozen=True):
+    """A part of a page's verdict: a label, such as `cause`, and what stands beside it."""
+
+    label: str
+    blocks: list[Text | Table]
+
+
+PageBlock: TypeAlias = Text | Table | Chart | Flame | Legend | Folded | Labelled
 """What the template of a page can show."""
 Block: TypeAlias = str | Line | Indented | Notes | PageBlock | Sequence["Block"] | None
 """A piece of a section. A string is a paragraph, a sequence keeps its elements together, and None
-is skipped. Only a page shows a `Chart`, a `Flame`, a `Legend` or a `Folded` text.
+is skipped. Of a `PageBlock`, text and Markdown show only a `Text` and a `Table`.
 """
 
 
@@ -175,7 +182,7 @@ class Statement(NamedTuple):
     has_path: bool = False
     """Such a statement is not wrapped in a pipe, since a path may have spaces."""
     table: Table | None = None
-    """A small table for a terminal, which does not show the sections."""
+    """A small table that belongs to the statement. Text that has all sections leaves it out."""
     is_source: bool = False
     """Whether the text is a line of source code, which a page sets as code."""
 
@@ -205,9 +212,9 @@ class Report(Struct, frozen=True, kw_only=True):
     explains_error: bool = False
     """Whether the verdict says all that the result's error does, so that this is not repeated."""
     routine_warnings: Container[str] = ()
-    """The codes of warnings that nearly every result has. A terminal only counts them."""
+    """The codes of warnings that nearly every result has. The verdict leaves them out."""
     mild_warnings: Container[str] = ()
-    """The codes of warnings that follow from emucoll's defaults. A terminal shows them as notes."""
+    """The codes of warnings that follow from emucoll's defaults. The verdict has them as notes."""
 
     def with_charts(self, name: str, *blocks: Block) -> Self:
         """Return this report with `blocks` at the beginning of the section `name`, if it has one.

@@ -16,6 +16,7 @@ from emucoll.harness.report.model import (
     Flame,
     Folded,
     Indented,
+    Labelled,
     Legend,
     Line,
     Notes,
@@ -56,7 +57,7 @@ def render_listing(rows: Sequence[Sequence[str]]) -> Reflowable:
 def text_lines(part: Block, width: int | None = None) -> list[str]:
     """Return the lines of text output that show `part`. A string is a paragraph."""
     match part:
-        case None | Chart() | Flame() | Legend() | Folded():
+        case None | Chart() | Flame() | Legend() | Folded() | Labelled():
             return []
         case str():
             return _paragraph_lines(part, width)

@@ -25,21 +25,26 @@ _WARNINGS_WITH_PATHS = ("unread", "empty")
 
 def render_summary(report: Report) -> Reflowable:
     """Return the verdict for a terminal, with the warnings that matter and how to see more."""
-    notes, warnings, routine_count = [], [], 0
+    codes = [code for code, _ in warning_notes(report.result).entries]
+    routine_count = sum(code in report.routine_warnings for code in codes)
+    routine = f" and {pluralize(routine_count, 'routine warning')}" if routine_count else ""
+    more = Statement("more", f"Add -v to see all tables{routine}. {report.saved or ''}".rstrip())
+    statements = [*verdict_with_warnings(report), more]
+    return Reflowable(lambda width: _lay_out_verdict(report, statements, width or DEFAULT_COLUMNS))
+
+
+def verdict_with_warnings(report: Report) -> list[Statement]:
+    """Return the verdict as a terminal and a page show it: with all warnings that limit it."""
+    notes, warnings = [], []
     for code, text in warning_notes(report.result).entries:
         if code in report.routine_warnings:
-            routine_count += 1
-        elif code in report.mild_warnings:
+            continue
+        if code in report.mild_warnings:
             notes.append(text)
         else:
             warnings.append(_warning_statement(code, text))
-    routine = f" and {pluralize(routine_count, 'routine warning')}" if routine_count else ""
-    more = Statement("more", f"Add -v to see all tables{routine}. {report.saved or ''}".rstrip())
-    continues_notes = bool(report.verdict) and _last_label(report.verdict) == "note"
-    statements = [*report.verdict, *labelled("" if continues_notes else "note", notes), *warnings]
-    return Reflowable(
-        lambda width: _lay_out_verdict(report, [*statements, more], width or DEFAULT_COLUMNS)
-    )
+    continues_notes = _last_label(report.verdict) == "note"
+    return [*report.verdict, *labelled("" if continues_notes else "note", notes), *warnings]
 
 
 def _warning_statement(code: str, text: str) -> Statement:

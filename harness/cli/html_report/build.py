@@ -7,14 +7,13 @@ from pathlib import Path
 from typing import NamedTuple, TypeAlias, get_args
 
 import numpy as np
-from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.html_report.schema import ReportResult
 from emucoll.harness.formatting import join_words, printable
 from emucoll.harness.report.html.page import render_html
 from emucoll.harness.report.html.sections import to_page
-from emucoll.harness.report.model import Missing, Page, Report, Statement
+from emucoll.harness.report.model import Missing, Page, Report
 from emucoll.harness.report.phase_colours import phase_colours
 from emucoll.harness.resilience.ett.charts import ett_page
 from emucoll.harness.resilience.ett.schema import EttResult
@@ -59,7 +58,6 @@ from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.sweep.charts import sweep_page
 from emucoll.harness.scaling.sweep.schema import SweepResult
 from emucoll.harness.spec.run import INT_MAX
-from emucoll.harness.spec.workloads import workload_of
 
 MultiSizeResult: TypeAlias = ProjectResult | SweepResult | EttResult | GalleryResult
 """Results over many sizes, whose page begins with a chart over the number of ranks."""
@@ -195,15 +193,8 @@ def _run_page(result: RunResult, saved: _SavedResults, path: list[PathSegment] |
     colours = phase_colours([*path_phases(path), *longest_phases(result)])
     report = build_report(result, command=command)
     report = report.with_charts("time", phases_chart(result, colours))
-    # A page lists warnings at its end, but a full queue explains the times that it begins with.
-    full_queues = [
-        Statement("WARNING", warning.text, is_failure=True)
-        for warning in result.warnings
-        if warning.code == QUEUE_WARNING
-    ]
-    report = replace(report, verdict=[*report.verdict, *full_queues])
-    if result.spec is not None and not workload_of(result.spec).uses_workers:
-        return report
+    if saved.recording is None and not result.workers and not result.servers:
+        return report  # it had no workers or servers, so nothing about them is missing
     return report.with_sections(
         flames_section(result, saved.samples, command),
         ranks_section(result, saved.recording, colours, command),

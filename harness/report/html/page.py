@@ -1,5 +1,6 @@
 """Writes a report as an HTML page. The templates hold all markup, style and script."""
 
+import re
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -7,6 +8,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable_lines
+from emucoll.harness.report.common import COMMAND_PATTERN
 from emucoll.harness.report.html.sections import page_blocks, to_page
 from emucoll.harness.report.model import Chart, Page, Report, Table
 
@@ -54,6 +56,7 @@ def _page_template() -> "Template":
         lstrip_blocks=True,
     )
     templates.filters["json"] = _script_safe_json
+    templates.filters["split_at_code"] = re.compile(f"`({COMMAND_PATTERN})`").split
     return templates.get_template("page.html")
 
 

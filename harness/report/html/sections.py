@@ -11,6 +11,7 @@ from emucoll.harness.report.model import (
     Flame,
     Folded,
     Indented,
+    Labelled,
     Legend,
     Line,
     Notes,
@@ -18,33 +19,48 @@ from emucoll.harness.report.model import (
     PageBlock,
     Report,
     Section,
+    Statement,
     Table,
     Text,
 )
+from emucoll.harness.report.text import verdict_with_warnings
 
 
 def to_page(report: Report) -> Page:
     """Return the page of a report."""
     own = [section for section in report.sections if section is not None]
-    return Page(report.title, [verdict_section(report), *own, _environment_section(report)])
+    verdict = verdict_section(replace(report, verdict=verdict_with_warnings(report)))
+    return Page(report.title, [verdict, *own, _environment_section(report)])
 
 
 def verdict_section(report: Report) -> Section:
-    """Return the first section of a page. Its first statement stands out, unless it is bad."""
-    blocks = [] if report.explains_error else failure_blocks(report.result)
+    """Return the first section of a page: the failure if there is one, and then the statements."""
+    failure = [] if report.explains_error else failure_blocks(report.result)
+    parts: list[Labelled] = []
     for statement in report.verdict:
-        if statement.is_command:
-            blocks.append(Text(statement.text, "code"))
-        elif statement.is_failure:
-            blocks.append(Text(statement.text, "bad"))
-        elif statement.text:
-            blocks.append(Text(statement.text, "plain" if blocks else "lead"))
-    return Section(name="verdict", title="Verdict", blocks=blocks)
+        is_headline = not failure and not parts
+        if statement.label or not parts:
+            parts.append(Labelled(statement.label, []))
+        if statement.text:
+            parts[-1].blocks.append(_statement_text(statement, is_headline))
+        if statement.table is not None:
+            parts[-1].blocks.append(statement.table.for_people())
+    return Section(name="verdict", title="Verdict", blocks=[*failure, *parts])
+
+
+def _statement_text(statement: Statement, is_headline: bool) -> Text:
+    if statement.is_command or statement.is_source:
+        return Text(statement.text, "code")
+    if statement.is_failure:
+        return Text(statement.text, "bad")
+    return Text(statement.text, "lead" if is_headline else "plain")
 
 
 def _environment_section(report: Report) -> Section:
     result = report.result
-    blocks: list[Block] = [Table(("warning", ""), warning_notes(result).entries, text_columns=2)]
+    # All other warnings are part of the verdict.
+    routine = [note for note in warning_notes(result).entries if note[0] in report.routine_warnings]
+    blocks: list[Block] = [Table(("warning", ""), routine, text_columns=2)]
     if report.limits is not None:
         blocks.append(f"Limits of this result: {report.limits}")
     setup = [block.text for block in page_blocks(report.setup) if isinstance(block, Text)]
@@ -79,7 +95,7 @@ def page_blocks(block: Block) -> list[PageBlock]:
             return [Text(f"{name}: {text}") for name, text in block.entries]
         case Table():
             return [_with_commas(block.for_people())] if block.rows else []
-        case Text() | Chart() | Flame() | Legend() | Folded():
+        case Text() | Chart() | Flame() | Legend() | Folded() | Labelled():
             return [block]
         case _:
             return [shown for element in block for shown in page_blocks(element)]

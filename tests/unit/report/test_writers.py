@@ -1,5 +1,6 @@
 """The terminal, the pipe, Markdown and HTML all write the same report."""
 
+import re
 from collections.abc import Callable
 from html.parser import HTMLParser
 
@@ -144,6 +145,30 @@ def test_a_terminal_has_no_tables_and_ends_with_how_to_get_them() -> None:
     lines = fit(render_summary(REPORT), 1000).splitlines()
     assert [line[:9].strip() for line in lines] == ["OK", "time", "", "note", "WARNING", "more"]
     assert lines[-1].endswith("Add -v to see all tables. The result is saved in out.")
+
+
+def test_a_page_has_the_labels_the_code_and_the_warnings_of_the_terminal() -> None:
+    verdict = [
+        Statement("verdict", "The loop is slow.", table=Table(("ranks", "time"), [(64, "2 s")])),
+        Statement("code", "The code is at a.py:3:"),
+        Statement("", "for a in b:", is_source=True),
+        Statement("next", "Read `emucoll run --help`, and run:"),
+        Statement("", "emucoll run -np 8", is_command=True),
+    ]
+    routine = RunWarning(code="projected", text="The times are projected.")
+    result = RunResult(ok=True, exit_code=0, warnings=[*WARNINGS, routine])
+    report = replace(REPORT, result=result, verdict=verdict, routine_warnings=("projected",))
+    shown, _, below = render_html(report).partition('id="verdict"')[2].partition("</section>")
+    assert re.findall("<dt>(.*?)</dt>", shown) == ["verdict", "code", "next", "note", "WARNING"]
+    assert re.findall("<pre>(.*?)</pre>", shown) == ["for a in b:", "emucoll run -np 8"]
+    assert "<code>emucoll run --help</code>" in shown and "<td>2 s</td>" in shown
+    assert all(warning.text in shown for warning in WARNINGS)
+    assert routine.text not in shown and routine.text in below
+
+
+def test_a_page_begins_with_the_error_and_labels_its_details() -> None:
+    labels = re.findall("<dt>(.*?)</dt>", render_html(failed(REPORT)))
+    assert labels == ["FAILED", "evidence", "cause", "next", "time"]
 
 
 def test_a_terminal_only_counts_routine_warnings() -> None:

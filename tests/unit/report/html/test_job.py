@@ -65,7 +65,7 @@ def test_a_job_that_lost_all_its_replicas(tmp_path: Path) -> None:
     assert write_report(str(tmp_path)).sections == SECTIONS
     text = words(tmp_path)
     assert re.search(r"The job ended after \d+ of 20 steps", text)
-    assert "FAILED: all replicas are lost" in text
+    assert "FAILED all replicas are lost" in text
 
 
 def test_a_job_that_never_began(tmp_path: Path) -> None:
