@@ -3,6 +3,7 @@
 The common phases have a fixed colour, so they also look the same on every page, the live page
 included. There are more phases than colours. Any other phase therefore gets a colour that its page
 does not use yet, chosen by the phase's name so that it is usually the same on the next page.
+A profile's page first gives its few main costs the most distinct colours.
 """
 
 import random

@@ -49,12 +49,6 @@ COVERED = """
 }).map((div) => div.id)
 """
 """Charts whose legend lies over what they draw."""
-PRESS_ALL = """
-Promise.all([...document.querySelectorAll(".chart")].flatMap((div) =>
-  (div.layout.updatemenus ?? []).flatMap((menu) =>
-    menu.buttons.map((button) => Plotly.relayout(div, button.args[0])))).map(
-      (drawn) => drawn.then(() => 1)))
-"""
 
 
 def chart_names(directory: Path) -> set[str]:
@@ -84,7 +78,6 @@ def check_page(tmp_path: Path, directory: Path) -> None:
         page.until(IN_THIS_MODE)
         check_drawn(page.evaluate(DRAWN), names)
         assert light.isdisjoint(page.evaluate(COLOURS))
-        page.evaluate(PRESS_ALL)
         page.resize(420, 800)
         page.until("document.documentElement.scrollWidth <= 420")
         check_drawn(page.evaluate(DRAWN), names)

@@ -1,4 +1,7 @@
-"""Adds to a profile's report what only a page has: charts, flame graphs, and one recorded run."""
+"""Adds to a profile's report what only a page has: charts, flame graphs, and one recorded run.
+
+The page shows what the result holds, whichever workload was profiled.
+"""
 
 from msgspec.structs import replace
 
@@ -10,18 +13,16 @@ from emucoll.harness.runtime.report.build import reporter_for
 from emucoll.harness.runtime.report.phase_chart import longest_phases
 from emucoll.harness.runtime.report.ranks_chart import ranks_section
 from emucoll.harness.runtime.report.servers_chart import servers_section
-from emucoll.harness.scaling.profile.growth_charts import growth_blocks, growth_phases
+from emucoll.harness.scaling.profile.growth_charts import (
+    growth_blocks,
+    growth_colours,
+    has_socket_runs,
+)
 from emucoll.harness.scaling.profile.html_critical_path import critical_path_section, path_phases
 from emucoll.harness.scaling.profile.html_flame_graphs import flames_section
-from emucoll.harness.scaling.profile.library.charts import (
-    bootstrap_charts,
-    library_charts,
-    library_flames_section,
-)
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.samples import Samples
 from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
-from emucoll.harness.scaling.profile.script.report import script_charts
 from emucoll.harness.scaling.profile.target_flame_graph import target_section
 
 
@@ -37,41 +38,31 @@ def profile_page(
     `command` is how to repeat the profile, if a section has no data.
     """
     report = build_report(result, command)
-    if (spec := result.spec) is None:
+    if result.spec is None:
         return report
-    if spec.real == "bootstrap":
-        return report.with_charts("time", bootstrap_charts(result, spec.target))
-    if spec.workload.kind == "script":
-        report = report.with_charts("time", script_charts(result, spec.target))
-        return report.with_sections(target_section(result), before="time")
-    if not spec.workload.uses_workers:  # so there are no spans, and no critical path
-        return (
-            report.with_charts("time", library_charts(result, spec.target))
-            .with_sections(library_flames_section(result, samples, spec, command), before="time")
-            .with_sections(None if run is None else reporter_for(run).own_section())
-        )
-    colours = phase_colours([*growth_phases(result), *path_phases(path), *longest_phases(run)])
-    counts: Section | Missing = Missing("counts", "No run of the largest size was saved.", command)
-    if run is not None:
-        counts = reporter_for(run).counts_section(command)
-    report = report.with_charts("time", growth_blocks(result, spec.target, colours))
-    path_section = (
-        path if isinstance(path, Missing) else critical_path_section(result, path, colours)
-    )
-    target = target_section(result) if result.simulated_sizes else None
-    if target is not None and spec.chooses_sizes:  # nothing has run over sockets
-        on_path = None if isinstance(path, Missing) else path_section
-        return replace(report, sections=[target, report.sections[0], on_path])
-    sections = [
-        target,
-        report.sections[0],
+    colours = phase_colours([*path_phases(path), *longest_phases(run)], growth_colours(result))
+    report = report.with_charts("time", growth_blocks(result, result.spec.target))
+    # A page has more to show of the critical path than the report's table.
+    own = [part for part in report.sections if not isinstance(part, Section) or part.name != "path"]
+    details = [
         flames_section(result, samples, command),
         _with_run_note(ranks_section(run, recording, colours, command), run),
-        path_section,
+        path if isinstance(path, Missing) else critical_path_section(result, path, colours),
         _with_run_note(servers_section(recording), run),
-        _with_run_note(counts, run),
+        *_tables_of_run(run, command),
     ]
-    return replace(report, sections=sections)
+    if not has_socket_runs(result):
+        # No advice would bring these sections about. A sampler that failed has its warning.
+        details = [section for section in details if not isinstance(section, Missing)]
+    return replace(report, sections=[target_section(result), *own, *details])
+
+
+def _tables_of_run(run: RunResult | None, command: str) -> list[Section | Missing]:
+    if run is None:
+        return [Missing("counts", "No run of the largest size was saved.", command)]
+    reporter = reporter_for(run)
+    sections = (reporter.own_section(), reporter.counts_section(command))
+    return [_with_run_note(section, run) for section in sections if section is not None]
 
 
 def _with_run_note(section: Section | Missing, run: RunResult | None) -> Section | Missing:

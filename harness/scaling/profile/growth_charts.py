@@ -1,263 +1,289 @@
-"""Charts of how a profile's figures grow: the total time by phase over the sizes, and every series
-with its extrapolation to the target.
+"""Charts of how a profile's costs grow: their shares of the total time at each size, and the few
+that matter on log-log axes, with their range at the target. The tables have all other figures.
 """
 
+import math
 import os
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
 
-from emucoll.harness.formatting import format_seconds
+from emucoll.harness.formatting import format_count, format_duration, format_size
 from emucoll.harness.report import charts
-from emucoll.harness.report.model import Block, Chart, Json, Table, Text
+from emucoll.harness.report.model import Block, Chart, Json, Legend, Table, Text
 from emucoll.harness.report.phase_colours import Colours, phase_of
-from emucoll.harness.results.analysis.growth_curve import extrapolation_curve
-from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, ProfileResult
-from emucoll.harness.scaling.profile.tables import format_exponent, largest_first
+from emucoll.harness.scaling.profile.phases import ALL_PHASES, SERVER_PHASE
+from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
+from emucoll.harness.scaling.profile.tables import largest_first
 
-_OTHERS = "other phases"
-_MARKERS_NOTE = (
-    "In the next charts, filled points were measured on this machine, and open points were "
-    "simulated. A dashed line extrapolates the fitted growth to the target size."
-)
-_SYMBOLS = ("circle", "diamond", "square", "triangle-up", "triangle-down", "star", "cross", "x")
-"""These tell apart the series of one phase, which have the same colour."""
-_MAX_SERIES, _MAX_VISIBLE_SERIES = 20, 12
-"""The most series of a chart, and how many of them are visible until the reader clicks on more."""
-_MIN_SHARE_COLOURED = 0.005
-"""The least share of the time at the largest size for which a phase gets a colour of its own."""
-_WIDE_RATIO = 1e4
-"""The ratio of a chart's largest to its least value above which only powers of ten get ticks."""
-_CHART_TEXTS_BY_UNIT = {
-    "s": ("growth-seconds", "seconds", "Time per rank or server"),
-    "B": ("growth-bytes", "bytes", "Bytes, for all ranks together or for a server"),
-    "": (
-        "growth-counts",
-        "number",
-        "Messages, connections and requests, for all ranks together or for a server",
-    ),
+_TIME_COLOURS, _OTHER_COLOURS = charts.PALETTE[:6], charts.PALETTE[6:10]
+"""A chart has as many series as colours. A reader could not tell more of them apart."""
+_FIRST_FINDINGS = 4
+"""The number of findings that get their colours before any other cost."""
+_MIN_SHARE = 0.02
+"""The share of the time that a cost must have at some size to be drawn, unless it is a finding."""
+_REST = "everything else"
+_RESOURCE_NAMES = {"cpu": "CPU time", "wait": "waiting", "gpu-memory": "GPU memory"}
+_FORMATS: dict[str, Callable[[float], str]] = {
+    "s": format_duration,
+    "B": format_size,
+    "": format_count,
 }
-"""For each unit, its chart's name, y axis title and caption."""
+_EXPLANATION = (
+    "Filled points were measured on this machine, and open points were simulated. A dashed line "
+    "leads to the value that is projected for the target, and its shade shows that value's range."
+)
 
 
-def growth_phases(result: ProfileResult) -> list[str]:
-    """Return the phases that the charts of `growth_blocks` show, the most important first."""
-    by_unit = _series_by_unit(result).values()
-    series = [figure for figures in by_unit for figure in figures[:_MAX_VISIBLE_SERIES]]
-    return [series_phase(figure) for figure in (*_stacked_phases(result), *series)]
+def figure_label(figure: GrowthFigure) -> str:
+    """Return a short name, such as `bootstrap.delay (waiting)` or `root: serve (CPU time)`."""
+    place = "" if figure.phase == ALL_PHASES else figure.phase
+    if figure.function is not None:
+        place = f"{place} in {figure.function}" if place else figure.function
+    elif figure.location is not None:
+        line = os.path.basename(figure.location)
+        place = f"{place} at {line}" if place else line
+    if figure.entity != "rank" or not place:
+        place = f"{figure.entity}: {place}" if place else figure.entity
+    return f"{place} ({_RESOURCE_NAMES.get(figure.resource, figure.resource)})"
 
 
-def series_phase(figure: GrowthFigure) -> str:
-    """Return the name that a figure's colour has: its line, its function, or else its phase."""
-    if figure.location is not None:
-        return _phase_and_line(figure)
-    return figure.function or phase_of(figure.entity, figure.phase)
+def has_socket_runs(result: ProfileResult) -> bool:
+    """Return whether the profile has measured workers or servers in runs over sockets."""
+    measured = {figure.phase for figure in result.figures if figure.kind == "measured"}
+    return ALL_PHASES in measured or SERVER_PHASE in measured
 
 
-def growth_blocks(result: ProfileResult, target: int, colours: Colours) -> list[Block]:
-    """Return the charts of how each figure grows, and the code and the remedy of each finding."""
-    blocks = [_stacked_phases_chart(result, target, colours), Text(_MARKERS_NOTE, "quiet")]
-    for unit, series in _series_by_unit(result).items():
-        blocks.append(growth_chart(unit, series, target, colours))
+def growth_colours(result: ProfileResult) -> Colours:
+    """Return the colours that the charts of time use, by phase, for the page's other charts."""
+    times, colours = _main_times(result), {}
+    for label, colour in _colours_by_label(times, _TIME_COLOURS).items():
+        figure = next(figure for figure in times if figure_label(figure) == label)
+        phase = phase_of(figure.entity, figure.phase)
+        # A phase has the colour of its worst cost. Its other costs only reserve theirs.
+        colours[label if phase in colours else phase] = colour
+    return colours
+
+
+def growth_blocks(result: ProfileResult, target: int) -> list[Block]:
+    """Return the charts of time, those of the other findings, and each finding's remedy."""
+    blocks: list[Block] = []
+    if times := _main_times(result):
+        colours = _colours_by_label(times, _TIME_COLOURS)
+        legend, shares = _legend_entries(times, colours), None
+        if parts := _parts_of_total(result):
+            shares = _shares_chart(parts, colours, target, result.whole_at_target_s)
+            if any(shares.figure["data"][-1]["x"]):
+                legend.append((_REST, charts.OTHER))
+        caption = "The time of the costs that matter most"
+        growth = _growth_chart("growth-seconds", caption, times, colours, target)
+        blocks += [Legend(legend), shares, growth, Text(_EXPLANATION, "quiet")]
+    for unit, name, caption in (
+        ("B", "growth-bytes", "The memory and the data that matter most"),
+        ("", "growth-counts", "The counts that matter most"),
+    ):
+        if figures := _figures_of_findings(result, unit):
+            colours = _colours_by_label(figures, _OTHER_COLOURS)
+            blocks.append(_growth_chart(name, caption, figures, colours, target))
+            blocks.append(Legend(_legend_entries(figures, colours)))
     return [*blocks, _remedies_table(result.findings)]
 
 
-def _series_by_unit(result: ProfileResult) -> dict[str, list[GrowthFigure]]:
-    """Return the series of each log-log chart, the largest first."""
-    phases = [figure for figure in result.figures if figure.function is None and any(figure.values)]
-    return {
-        unit: largest_first(series)[:_MAX_SERIES]
-        for unit in _CHART_TEXTS_BY_UNIT
-        if (series := [figure for figure in phases if figure.unit == unit])
-    }
+def _figures_in(result: ProfileResult, unit: str) -> list[GrowthFigure]:
+    """Return the figures with this unit that a logarithmic axis can show."""
+    figures = [figure for figure in result.figures if figure.unit == unit]
+    return [figure for figure in figures if max(figure.values, default=0.0) > 0]
 
 
-def _simulated_times(result: ProfileResult) -> list[GrowthFigure]:
-    """Return the seconds of each phase on the critical path, or of each line of a program."""
-    return [
-        figure
-        for figure in result.figures
-        if figure.function is None and figure.unit == "s"
-        if figure.kind == "simulated" or figure.location is not None
-    ]
-
-
-def _stacked_phases(result: ProfileResult) -> list[GrowthFigure]:
-    """Return the simulated times that are a large share at the largest size, the longest first."""
-    phases = _simulated_times(result)
-    if result.spec is None or not phases:
-        return []
-    target = result.spec.target
-    sizes = _sizes_with_target(phases, target)
-    largest = sizes[-2] if result.total_at_target_s is None else sizes[-1]
-    timed = [(_values_by_size(phase, target).get(largest, 0.0), phase) for phase in phases]
-    min_s = _MIN_SHARE_COLOURED * sum(seconds for seconds, _ in timed)
-    timed.sort(key=lambda pair: -pair[0])
-    return [phase for seconds, phase in timed[: len(charts.PALETTE)] if seconds >= min_s]
-
-
-def _stacked_phases_chart(result: ProfileResult, target: int, page_colours: Colours) -> Block:
-    """Return a bar for each size, stacked from the simulated seconds of the phases on the critical
-    path. Small phases are merged.
+def _parts_of_total(result: ProfileResult) -> list[GrowthFigure]:
+    """Return the times that add up to the total. A result without a total has none, since its times
+    may overlap.
     """
-    phases = _simulated_times(result)
-    if not phases:
-        return Text("Nothing was simulated, so there is no chart of the total time.", "quiet")
-    sizes = _sizes_with_target(phases, target)
-    is_target_unknown = result.total_at_target_s is None
-    if is_target_unknown:  # a bar without the largest cost would contradict the verdict
-        sizes.remove(target)
-    seconds: dict[str, dict[int, float]] = {}
-    for phase in phases:  # a line may take time in several ways
-        by_size = seconds.setdefault(_series_name(phase), {})
-        for n, value in _values_by_size(phase, target).items():
-            by_size[n] = by_size.get(n, 0.0) + value
-    colours = {
-        _series_name(phase): page_colours[series_phase(phase)] for phase in _stacked_phases(result)
-    }
-    if rest := [name for name in seconds if name not in colours]:
-        seconds[_OTHERS] = {n: sum(seconds[name].get(n, 0.0) for name in rest) for n in sizes}
-        colours[_OTHERS] = charts.OTHER
-    labels = [f"{n:,}" for n in sizes]
-    if not is_target_unknown and not any(phase.simulated_at_target for phase in phases):
-        labels[-1] += ", extrapolated"
-    bars = [
-        {
-            "type": "bar",
-            "name": name,
-            "x": labels,
-            "y": [seconds[name].get(n) for n in sizes],
-            # The hover text cannot use y, which the button "shares" turns into a percentage.
-            "customdata": [format_seconds(seconds[name].get(n)) for n in sizes],
-            "marker": {"color": colour},
-            "hovertemplate": "%{x} ranks: %{customdata}<extra>%{fullData.name}</extra>",
-        }
-        for name, colour in colours.items()
+    if result.total_at_target_s is None and not result.prediction and not result.simulated_sizes:
+        return []
+    times = _figures_in(result, "s")
+    if has_socket_runs(result):  # those runs have measured the same work once more
+        return [figure for figure in times if figure.kind == "simulated" or figure.location]
+    # Functions divide the same time as phases do, and more finely.
+    return [figure for figure in times if figure.function is not None] or times
+
+
+def _figures_of_findings(result: ProfileResult, unit: str) -> list[GrowthFigure]:
+    """Return the figures with this unit that the findings are about, the worst first."""
+    figures = _figures_in(result, unit)
+    return [
+        figure for finding in result.findings for figure in figures if _is_about(finding, figure)
     ]
-    buttons = {
-        "seconds": {"barnorm": "", "yaxis.title.text": "seconds"},
-        "shares": {"barnorm": "percent", "yaxis.title.text": "% of the total"},
-    }
+
+
+def _is_about(finding: Finding, figure: GrowthFigure) -> bool:
+    if figure.location is None:
+        fields = ("entity", "phase", "function", "resource", "kind")
+        return all(getattr(finding, field) == getattr(figure, field) for field in fields)
+    if (figure.location, figure.phase) != (finding.location, finding.phase):
+        return False
+    # A finding about a line's count or memory also stands for the time that this takes.
+    is_its_time = figure.unit == "s" and UNITS.get(finding.resource) != "s"
+    return figure.resource == finding.resource or (is_its_time and bool(finding.share_at_target))
+
+
+def _main_times(result: ProfileResult) -> list[GrowthFigure]:
+    """Return the times of the findings, and then the others that are large at some size."""
+    times = _parts_of_total(result) or _figures_in(result, "s")
+    found = _figures_of_findings(result, "s")
+    if all(figure.function is not None for figure in times):  # phases would count them twice
+        found = [figure for figure in found if figure.function is not None]
+    totals_s = _sum_by_size(times)
+    at_target_s = sum(figure.at_target or 0.0 for figure in times)
+
+    def is_large(figure: GrowthFigure) -> bool:
+        if (figure.at_target or 0.0) > _MIN_SHARE * at_target_s:
+            return True
+        return any(seconds > _MIN_SHARE * totals_s[n] for n, seconds in _by_size(figure).items())
+
+    # Many small findings must not take all colours from the largest costs.
+    ranked = [*found[:_FIRST_FINDINGS], *filter(is_large, largest_first(times)), *found]
+    return [figure for index, figure in enumerate(ranked) if figure not in ranked[:index]]
+
+
+def _colours_by_label(figures: Sequence[GrowthFigure], palette: Sequence[str]) -> dict[str, str]:
+    """Give the first labels a colour each. A line can have several figures with the same label."""
+    return dict(zip(dict.fromkeys(map(figure_label, figures)), palette, strict=False))
+
+
+def _by_size(figure: GrowthFigure) -> dict[int, float]:
+    return dict(zip(figure.sizes, figure.values, strict=True))
+
+
+def _sum_by_size(figures: Sequence[GrowthFigure]) -> dict[int, float]:
+    sums = defaultdict[int, float](float)
+    for figure in figures:
+        for n, value in _by_size(figure).items():
+            sums[n] += value
+    return sums
+
+
+def _legend_entries(figures: Sequence[GrowthFigure], colours: Colours) -> list[tuple[str, str]]:
+    """Return each label with its growth, such as `ncclBuildRings (CPU time): n²`."""
+    laws: dict[str, str] = {}
+    for figure in figures:
+        laws.setdefault(figure_label(figure), " or ".join(figure.laws) or figure.law)
+    return [(f"{label}: {laws[label]}", colour) for label, colour in colours.items()]
+
+
+def _shares_chart(
+    parts: Sequence[GrowthFigure], colours: Colours, target: int, whole_s: float | None
+) -> Chart:
+    """Return a bar for each size, which is divided among the parts and ends with their total."""
+    groups = defaultdict[str, list[GrowthFigure]](list)
+    for part in parts:
+        groups[figure_label(part) if figure_label(part) in colours else _REST].append(part)
+    seconds = {label: _sum_by_size(groups[label]) for label in (*colours, _REST)}
+    totals_s = _sum_by_size(parts)
+    row_names = {n: f"{n:,}" for n in sorted(totals_s) if totals_s[n] > 0}
+    # Without a total, a bar for the target would lack the largest cost and contradict the verdict.
+    if whole_s:
+        for label in colours:
+            seconds[label][target] = sum(part.at_target or 0.0 for part in groups[label])
+        named_s = sum(seconds[label][target] for label in colours)
+        totals_s[target] = max(whole_s, named_s)
+        seconds[_REST][target] = totals_s[target] - named_s
+        row_names.setdefault(target, f"{target:,}<br>(projected)")
+    bars = [
+        charts.horizontal_bars(
+            name=charts.escape_label(label),
+            x=[by_size[n] / totals_s[n] for n in row_names],
+            y=list(row_names.values()),
+            customdata=[format_duration(by_size[n]) for n in row_names],
+            marker=charts.flat_fill(colours.get(label, charts.OTHER)),
+            hovertemplate="%{fullData.name}<br>%{customdata}, %{x:.1%}<extra></extra>",
+        )
+        for label, by_size in seconds.items()
+    ]
+    after_bar = {"x": 1, "xanchor": "left", "xshift": 4, "showarrow": False}
+    totals = [
+        {"y": row, "text": format_duration(totals_s[n]), **after_bar}
+        for row, n in enumerate(row_names)
+    ]
     figure = charts.figure(
         bars,
+        "share of the total time",
         "ranks",
-        "seconds",
         barmode="stack",
-        xaxis={"type": "category"},
-        legend={"traceorder": "reversed"},
-        updatemenus=[_button_row(buttons)],
-        margin={"t": 50},
+        xaxis={"range": [0, 1], "tickformat": ".0%"},
+        yaxis=charts.ROWS_FROM_TOP,
+        annotations=totals,
+        showlegend=False,
+        margin={"t": 10, "r": 70},
     )
-    caption = "The initialization time, by what is on the critical path"
-    return Chart("stacked", figure, height_px=430, caption=caption)
+    caption = "The total time at each size, and each cost's share of it"
+    height_px = max(380, charts.bar_chart_height_px(len(row_names)))
+    return Chart("stacked", figure | charts.NO_TOOLBAR, height_px, caption, is_half=True)
 
 
-def _sizes_with_target(figures: Sequence[GrowthFigure], target: int) -> list[int]:
-    return sorted({n for figure in figures for n in figure.sizes} | {target})
-
-
-def _values_by_size(figure: GrowthFigure, target: int) -> dict[int, float]:
-    """Return a figure's values by number of ranks, including the one at the target."""
-    by_size = dict(zip(figure.sizes, figure.values, strict=True))
-    if figure.at_target is not None:
-        by_size.setdefault(target, figure.at_target)
-    return by_size
-
-
-def _button_row(changes_by_label: Mapping[str, Json]) -> Json:
-    """Return a plotly menu: a row of buttons, each of which makes its changes to the layout."""
-    buttons = [
-        {"label": label, "method": "relayout", "args": [changes]}
-        for label, changes in changes_by_label.items()
-    ]
-    position = {"direction": "right", "x": 0, "xanchor": "left", "y": 1.02, "yanchor": "bottom"}
-    colours = {"bgcolor": charts.PANEL, "bordercolor": charts.GRID}
-    style = {"showactive": False, **colours, "font": {"color": charts.TEXT, "size": 11}}
-    return {"type": "buttons", **position, **style, "buttons": buttons}
-
-
-def growth_chart(unit: str, series: Sequence[GrowthFigure], target: int, colours: Colours) -> Chart:
-    """Return a log-log chart of figures that have the same unit, over the number of ranks."""
-    name, y_title, caption = _CHART_TEXTS_BY_UNIT[unit]
-    traces, uses = [], Counter[str]()
-    for index, figure in enumerate(series):
-        colour = colours.get(series_phase(figure), charts.OTHER)
-        traces += _traces(figure, index, target, colour, _SYMBOLS[uses[colour] % len(_SYMBOLS)])
-        uses[colour] += 1
-    values = [value for figure in series for value in (*figure.values, figure.at_target or 0)]
-    spans_many_decades = max(values) > _WIDE_RATIO * min(value for value in values if value > 0)
-    # On a log axis, plotly's dtick 1 labels powers of ten, and "D2" also their 2- and 5-fold.
-    dtick = 1 if unit == "s" or spans_many_decades else "D2"
-    # Seconds are labelled as powers of ten, and the rest with SI prefixes ("~s").
-    tick_format = {"exponentformat": "power"} if unit == "s" else {"tickformat": "~s"}
-    # Two buttons switch the axes. Each sets these keys of the layout to its values.
-    keys = ("xaxis.type", "xaxis.tickmode", "yaxis.type", "yaxis.tickmode", "yaxis.dtick")
-    buttons: Json = {
-        "log–log": dict(zip(keys, ("log", "array", "log", "linear", dtick), strict=True)),
-        "linear": dict(zip(keys, ("linear", "auto", "linear", "auto", None), strict=True)),
-    }
-    sizes = _sizes_with_target(series, target)
+def _growth_chart(
+    name: str, caption: str, figures: Sequence[GrowthFigure], colours: Colours, target: int
+) -> Chart:
+    """Return a log-log chart of those figures that have a colour. They must have the same unit."""
+    traces, sizes, unit = [], {target}, figures[0].unit
+    for figure in figures:
+        if colour := colours.get(figure_label(figure)):
+            traces += _traces(figure, colour, target)
+            sizes.update(figure.sizes)
+    values = [value for trace in traces for value in trace["y"]]
+    # The axes reach a little further, so that no point and no label is cut off at their ends.
+    x_range = [math.log10(min(sizes) / 1.5), math.log10(max(sizes) * 1.5)]
+    y_ends = [min(values), max(values) * 1.3]
     chart = charts.figure(
         traces,
         "ranks",
-        y_title,
-        xaxis={"type": "log", "tickmode": "array", "tickvals": sizes, "tickformat": ",d"},
-        yaxis={"type": "log", "dtick": dtick, **tick_format},
-        updatemenus=[_button_row(buttons)],
-        margin={"t": 50},
+        xaxis=charts.sizes_axis(sizes) | {"range": x_range},
+        yaxis=charts.log_axis(y_ends, _FORMATS[unit], base=2 if unit == "B" else 10),
         shapes=[charts.vertical_line(target)],
-        legend={"tracegroupgap": 0},  # each series is a group; with gaps the legend would scroll
+        showlegend=False,
+        margin={"t": 10},
     )
-    # The chart grows with its legend, which has a line for each series.
-    return Chart(name, chart, height_px=max(380, 130 + 19 * len(series)), caption=caption)
+    return Chart(name, chart | charts.NO_TOOLBAR, 380, caption, is_half=unit == "s")
 
 
-def _traces(figure: GrowthFigure, index: int, target: int, colour: str, symbol: str) -> list[Json]:
-    """Return the traces of a chart's series number `index`: its points, and if possible a dashed
-    line along its fitted growth, from the largest size below the target to the target.
-    """
-    hover_value = charts.hover_template("bytes" if figure.unit == "B" else figure.unit)
-    # The points and the line have one legend entry, and are shown or hidden together.
-    shared = {
-        "hovertemplate": f"%{{x:,.0f}} ranks: {hover_value}<extra>%{{fullData.name}}</extra>",
-        "legendgroup": str(index),
-        "visible": True if index < _MAX_VISIBLE_SERIES else "legendonly",
-    }
-    points = list(zip(figure.sizes, figure.values, strict=True))
-    if figure.kind == "simulated":
-        symbol += "-open"
-    markers = charts.scatter(
-        "lines+markers" if figure.simulated_at_target else "markers",
-        name=f"{_series_name(figure)}, {figure.resource} ({figure.kind})",
-        x=[n for n, value in points if value > 0],  # a log axis cannot show 0
-        y=[value for _, value in points if value > 0],
-        marker={"color": colour, "symbol": symbol, "size": 8},
-        line={"color": colour, "width": 1},
+def _traces(figure: GrowthFigure, colour: str, target: int) -> list[Json]:
+    """Return a figure's points. If the target is projected, add a line to it and its range."""
+    label, format_value = charts.escape_label(figure_label(figure)), _FORMATS[figure.unit]
+    trace = partial(charts.scatter, name=label, hoverinfo="text")
+    points = {n: value for n, value in _by_size(figure).items() if value > 0}  # a log axis has no 0
+    traces = [
+        trace(
+            "lines+markers",
+            x=list(points),
+            y=list(points.values()),
+            text=[f"{label}<br>{n:,} ranks: {format_value(value)}" for n, value in points.items()],
+            marker={
+                "color": colour,
+                "symbol": "circle-open" if figure.kind == "simulated" else "circle",
+                "size": 7,
+            },
+            line={"color": colour, "width": 2},
+        )
+    ]
+    last_n = max((n for n in points if n < target), default=None)
+    if last_n is None or target in figure.sizes or not figure.at_target:
+        return traces
+    projected = f"{label}<br>{target:,} ranks: {format_value(figure.at_target)} (projected)"
+    if figure.at_target_low is not None and figure.at_target_high is not None:
+        low, high = figure.at_target_low, figure.at_target_high
+        projected += f"<br>between {format_value(low)} and {format_value(high)}"
+        # A range that begins at 0 is drawn down to the figure's least value.
+        corners = [points[last_n], low if low > 0 else min(points.values()), high]
+        shade = {"fill": "toself", "fillcolor": colour, "opacity": 0.2, "hoverinfo": "skip"}
+        traces.append(trace("none", x=[last_n, target, target], y=corners, **shade))
+    dashed = trace(
+        "lines",
+        x=[last_n, target],
+        y=[points[last_n], figure.at_target],
+        text=[traces[0]["text"][list(points).index(last_n)], projected],
+        line={"color": colour, "dash": "dash", "width": 2},
     )
-    below_target = [(n, value) for n, value in points if n < target]
-    line = None
-    if below_target and figure.at_target is not None:
-        line = extrapolation_curve(figure.law, below_target[-1], (target, figure.at_target))
-    if line is None:
-        return [markers | shared]
-    x, y = line
-    exponent = "" if figure.exponent is None else f", exponent {format_exponent(figure)}"
-    name = f"{_series_name(figure)}: {charts.escape_label(figure.law)}{exponent}"
-    style = {"color": colour, "dash": "dash", "width": 1.5}
-    dashed = charts.scatter("lines", name=name, showlegend=False, x=x, y=y, line=style)
-    return [markers | shared, dashed | shared]
-
-
-def _series_name(figure: GrowthFigure) -> str:
-    if figure.function is None and _phase_and_line(figure) == "all":  # in all phases together
-        return charts.escape_label(figure.entity)
-    return charts.escape_label(figure.function or f"{figure.entity} {_phase_and_line(figure)}")
-
-
-def _phase_and_line(figure: GrowthFigure) -> str:
-    """Return a figure's phase, and the line of a program's count without its folders."""
-    if figure.location is None:
-        return figure.phase
-    return f"{figure.phase} at {os.path.basename(figure.location)}"
+    return [*traces, dashed]
 
 
 def _remedies_table(findings: Sequence[Finding]) -> Table:
@@ -265,7 +291,7 @@ def _remedies_table(findings: Sequence[Finding]) -> Table:
     rows = [
         (finding.entity, finding.phase, finding.resource, finding.location, finding.known_fix)
         for finding in findings
-        if finding.location or finding.known_fix
+        if finding.known_fix or (finding.location and finding.phase and not finding.function)
     ]
     head = ("who", "phase", "resource", "code", "remedy")
     return Table(head, rows, len(head), caption="Where to look, and what helps")

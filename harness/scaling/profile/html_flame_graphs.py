@@ -7,7 +7,6 @@ the target size.
 import msgspec
 
 from emucoll import __version__
-from emucoll.errors import UsageError
 from emucoll.harness.formatting import format_seconds
 from emucoll.harness.report import charts
 from emucoll.harness.report.html.flame_svg import flame_svg
@@ -22,7 +21,6 @@ from emucoll.harness.results.analysis.call_tree import (
     to_speedscope,
     unknown_growth_share,
 )
-from emucoll.harness.results.forward_compatibility import unknown_names
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import FLAMES_SUFFIX, ROLES, SPEEDSCOPE_SUFFIX
 from emucoll.harness.scaling.profile.hot_functions import (
@@ -30,14 +28,13 @@ from emucoll.harness.scaling.profile.hot_functions import (
     role_cpu_s,
     seconds_per_sample,
 )
+from emucoll.harness.scaling.profile.library.prediction import OTHER_FUNCTIONS
+from emucoll.harness.scaling.profile.library.stacks import KERNEL, up_to_library
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples
 from emucoll.harness.scaling.profile.schema import GrowthFigure, ProfileResult
-from emucoll.harness.scaling.profile.spec import ProfileSpec
-from emucoll.harness.scaling.profile.tables import FUNCTIONS_CAPTION
 
-FLAMES_TITLE = "Where the CPU time goes"
 _ROW_PX = 22
-MIN_SHARE_ON_PAGE, _MIN_SHARE_IN_SVG = 0.002, 0.0005
+_MIN_SHARE_ON_PAGE, _MIN_SHARE_IN_SVG = 0.002, 0.0005
 """The least share of a flame graph's width that is drawn: narrower bars cannot be seen."""
 _USERS_CODE = "your code, and what it calls"
 _PACKAGE_COLOURS = {
@@ -45,6 +42,9 @@ _PACKAGE_COLOURS = {
     "emucoll": charts.PALETTE[4],
     "harness": charts.PALETTE[5],
     "everything else": charts.OTHER,
+    "the library": charts.PALETTE[4],
+    "libc and the emulated CUDA": charts.PALETTE[5],
+    "the kernel": charts.OTHER,
 }
 """The colours of flame graphs by the package that a function is from."""
 _MIN_SAMPLES = 1000
@@ -65,14 +65,18 @@ def flames_section(
     """
     at_largest_size = [by_size[-1] for by_size in _samples_by_role(samples).values()]
     if not at_largest_size:
-        return explain_no_samples(result, command)
+        return _explain_no_samples(result, command)
     blocks: list[Block] = []
     if isinstance(result, ProfileResult) and result.spec is not None:
         explanation = (
             "A bar's width is the CPU time that the function would use at the target size. Its "
             "colour shows how fast that time grows, including the functions that it calls: "
-            f"exponent 1 is linear, and 2 is quadratic. {_describe_step_limit(result.spec)}"
+            "exponent 1 is linear, and 2 is quadratic."
         )
+        if any(sampled.steps > 1 for sampled in at_largest_size):
+            explanation += (
+                " The AllGathers were cut short, so their time is scaled up to all steps."
+            )
         blocks += [Text("Predicted for the target size", "heading"), Text(explanation, "quiet")]
         for sampled in at_largest_size:
             blocks += _target_blocks(sampled, result.figures, result.spec.target)
@@ -84,10 +88,11 @@ def flames_section(
         for frame in stack
     }
     blocks.append(Legend([entry for entry in _PACKAGE_COLOURS.items() if entry[0] in used]))
-    return Section("flames", FLAMES_TITLE, [*blocks, *map(_sampled_chart, at_largest_size)])
+    blocks += map(_sampled_chart, at_largest_size)
+    return Section("flames", "Where the CPU time goes", blocks)
 
 
-def explain_no_samples(result: RunResult | ProfileResult, command: str) -> Missing:
+def _explain_no_samples(result: RunResult | ProfileResult, command: str) -> Missing:
     """Return the reason why no stacks were sampled, and what to do about it."""
     if isinstance(result, RunResult):
         advice = "Run `emucoll profile … --out DIR`, which samples the ranks and the servers."
@@ -131,19 +136,6 @@ def _samples_by_role(samples: Samples | None) -> dict[str, list[RoleSamples]]:
     return {role: runs for role, runs in by_role.items() if runs and any(runs[-1].counts)}
 
 
-def _describe_step_limit(spec: ProfileSpec) -> str:
-    """Return a note if only the first steps of the AllGathers were run, else ""."""
-    if not spec.workload.supports("steps") or unknown_names(spec):  # those of a newer release
-        return ""
-    try:
-        steps = spec.real_run_spec(max(spec.n)).steps
-    except UsageError:  # the user's own plan or cluster cannot be found from this directory
-        return ""
-    if steps is None:
-        return ""
-    return f"The AllGathers ran {steps} steps, and their time is scaled up to all steps."
-
-
 def _seconds_by_stack(sampled: RoleSamples) -> list[float]:
     """Return the CPU seconds of each stack in one bring-up, all processes of the role together."""
     sample_s = sampled.every_s / max(1, sampled.bring_ups)
@@ -159,14 +151,18 @@ def _call_tree(sampled: RoleSamples, min_share: float) -> CallTree:
 
 def _sampled_chart(sampled: RoleSamples) -> Chart:
     """Return a flame graph of a role's samples as they were taken, coloured by package."""
-    flame = _call_tree(sampled, MIN_SHARE_ON_PAGE)
+    flame = _call_tree(sampled, _MIN_SHARE_ON_PAGE)
     colours = [_PACKAGE_COLOURS[_package(function, sampled)] for function in flame.names]
     caption = f"{sampled.role}: {sum(sampled.counts):,} samples at {sampled.n:,} ranks"
-    return flame_chart(f"flame-{sampled.role}", flame, {"colors": colours}, caption)
+    return _flame_chart(f"flame-{sampled.role}", flame, {"colors": colours}, caption)
 
 
 def _package(function: str, sampled: RoleSamples) -> str:
     """Return the key in `_PACKAGE_COLOURS` of a function that is named as `name (file:line)`."""
+    if sampled.real_ranks is not None:  # perf has sampled a process of the library
+        if function == KERNEL:
+            return "the kernel"
+        return "the library" if up_to_library([function]) else "libc and the emulated CUDA"
     _, _, file = function.rpartition(" (")
     parts = file.removesuffix(")").replace("\\", "/").split("/")
     other = _USERS_CODE if sampled.by_line and function != sampled.role else "everything else"
@@ -178,8 +174,8 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
     """Return a flame graph of one rank's or one server's CPU, extrapolated from `sampled` to
     the target, followed by notes on its limits.
     """
-    role = sampled.role
-    growth = growth_by_function(role, sampled.n, figures)
+    role, stacks = sampled.role, sampled.stacks
+    growth = _growth_by_function(role, sampled.n, figures)
     if not growth:
         note = f"There is no prediction, because no function of the {role} has a known growth."
         return [Text(note, "quiet")]
@@ -187,36 +183,40 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
     seconds = [count * seconds_per_sample(sampled) for count in counts]
     # Functions whose growth is unknown grow as the whole role does, or else not at all.
     default_growth, assumption = UNKNOWN_GROWTH, f"keep their time at {sampled.n:,} ranks"
-    if (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
+    if sampled.real_ranks is not None:
+        # A library's function includes the system's time, and the small ones are fitted together.
+        stacks = [list(up_to_library(stack)) for stack in stacks]
+        if OTHER_FUNCTIONS in growth:
+            default_growth, assumption = growth[OTHER_FUNCTIONS], "all grow like their sum"
+    elif (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
         measured_s, at_target_s = role_cpu
         default_growth = FunctionGrowth(factor=at_target_s / measured_s, exponent=None)
         assumption = f"grow like the {role}'s total CPU time"
         # The role's total is known more exactly than the sum of its functions, so scale to it.
         # Node 0 of a tree is its root, which has that sum.
-        unscaled = build_tree(role, sampled.stacks, seconds, growth, default_growth)
+        unscaled = build_tree(role, stacks, seconds, growth, default_growth)
         seconds = [stack_s * (at_target_s / unscaled.total_s[0]) for stack_s in seconds]
     flame = prune_tree(
-        build_tree(role, sampled.stacks, seconds, growth, default_growth), MIN_SHARE_ON_PAGE
+        build_tree(role, stacks, seconds, growth, default_growth), _MIN_SHARE_ON_PAGE
     )
     owner = f"One {role}" if role == "rank" or sampled.roots > 1 else f"The {role}"
     caption = (
         f"{owner} would use {format_seconds(flame.total_s[0])} of CPU time at {target:,} ranks "
         f"(extrapolated from {sum(sampled.counts):,} samples at {sampled.n:,} ranks)"
     )
-    blocks: list[Block] = [flame_chart(f"scaling-{role}", flame, exponent_colours(flame), caption)]
+    blocks: list[Block] = [
+        _flame_chart(f"scaling-{role}", flame, _exponent_colours(flame), caption)
+    ]
     if sum(sampled.counts) < _MIN_SAMPLES:
-        note = (
-            "With so few samples, the widths are uncertain. The table "
-            f"“{FUNCTIONS_CAPTION}” has the range of each function's exponent."
-        )
+        note = "With so few samples, the widths and the exponents are uncertain."
         blocks.append(Text(note, "quiet"))
-    if (unknown := unknown_growth_share(sampled.stacks, counts, growth)) > _NEGLIGIBLE_SHARE:
+    if (unknown := unknown_growth_share(stacks, counts, growth)) > _NEGLIGIBLE_SHARE:
         note = f"{unknown:.0%} of the samples are in functions whose growth is not known."
         blocks.append(Text(f"{note} The chart assumes that they {assumption}.", "quiet"))
     return blocks
 
 
-def exponent_colours(flame: CallTree) -> Json:
+def _exponent_colours(flame: CallTree) -> Json:
     """Return a plotly marker that colours each bar by its growth exponent. The scale begins at 0;
     a grey strip below it is for functions whose exponent is not known.
     """
@@ -244,7 +244,9 @@ def exponent_colours(flame: CallTree) -> Json:
     }
 
 
-def growth_by_function(role: str, n: int, figures: list[GrowthFigure]) -> dict[str, FunctionGrowth]:
+def _growth_by_function(
+    role: str, n: int, figures: list[GrowthFigure]
+) -> dict[str, FunctionGrowth]:
     """Return how the CPU time of each of a role's functions grows from `n` ranks to the target."""
     growth = {}
     for figure in figures:
@@ -255,7 +257,7 @@ def growth_by_function(role: str, n: int, figures: list[GrowthFigure]) -> dict[s
     return growth
 
 
-def flame_chart(name: str, flame: CallTree, marker: Json, caption: str) -> Chart:
+def _flame_chart(name: str, flame: CallTree, marker: Json, caption: str) -> Chart:
     """Return a call tree as a flame graph with its root on top. `marker` colours its bars."""
     root_s = flame.total_s[0] or 1.0  # a divisor, so never 0
     hover_texts = [

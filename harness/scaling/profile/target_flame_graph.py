@@ -43,19 +43,21 @@ def target_svg(result: ProfileResult, width_px: int = WIDTH_PX) -> str | None:
     tree = _tree(stacks, [stack.seconds for stack in stacks])
     # The same stacks give the same nodes, whatever their seconds are.
     computed = _tree(stacks, [each.seconds * (each.activity == "computation") for each in stacks])
-    shares = [
-        part / (whole or 1) for part, whole in zip(computed.total_s, tree.total_s, strict=True)
-    ]
-    colours = [
-        COMPUTATION if share > _MIN_PURE_SHARE else WAITING if 1 - share > _MIN_PURE_SHARE else BOTH
-        for share in shares
-    ]
+    colours = list(map(_activity_colour, computed.total_s, tree.total_s))
     return flame_svg(tree, _title(result), colours, width_px=width_px)
 
 
-def target_section(result: ProfileResult) -> Section | Missing:
-    """Return the flame graph with the blamed source beside it."""
+def _activity_colour(computing_s: float, total_s: float) -> str:
+    if computing_s > _MIN_PURE_SHARE * total_s:
+        return COMPUTATION
+    return WAITING if total_s - computing_s > _MIN_PURE_SHARE * total_s else BOTH
+
+
+def target_section(result: ProfileResult) -> Section | Missing | None:
+    """Return the flame graph with the blamed source beside it, if the profile followed stacks."""
     if (svg := target_svg(result, _PAGE_WIDTH_PX)) is None:
+        if not result.simulated_sizes:
+            return None
         why = "No fit supports a figure for the job's time at the target."
         return Missing("target", why, "Remove the bottleneck, or choose a smaller --target.")
     blamed = [finding for finding in result.findings if finding.excerpt][:1]

@@ -10,12 +10,10 @@ from emucoll.harness.formatting import (
     join_words,
     pluralize,
 )
-from emucoll.harness.report import charts
-from emucoll.harness.report.model import Chart, Statement, Table
-from emucoll.harness.scaling.profile.growth_charts import growth_chart, series_phase
+from emucoll.harness.report.model import Statement, Table
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
-from emucoll.harness.scaling.profile.tables import format_exponent, format_growth, largest_first
+from emucoll.harness.scaling.profile.tables import format_exponent, format_growth
 from emucoll.harness.scaling.profile.verdict import describe_sizes
 from emucoll.harness.scaling.profile.wording import Wording
 
@@ -148,19 +146,4 @@ def script_tables(result: ProfileResult, spec: ProfileSpec) -> list[Table | None
             caption="What each line took. `wait` is simulated, and the rest is measured.",
             is_folded=True,
         ),
-    ]
-
-
-def script_charts(result: ProfileResult, target: int) -> list[Chart]:
-    """Return how the time and the memory of the costliest lines grow."""
-    figures = largest_first([figure for figure in result.figures if any(figure.values)])
-    lines = dict.fromkeys(map(series_phase, figures))
-    colours = {line: charts.cycle_colour(index) for index, line in enumerate(lines)}
-    return [
-        replace(
-            growth_chart(unit, series[:_MAX_SERIES], target, colours),
-            caption=f"{caption} (filled: measured, open: simulated, dashed: extrapolated)",
-        )
-        for unit, caption in _CHARTS.items()
-        if (series := [figure for figure in figures if figure.unit == unit])
     ]

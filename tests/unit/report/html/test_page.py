@@ -15,7 +15,7 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.cli.html_report.build import write_report
 from emucoll.harness.report.html.sections import verdict_section
-from emucoll.harness.report.model import Text
+from emucoll.harness.report.model import Labelled, Text
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.recording import pack_recording
@@ -94,13 +94,14 @@ def profile_in(directory: Path, **changes: Any) -> Path:
         kind="simulated",
         text=f"the stagger {NASTY}",
     )
+    memory = {"phase": "all", "resource": "memory", "kind": "measured", "share_at_target": None}
     played = {"kind": "simulated", "resource": "wait", "simulated_at_target": True}
     result = ProfileResult(
         kind="measured",
         spec=ProfileSpec(n=(16, 32, 64, 128, 256), target=2048, plan="nccl-2.22.3"),
         ok=True,
         verdict=finding,
-        findings=[finding],
+        findings=[finding, msgspec.structs.replace(finding, **memory)],
         figures=[
             growing("rank", "bootstrap.delay", "n", 1.0, **played),
             growing("root", "serve", "n²", 2.0),
@@ -114,6 +115,7 @@ def profile_in(directory: Path, **changes: Any) -> Path:
             PathSegment(who="root 0", phase="serve", what=NASTY, from_s=2.0, until_s=2.5),
         ],
         total_at_target_s=2.5,
+        whole_at_target_s=2.5,
         cluster="a cluster",
         warnings=[RunWarning(code="projected", text="…")],
     )
@@ -292,7 +294,9 @@ def test_emucolls_own_barrier_is_no_verdict(tmp_path: Path) -> None:
 def test_the_verdict_says_when_only_some_steps_ran(steps: list[int], says: str | None) -> None:
     gathers = [gather("ring", count, 1.0, phase=f"gather-{i}") for i, count in enumerate(steps)]
     report = build_report(msgspec.structs.replace(whole_run(), allgathers=gathers))
-    lead = verdict_section(report).blocks[0]
+    headline = verdict_section(report).blocks[0]
+    assert isinstance(headline, Labelled)
+    [lead] = headline.blocks
     assert isinstance(lead, Text) and lead.look == "lead"
     assert "steps" not in lead.text if says is None else says in lead.text
 
@@ -386,10 +390,10 @@ def test_an_extrapolated_target_gets_no_marker(tmp_path: Path) -> None:
     figures = [growing("rank", "bootstrap.delay", "n", 1.0, **sizes)]
     write_report(str(profile_in(tmp_path, figures=figures)))
     charts = read(tmp_path).figures
-    assert charts["stacked"]["data"][0]["x"][-2:] == ["256", "2,048, extrapolated"]
+    assert charts["stacked"]["data"][0]["y"][-2:] == ["256", "2,048<br>(projected)"]
     points, law = charts["growth-seconds"]["data"]
-    assert (points["mode"], max(points["x"])) == ("markers", 256)
-    assert (law["line"]["dash"], max(law["x"])) == ("dash", 2048)
+    assert (points["mode"], max(points["x"])) == ("lines+markers", 256)
+    assert (law["mode"], law["line"]["dash"], max(law["x"])) == ("lines", "dash", 2048)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from emucoll.harness.report.phase_colours import PHASE_PALETTE, phase_colours
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.runtime.run import run
 from emucoll.harness.spec.run import Spec
-from tests.unit.report.html.test_page import profile_in, read
+from tests.unit.report.html.test_page import growing, profile_in, read
 from tests.unit.report.html.test_size_charts import PROJECTION, shown
 
 
@@ -40,7 +40,8 @@ def drawn_phases(name: str, figure: dict[str, Any]) -> Iterator[tuple[str, str]]
                 phase, _, who = text.partition("<br>")
                 yield f"{who.split()[0]} {phase}" if phase == "serve" else phase, colour
         elif name.endswith(("lanes", "stacked", "growth-seconds")) and "marker" in trace:
-            yield trace["name"].removeprefix("rank ").partition(",")[0], trace["marker"]["color"]
+            phase = trace["name"].partition(" (")[0].replace(":", "")  # of `root: serve (CPU time)`
+            yield phase, trace["marker"]["color"]
 
 
 def page_colours(directory: Path, charts: set[str]) -> dict[str, str]:
@@ -77,7 +78,12 @@ def test_pages_of_runs_of_a_pair_and_of_a_projection_agree(tmp_path: Path) -> No
 
 
 def test_the_charts_of_a_profile_agree(tmp_path: Path) -> None:
-    simulate(profile_in(tmp_path) / "largest-run", "nccl-2.22.3")
+    simulated = {"kind": "simulated", "resource": "wait"}
+    figures = [
+        growing("rank", "bootstrap.delay", "n", 1.0, **simulated),
+        growing("root", "serve", "n²", 2.0, **simulated),
+    ]
+    simulate(profile_in(tmp_path, figures=figures) / "largest-run", "nccl-2.22.3")
     write_report(str(tmp_path))
     colours = page_colours(tmp_path, {"stacked", "growth-seconds", "heat", "lanes", "path"})
     assert {"bootstrap.delay", "root serve"} < colours.keys()
