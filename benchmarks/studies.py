@@ -27,6 +27,7 @@ from emucoll.harness.diagnosis.lab.schema import LabSpec
 from emucoll.harness.diagnosis.lab.score import run_lab
 from emucoll.harness.scaling.gallery.stories import STORIES
 from emucoll.harness.scaling.profile.schema import Finding
+from tests import growing
 from tests.agreement import test_ft_time
 from tests.agreement.advice import check_advice
 from tests.cli import test_gallery
@@ -67,6 +68,19 @@ def _bottleneck(find: Callable[[int], Finding | None], seed: str, _: Path) -> Fi
     planted = drawn(int(seed))
     is_right = test_random_bottlenecks.is_right(planted, find(int(seed)))
     return {"right": is_right} if planted.bottlenecks else {"false alarm": not is_right}
+
+
+def _growth(seed: str, _: Path) -> Figures:
+    """Compare the fitter with Extra-P, and score it on each family with each amount of noise."""
+    figures = test_growth_laws.compare_with_extra_p(fetch_extrap(), int(seed))
+    for noise in growing.NOISES:
+        rates = growing.score(growing.our_answer, int(seed), noise, times=3)
+        for (family, score), rate in rates.items():
+            overall = f"{noise}, {score}"
+            figures[overall] = figures.get(overall, 0.0) + rate / len(growing.FAMILIES)
+            if score in ("growth", "value", "range"):
+                figures[f"{overall}: {family}"] = rate
+    return figures
 
 
 def _promised_saving(seed: str, folder: Path) -> Figures:
@@ -157,10 +171,7 @@ ALL_STUDIES = {
     "bottlenecks-sockets": Study(
         range(40), partial(_bottleneck, test_random_bottlenecks.measured_verdict), _ACCURATE
     ),
-    "growth": Study(
-        range(1, 6),
-        lambda seed, _: test_growth_laws.compare_with_extra_p(fetch_extrap(), int(seed)),
-    ),
+    "growth": Study(range(1, 6), _growth, {"no noise, misleading": (0.0, 0.0)}),
     "advice": Study(ADVISED_JOBS, _advice),
     "time-left": Study(test_time_left.JOBS, lambda job, _: test_time_left.estimated_over_true(job)),
     "harmless-changes": Study(

@@ -56,7 +56,7 @@ def messages_by_line(file: Path, nranks: int) -> dict[str, int]:
 
 
 def run(spec: Spec, progress: Progress) -> RunResult:
-    # The runtime is imported late, because it imports the table that imports this module.
+    # Higher layers are imported late, because they import the table that imports this module.
     from emucoll.harness.runtime.run import keep_result
 
     messages = sum(messages_by_line(Path(spec.label), spec.nranks).values())
@@ -78,6 +78,26 @@ def examine(spec: Spec) -> Report:
 
     result = doctor_result(spec, fits=True, limits=[], warnings=[])
     return build_report(result, [Statement("OK", "The costs can be read.")])
+
+
+def make_profiler() -> type:
+    from emucoll.harness.scaling.profile.costs import Costs, JobCost, Place, Quantity, sum_times
+    from emucoll.harness.scaling.profile.profiler import Profiler
+
+    class ToyProfiler(Profiler):
+        def measure(self, progress: object) -> Costs:
+            messages = {n: messages_by_line(Path(self.spec.label), n) for n in self.spec.n}
+            costs = []
+            for line in messages[self.spec.n[0]]:
+                seconds = {n: [by_line[line] * MESSAGE_S] for n, by_line in messages.items()}
+                labels = {"resource": "wait", "kind": "simulated", "location": line}
+                time = Quantity.fit(seconds, None, self.spec.target, **labels)
+                costs.append(JobCost(amount=time, place=Place(line, user_location=line)))
+            whole = sum_times(costs)
+            quantities = [cost.amount for cost in costs]
+            return Costs(costs=costs, quantities=quantities, whole=whole, total_s=whole.value)
+
+    return ToyProfiler
 
 
 def default_check(given: Mapping[str, Any]) -> dict[str, Any]:

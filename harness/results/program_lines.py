@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from emucoll.harness.formatting import printable, short_seconds
+from emucoll.harness.formatting import format_duration, printable
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunResult
 
@@ -119,7 +119,7 @@ class LineChange(msgspec.Struct, frozen=True, kw_only=True):
     def describe(self, base_at: str = "", candidate_at: str = "") -> str:
         """Return a sentence. `base_at` and `candidate_at` follow the two values."""
         base, candidate = (
-            short_seconds(value) if self.unit else f"{value:,.0f}"
+            format_duration(value) if self.unit else f"{value:,.0f}"
             for value in (self.base, self.candidate)
         )
         return printable(

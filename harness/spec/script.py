@@ -103,6 +103,7 @@ class ScriptWorkload(Workload):
         counts=("script.groups", "script.collectives", "script.collective_bytes", "store.requests"),
     )
     uses_workers = False
+    profile_repeats = 1  # its time is better spent on larger sizes
     forms_ring = False
     makes_own_calls = True
     has_measured_cpu = True

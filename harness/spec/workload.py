@@ -70,6 +70,8 @@ class Workload(ABC):
     """Why no option makes a run record its ranks, and what to use instead."""
     profile_sizes: ClassVar[tuple[int, ...]] = (128, 256, 512, 1024, 2048)
     """The numbers of ranks that `profile` runs by default."""
+    profile_repeats: ClassVar[int] = 3
+    """How often `profile` runs each size by default."""
     time_error_s: ClassVar[float] = 0.0
     """By how much the measured times of equal runs may differ, however short they are."""
     _refusals: ClassVar[Mapping[str, str]] = {}

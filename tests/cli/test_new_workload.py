@@ -1,5 +1,6 @@
 """A new workload needs one module and its entries in the tables, and then works in the commands."""
 
+import json
 import shutil
 from collections.abc import Callable
 from functools import partial
@@ -18,6 +19,7 @@ TABLE_ENTRIES = {
     ),
     "scaling/sweep/workloads.py": "SWEEPS[toy.ToyWorkload] = WorkloadSweep(toy.COLUMNS)",
     "scaling/check/workloads.py": "CHECKS[toy.ToyWorkload] = WorkloadCheck(toy.default_check)",
+    "scaling/profile/workloads.py": "PROFILERS[toy.ToyWorkload] = toy.make_profiler()",
 }
 LINEAR = "3 n^1\n"
 QUADRATIC = "3 n^1\n1 n^2\n"
@@ -66,6 +68,19 @@ def test_a_sweep_finds_its_growth(with_toy: Callable[..., Ended], top: Path) -> 
     write(top, {"start.cost": "2 n^2\n"})
     laws = with_toy("sweep", "-np", "8..128", *TOY, "--json").document["laws"]
     assert {law["metric"]: law["law"] for law in laws} == {"total_s": "n²", "ranks.messages": "n²"}
+
+
+def test_a_profile_names_its_lines(with_toy: Callable[..., Ended], top: Path) -> None:
+    write(top, {"start.cost": "5 n^0\n60000 n^1\n1 n^2\n"})
+    ended = with_toy("profile", *TOY, "--out", "kept")
+    assert ended.exit_code == 0, ended.err
+    document = json.loads((top / "kept" / "result.json").read_bytes())
+    verdict = document["verdict"]
+    assert (verdict["location"], verdict["law"]) == ("start.cost:3", "n²")
+    assert verdict["at_target"] == pytest.approx(1e-6 * 98_304**2)
+    # The linear line takes more than a quarter of the time, and the constant one next to nothing.
+    for shown in (ended.out.decode(), (top / "kept" / "report.html").read_text()):
+        assert "code is at start.cost:2" in shown and "code is at start.cost:1" not in shown
 
 
 @pytest.mark.parametrize(

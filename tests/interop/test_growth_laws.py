@@ -1,7 +1,7 @@
 """Growth laws beside Extra-P, on 60 series whose truth is known (`tests/growing.py`).
 
-An answer of ours counts as right if the first law is the true one; of a series that no law makes
-only "none fits" is. The looser count takes any of the laws that are printed together.
+An answer of ours counts as right if its first law is the fastest term, or for n^1.5 a power within
+0.15. The looser count takes any of the laws that are printed together.
 
 Extra-P answers twice: as it comes, out of 42 terms, and out of the five that ours has. It is right
 
@@ -14,7 +14,7 @@ Extra-P answers twice: as it comes, out of 42 terms, and out of the five that ou
   10 %, twice the noise. It always has a model; such an error is the only way it has to say that
   none fits. This counts for the other series of no law too.
 
-So where no law is true Extra-P is asked for less than we are: it need not say so.
+So for a step, Extra-P is asked for less than we are.
 """
 
 import json
@@ -24,15 +24,12 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.results.analysis.growth import (
-    CONSTANT,
-    TERMS,
-    Growth,
-    effective_exponent,
-    fit_growth,
-)
+from emucoll.harness.results.analysis.curves import Curve
+from emucoll.harness.results.analysis.growth import MEASURED, fit_growth
 from tests.growing import (
+    CONSTANT,
     KINDS,
+    LAWS,
     POWER,
     TWO_TERMS,
     Series,
@@ -40,6 +37,7 @@ from tests.growing import (
     is_covered,
     is_right,
     series,
+    slope,
 )
 from tests.interop.fetch import FetchError, fetch_extrap
 
@@ -72,14 +70,14 @@ class Model:
         self.smape = smape
 
     def is_right(self, of: Series) -> bool:
-        if of.kind in TERMS:
+        if of.kind in LAWS:
             return self.exponents == EXPONENTS[of.kind]
         if self.smape > MISFIT:
             return True
         if of.kind == POWER:
             n, logarithm = self.exponents
-            slope = effective_exponent("log n", of.sizes)
-            return min(abs(n - 1.5), abs(n + logarithm * slope - 1.5)) <= NEAR + 1e-9
+            of_log = slope("log n", of.sizes)
+            return min(abs(n - 1.5), abs(n + logarithm * of_log - 1.5)) <= NEAR + 1e-9
         if of.kind == TWO_TERMS:
             assert of.leading is not None
             return self.exponents == EXPONENTS[of.leading]
@@ -119,8 +117,8 @@ def compare_with_extra_p(python: Path, seed: int) -> dict[str, float]:
     """Assert that we do no worse on a seed's 60 series, and return the shares of right answers."""
     many = list(series(seed))
     assert len(many) == 60
-    told = [fit_growth(each.sizes, each.samples) for each in many]
-    rights = _rights(many, told) | {
+    fitted = [fit_growth(each.by_size, MEASURED) for each in many]
+    rights = _rights(many, fitted) | {
         name: [model.is_right(each) for each, model in zip(many, found, strict=True)]
         for name, found in (
             (AS_IT_COMES, models(python, many, {})),
@@ -129,7 +127,7 @@ def compare_with_extra_p(python: Path, seed: int) -> dict[str, float]:
     }
     covered = [
         is_covered(each, one)
-        for each, one in zip(many, told, strict=True)
+        for each, one in zip(many, fitted, strict=True)
         if each.exponent is not None
     ]
     table = _table(many, rights) + f"\nintervals: {sum(covered)} of {len(covered)}"
@@ -141,10 +139,10 @@ def compare_with_extra_p(python: Path, seed: int) -> dict[str, float]:
     return {name: sum(right) / len(right) for name, right in answers.items()}
 
 
-def _rights(many: list[Series], told: list[Growth]) -> dict[str, list[bool]]:
-    counts: dict[str, Callable[[Series, Growth], bool]] = {OURS: is_right, LOOSER: is_among}
+def _rights(many: list[Series], fitted: list[Curve]) -> dict[str, list[bool]]:
+    counts: dict[str, Callable[[Series, Curve], bool]] = {OURS: is_right, LOOSER: is_among}
     return {
-        name: [count(each, one) for each, one in zip(many, told, strict=True)]
+        name: [count(each, one) for each, one in zip(many, fitted, strict=True)]
         for name, count in counts.items()
     }
 

@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 from emucoll import api
 from emucoll.harness.scaling.profile.causes.run import follow_causes
+from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -147,8 +148,9 @@ def check_promise(seed: int, folder: Path) -> Promise:
         spec = ProfileSpec(
             n=(8, 16), target=TARGET, program=f"{module}:main", budget_s=3600, max_np=MAX_SIZE
         )
-        result = ProfileResult(ok=False)
-        follow_causes(result, spec, find_cluster(CLUSTER, TARGET), lambda *_: None)
+        result = ProfileResult(ok=False, spec=spec)
+        costs = follow_causes(result, spec, find_cluster(CLUSTER, TARGET), lambda *_: None)
+        conclude(result, costs)
         assert result.verdict is not None, result.error
         fixed = without(text, int(str(result.verdict.location).rpartition(":")[2]))
         loop_s = _loop_s(int(float(loop[1]) * TARGET**2)) if (loop := _LOOP.search(text)) else 0.0

@@ -8,9 +8,10 @@ import time
 
 import pytest
 
-from emucoll.harness.scaling.profile.findings import ranked_findings
-from emucoll.harness.scaling.profile.run import profile, simulated_evidence
-from emucoll.harness.scaling.profile.schema import Finding
+from emucoll.harness.scaling.profile.conclusion import conclude
+from emucoll.harness.scaling.profile.emulated.profiler import collect_costs, simulated_evidence
+from emucoll.harness.scaling.profile.run import profile
+from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.plans.local import Extent, compiled
@@ -62,8 +63,9 @@ def is_right(what: Drawn, verdict: Finding | None) -> bool:
 
 def simulated_verdict(seed: int) -> Finding | None:
     spec = spec_of(seed)
-    findings = ranked_findings(simulated_evidence(spec, find_cluster(spec.cluster, spec.target)))
-    return findings[0] if findings else None
+    result, cluster = ProfileResult(ok=False, spec=spec), find_cluster(spec.cluster, spec.target)
+    conclude(result, collect_costs(result, simulated_evidence(spec, cluster), cluster, {}))
+    return result.verdict
 
 
 def measured_verdict(seed: int) -> Finding | None:

@@ -25,8 +25,6 @@ OTHER_OPTIONS = {
 """Commands with specs of their own, in which a field of the same name chooses no workload. For
 example, the `plan` of a projection lists plans, which it compares with formations.
 """
-# The profile has no table yet. Remove this entry when it has one.
-NOT_YET = re.compile(r"scaling/profile/|cli/profile\.py")
 
 FIELDS = {workload.kind for workload in WORKLOADS} - {"formation"}  # every spec has a formation
 CLASSES = {workload.__name__ for workload in WORKLOADS}
@@ -116,7 +114,7 @@ def test_no_other_code_asks_for_the_kind(repository: Path) -> None:
     found = {}
     for path in (repository / "harness").rglob("*.py"):
         name, source = path.relative_to(repository / "harness").as_posix(), path.read_text()
-        if OWN_MODULES.search(name) or NOT_YET.match(name):
+        if OWN_MODULES.search(name):
             continue
         others = (names for folder, names in OTHER_OPTIONS.items() if name.startswith(folder))
         fields = FIELDS.difference(*others)

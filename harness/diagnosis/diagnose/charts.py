@@ -43,12 +43,8 @@ _COLOURS: dict[str, str] = {
 def page_report(result: DiagnoseResult) -> Report:
     """Return the report for a page. Sections about which the files say nothing are left out."""
     report = build_report(result)
-    # A page has no column for labels, and quotes the log lines in a section of their own.
-    verdict = [
-        statement._replace(text=f"{statement.label}: {statement.text}")
-        for statement in report.verdict
-        if statement.label != "line"
-    ]
+    # A page quotes the log lines in a section of their own.
+    verdict = [statement for statement in report.verdict if statement.label != "line"]
     builders = (_states_section, _timeline_section, _lines_section, _files_section)
     return replace(report, verdict=verdict).with_sections(*(build(result) for build in builders))
 

@@ -1,399 +1,456 @@
-"""Finds how a noisy quantity grows with the number of ranks: its complexity class and its exponent.
+"""Finds how an amount grows with the number of ranks. This is emucoll's only fitter.
 
-A complexity class, called `law` in results and gates, is a constant plus one term of TERMS, both
-with factors of 0 or more. The class with the lowest leave-one-out error is chosen, if it passes a
-χ² test and is likelier than other growth: any power, a step, or two terms. Classes that fit about
-as well are reported beside it: sizes that cannot distinguish two classes must not choose between
-them.
+An amount without noise that is a polynomial is recognized exactly. Anything else is compared with
+all candidates of `growth_models`: sums of terms, fractional powers, and changes of behaviour at
+some size. The likeliest candidate gives the growth and the value at a larger size. The range of
+that value covers all candidates, each weighted by its probability.
 
-The exponent is the p of `constant + factor nᵖ`. Its interval holds every p that fits nearly as well
-as the best, so it does not depend on a class. A prediction for a larger size has a range that
-covers all classes and the other growth, each weighted by its likelihood.
+    >>> growth = fit_growth({n: 40 * n + n * n for n in (8, 16, 32, 64)}, noise=None)
+    >>> growth.law, growth.at(1000)
+    ('n²', 1040000.0)
 
-`exact_growth` is for quantities without noise.
+No fit can see growth that does not show at all at the given sizes.
 """
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from functools import lru_cache
-from typing import Literal, NamedTuple, TypeAlias
+import math
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from fractions import Fraction
+from functools import cache, partial
+from itertools import compress, takewhile
+from statistics import NormalDist, fmean, median
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
-from emucoll.harness.results.analysis.growth_likelihood import (
-    GrowthModels,
-    Measurements,
-    log_evidence,
-    mix_pairs,
-    mix_with_constant,
-    power_models,
-    predict_range,
-    step_models,
+from emucoll.harness.results.analysis.curves import (
+    ALL_ZERO,
+    MIN_TERM_SHARE,
+    NONE_FITS,
+    NOT_ENOUGH_SIZES,
+    ONE,
+    Curve,
+    Estimate,
+    Exponent,
+    Order,
+    as_guess,
+    exponent_between,
+    term,
+)
+from emucoll.harness.results.analysis.growth_models import (
+    MIN_POINTS,
+    POWER_STEP,
+    Fits,
+    Floats,
+    Points,
+    quantiles,
+    weigh,
 )
 
-Floats: TypeAlias = npt.NDArray[np.float64]
-CONSTANT = "constant"
-"""The name of the complexity class that does not grow."""
-TERMS: dict[str, Callable[[Floats], Floats]] = {
-    CONSTANT: np.zeros_like,
-    "log n": np.log2,
-    "n": lambda n: n,
-    "n log n": lambda n: n * np.log2(n),
-    "n²": lambda n: n**2,
-    "n² log n": lambda n: n**2 * np.log2(n),
-}
-"""The growing term of each complexity class, by its name, from slow to fast."""
+Values: TypeAlias = Mapping[int, float] | Mapping[int, Sequence[float]]
+"""An amount by number of ranks: a single value, or one for each repeat."""
+
 MIN_SIZES = 5
-"""The number of sizes that a fit needs."""
-SYSTEMATIC_ERROR = 0.02
-"""The relative error that no repetition shows, for example since one size fits into a cache and the
-next does not.
+"""The number of sizes with which noisy values can usually tell n from n²."""
+USUAL_TARGET = 98_304
+_MIN_RELATIVE_ODDS = 0.07
+"""A law fits about as well as the best one if it is at least this likely in comparison."""
+_MAX_ERROR, _MIN_PROBABILITY = 3.0, 0.8
+"""A value is supported if it is off by at most this factor, with at least this probability."""
+_EXACT = 1e-7
+"""The largest relative error of a formula that counts as exact."""
+_MAX_MISFIT, _MAX_NOISE_FACTOR = 0.05, 3.0
+"""The largest relative error of a model that fits values without noise, and the most by which the
+errors of noisy values may exceed their noise.
 """
-ERROR_IF_UNREPEATED = 0.05
-"""The relative error that is assumed where nothing was repeated."""
-_FIT_CONFIDENCE = 0.99
-"""The share of correct models that pass the χ² test. The other 1 % are rejected by chance."""
-_EXPONENT_CONFIDENCE = 0.95
-"""The confidence level of the exponent's interval."""
-_RANGE_PROBABILITY = 0.9
-"""The probability that the truth lies within the predicted range for a larger size."""
-_PRIOR_ODDS_OF_OTHER_GROWTH = (1.0, 0.3, 0.3)
-"""Prior odds of a power, a step and a sum of two terms, relative to a complexity class."""
-_MAX_CHI_EXCESS = 4.0
-"""A fit is worse than the best one if its χ² is larger by more than this."""
-_POWERS = np.round(np.arange(-1.0, 4.005, 0.01), 2)
-"""The exponents that are tried."""
-_REWEIGHTING_ROUNDS = 3
-"""The number of times that a fit is repeated with weights from the previous one."""
-_MIN_DIFFERENCE = 1e-12
-"""The smallest relative difference at which a term counts as different from a constant."""
-
-Answer = Literal["law", "not enough evidence", "none fits", "nothing"]
-"""The possible conclusions about growth. `nothing` means that all values are 0."""
+_MAX_GUESSED_POWER = 3.0
+_MIN_DRIFT = 0.02
+"""The error that each doubling adds to any value that is not exact."""
+_NORMAL_QUANTILES = np.array([NormalDist().inv_cdf((step + 0.5) / 10) for step in range(10)])
 
 
-@dataclass(frozen=True)
-class Fit:
-    """One fitted complexity class: `constant + factor × term`."""
+class Noise(NamedTuple):
+    """What is known about the errors of measured values. All but `quantum` are relative."""
 
-    law: str
-    """The name of the class in TERMS."""
-    constant: float
-    factor: float
-    error: float
-    """The relative error of its predictions for sizes to which it was not fitted, as the root of
-    the mean square.
+    systematic: float = 0.02
+    """The error at one size that repeating does not remove."""
+    unrepeated: float = 0.05
+    """The error of a single run, which is assumed if no size was repeated."""
+    drift: float = 0.0
+    """By how much the cost of the same work changes when the size doubles, mostly because its data
+    outgrows a cache. That imitates a logarithm or a faster power, so these need more evidence.
     """
-
-    def at(self, n: float) -> float:
-        """Return the value that this fit predicts for `n` ranks."""
-        term = TERMS[self.law](np.array([n], dtype=float))
-        return self.constant + self.factor * float(term[0])
-
-
-class Exponent(NamedTuple):
-    """The exponent of the growing part, with its interval."""
-
-    value: float
-    low: float
-    high: float
+    quantum: float | Mapping[int, float] = 0.0
+    """What one sample stands for, if the values come from counting samples. It may be by size."""
+    min_sizes: int = MIN_SIZES
+    """The number of sizes below which no law is named."""
 
 
-class Extrapolation(NamedTuple):
-    """A prediction for one size. With a probability of 0.9, the truth lies between `low` and
-    `high`.
-    """
-
-    low: float
-    value: float
-    high: float
-
-
-@dataclass(frozen=True)
-class Growth:
-    """How a quantity grows."""
-
-    answer: Answer
-    """The conclusion. Only with `law` there are `fits`."""
-    fits: tuple[Fit, ...] = ()
-    """The best fit, followed by those that are statistically indistinguishable from it."""
-    exponent: Exponent | None = None
-    """None: it is unknown, or nothing of the form `constant + factor nᵖ` fits."""
-    _measured: Measurements | None = field(default=None, repr=False, compare=False)
-    """The measured values, for predictions. None: nothing can be predicted from them."""
-
-    def at(self, n: float) -> Extrapolation | None:
-        """Return the prediction for `n` ranks: that of the best fit or, if there is none, the
-        median of the range. Return None if nothing can be predicted from the measured values.
-
-        The range covers all growth models, each weighted by how well it explains the measured
-        values. Growth that does not show at all at the measured sizes is not covered.
-        """
-        if self._measured is None:
-            return None
-        sizes, target = self._measured.n, np.array([n], dtype=float)
-        # Each model is evaluated at the measured sizes to weigh it, and at the target to predict.
-        families = zip(_model_families(sizes, sizes), _model_families(target, sizes), strict=True)
-        low, median, high = predict_range(families, self._measured, _RANGE_PROBABILITY)
-        value = self.fits[0].at(n) if self.fits else median
-        # The range is widened if the best fit lies outside it.
-        return Extrapolation(low=min(low, value), value=value, high=max(high, value))
+MEASURED = Noise()
+CPU_TIME = Noise(systematic=0.05, unrepeated=0.12, drift=0.1, min_sizes=MIN_POINTS)
+ALLOCATED = Noise(systematic=0.03, unrepeated=0.0, drift=0.05, min_sizes=MIN_POINTS)
+"""Memory is the same in every run, but lists and dictionaries grow in jumps."""
+_NO_NOISE = Noise(systematic=0.003, unrepeated=0.0, drift=0.01)
+"""Values without noise still differ from every model, for example because keys get more digits."""
+_NOISE_FACTORS = {0.6: 0.25, 1.0: 0.6, 2.0: 0.11, 4.0: 0.03, 10.0: 0.01}
+_MISFIT_FACTORS = dict.fromkeys((1e-4, 1e-3, 0.01, 0.1, 0.3, 1.0, 3.0, 10.0, 50.0), 1.0)
+"""The priors of the factors by which the real errors differ from those two kinds of `Noise`."""
 
 
 def fit_growth(
-    sizes: Sequence[int],
-    samples: Sequence[Sequence[float]],
-    relative_errors: Sequence[float] | None = None,
-) -> Growth:
-    """Return how a measured quantity grows with the number of ranks: the complexity classes
-    ("laws", such as `n log n`) that fit it, and its exponent. `samples` has one or several values
-    for each of `sizes`, none below 0.
+    by_size: Values, noise: Noise | None, target: int = USUAL_TARGET, fastest: Order | None = None
+) -> Curve:
+    """Return how an amount grows. `noise` is None for counts and for simulated times.
 
-    `relative_errors` has for each size the relative standard error of its mean, where that is
-    known: for counted samples it is 1/√count. Without it, the error is estimated from the
-    repetitions.
+    The law is that of the fastest term which matters at `target`, or at the largest size if that
+    is larger. `fastest` rules out faster growth, where the caller knows that there is none.
     """
-    if len(sizes) == 0:
-        return Growth("not enough evidence")
-    if not any(value for repeats in samples for value in repeats):
-        return Growth("nothing")  # all values are 0
-    if relative_errors is None:
-        measured = _with_estimated_errors(sizes, samples)
+    repeats = _repeats(by_size)
+    values = {n: _typical(each) for n, each in repeats.items()}
+    if not any(values.values()):
+        return Curve(lambda _: Estimate.exactly(0.0), ONE, None, ALL_ZERO)
+    target = max(target, *values)
+    # A count of samples can be 0 by chance. Otherwise, the amount begins after its last 0.
+    is_sampled = noise is not None and bool(noise.quantum)
+    last_zero = max((n for n, value in values.items() if not value), default=0)
+    usable = {n: value for n, value in values.items() if is_sampled or n > last_zero}
+    if len(values) < (MIN_POINTS if noise is None else noise.min_sizes):
+        growth = _guess(usable, NOT_ENOUGH_SIZES)
+    elif not usable and noise is not None:  # a measurement can miss a small amount
+        growth = as_guess(term(fmean(values.values()), spread=_MAX_ERROR))
+    elif len(usable) < MIN_POINTS:
+        growth = _name_if_whole_power(_guess(usable, NONE_FITS), usable, noise)
+    elif noise is None and (polynomial := _find_polynomial(usable, target)) is not None:
+        growth = polynomial
     else:
-        measured = _with_known_errors(sizes, samples, relative_errors)
-    if len(measured.n) < MIN_SIZES:
-        return Growth("not enough evidence")
-    if np.any(measured.values <= 0):  # the fits use relative errors, which need positive values
-        return Growth("none fits")
-    exponent = _fit_exponent(measured)
-    fits = _best_fits(measured)
-    if not fits:
-        return Growth("none fits", exponent=exponent, _measured=measured)
-    # If the best class is the constant, `constant + factor nᵖ` fits with a factor of 0 and any p.
-    if fits[0].law == CONSTANT:
-        exponent = _fit_pure_power(measured)
-    return Growth("law", fits, exponent, measured)
+        growth = _Posterior(usable, repeats, noise, target, fastest).growth()
+    if noise is not None:
+        return growth
+
+    def estimate(n: float) -> Estimate:
+        return Estimate.exactly(values[int(n)]) if n in values else growth.estimate(n)
+
+    return replace(growth, estimate=estimate)
 
 
-def _best_fits(measured: Measurements) -> tuple[Fit, ...]:
-    """Return the complexity class that fits best, followed by those that are about as good. The
-    result is empty if none fits, or if a power, a step or a sum of two terms is likelier.
+def noise_of_count(by_size: Mapping[int, Sequence[float]]) -> Noise | None:
+    """Return the noise of a count. It has none, unless timing makes it differ between repeats."""
+    return MEASURED if any(len(set(repeats)) > 1 for repeats in by_size.values()) else None
+
+
+def growth_factor(by_size: Mapping[int, float]) -> Callable[[int], float]:
+    """Return the function that gives, for a size, the ratio of a simulated time to that at the
+    largest of `by_size`. A size at which the time is 0, because something else hid it, is left out.
     """
-    # A class that fails the χ² test gives None. The others give their fit and its χ².
-    candidates = (_fit_complexity(name, measured) for name in TERMS)
-    chi_squared = dict(candidate for candidate in candidates if candidate is not None)
-    if not chi_squared:
-        return ()
-    # The best class has the lowest leave-one-out error. Others are kept if their χ² is nearly the
-    # lowest.
-    best, *others = sorted(chi_squared, key=lambda fit: fit.error)
-    limit = min(chi_squared.values()) + _MAX_CHI_EXCESS
-    fits = [best, *(fit for fit in others if chi_squared[fit] <= limit)]
-    # If a constant is among them, chance can explain the growth, so the constant comes first.
-    fits.sort(key=lambda fit: fit.law != CONSTANT)
-
-    # Compare the best class's marginal likelihood (evidence) with that of other kinds of growth.
-    *classes, powers, steps, pairs = _model_families(measured.n, measured.n)
-    models_by_class = dict(zip(TERMS, classes, strict=True))
-    (best_evidence,) = log_evidence(models_by_class[fits[0].law], measured)
-    for family, odds in zip((powers, steps, pairs), _PRIOR_ODDS_OF_OTHER_GROWTH, strict=True):
-        evidence = log_evidence(family, measured)
-        log_mean_evidence = np.logaddexp.reduce(evidence) - np.log(len(evidence))
-        if log_mean_evidence + np.log(odds) > best_evidence:
-            return ()
-    return tuple(fits)
+    positive = {n: value for n, value in by_size.items() if value > 0}
+    if not positive:
+        return lambda _: 1.0
+    curve, last = fit_growth(positive, noise=None), positive[max(positive)]
+    return lambda n: max(1.0, curve.at(n) / last)
 
 
-def _with_known_errors(
-    sizes: Sequence[int], samples: Sequence[Sequence[float]], relative_errors: Sequence[float]
-) -> Measurements:
-    """Return the mean at each size, with errors that the caller knows. Entries of the same size are
-    pooled.
+def _repeats(by_size: Values) -> dict[int, list[float]]:
+    # A difference of two measurements, such as the growth of memory, can be below 0 by chance.
+    return {n: np.maximum(np.atleast_1d(by_size[n]), 0).tolist() for n in sorted(by_size)}
 
-    A size whose values are all 0 may just have had too little to be sampled, so it is left out if a
-    larger size has a value.
+
+def _typical(repeats: Sequence[float]) -> float:
+    """Return the mean of the repeats, without those that a disturbance has put far off."""
+    middle = median(repeats)
+    close = [value for value in repeats if middle / 1.5 <= value <= middle * 1.5]
+    return middle if len(set(close)) < 2 else fmean(close)
+
+
+def _guess(values: Mapping[int, float], reason: str) -> Curve:
+    """Continue the slope between the last two sizes, or from a single size linearly."""
+    points = [(n, value) for n, value in values.items() if value]
+    if not points:  # the amount has ended, as when a line is no longer reached
+        return Curve(lambda _: Estimate.exactly(0.0), ONE, None, reason)
+    (largest, last), slope = points[-1], 1.0
+    if len(points) > 1:
+        slope = exponent_between(*points[-2], largest, last)
+    power = min(max(slope, 0.0), _MAX_GUESSED_POWER)
+
+    def estimate(n: float) -> Estimate:
+        reach = n / largest
+        # It may stop growing, or grow by one power more.
+        ends = last, last * reach ** (power + 1)
+        return Estimate(min(ends), last * reach**power, max(ends), is_supported=False)
+
+    exponent = Exponent(slope, min(slope, 0.0), slope + 1) if len(points) > 1 else None
+    return Curve(estimate, Order(round(power, 1)), exponent, reason)
+
+
+def _name_if_whole_power(guess: Curve, values: Mapping[int, float], noise: Noise | None) -> Curve:
+    """Return the growth of an amount that has begun at the second largest size, as NCCL's stagger
+    may. Two values are too few for a fit, but their slope is hardly a whole number by chance.
     """
-    # For each entry of a size: the sum of its values, that sum's absolute error, and their number.
-    by_size: dict[int, list[tuple[float, float, int]]] = {}
-    for size, repeats, relative_error in zip(sizes, samples, relative_errors, strict=True):
-        total = float(np.sum(repeats))
-        error = total * relative_error if total else 0.0  # the relative error of 0 is infinite
-        by_size.setdefault(size, []).append((total, error, len(repeats)))
-    largest_nonzero = max(
-        size for size, repeats in zip(sizes, samples, strict=True) if any(repeats)
+    if guess.exponent is None:
+        return guess
+    slope, (threshold, largest) = guess.exponent.value, values
+    order = Order(round(slope))
+    if order < ONE or abs(slope - order.power) > (0.02 if noise is None else 0.35):
+        return guess
+    curve = term(values[largest] / order.at(largest), order, spread=1.2)
+    estimate = curve.estimate if noise is None else guess.estimate
+    return Curve(estimate, order, guess.exponent, shares={order: 1.0}, threshold=threshold)
+
+
+def _find_polynomial(values: Mapping[int, float], target: int) -> Curve | None:
+    """Return the polynomial of at most the third degree that the largest sizes follow exactly."""
+    points = [(n, Fraction(value)) for n, value in sorted(values.items(), reverse=True)]
+    # Newton's form adds one point at a time. `product` is the polynomial that is 0 at all so far.
+    factors, product = [points[0][1]], [Fraction(1)]
+
+    def evaluate(polynomial: Sequence[Fraction], n: float) -> Fraction:
+        return Fraction(sum(factor * int(n) ** power for power, factor in enumerate(polynomial)))
+
+    def is_on_it(n: int, value: Fraction) -> bool:
+        return abs(evaluate(factors, n) - value) <= _EXACT * value
+
+    for degree in range(min(4, len(points) - 1)):
+        # Any polynomial fits as many points as it has terms, so others have to confirm it.
+        if all(is_on_it(*point) for point in points[degree + 1 : max(degree + 2, MIN_POINTS)]):
+            break
+        (previous, _), (n, value) = points[degree : degree + 2]
+        zero = Fraction(0)
+        pairs = zip([zero, *product], [*product, zero], strict=True)
+        product = [raised - previous * same for raised, same in pairs]
+        step = (value - evaluate(factors, n)) / evaluate(product, n)
+        factors = [a + step * b for a, b in zip([*factors, zero], product, strict=True)]
+    else:
+        return None
+    if factors[-1] <= 0 or (at_target := evaluate(factors, target)) <= 0:
+        return None
+
+    largest, last = points[0]
+    terms = list(enumerate(factors))
+    power = max(p for p, factor in terms if factor * target**p >= MIN_TERM_SHARE * at_target)
+    agreeing = list(takewhile(lambda point: is_on_it(*point), points))
+    return Curve(
+        estimate=lambda n: Estimate.exactly(max(0.0, float(evaluate(factors, n)))),
+        order=Order(power),
+        exponent=Exponent(float(power), float(power), float(power)),
+        shares={Order(p): float(factor * largest**p / last) for p, factor in terms},
+        threshold=agreeing[-1][0] if len(agreeing) < len(points) else None,
     )
-    rows = []  # the size, the mean, and its relative error
-    for size, entries in sorted(by_size.items()):
-        totals, errors, counts = np.array(entries, dtype=float).T
-        if total := np.sum(totals):
-            rows.append((size, total / np.sum(counts), np.sqrt(np.sum(errors**2)) / total))
-        elif size > largest_nonzero:
-            rows.append((size, 0.0, 0.0))
-    n, means, pooled_errors = np.array(rows, dtype=float).T
-    # Errors that are known, and not estimated, have infinitely many degrees of freedom.
-    return Measurements(n, means, np.hypot(pooled_errors, SYSTEMATIC_ERROR), noise_dof=np.inf)
 
 
-def _with_estimated_errors(
-    sizes: Sequence[int], samples: Sequence[Sequence[float]]
-) -> Measurements:
-    """Return the mean at each size, with errors estimated from the repetitions at all sizes
-    together.
-    """
-    by_size: dict[int, list[float]] = {}
-    for size, repeats in zip(sizes, samples, strict=True):
-        by_size.setdefault(size, []).extend(repeats)
-    ascending = sorted(by_size)
-    means = np.array([np.mean(by_size[size]) for size in ascending])
-    counts = np.array([len(by_size[size]) for size in ascending])
-    # The noise is the pooled standard deviation of the values, relative to their size's mean.
-    # Without repetitions (no degree of freedom), or with a mean of 0, a default is assumed.
-    noise_dof = int(np.sum(counts - 1))
-    noise = ERROR_IF_UNREPEATED
-    if noise_dof and np.all(means > 0):
-        squares = sum(
-            float(np.sum((np.array(by_size[size]) / mean - 1) ** 2))
-            for size, mean in zip(ascending, means, strict=True)
+def _make_points(
+    values: Mapping[int, float], repeats: Mapping[int, Sequence[float]], noise: Noise
+) -> tuple[Points, float]:
+    """Return the values with their errors, and the unit by which they are divided."""
+    sizes, quantum = tuple(values), noise.quantum
+    means = np.array(list(values.values()), dtype=float)
+    counts = np.array([len(repeats[n]) for n in sizes])
+    quanta = np.array([quantum[n] if isinstance(quantum, Mapping) else quantum for n in sizes])
+    # The variance of a single run, as the repeats of all sizes show it apart from counting.
+    variance, is_repeated = noise.unrepeated**2, (counts > 1) & (means > 10 * quanta)
+    if is_repeated.any():
+        spreads = [
+            (np.var(repeats[n], ddof=1) - each * fmean(repeats[n])) / fmean(repeats[n]) ** 2
+            for n, each in compress(zip(sizes, quanta, strict=True), is_repeated)
+        ]
+        variance = max(0.0, float(np.average(spreads, weights=counts[is_repeated] - 1)))
+    quanta = quanta / counts
+    # A count of k samples has the variance k. The 0.35 makes that hold roughly for 0 as well.
+    counting = quanta * (means + 0.35 * quanta) / (means + quanta) ** 2
+    variances = variance / counts + noise.systematic**2 + counting
+    # Drift is a random walk, which is pinned at the largest size.
+    doublings = np.log2(sizes[-1] / np.array(sizes))
+    covariance = np.diag(variances) + noise.drift**2 * np.minimum.outer(doublings, doublings)
+    unit = float(means[-1] + quanta[-1])
+    return Points(sizes, means / unit, quanta / unit, covariance), unit
+
+
+class _Posterior:
+    """The probabilities of all models for one amount."""
+
+    def __init__(
+        self,
+        values: Mapping[int, float],
+        repeats: Mapping[int, Sequence[float]],
+        noise: Noise | None,
+        target: int,
+        fastest: Order | None,
+    ) -> None:
+        self._values, self._has_noise, self._target = values, noise is not None, target
+        self._noise = noise or _NO_NOISE
+        points, self._unit = _make_points(values, repeats, self._noise)
+        self._fits, self._largest = Fits(points), points.sizes[-1]
+        factors = _NOISE_FACTORS if self._has_noise else _MISFIT_FACTORS
+        self._scales = np.array(list(factors))
+        self._evidence = self._fits.log_evidence(self._scales) + np.log(list(factors.values()))
+        # Whole numbers may match a formula by chance, if only a single further size confirms it.
+        self._is_barely_confirmed = (self._fits.freedom < 2) & (self._fits.catalogue.firsts > 0)
+        self._evidence[np.ix_(self._is_barely_confirmed, self._scales < 1)] = -np.inf
+        if fastest is not None:
+            self._evidence[self._fits.catalogue.powers[:, -1] > fastest.power] = -np.inf
+        self._hypotheses = weigh(self._evidence + self._log_priors()[:, None], self._scales)
+
+    def _log_priors(self) -> Floats:
+        """Return the priors of the models, which depend on what the errors can imitate."""
+        catalogue, shares = self._fits.catalogue, self._fits.factors[:, -1]
+        powers, priors = catalogue.powers[:, -1], catalogue.priors.copy()
+        if not self._has_noise:
+            # A slight bend is rarely a faster power, unless that explains it much better.
+            is_faster = (catalogue.powers[:, -2] > 0) & (powers > catalogue.powers[:, -2])
+            priors[is_faster] *= np.clip(shares[is_faster] / 0.15, 0.01, 1.0) ** 2
+        elif self._noise.drift:
+            priors[(powers % 1 != 0) | (catalogue.logs[:, -1] > 0)] *= 0.05
+            # Noise can pass for a faster term beside a slower one, but hardly for one alone.
+            is_alone = np.clip(shares, 0.0, 1.0) ** 16
+            priors *= np.where(powers > 1, 0.04 + 0.25 * is_alone, 1.0)
+            priors[powers > 2] *= 0.03
+            # Drift already allows for small jumps, and a cache explains no huge one.
+            priors[catalogue.starts[:, -1] > catalogue.starts[:, -2]] *= 0.07
+            priors[self._fits.is_jump & (shares > 0.65)] *= 0.1
+            priors[(self._fits.factors[:, -2] < -0.03) & (catalogue.starts[:, -2] == 0)] *= 0.15
+        return np.log(priors)
+
+    def growth(self) -> Curve:
+        """Return the likeliest growth."""
+        best_by_order = self._likely_orders()
+        order, row = next(iter(best_by_order.items()))
+        model, sizes = self._fits.catalogue.models[row], self._fits.points.sizes
+        misfit = float(np.abs(self._fits.residuals[row, model.first :]).max())
+        threshold = max(model.starts, default=sizes[model.first] if model.first else None)
+        # A term that only one or two sizes show can follow them by chance.
+        is_confirmed = threshold is None or threshold <= sizes[-MIN_POINTS]
+        is_confirmed = is_confirmed and not self._is_barely_confirmed[row]
+        is_exact = not self._has_noise and misfit < _EXACT and is_confirmed
+        estimate = cache(lambda n: self._estimate(row, n, is_exact))
+        exponent = self._exponent(order, row, is_exact)
+
+        does_fit = misfit <= _MAX_MISFIT
+        if self._has_noise:
+            _, scales, weights = self._hypotheses
+            does_fit = float(weights @ (scales > _MAX_NOISE_FACTOR)) < 0.5
+        # An amount that falls behind at the last size has probably reached a limit.
+        falls_behind = threshold == sizes[-1] and self._fits.factors[row, -1] < -_MAX_MISFIT
+        if not self._has_noise and (not does_fit or (falls_behind and self._target > sizes[-1])):
+            return _guess(self._values, NONE_FITS)
+        if not does_fit:
+            return as_guess(Curve(estimate, order, exponent, threshold=threshold))
+
+        shares: dict[Order, float] = defaultdict(float)
+        for each, factor in zip(model.orders[::-1], self._fits.factors[row][::-1], strict=False):
+            shares[each] += float(factor)
+        others = {
+            each: partial(self._value, best_by_order[each]) for each in list(best_by_order)[1:]
+        }
+        return Curve(estimate, order, exponent, None, others, shares, threshold)
+
+    def _likely_orders(self) -> dict[Order, int]:
+        """Return the likeliest orders of growth, the best first, each with its best model."""
+        rows, _, weights = self._hypotheses
+        by_model = np.bincount(rows, weights)
+        likely = np.flatnonzero(by_model > 1e-3 * by_model.max())
+        # All fractional powers between two whole ones count as one answer.
+        groups: dict[Order, list[tuple[float, Order, int]]] = defaultdict(list)
+        at_target = self._fits.terms_at(likely, self._target) * self._fits.factors[likely]
+        for row, parts in zip(likely.tolist(), at_target.tolist(), strict=True):
+            order = self._order_of(row, parts)
+            group = Order(math.floor(order.power) + 0.5) if order.power % 1 else order
+            groups[group].append((by_model[row], order, row))
+        totals = {group: sum(weight for weight, *_ in groups[group]) for group in groups}
+        ranked = sorted(totals, key=lambda group: -totals[group])
+        least = _MIN_RELATIVE_ODDS * totals[ranked[0]]
+        return dict(max(groups[group])[1:] for group in ranked if totals[group] >= least)
+
+    def _order_of(self, row: int, parts: Sequence[float]) -> Order:
+        """Return a model's fastest term that matters. `parts` are its terms at the target."""
+        model = self._fits.catalogue.models[row]
+        orders = model.orders
+        shares = dict.fromkeys(orders, 0.0)
+        for order, part in zip(orders, parts[-len(orders) :], strict=True):
+            shares[order] += part / sum(parts)
+        order = max((each for each in orders if shares[each] >= MIN_TERM_SHARE), default=ONE)
+        # A rank's number in a key adds a few digits, which is not what people mean by n log n.
+        is_exact = np.abs(self._fits.residuals[row, model.first :]).max() < _EXACT
+        if order.power and shares.get(Order(order.power), 0.0) > 0.5 and not is_exact:
+            return Order(order.power)
+        return Order(round(order.power, 1), order.logs)
+
+    def _value(self, row: int, n: float) -> float:
+        terms = self._fits.terms_at(np.array([row]), n)[0]
+        return max(0.0, self._unit * float(terms @ self._fits.factors[row]))
+
+    def _estimate(self, row: int, n: float, is_exact: bool) -> Estimate:
+        """Return the value of the model in `row`, in a range that covers all hypotheses."""
+        value = self._value(row, n)
+        if is_exact:
+            return Estimate.exactly(value)
+        if not value:  # the model has not begun, or has ended
+            return Estimate(0.0, 0.0, max(self._values.values()), is_supported=False)
+        rows, scales, weights = self._hypotheses
+        terms = self._fits.terms_at(rows, n)
+        values = np.maximum(np.sum(terms * self._fits.factors[rows], axis=1), 1e-12)
+        variances = np.einsum("hi,hij,hj->h", terms, self._fits.covariance[rows], terms)
+        # Clean measurements do not show that no cache ends beyond them.
+        drifts = np.maximum(self._noise.drift * np.maximum(scales, 1.0), _MIN_DRIFT)
+        doublings = max(0.0, math.log2(n / self._largest))
+        errors = np.sqrt(np.abs(variances) * (scales / values) ** 2 + drifts**2 * doublings)
+        spread = np.minimum(errors, 2.0)[:, None] * _NORMAL_QUANTILES
+        logs = (np.log(self._unit * values)[:, None] + spread).ravel()
+        weights = np.repeat(weights, len(_NORMAL_QUANTILES)) / len(_NORMAL_QUANTILES)
+        log_low, log_high = quantiles(logs, weights, (0.05, 0.95))
+        probability = weights @ (np.abs(logs - math.log(value)) <= math.log(_MAX_ERROR))
+        low, high = min(value, math.exp(log_low)), max(value, math.exp(log_high))
+        # Without noise, a change at the last size is real, but could be the start of anything.
+        has_just_changed = (
+            self._fits.catalogue.starts[row, -1] == self._largest
+            and abs(self._fits.factors[row, -1]) > _MAX_MISFIT
+            and not self._has_noise
         )
-        noise = float(np.sqrt(squares / noise_dof))
-    # Repetitions reduce the noise of a mean, but not its systematic error.
-    relative_errors = np.sqrt(noise**2 / counts + SYSTEMATIC_ERROR**2)
-    return Measurements(np.array(ascending, dtype=float), means, relative_errors, noise_dof)
+        is_supported = probability >= _MIN_PROBABILITY and not has_just_changed
+        return Estimate(low, value, high, bool(is_supported))
+
+    def _exponent(self, order: Order, row: int, is_exact: bool) -> Exponent | None:
+        """Return the p of the models a + b·nᵖ, over the sizes that the best model describes."""
+        catalogue, sizes = self._fits.catalogue, self._fits.points.sizes
+        model = catalogue.models[row]
+        if is_exact:
+            slope = order.slope(max(2, sizes[model.first]), sizes[-1])
+            return Exponent(slope, slope, slope)
+        first = model.first
+        if model.starts:
+            first = min(sizes.index(max(model.starts)), len(sizes) - MIN_POINTS)
+        is_wanted = catalogue.is_free_power & (catalogue.firsts == first)
+        if order == ONE or first not in catalogue.firsts:  # a + 0·nᵖ would fit with any p
+            is_wanted = catalogue.is_free_power & np.isinf(catalogue.starts[:, -2])
+        evidence = np.where(is_wanted[:, None], self._evidence, -np.inf)
+        if not np.isfinite(evidence).any():
+            return None
+        rows, _, weights = weigh(evidence, self._scales)
+        low, value, high = quantiles(catalogue.powers[rows, -1], weights, (0.01, 0.5, 0.99))
+        return Exponent(value, round(low - POWER_STEP / 2, 2), round(high + POWER_STEP / 2, 2))
 
 
-def _model_families(n: Floats, sizes: Floats) -> list[GrowthModels]:
-    """Return the candidate growth models, evaluated at `n` and scaled to 1 at the largest of the
-    measured `sizes`: a family for each of TERMS in order, then powers, steps, and sums of two
-    terms.
+def fit_sum(by_size: Values, noise: Noise, orders: Collection[Order]) -> dict[Order, float]:
+    """Return the factors of the likeliest sum of some of `orders`, none of which is subtracted.
+    This is for a file that stores a curve in that form.
     """
-    largest = sizes[-1:]  # as an array, which the functions of TERMS take
-    # The constant's term is 0 and cannot be scaled to 1, so all ones stand for it below.
-    shapes = [term(n) / term(largest) for name, term in TERMS.items() if name != CONSTANT]
-    return [
-        *(mix_with_constant([shape]) for shape in (np.ones_like(n), *shapes)),
-        power_models(n, float(largest[0])),
-        step_models(n, sizes),
-        mix_pairs(shapes),
-    ]
-
-
-def _fit_complexity(name: str, measured: Measurements) -> tuple[Fit, float] | None:
-    """Fit `constant + factor × TERMS[name]`. Return the fit, with its leave-one-out error, and its
-    χ²; None if it fails the χ² test.
-    """
-    term = TERMS[name](measured.n)
-    constant, factor = map(float, _least_squares(term, measured))
-    chi_squared = float(_chi_squared(constant + factor * term, measured))
-    dof = len(measured.n) - (1 if name == CONSTANT else 2)  # less one for each fitted parameter
-    if chi_squared > _chi_squared_limit(_FIT_CONFIDENCE, dof, measured.noise_dof):
-        return None
-    errors = []
-    for left_out in range(len(measured.n)):
-        intercept, slope = _least_squares(np.delete(term, left_out), measured.without(left_out))
-        errors.append(np.log(measured.values[left_out] / (intercept + slope * term[left_out])))
-    rms_error = float(np.sqrt(np.mean(np.square(errors))))
-    return Fit(name, constant, factor, rms_error), chi_squared
-
-
-@lru_cache(maxsize=256)
-def _chi_squared_limit(probability: float, dof: int, noise_dof: float) -> float:
-    """Return the limit below which χ² with `dof` degrees of freedom lies with `probability`.
-
-    Noise that was estimated from repetitions, with `noise_dof` degrees of freedom, is itself
-    uncertain, so the F distribution applies. Noise that is known (infinity) or assumed (0) counts
-    as exact.
-    """
-    # scipy.stats computes its quantiles with these, and takes most of a second more to import.
-    from scipy.special import fdtri, gammaincinv
-
-    if 0 < noise_dof < np.inf:
-        return float(dof * fdtri(dof, noise_dof, probability))
-    return float(2 * gammaincinv(dof / 2, probability))
-
-
-def _least_squares(terms: Floats, measured: Measurements) -> tuple[Floats, Floats]:
-    """Fit y = constant + factor × x to the measured values y, for each row x of `terms`. Return the
-    constants and the factors, none below 0.
-
-    Relative errors are minimized by iteratively reweighted least squares: each round takes its
-    weights from the previous round's prediction.
-    """
-    # Each row is scaled to at most 1. The tiny lower bound is for a row of zeros.
-    scale = np.maximum(terms.max(axis=-1, keepdims=True), np.finfo(float).tiny)
-    x, y = terms / scale, measured.values
-    predicted = y
-    for _ in range(_REWEIGHTING_ROUNDS):
-        weights = 1 / (predicted * measured.relative_errors) ** 2
-        # Solve the normal equations by Cramer's rule.
-        sum_w, sum_x, sum_xx = (np.sum(weights * x**power, axis=-1) for power in (0, 1, 2))
-        sum_y, sum_xy = (np.sum(weights * y * x**power, axis=-1) for power in (0, 1))
-        determinant = sum_w * sum_xx - sum_x**2
-        with np.errstate(divide="ignore", invalid="ignore"):
-            constant = (sum_y * sum_xx - sum_xy * sum_x) / determinant
-            factor = (sum_xy * sum_w - sum_y * sum_x) / determinant
-            factor_alone = sum_xy / sum_xx
-        # Where one parameter is negative or undetermined, fit the other one alone.
-        # A determinant near 0 means that x is as good as constant, so its factor is undetermined.
-        only_constant = ~(determinant > _MIN_DIFFERENCE * sum_w * sum_xx) | (factor < 0)
-        only_factor = ~only_constant & (constant < 0)
-        constant = np.where(only_constant, sum_y / sum_w, np.where(only_factor, 0.0, constant))
-        factor = np.where(only_constant, 0.0, np.where(only_factor, factor_alone, factor))
-        # The next round divides by the prediction, so it must stay above 0.
-        predicted = np.maximum(constant[..., None] + factor[..., None] * x, 1e-9 * y)
-    return constant, factor / scale[..., 0]
-
-
-def _chi_squared(predicted: Floats, measured: Measurements) -> Floats:
-    """Return the χ² of each row of predicted values, on a logarithmic scale."""
-    residuals = np.log(measured.values / predicted) / measured.relative_errors
-    return np.asarray(np.sum(residuals**2, axis=-1))
-
-
-def _fit_exponent(measured: Measurements) -> Exponent | None:
-    """Fit `constant + factor nᵖ` for each p > 0 of a grid. Return the best p with its confidence
-    interval; None if no p fits.
-    """
-    powers = _POWERS[_POWERS > 0]
-    terms = (measured.n / measured.n[0]) ** powers[:, None]
-    constant, factor = _least_squares(terms, measured)
-    chi_squared = _chi_squared(constant[:, None] + factor[:, None] * terms, measured)
-    return _exponent_interval(powers, chi_squared, measured, parameters=3)
-
-
-def _fit_pure_power(measured: Measurements) -> Exponent | None:
-    """Fit `factor nᵖ`, without a constant, for each p of a grid. Return the best p with its
-    confidence interval; None if no p fits. This is used for a quantity that does not grow.
-    """
-    # There is a row for each p. Its best log(factor) is the weighted mean of log(value / nᵖ).
-    log_ratios = np.log(measured.values / (measured.n / measured.n[0]) ** _POWERS[:, None])
-    weights = 1 / measured.relative_errors**2
-    log_factors = np.sum(weights * log_ratios, axis=-1, keepdims=True) / np.sum(weights)
-    chi_squared = np.sum(weights * (log_ratios - log_factors) ** 2, axis=-1)
-    return _exponent_interval(_POWERS, chi_squared, measured, parameters=2)
-
-
-def _exponent_interval(
-    powers: Floats, chi_squared: Floats, measured: Measurements, parameters: int
-) -> Exponent | None:
-    """Return the one of `powers` with the lowest χ², and the interval of those that fit nearly as
-    well; None if even that one fails the χ² test. `parameters` counts the fitted parameters.
-    """
-    best, dof = int(chi_squared.argmin()), len(measured.n) - parameters
-    if chi_squared[best] > _chi_squared_limit(_FIT_CONFIDENCE, dof, measured.noise_dof):
-        return None
-    # The interval is for a single parameter, the exponent, so it has one degree of freedom.
-    margin = _chi_squared_limit(_EXPONENT_CONFIDENCE, dof=1, noise_dof=measured.noise_dof)
-    near = powers[chi_squared <= chi_squared[best] + margin]
-    return Exponent(value=float(powers[best]), low=float(near[0]), high=float(near[-1]))
-
-
-def effective_exponent(complexity: str, sizes: Sequence[int]) -> float:
-    """Return the log-log slope of a term of TERMS between the smallest and the largest of `sizes`.
-    For `n log n` it is a little above 1.
-    """
-    if complexity == CONSTANT:
-        return 0.0
-    n = np.array([min(sizes), max(sizes)], dtype=float)
-    low, high = np.log(TERMS[complexity](n))
-    return float((high - low) / np.log(n[1] / n[0]))
+    repeats = _repeats(by_size)
+    values = {n: _typical(each) for n, each in repeats.items()}
+    if not any(values.values()):
+        return {}
+    if not noise.quantum and not all(values.values()):  # a value of 0 has been rounded
+        noise = noise._replace(quantum=min(filter(None, values.values())))
+    points, unit = _make_points(values, repeats, noise)
+    fits, scales = Fits(points), np.array(list(_NOISE_FACTORS))
+    evidence = np.logaddexp.reduce(
+        fits.log_evidence(scales) + np.log(list(_NOISE_FACTORS.values())), axis=1
+    )
+    allowed = {
+        row: evidence[row] + math.log(model.prior)
+        for row, model in enumerate(fits.catalogue.models)
+        if set(model.orders) <= set(orders) and not model.first and not model.starts
+        if fits.factors[row].min() >= 0
+    }
+    if not allowed:
+        return {ONE: fmean(values.values())}
+    best = max(allowed, key=allowed.__getitem__)
+    terms = zip(fits.catalogue.models[best].orders[::-1], fits.factors[best][::-1], strict=False)
+    return {order: unit * float(share) / order.at(points.sizes[-1]) for order, share in terms}

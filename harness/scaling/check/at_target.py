@@ -149,16 +149,24 @@ def _judge_waiting(profiles: Profiles) -> GateResult:
         for finding in base.findings
         if _has_no_figure(finding) and finding.resource != "cpu"
     }
-    for finding in candidate.findings[:1]:
-        is_new = _has_no_figure(finding) and finding.phase not in unfitted_in_base
-        if is_new and finding.resource not in ("cpu", "memory") and candidate.verdict is not None:
-            return _fail_without_figure(profiles, WAITING, base_s, bound_s, finding)
+    worst = _worst_without_figure(candidate)
+    if worst and worst.resource != "cpu" and worst.phase not in unfitted_in_base:
+        return _fail_without_figure(profiles, WAITING, base_s, bound_s, worst)
     result = _result(profiles, WAITING, (base_s, candidate_s, bound_s), candidate_s > bound_s)
     return _with_largest_rise(result, profiles, _waiting_s)
 
 
 def _has_no_figure(finding: Finding) -> bool:
     return finding.at_target is None
+
+
+def _worst_without_figure(profile: ProfileResult) -> Finding | None:
+    """Return the finding that takes most time according to a profile with a verdict, if that time
+    has no figure. It need not be the verdict, which may be about memory.
+    """
+    timed = [finding for finding in profile.findings if finding.resource != "memory"]
+    worst = [finding for finding in timed if finding.highlight == "uncertain"] + timed[:1]
+    return next(filter(_has_no_figure, worst), None) if profile.verdict else None
 
 
 def _fail_without_figure(
@@ -175,9 +183,9 @@ def _judge_computation(profiles: Profiles) -> GateResult:
     has_more_lines = _sum(candidate, "lines") > _LINES_FACTOR * _sum(base, "lines")
     factor = _LINES_FACTOR if has_more_lines else _SECONDS_FACTOR
     bound_s = factor * base_s + _MIN_COMPUTATION_SHARE * _sum(candidate, "wait", "cpu")
-    verdict, had_figures = candidate.verdict, base.total_at_target_s is not None
-    if verdict and verdict.resource == "cpu" and _has_no_figure(verdict) and had_figures:
-        return _fail_without_figure(profiles, COMPUTATION, base_s, bound_s, verdict)
+    worst = _worst_without_figure(candidate)
+    if worst and worst.resource == "cpu" and base.total_at_target_s is not None:
+        return _fail_without_figure(profiles, COMPUTATION, base_s, bound_s, worst)
     result = _result(profiles, COMPUTATION, (base_s, candidate_s, bound_s), candidate_s > bound_s)
     return _with_largest_rise(result, profiles, _computation_s)
 

@@ -12,19 +12,16 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from emucoll.harness.results.analysis.exact_growth import (
+from emucoll.harness.results.analysis.curves import (
     ALL_ZERO,
-    ExactGrowth,
+    LINEAR,
+    MIN_TERM_SHARE,
+    ORDERS,
+    Order,
     exponent_between,
-    fit_exact_growth,
 )
-from emucoll.harness.results.analysis.exact_growth import MIN_SIZES as MIN_EXACT_SIZES
-from emucoll.harness.results.analysis.growth import (
-    TERMS,
-    Floats,
-    effective_exponent,
-    fit_growth,
-)
+from emucoll.harness.results.analysis.growth import MEASURED, USUAL_TARGET, fit_growth
+from emucoll.harness.results.analysis.growth_models import Floats
 from emucoll.harness.results.metrics import COUNTS, LIBRARY_COUNTS, SCRIPT_COUNTS
 from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import BASE_GROWTH, Gate
@@ -143,88 +140,69 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     values = [sizes[n].candidate for n in rank_counts]
     median_at_largest = float(np.median(values[-1]))
     result = replace(result, bound=allowed, nranks=rank_counts[-1], candidate=median_at_largest)
-    too_fast = list(TERMS)[list(TERMS).index(allowed) + 1 :]  # TERMS go from slow to fast
 
     is_count = result.metric.rpartition(".")[2] in COUNTS  # such as `ranks.messages`
     if is_count or result.metric in (*LIBRARY_COUNTS, *SCRIPT_COUNTS):
         # Retries only add to a count, so the lowest repeat is the true one.
-        counts = [min(repeats) for repeats in values]
-        exact = _fit_counts(rank_counts, counts)
-        # `shares` has the terms of the fitted sum, such as n² and n.
-        if exact.shares or exact.text == ALL_ZERO:
-            fails = any(term in too_fast for term in exact.shares)
-            return replace(
-                result, verdict="fail" if fails else "pass", note=f"It grows as {exact.text}."
-            )
-        return _judge_last_step(allowed, rank_counts[-2:], counts[-2:], result)
+        counts = {n: min(sizes[n].candidate) for n in rank_counts}
+        is_allowed, note = _judge_counts(counts, ORDERS[allowed])
+        return replace(result, verdict="pass" if is_allowed else "fail", note=note)
 
     if result.metric == "library.peak_rss_bytes" and median_at_largest < 2 * np.median(values[0]):
         # In small jobs the peak is that of the topologies, whatever the ranks. Where their memory
         # begins to exceed it, the rise looks steeper than any complexity class.
         return replace(result, note="The memory hardly grows at these sizes. Use larger sizes.")
 
-    growth = fit_growth(rank_counts, values)
-    if growth.answer == "nothing":  # all values are 0
+    growth = fit_growth({n: sizes[n].candidate for n in rank_counts}, MEASURED)
+    if growth.law == ALL_ZERO:
         return replace(result, verdict="pass", note="It is 0 at every size.")
-    classes, exponent = [fit.law for fit in growth.fits], growth.exponent
+    classes, exponent = [order.law for order in growth.orders], growth.exponent
     if classes:
         result = replace(result, note=f"It grows as {' or '.join(classes)}.")
-        if not any(name in too_fast for name in classes):
+        if max(growth.orders) <= ORDERS[allowed]:
             return replace(result, verdict="pass")
-        if all(name in too_fast for name in classes):
+        if min(growth.orders) > ORDERS[allowed]:
             result = replace(result, verdict="fail")  # unless the exponent is low enough
     # The classes alone did not pass the gate. The confidence interval of the exponent overrides the
     # verdict so far if it lies wholly on one side of the allowed exponent.
-    if exponent is None:
+    if exponent is None or growth.threshold == rank_counts[-1]:  # a single jump may be noise
         return result
     power = f"{exponent.value:.2f} ({exponent.low:.2f} to {exponent.high:.2f})"
     note = f"The best fit is n to the power of {power}."
     result = replace(result, note=f"{result.note} {note}" if classes else note)
-    max_exponent = effective_exponent(allowed, rank_counts) + _EXPONENT_TOLERANCE
+    max_exponent = ORDERS[allowed].slope(rank_counts[0], rank_counts[-1]) + _EXPONENT_TOLERANCE
     if exponent.high <= max_exponent:
         return replace(result, verdict="pass")
     return replace(result, verdict="fail") if exponent.low > max_exponent else result
 
 
-def _fit_counts(rank_counts: Sequence[int], counts: Sequence[float]) -> ExactGrowth:
-    """Fit exact counts. Small jobs may differ from larger ones, as those within one host do."""
-    for first in range(max(1, len(rank_counts) - MIN_EXACT_SIZES + 1)):
-        # A count of all ranks but one, such as a server's clients, is no sum with factors >= 0.
-        for others in (0, 1) if rank_counts[first] > 2 else (0,):
-            exact = fit_exact_growth([n - others for n in rank_counts[first:]], counts[first:])
-            if exact.shares or exact.text == ALL_ZERO:
-                return exact
-    return exact
-
-
-def _last_exponent(rank_counts: Sequence[int], counts: Sequence[float]) -> float:
-    """Return the exponent between the two largest sizes. A count of 0 is taken for 1."""
-    (smaller, largest), (before, last) = rank_counts[-2:], counts[-2:]
-    return exponent_between(smaller, max(1.0, before), largest, max(1.0, last))
-
-
-def _judge_last_step(
-    allowed: str, rank_counts: Sequence[int], counts: Sequence[float], result: GateResult
-) -> GateResult:
-    """Judge counts that fit no sum by the two largest sizes. A repeat would change nothing."""
-    exponent = _last_exponent(rank_counts, counts)
-    passes = exponent <= effective_exponent(allowed, rank_counts) + _EXPONENT_TOLERANCE
-    note = f"From {rank_counts[0]:,} to {rank_counts[1]:,} ranks, it grows as n^{exponent:z.2f}."
-    return replace(result, verdict="pass" if passes else "fail", note=note)
+def _judge_counts(counts: Mapping[int, float], allowed: Order) -> tuple[bool, str]:
+    """Return whether counts, which are by ascending size, grow no faster than `allowed`, and a
+    sentence on their growth. There is always an answer, since a repeat would change nothing.
+    """
+    growth = fit_growth(counts, noise=None)
+    if growth.law == ALL_ZERO:
+        return True, "It is 0 at every size."
+    at_target = growth.estimate(USUAL_TARGET)
+    # Counts that follow no formula exactly must not fail for a term that they hardly show.
+    is_clear = (
+        at_target.low == at_target.high or growth.shares.get(growth.order, 0) > MIN_TERM_SHARE
+    )
+    is_too_fast = growth.order > allowed and growth.threshold != max(counts)
+    if growth.orders and is_clear and (at_target.is_supported or is_too_fast):
+        return growth.order <= allowed, f"It grows as {growth.law}."
+    # The two largest sizes decide. A count of 0 is taken for 1.
+    (smaller, before), (largest, last) = list(counts.items())[-2:]
+    exponent = exponent_between(smaller, max(1.0, before), largest, max(1.0, last))
+    note = f"From {smaller:,} to {largest:,} ranks, it grows as n^{exponent:z.2f}."
+    return exponent <= allowed.slope(smaller, largest) + _EXPONENT_TOLERANCE, note
 
 
 def _growth_of_base(sizes: Mapping[int, Values]) -> str:
     """Return the slowest growth that allows the base's values, and at least linear growth."""
-    rank_counts = sorted(sizes)
-    values = [min(sizes[n].base, default=0.0) for n in rank_counts]
-    from_linear = list(TERMS)[list(TERMS).index("n") :]
-    if shares := _fit_counts(rank_counts, values).shares:
-        return next((term for term in reversed(from_linear) if term in shares), "n")
-    exponent = _last_exponent(rank_counts, values) - _EXPONENT_TOLERANCE
-    enough = (
-        term for term in from_linear if effective_exponent(term, rank_counts[-2:]) >= exponent
-    )
-    return next(enough, from_linear[-1])
+    counts = {n: min(sizes[n].base, default=0.0) for n in sorted(sizes)}
+    laws = [law for law, order in ORDERS.items() if order >= LINEAR]
+    return next((law for law in laws if _judge_counts(counts, ORDERS[law])[0]), laws[-1])
 
 
 def _judge_measured(

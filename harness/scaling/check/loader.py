@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import join_words
-from emucoll.harness.results.analysis.growth import MIN_SIZES, TERMS
+from emucoll.harness.results.analysis.curves import ORDERS
+from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.metrics import SCRIPT_METRICS, TIMERS, expand_metric_name, is_count
 from emucoll.harness.scaling.check.schema import Baseline
@@ -199,9 +200,9 @@ def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
     if gate.kind == "law":
         # A law gate bounds the growth, so its `at-most` is a complexity class such as "n log n".
         grows = str(at_most).replace("^2", "²")
-        if above_base is not None or grows not in (*TERMS, BASE_GROWTH):
+        if above_base is not None or grows not in (*ORDERS, BASE_GROWTH):
             raise UsageError(
-                f"a law gate needs a complexity class in at-most: {suggest_name(grows, TERMS)}"
+                f"a law gate needs a complexity class in at-most: {suggest_name(grows, ORDERS)}"
             )
         return replace(gate, grows=grows)
     if at_most is None and above_base is None:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from emucoll.harness.results.analysis.growth import effective_exponent
+from emucoll.harness.results.analysis.curves import ORDERS
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.program_lines import (
     CONNECTIONS,
@@ -126,7 +126,8 @@ def _count_by_site(quantity: Quantity, run: Sequence[ProgramCall]) -> Counter[Si
 
 def allowed_growth(result: GateResult, smaller: int, larger: int) -> float:
     """Return the factor by which a `law` gate lets its metric grow between two sizes."""
-    return float((larger / smaller) ** effective_exponent(str(result.bound), [smaller, larger]))
+    order = ORDERS[str(result.bound)]
+    return order.at(larger) / order.at(smaller)
 
 
 def blame_line(gate: Gate, result: GateResult, calls: Mapping[int, Calls]) -> GateResult:

@@ -9,6 +9,7 @@ from emucoll.harness.results.spans import Recording
 from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.steps import Barrier, host_of
 
 _MIN_UNMERGED_SHARE = 0.005
@@ -42,7 +43,7 @@ def critical_path_of_run(
     """Return the critical path of a recorded run, real or simulated. `full_queues` names those of
     "root" and "store" whose accept queue overflowed.
     """
-    if spec.program is not None:  # it has no collectives, so it need not be imported
+    if not workload_of(spec).forms_ring:  # without collectives, its code need not be imported
         path = find_critical_path(recording, {}, lambda *_: None, full_queues)
         return merge_short_segments([PathSegment(**segment._asdict()) for segment in path])
     resolved = resolve(spec)

@@ -12,6 +12,7 @@ from emucoll.harness.formatting import format_count, format_duration, format_siz
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Table, Text
 from emucoll.harness.report.phase_colours import Colours, phase_of
+from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.scaling.profile.phases import ALL_PHASES, SERVER_PHASE
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
 from emucoll.harness.scaling.profile.tables import largest_first
@@ -289,7 +290,13 @@ def _traces(figure: GrowthFigure, colour: str, target: int) -> list[Json]:
 def _remedies_table(findings: Sequence[Finding]) -> Table:
     """Return each finding's code and remedy, which would make a table too wide for a pipe."""
     rows = [
-        (finding.entity, finding.phase, finding.resource, finding.location, finding.known_fix)
+        (
+            finding.entity,
+            finding.phase,
+            finding.resource,
+            finding.location and short_path(finding.location),
+            finding.known_fix,
+        )
         for finding in findings
         if finding.known_fix or (finding.location and finding.phase and not finding.function)
     ]

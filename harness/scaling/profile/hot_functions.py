@@ -2,7 +2,6 @@
 function that a finding about a role refers to.
 """
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -33,8 +32,8 @@ class SelfTime(NamedTuple):
 
     seconds: dict[int, float]
     """The seconds by size."""
-    relative_error: dict[int, float]
-    """The relative error by size that is due to the number of samples alone."""
+    sample_s: dict[int, float]
+    """What one of the samples that were really taken stands for, by size."""
 
 
 def self_times(sampled: Sequence[RoleSamples]) -> dict[tuple[str, str], SelfTime]:
@@ -52,11 +51,12 @@ def self_times(sampled: Sequence[RoleSamples]) -> dict[tuple[str, str], SelfTime
         min_count = max(MIN_SAMPLES, MIN_SHARE * sum(at_largest.values()))
         hot = [function for function, count in at_largest.items() if count >= min_count]
         for function in sorted(hot, key=lambda function: -at_largest[function])[:MAX_FUNCTIONS]:
-            times[role, function] = SelfTime(
-                seconds={n: scaled[n][function] * seconds_per_sample(runs[n]) for n in runs},
-                # A count of k random samples has a standard deviation of about √k.
-                relative_error={n: 1 / math.sqrt(max(counts[n][function], 1)) for n in runs},
-            )
+            seconds = {n: scaled[n][function] * seconds_per_sample(runs[n]) for n in runs}
+            sample_s = {
+                n: seconds[n] / counts[n][function] if seconds[n] else seconds_per_sample(runs[n])
+                for n in runs
+            }
+            times[role, function] = SelfTime(seconds, sample_s)
     return times
 
 

@@ -202,22 +202,23 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
         )
     if grouping:  # a size that the user has given to dp must be that of the target
         check_groups(make_group_kinds(grouping, target), target)
+    workload = workload_type(fields)
     if fields.get("n") is None:
         fields["chooses_sizes"] = True
-        usual = workload_type(fields).profile_sizes
+        usual = workload.profile_sizes
         others = ("allgather", "record_bytes", "plan", "groups")
         if is_path(fields.get("formation") or "") and not any(map(fields.get, others)):
             fields["allgather"] = NO_ALLGATHER  # a built-in one would hide the user's own code
         allgather = fields.get("allgather")
         is_own_formation = is_path(fields.get("formation") or "") and allgather == NO_ALLGATHER
-        is_alone = not (fields.get("plan") or fields.get("groups"))
+        is_alone = workload.supports("formation") and not fields.get("groups")
         if is_alone and (is_own_formation or has_own_lines(allgather)):
             usual = _SIZES_OF_OWN_CODE
         fields["n"] = _default_sizes(usual, unit, target)
+    defaults: dict[str, Any] = {"repeat": workload.profile_repeats}
     # A run with a framework's groups takes many times as long as one without.
-    defaults: dict[str, Any] = {"repeat": 1, "sample": False} if grouping else {}
-    if fields.get("script"):  # its time is better spent on larger sizes
-        defaults = {"repeat": 1}
+    if grouping and workload.supports("groups"):
+        defaults = {"repeat": 1, "sample": False}
     return ProfileSpec(
         **defaults | {name: value for name, value in fields.items() if value is not None}
     )

@@ -5,8 +5,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, TypeAlias
 
+from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.results.program import ProgramCall
-from emucoll.harness.scaling.profile.count_growth import CountGrowth, fit_count
+from emucoll.harness.scaling.profile.costs import Kind, Quantity
 from emucoll.harness.scaling.profile.phases import SERVER_PHASE
 from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
 from emucoll.harness.scaling.profile.source_lines import definition_of
@@ -21,6 +22,8 @@ _GREETING_REQUESTS = 2
 _BATCHES = ("wait", "check", "multi_get", "multi_set")
 _BYTES_PER_KEY = 24
 """The bytes of a typical key with its length. Only the bytes of a batch are counted."""
+_MAX_LINES = 20
+"""The most lines whose counts become figures."""
 _MIN_COST_S = 1e-15
 """Keeps lines comparable on a cluster where everything is free."""
 
@@ -34,13 +37,30 @@ class Line:
     target: int
     costs: Costs
     uses_store: bool
+    kind: Kind
     counts: dict[Traffic, dict[int, int]] = field(default_factory=dict)
     """The sums over all ranks, by resource and size."""
 
     @cached_property
-    def growth(self) -> dict[Traffic, CountGrowth]:
-        """How each count grows."""
-        return {name: fit_count(by_size, self.target) for name, by_size in self.counts.items()}
+    def quantities(self) -> dict[Traffic, Quantity]:
+        """Each count with its growth."""
+        return {
+            name: Quantity.of(
+                by_size,
+                fit_growth(by_size, noise=None, target=self.target),
+                self.target,
+                resource=name,
+                phase=self.phase,
+                location=self.call.location,
+                kind=self.kind,
+            )
+            for name, by_size in self.counts.items()
+        }
+
+    @property
+    def phase(self) -> str:
+        """The phase that the line's time belongs to."""
+        return f"{PROGRAM}.{self.call.operation}"
 
     def costs_s(self, n: int) -> dict[Traffic, float]:
         """Return by resource how long the line's traffic at `n` ranks keeps its receivers busy."""
@@ -59,10 +79,11 @@ class Line:
         elif not self.uses_store and size_bytes:
             # Streams have no requests. Each call moves some bytes, and is a system call.
             unit_s["bytes"] += costs.recv_s * self.call.calls / size_bytes
-        return {
-            name: max(unit_s[name], _MIN_COST_S) * by_size.get(n, self.growth[name].at_target)
-            for name, by_size in self.counts.items()
-        }
+        costs_s = {}
+        for name, quantity in self.quantities.items():
+            count = quantity.values.get(n, quantity.at_target.value)
+            costs_s[name] = max(unit_s[name], _MIN_COST_S) * count
+        return costs_s
 
     def load_s(self, n: int) -> float:
         """Return the sum of `costs_s`."""
@@ -70,7 +91,11 @@ class Line:
 
 
 def follow_lines(
-    program: Program, calls_by_size: Mapping[int, Sequence[ProgramCall]], target: int, costs: Costs
+    program: Program,
+    calls_by_size: Mapping[int, Sequence[ProgramCall]],
+    target: int,
+    costs: Costs,
+    kind: Kind,
 ) -> list[Line]:
     """Return the lines that were run at any size. The connection that each rank of a Store program
     is given counts for the line that defines the program's function.
@@ -81,13 +106,19 @@ def follow_lines(
             key = call.location, call.operation
             if key not in lines:
                 zeros = {name: dict.fromkeys(sorted(calls_by_size), 0) for name in TRAFFIC}
-                lines[key] = Line(call, target, costs, not program.is_async, zeros)
+                lines[key] = Line(call, target, costs, not program.is_async, kind, zeros)
             line = lines[key]
             line.call = call
             line.counts["requests"][n] += call.requests
             line.counts["bytes"][n] += call.sent_bytes + call.received_bytes
             line.counts["connections"][n] += call.connections
     return list(lines.values())
+
+
+def busiest_counts(lines: Sequence[Line]) -> list[Quantity]:
+    """Return the counts of the lines with the most load at the target."""
+    busiest = sorted(lines, key=lambda line: -line.load_s(line.target))[:_MAX_LINES]
+    return [each for line in busiest for each in line.quantities.values() if each.at_target.value]
 
 
 def _given_connections(program: Program, n: int) -> ProgramCall:

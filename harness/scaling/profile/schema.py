@@ -23,6 +23,7 @@ ScarceResource: TypeAlias = Literal[
     "cpu", "wait", "memory", "gpu-memory", "connections", "bytes", "requests"
 ]
 """The resources that a job can run out of."""
+Highlight: TypeAlias = Literal["large", "own", "resource", "uncertain"]
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,7 +50,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     function: str | None = None
     """With `--library`, the C++ function that uses the CPU time. `phase` is then empty."""
     law: str
-    """The growth that fits best, such as `n log n`. It is `none fits` if no law fits."""
+    """The growth that fits best, such as `n log n` or `n^1.5`. Of a sum, it is the fastest term
+    that matters at the target size. It is `none fits` if no law fits.
+    """
     laws: list[str] = []
     """All laws that fit about equally well."""
     exponent: float | None = None
@@ -82,12 +85,15 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """
     at_target_low: float | None = None
     """The lower end of the 90 % interval of `at_target`. It is None if the amount was not
-    extrapolated from measurements.
+    extrapolated, and equals `at_target` if the amount follows a formula exactly.
     """
     at_target_high: float | None = None
     """The upper end of that interval."""
     time_at_target_s: float | None = None
     """For a count that has a share, the time that the count takes at the target size."""
+    time_low_s: float | None = None
+    """If that time is extrapolated, its 90 % interval is from `time_low_s` to `time_high_s`."""
+    time_high_s: float | None = None
     largest_size: int | None = None
     """The largest size that was run. It is None in results of earlier releases."""
     at_largest_size: float | None = None
@@ -105,7 +111,15 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     callers: list[str] = []
     """The lines of your code whose calls lead to `location`, the outermost first."""
     user_location: str | None = None
-    """For a script, the line of your own code that led to `location`, as `file:line`."""
+    """The line of your own code that led to `location`, as `file:line`."""
+    line_s: float | None = None
+    """If that line leads to several costs, the time that they take together at the target size."""
+    highlight: Highlight | None = None
+    """Why the summary shows this finding beside the bottleneck. It is `large` if its line takes
+    more than a quarter of the time, or a tenth without a figure. It is `own` for the largest cost
+    of your own code, and `resource` for the largest use of a resource. It is `uncertain` for a time
+    that no fit supports, and that may be the largest.
+    """
     excerpt: str | None = None
     """The source code around `location`, with line numbers."""
     saves_s: float | None = None
@@ -160,9 +174,7 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     or a store, each value applies to one server.
     """
     law: str
-    """The growth that fits best. With `--library`, it is the fastest-growing term of the fit, and
-    can be `n³`.
-    """
+    """The growth that fits best, as in `findings`."""
     laws: list[str] = []
     """All laws that fit about equally well."""
     exponent: float | None = None
@@ -255,6 +267,9 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     time that the measurements show but the simulation lacks. With `--library`, it equals
     `prediction.cpu_s`.
     """
+    whole_low_s: float | None = None
+    """If that time is extrapolated, its range is from `whole_low_s` to `whole_high_s`."""
+    whole_high_s: float | None = None
     cluster: str | None = None
     """The description of the simulated cluster."""
     inputs: list[Input] = msgspec.field(default_factory=list)

@@ -17,7 +17,8 @@ import psutil
 
 from emucoll.errors import HarnessError, TooManyEvents
 from emucoll.harness.exit_codes import INTERRUPTED
-from emucoll.harness.results.analysis.exact_growth import exponent_between, predict_growth_factor
+from emucoll.harness.results.analysis.curves import exponent_between
+from emucoll.harness.results.analysis.growth import growth_factor
 from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.outcome import Outcome
@@ -376,13 +377,12 @@ def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeB
             servers.setdefault(role, {})[size] = served_s
     # Scale the largest size's times by how much each of them grows from there to `n`.
     largest = breakdowns[max(breakdowns)]
-    factors = {key: predict_growth_factor(seconds, n) for key, seconds in phases.items()}
+    factors = {key: growth_factor(seconds)(n) for key, seconds in phases.items()}
     parts = {
         part: part_s * factors[part.entity, part.phase] for part, part_s in largest.parts.items()
     }
     served = {
-        role: cpu_s * predict_growth_factor(servers[role], n)
-        for role, cpu_s in largest.served_s.items()
+        role: cpu_s * growth_factor(servers[role])(n) for role, cpu_s in largest.served_s.items()
     }
     total_s = sum(parts.values())
     return TimeBreakdown(total_s, parts, path=[], stragglers=largest.stragglers, served_s=served)

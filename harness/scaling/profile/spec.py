@@ -135,9 +135,9 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def follows_causes(self) -> bool:
         """True if the profile names lines of the user's code instead of phases."""
-        if self.program is not None:
+        if self.workload.makes_own_calls:
             return True
-        if self.plan is not None or self.groups is not None or self.real_servers:
+        if not self.workload.supports("formation") or self.groups is not None or self.real_servers:
             return False
         if self.allgather == NO_ALLGATHER:
             return is_path(self.formation or "")
@@ -245,7 +245,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         """Return the spec of a simulated run of `n` ranks on the cluster, with whole AllGathers."""
         # The deadline also limits how long a program's rank may spin, as on a clock that stands
         # still. At the sizes that are run here, it has been met over sockets.
-        is_bounded = self.program is not None and n in self.n
+        is_bounded = self.workload.makes_own_calls and n in self.n
         return replace(
             self.real_run_spec(n),
             **{name: getattr(self, name) for name in _ONLY_SIMULATED},
@@ -277,7 +277,7 @@ def check_common_options(spec: ProfileSpec) -> None:
     check_range("--repeat", spec.repeat, 1, MAX_REPEATS)
     if spec.budget_s is not None and not MIN_BUDGET_S <= spec.budget_s <= DEADLINE_S:
         raise UsageError(f"--budget is {spec.budget_s:g}s: expected at least {MIN_BUDGET_S:g}s")
-    if spec.max_np is not None and not (spec.follows_causes or spec.script):
+    if spec.max_np is not None and not spec.follows_causes:
         raise UsageError(
             "--max-np applies only to a profile that names the lines of your own code. Use -np.",
             error_code=ErrorCode.UNSUPPORTED_OPTION,

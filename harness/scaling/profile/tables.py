@@ -4,9 +4,9 @@ from collections.abc import Callable, Sequence
 
 from emucoll.harness.formatting import format_or_dash, format_quantity
 from emucoll.harness.report.model import Table
-from emucoll.harness.results.analysis.growth import TERMS
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.wording import MAX_LAWS
 
 FUNCTIONS_CAPTION = "CPU time of functions, without the functions that they call"
 _GROWTH_HEADINGS = ("growth", "exponent")
@@ -27,11 +27,16 @@ def profile_tables(result: ProfileResult, spec: ProfileSpec) -> list[Table | Non
                 *subject(figure),
                 *(format_quantity(figure.at(n), figure.unit) for n in sizes),
                 *(format_growth(figure), format_exponent(figure)),
-                *(format_quantity(figure.at_target, figure.unit), figure.kind),
+                *(
+                    format_quantity(figure.at_target, figure.unit),
+                    _format_range(figure),
+                    figure.kind,
+                ),
             )
             for figure in figures
         ]
-        numbers = (*(f"at {n:,}" for n in sizes), *_GROWTH_HEADINGS, f"at {spec.target:,}", "kind")
+        at_target = f"at {spec.target:,}", "range", "kind"
+        numbers = (*(f"at {n:,}" for n in sizes), *_GROWTH_HEADINGS, *at_target)
         return Table((*head, *numbers), rows, len(head), caption, _GROWTH_HEADINGS, is_folded=True)
 
     return [
@@ -59,7 +64,7 @@ def profile_tables(result: ProfileResult, spec: ProfileSpec) -> list[Table | Non
 
 def format_growth(fit: Finding | GrowthFigure) -> str:
     """Return the complexities that fit equally well, such as `n or n log n`."""
-    if len(fit.laws) == len(TERMS):  # every complexity that was tried fits
+    if len(fit.laws) > MAX_LAWS:
         return "cannot tell"
     return " or ".join(fit.laws) or fit.law  # without `laws`, `law` has the only answer
 
@@ -72,6 +77,13 @@ def format_exponent(fit: Finding | GrowthFigure) -> str:
     return text
 
 
+def _format_range(figure: GrowthFigure) -> str | None:
+    low, high = figure.at_target_low, figure.at_target_high
+    if low == high:
+        return None if low is None else "exact"
+    return f"{format_quantity(low, figure.unit)} to {format_quantity(high, figure.unit)}"
+
+
 def _findings_table(findings: Sequence[Finding], target: int) -> Table:
     """Return a row of data for each finding: how it grows, and its size at the target."""
     rows = []
@@ -81,7 +93,9 @@ def _findings_table(findings: Sequence[Finding], target: int) -> Table:
         amount = format_or_dash(finding.at_target, ".4g")
         if finding.at_target is not None:
             amount = f"{amount} {UNITS.get(finding.resource, '')}".rstrip()
-        if finding.at_target_low is not None and finding.at_target_high is not None:
+        # Programs that read these rows expect a range only for a phase that was measured.
+        is_measured_phase = finding.kind == "measured" and finding.caller is None
+        if is_measured_phase and finding.at_target_low is not None:
             amount += f" [{finding.at_target_low:.3g}, {finding.at_target_high:.3g}]"
         # There is a share for each complexity if several fit equally well, and else a single one.
         shares = " or ".join(f"{share:.1%}" for share in finding.shares_by_law.values())

@@ -1,29 +1,15 @@
-"""The verdict of a profile: what will dominate at the target, and how long the job takes."""
+"""The parts of a profile's verdict that follow its findings, and that workloads share."""
 
 from emucoll.harness.formatting import format_duration, pluralize
 from emucoll.harness.report.model import Statement
 from emucoll.harness.scaling.profile.phases import parse_group_phase
-from emucoll.harness.scaling.profile.schema import TARGET_NOT_SIMULATED, ProfileResult
+from emucoll.harness.scaling.profile.schema import SOCKETS_ONLY, TARGET_NOT_SIMULATED, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
-from emucoll.harness.scaling.profile.wording import Wording, describe_group_phase, has_warning
-
-
-def profile_verdict(result: ProfileResult, spec: ProfileSpec) -> list[Statement]:
-    """Return the verdict about a plan or a program."""
-    verb = "ran" if result.error is None else "tried to run"
-    where = "on this machine" if spec.launch is None else "on several hosts"
-    ran = f"emucoll {verb} {spec.label} {where} at {describe_sizes(spec)}."
-    if sizes := result.simulated_sizes:
-        simulated = f"{pluralize(len(sizes), 'size')} from {sizes[0]:,} to {sizes[-1]:,} ranks"
-        ran += f" It simulated {simulated}."
-        if spec.chooses_sizes:
-            ran = f"emucoll simulated {spec.label} at {simulated}."
-    return [
-        *Wording(result, spec).bottleneck_statements(),
-        *_group_statements(result),
-        Statement("time", _describe_total(result, spec)),
-        Statement("ran", ran),
-    ]
+from emucoll.harness.scaling.profile.wording import (
+    describe_group_phase,
+    describe_range,
+    has_warning,
+)
 
 
 def describe_sizes(spec: ProfileSpec) -> str:
@@ -34,7 +20,7 @@ def describe_sizes(spec: ProfileSpec) -> str:
     return f"{len(spec.n)} sizes from {min(spec.n):,} to {max(spec.n):,} ranks, {times} each"
 
 
-def _group_statements(result: ProfileResult) -> list[Statement]:
+def describe_groups(result: ProfileResult) -> list[Statement]:
     """Return what the process groups take together, and their largest cost.
 
     Their time is spread over many findings, so it can be most of the total although none of them
@@ -65,28 +51,28 @@ def _group_statements(result: ProfileResult) -> list[Statement]:
     ]
     # The first finding is the bottleneck, whose cause and remedy have been given already.
     for finding in result.findings[1:]:
-        if finding.phase == largest.name and finding.known_fix is not None:
+        if finding.phase == largest.name and finding.known_fix:
             statements.append(Statement("", f"{finding.cause} {finding.known_fix}"))
     return statements
 
 
-def _describe_total(result: ProfileResult, spec: ProfileSpec) -> str:
+def describe_total(result: ProfileResult, spec: ProfileSpec, basis: str = "simulated") -> Statement:
+    """Return the job's time at the target. `basis` is how it was found, unless it is projected."""
     if (simulated_s := result.total_at_target_s) is None:
-        why = "no fit supports a figure" if result.simulated_sizes else "it could not be simulated"
-        return f"The total time at the target is not known, because {why}."
-    whole_s = result.whole_at_target_s or simulated_s
-    is_projected = (
-        whole_s > simulated_s
-        or spec.groups is not None
-        or has_warning(result, TARGET_NOT_SIMULATED)
-    )
-    text = (
-        f"The total time for {spec.target:,} ranks on {spec.cluster} is {format_duration(whole_s)} "
-        f"({'projected' if is_projected else 'simulated'})."
-    )
+        why = "no fit supports a figure"
+        if has_warning(result, SOCKETS_ONLY) or not result.findings:
+            why = "it could not be simulated"
+        return Statement("time", f"The total time at the target is not known, because {why}.")
+    whole_s, extra = result.whole_at_target_s or simulated_s, ""
     if whole_s > simulated_s:
-        text += (
+        extra = (
             f" It includes {format_duration(whole_s - simulated_s)} of CPU time that the "
             "simulation lacks, and that was extrapolated from the measurements."
         )
-    return text
+    is_projected = result.whole_low_s is not None or has_warning(result, TARGET_NOT_SIMULATED)
+    if is_projected or extra or spec.groups is not None:
+        basis = "projected" + describe_range(result.whole_low_s, result.whole_high_s, "s")
+    total = f"{format_duration(whole_s)} ({basis})"
+    return Statement(
+        "time", f"The total time for {spec.target:,} ranks on {spec.cluster} is {total}.{extra}"
+    )

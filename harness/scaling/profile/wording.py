@@ -3,12 +3,13 @@
 They are made from a finding's fields, so that a profile of an earlier release gets them, too.
 """
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from emucoll.harness.formatting import format_duration, format_size, join_words
 from emucoll.harness.report.model import Statement
-from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, NONE_FITS, NOT_ENOUGH_SIZES
-from emucoll.harness.results.analysis.growth import CONSTANT, TERMS
+from emucoll.harness.results.analysis.curves import ALL_ZERO, CONSTANT, NONE_FITS, NOT_ENOUGH_SIZES
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.scaling.profile.phases import (
@@ -33,6 +34,8 @@ from emucoll.programs.program import PROGRAM
 _REAL_SERVER_OPTIONS = {"root": "--root libnccl", "store": "--store torch"}
 """The option that runs the real server in place of emucoll's own."""
 _MAX_CALLERS = 4
+MAX_LAWS = 3
+"""If more laws than these fit, the exponent says more than a list of them."""
 _MAX_UNCHANGED = 0.999
 """The ratio of two simulated times above which they count as the same."""
 _COUNTED = {
@@ -59,7 +62,7 @@ def has_warning(result: ProfileResult, code: str) -> bool:
 def describe_growth(finding: Finding) -> str:
     """Return how a finding grows, as the predicate of a sentence."""
     laws = finding.laws or [finding.law]
-    if len(laws) == len(TERMS) or {NONE_FITS, NOT_ENOUGH_SIZES, ALL_ZERO} & set(laws):
+    if len(laws) > MAX_LAWS or {NONE_FITS, NOT_ENOUGH_SIZES, ALL_ZERO} & set(laws):
         if finding.exponent is None:
             return "grows at an unknown rate"
         return f"grows roughly as n^{finding.exponent:z.1f}"
@@ -75,155 +78,190 @@ def describe_group_phase(phase: GroupPhase) -> str:
     return f"{activity} the {phase.kind} groups"
 
 
+def name_cost(finding: Finding) -> str:
+    """Return what a finding about a phase or a call is about, as a noun with its attributes."""
+    entity, phase = finding.entity, finding.phase
+    if (group_phase := parse_group_phase(phase)) is not None:
+        return f"the time that a rank spends {describe_group_phase(group_phase)}"
+    if phase == START_SKEW:
+        return f"the late start of {'the last ranks' if entity == 'rank' else entity}"
+    is_connecting = (phase, finding.resource) == (f"{PROGRAM}.connect", "connections")
+    if is_connecting and finding.caller and not finding.source_line:
+        return "the number of connections to the store that emucoll opens for the program"
+    owner = {"rank": "each rank", "root": "the root", "store": "the store"}.get(entity, entity)
+    place = _describe_place(phase)
+    match finding.resource:
+        case "cpu":
+            return f"the CPU time of {owner}{place}"
+        case "wait" if entity in _REAL_SERVER_OPTIONS:
+            return f"the time that ranks wait for {owner}{place}"
+        case "wait":
+            return f"the time that {'a rank' if entity == 'rank' else owner} waits{place}"
+        case "memory":
+            return f"the memory of {'all ranks together' if entity == 'rank' else owner}"
+        case _:
+            # A result of a newer release may name a resource that this one does not know.
+            counted = _COUNTED.get(finding.resource, finding.resource)
+            return counted + (place or " of all ranks together")
+
+
+def describe_range(low: float | None, high: float | None, unit: str | None) -> str:
+    """Return the range of a projected amount, as the end of a remark in parentheses."""
+    if low is None or high is None:
+        return ""
+    if low == high:
+        return " from an exact formula"
+    ends = [_format(end, unit) for end in (low, high)]
+    return "" if ends[0] == ends[1] else f"; between {ends[0]} and {ends[1]}"
+
+
 class Wording:
-    """Words the findings of a plan or a program. A library overrides what differs."""
+    """Words the findings of a profile. `name` says what a finding is about."""
 
-    pronoun = "It"
-    """The subject of the sentence about a finding's growth."""
-    interval = "90% interval {} to {}"
-
-    def __init__(self, result: ProfileResult, spec: ProfileSpec) -> None:
-        self.result, self.spec = result, spec
-
-    @property
-    def rival(self) -> Finding | None:
-        """The finding that grows faster than the bottleneck."""
-        return self.result.fastest_growing
-
-    @property
-    def whole(self) -> str:
-        """The time to which shares refer."""
-        is_partial = has_warning(self.result, SOCKETS_ONLY)
-        return "the time that could be estimated" if is_partial else "the total time"
+    def __init__(
+        self, result: ProfileResult, spec: ProfileSpec, name: Callable[[Finding], str] = name_cost
+    ) -> None:
+        self._result, self._spec, self._name = result, spec, name
 
     def fill_in_texts(self) -> None:
         """Give each finding of the result its text. All else in the result must be final."""
 
         def with_text(finding: Finding) -> Finding:
             # The code comes last, since a line of source does not end as a sentence does.
-            parts = [*self._explain(finding), *self._prove(finding), *self.locate(finding)[:2]]
-            texts = [self.summarize(finding), *(statement.text for statement in parts)]
+            parts = [*self._explain(finding), *self._prove(finding), *_locate(finding)[:2]]
+            texts = [self._summarize(finding), *(statement.text for statement in parts)]
             return replace(finding, text=" ".join(texts))
 
         # A text depends on which finding is the verdict, so all are made before any is stored.
-        result = self.result
-        verdict, rival = (
-            None if finding is None else with_text(finding)
-            for finding in (result.verdict, result.fastest_growing)
-        )
+        result = self._result
+        verdict = result.verdict and with_text(result.verdict)
+        rival = result.fastest_growing and with_text(result.fastest_growing)
         result.findings = list(map(with_text, result.findings))
         result.verdict, result.fastest_growing = verdict, rival
 
-    def bottleneck_statements(self) -> list[Statement]:
-        """Return what the bottleneck is, where it is, what helps, and what will overtake it."""
-        if (verdict := self.result.verdict) is None:
-            opening = "The answer is undecided. " if self.result.findings else ""
-            return [Statement("verdict", f"{opening}No bottleneck was identified.")]
-        statements = [
-            Statement("verdict", self.summarize(verdict)),
-            *self.locate(verdict),
-            *self._explain(verdict),
-            *self._prove(verdict),
-            *self._warn_of_memory(verdict),
-        ]
-        if verdict.largest_size is None:  # an earlier release has the other facts only in its text
-            statements.append(Statement("details", verdict.text))
-        if (rival := self.rival) is not None:
-            statements.append(Statement("later", self.summarize(rival)))
-            statements += [statement._replace(label="") for statement in self.locate(rival)]
-        return statements
-
-    def summarize(self, finding: Finding) -> str:
-        """Say what a finding is about, how it grows, and what it amounts to."""
-        name, at_target = self.name(finding), f"{self.spec.target:,} ranks"
-        verdict, where = self.result.verdict, ""
-        if finding == verdict:
-            lead = f"At {at_target}, the bottleneck is {name}."
-        elif verdict is None or finding != self.rival:
-            lead = f"At {at_target}, another cost is {name}."
+    def statements(self) -> list[Statement]:
+        """Return the bottleneck with its code and its remedy, and the other costs that matter."""
+        result = self._result
+        verdict, rival = result.verdict, result.fastest_growing
+        if verdict is None and result.ok:
+            text = f"Nothing grows enough to matter at {self._spec.target:,} ranks."
+            return [Statement("verdict", text)]
+        if verdict is None:
+            opening = "The answer is undecided. " if result.findings else ""
+            statements = [Statement("verdict", f"{opening}No bottleneck was identified.")]
         else:
-            lead = f"In a large enough job, the bottleneck will instead be {name}."
-            if None in (verdict.share_at_target, finding.share_at_target):  # they are incomparable
-                lead = f"{name[0].upper()}{name[1:]} grows faster than the bottleneck."
-            where = f" at {at_target}"
-        amount = "It grows with the job, but no fit supports a figure for that size."
-        if finding.at_target is not None:
-            amount = (
-                f"{self.pronoun} {describe_growth(finding)}, and reaches "
-                f"{_format(finding, finding.at_target)}{where} ({self._basis(finding)})"
-                f"{self._describe_share(finding)}."
-            )
+            statements = [
+                Statement("verdict", self._summarize(verdict)),
+                *_locate(verdict),
+                *self._explain(verdict),
+                *self._prove(verdict),
+            ]
+            if verdict.largest_size is None:  # an earlier release has other facts only in its text
+                statements.append(Statement("details", verdict.text))
+        # Without a verdict, the first finding is one of the candidates.
+        candidates = result.findings[:1] if verdict is None else []
+        for finding in result.findings:
+            if (finding.highlight or finding in candidates) and finding != rival:
+                statements += self._mention("also", finding)
+        return statements if rival is None else [*statements, *self._mention("later", rival)]
+
+    def _mention(self, label: str, finding: Finding) -> list[Statement]:
+        """Return the short form of a finding other than the bottleneck."""
+        verdict, details = self._result.verdict, []
+        if verdict is None or finding.location != verdict.location:
+            details = _locate(finding)
+        if details and finding.highlight in ("large", "own") and finding.known_fix is not None:
+            details.append(Statement("", f"{finding.cause} {finding.known_fix}"))
+        summary = Statement(label, self._summarize(finding))
+        return [summary, *(statement._replace(label="") for statement in details)]
+
+    def _summarize(self, finding: Finding) -> str:
+        """Say what a finding is about, how it grows, and what it amounts to."""
         sentences = (
-            lead,
-            amount,
+            self._introduce(finding),
+            _describe_line_total(finding),
+            self._describe_amount(finding),
             _describe_other_shares(finding),
             self._describe_largest_size(finding),
             finding.growth_note,
         )
         return " ".join(filter(None, sentences))
 
-    def name(self, finding: Finding) -> str:
-        """Return what a finding is about, as a noun with its attributes."""
-        entity, phase = finding.entity, finding.phase
-        if (group_phase := parse_group_phase(phase)) is not None:
-            return f"the time that a rank spends {describe_group_phase(group_phase)}"
-        if phase == START_SKEW:
-            return f"the late start of {'the last ranks' if entity == 'rank' else entity}"
-        if (phase, finding.resource) == (f"{PROGRAM}.connect", "connections") and (
-            finding.caller and not finding.source_line
-        ):
-            return "the number of connections to the store that emucoll opens for the program"
-        owner = {"rank": "each rank", "root": "the root", "store": "the store"}.get(entity, entity)
-        place = _describe_place(phase)
-        match finding.resource:
-            case "cpu":
-                return f"the CPU time of {owner}{place}"
-            case "wait" if entity in _REAL_SERVER_OPTIONS:
-                return f"the time that ranks wait for {owner}{place}"
-            case "wait":
-                return f"the time that {'a rank' if entity == 'rank' else owner} waits{place}"
-            case "memory":
-                return f"the memory of {'all ranks together' if entity == 'rank' else owner}"
-            case _:
-                # A result of a newer release may name a resource that this one does not know.
-                counted = _COUNTED.get(finding.resource, finding.resource)
-                return counted + (place or " of all ranks together")
+    def _introduce(self, finding: Finding) -> str:
+        name, at_target = self._name(finding), f"At {self._spec.target:,} ranks"
+        verdict = self._result.verdict
+        if finding == verdict:
+            return f"{at_target}, the bottleneck is {name}."
+        if verdict is not None and finding == self._result.fastest_growing:
+            if None in (verdict.share_at_target, finding.share_at_target):  # they are incomparable
+                return f"{name[0].upper()}{name[1:]} grows faster than the bottleneck."
+            return f"In a large enough job, the bottleneck will instead be {name}."
+        if finding.highlight == "own":
+            return f"{at_target}, the largest cost of your own code is {name}."
+        if finding.highlight == "uncertain":
+            return f"{at_target}, a cost that may be larger than it seems is {name}."
+        return f"{at_target}, {'one' if verdict is None else 'another'} cost is {name}."
 
-    def locate(self, finding: Finding) -> list[Statement]:
-        """Return where the finding's code is, and the line itself if it is the user's."""
-        if finding.location is None:
-            return []
-        function = "" if finding.caller is None else f" in {finding.caller}"
-        text = f"The code is at {short_path(finding.location)}{function}"
-        if finding.source_line is None:
-            return [Statement("code", f"{text}.", has_path=True)]
-        source = Statement("", finding.source_line, has_path=True, is_source=True)
-        calls = [
-            Statement("", f"called from {caller}", has_path=True)
-            for caller in finding.callers[: -_MAX_CALLERS - 1 : -1]
-        ]
-        return [Statement("code", f"{text}:", has_path=True), source, *calls]
+    def _describe_amount(self, finding: Finding) -> str:
+        if finding.at_target is None:
+            return f"No fit supports a figure for it at {self._spec.target:,} ranks."
+        unit, where = UNITS.get(finding.resource), ""
+        if finding == self._result.fastest_growing:  # whose first sentence names no size
+            where = f" at {self._spec.target:,} ranks"
+        basis = self._basis(finding) + describe_range(
+            finding.at_target_low, finding.at_target_high, unit
+        )
+        amount = f"{_format(finding.at_target, unit)}{where} ({basis})"
+        text = f"It {describe_growth(finding)}, and reaches {amount}"
+        if (seconds := finding.time_at_target_s) is not None:
+            text += f". That takes {format_duration(seconds)}"
+            if finding.time_low_s != finding.time_high_s:
+                text += (
+                    f" (projected{describe_range(finding.time_low_s, finding.time_high_s, 's')})"
+                )
+        if finding.share_at_target is None:
+            return f"{text}."
+        whole = "the total time"
+        if has_warning(self._result, SOCKETS_ONLY):
+            whole = "the time that could be estimated"
+        link = ", which is" if unit == "s" or seconds is not None else ". That takes"
+        return f"{text}{link} {finding.share_at_target:.0%} of {whole}."
+
+    def _basis(self, finding: Finding) -> str:
+        """Return how the amount at the target was found."""
+        if finding.at_target_low is not None or parse_group_phase(finding.phase) is not None:
+            return "projected"
+        if finding.largest_size == self._spec.target:
+            return finding.kind
+        # Earlier releases gave no range for some projected amounts.
+        is_projected = finding.kind == "measured" or has_warning(self._result, TARGET_NOT_SIMULATED)
+        return "projected" if is_projected else "simulated"
+
+    def _describe_largest_size(self, finding: Finding) -> str | None:
+        if finding.largest_size in (None, self._spec.target) or not finding.at_largest_size:
+            return None
+        share = "" if finding.share is None else f" ({finding.share:.0%})"
+        amount = _format(finding.at_largest_size, UNITS.get(finding.resource))
+        return f"At {finding.largest_size:,} ranks, it is {amount}{share}."
 
     def _prove(self, finding: Finding) -> list[Statement]:
-        """Return what the job gains without the finding's cost, and what has shown that."""
-        sentences, experiment, target = [], finding.experiment, self.spec.target
-        subject = "this line" if finding.source_line else "this cost"
+        """Return what the job gains without the finding's cost, if an experiment has shown that."""
+        experiment, target, statements = finding.experiment, self._spec.target, []
         if experiment is not None:
+            subject = "this line" if finding.source_line else "this cost"
             without, before = _distinct_durations(experiment.without_s, experiment.with_s)
+            text = (
+                f"With {experiment.n:,} ranks, {subject} does not matter yet, and the job takes "
+                f"about {before} with it and without it (simulated)."
+            )
             if experiment.without_s < _MAX_UNCHANGED * experiment.with_s:
-                sentences.append(
+                text = (
                     f"Without {subject}, {experiment.n:,} ranks would start in {without} instead "
                     f"of {before} (simulated)."
                 )
-            else:
-                sentences.append(
-                    f"With {experiment.n:,} ranks, {subject} does not matter yet, and the job "
-                    f"takes about {before} with it and without it (simulated)."
-                )
-        if finding.saves_s is not None and (experiment is None or experiment.n != target):
-            saving = format_duration(finding.saves_s)
-            sentences.append(f"At {target:,} ranks, removing it would save {saving} (projected).")
-        statements = [Statement("proof", " ".join(sentences))] if sentences else []
+            if finding.saves_s is not None and experiment.n != target:
+                text += f" At {target:,} ranks, removing it would save {_describe_saving(finding)}."
+            statements.append(Statement("proof", text))
         if finding.hides is not None:
             text = f"The cost at {finding.hides} would take its place, so both have to go."
             if finding.saves_with_hidden_s is not None:
@@ -231,23 +269,13 @@ class Wording:
             statements.append(Statement("also", text, has_path=True))
         return statements
 
-    def _warn_of_memory(self, verdict: Finding) -> list[Statement]:
-        """Return the line at which a rank needs most memory, unless that is the verdict."""
-        memory = [
-            each for each in self.result.findings if each.resource == "memory" and each.excerpt
-        ]
-        if not memory or verdict.resource == "memory" or memory[0].per_rank_at_target is None:
-            return []
-        size = format_size(memory[0].per_rank_at_target)
-        text = f"At {memory[0].location}, a rank will need {size} of memory (projected)."
-        return [Statement("memory", text, has_path=True)]
-
     def _explain(self, finding: Finding) -> list[Statement]:
         statements = []
         if finding.cause is not None and finding.known_fix is not None:
             statements = [Statement("cause", finding.cause), Statement("remedy", finding.known_fix)]
-        is_builtin = finding.entity in _REAL_SERVER_OPTIONS.keys() - self.spec.real_servers
-        if is_builtin and (finding.kind, finding.resource) == ("measured", "cpu"):
+        is_builtin = finding.entity in _REAL_SERVER_OPTIONS.keys() - self._spec.real_servers
+        is_emulated = is_builtin and finding.phase == SERVER_PHASE
+        if is_emulated and (finding.kind, finding.resource) == ("measured", "cpu"):
             text = (
                 f"This is emucoll's own {finding.entity}, which is written in Python. Add "
                 f"{_REAL_SERVER_OPTIONS[finding.entity]} to measure the real one."
@@ -255,41 +283,47 @@ class Wording:
             statements.append(Statement("note", text))
         return statements
 
-    def _basis(self, finding: Finding) -> str:
-        """Return how the amount at the target was found, and its interval if it has one."""
-        is_simulated = (
-            finding.kind == "simulated"
-            and not has_warning(self.result, TARGET_NOT_SIMULATED)
-            and parse_group_phase(finding.phase) is None
-        )
-        label = "simulated" if is_simulated else "projected"
-        if finding.at_target_low is None or finding.at_target_high is None:
-            return label
-        ends = (_format(finding, end) for end in (finding.at_target_low, finding.at_target_high))
-        return f"{label}; {self.interval.format(*ends)}"
 
-    def _describe_largest_size(self, finding: Finding) -> str | None:
-        if finding.largest_size is None or finding.at_largest_size is None:
-            return None
-        share = "" if finding.share is None else f" ({finding.share:.0%})"
-        amount = _format(finding, finding.at_largest_size)
-        return f"At {finding.largest_size:,} ranks, it is {amount}{share}."
+def _locate(finding: Finding) -> list[Statement]:
+    """Return where the finding's code is, and the line itself if it is the user's."""
+    if finding.location in (None, finding.function):  # a library's function is named already
+        return []
+    assert finding.location is not None
+    function = "" if finding.caller is None else f" in {finding.caller}"
+    text = f"The code is at {short_path(finding.location)}{function}"
+    if finding.source_line is None:
+        return [Statement("code", f"{text}.", has_path=True)]
+    source = Statement("", finding.source_line, has_path=True, is_source=True)
+    innermost_first = finding.callers[::-1][:_MAX_CALLERS]
+    calls = [Statement("", f"called from {caller}", has_path=True) for caller in innermost_first]
+    return [Statement("code", f"{text}:", has_path=True), source, *calls]
 
-    def _describe_share(self, finding: Finding) -> str:
-        """Return the end of the sentence about the amount at the target, without its full stop."""
-        if (share := finding.share_at_target) is None:
-            return ""
-        of_whole = f"{share:.0%} of {self.whole}"
-        if UNITS.get(finding.resource) == "s":
-            return f", which is {of_whole}"
-        if finding.time_at_target_s is None:
-            return f". That takes {of_whole}"
-        return f". That takes {format_duration(finding.time_at_target_s)}, which is {of_whole}"
+
+def _describe_line_total(finding: Finding) -> str | None:
+    """Say what the user's line takes altogether, if that is clearly more than this finding."""
+    own_s = finding.at_target if UNITS.get(finding.resource) == "s" else finding.time_at_target_s
+    if not finding.line_s or not own_s or finding.line_s < 1.1 * own_s:
+        return None
+    together = format_duration(finding.line_s)
+    return f"With the other costs that {finding.user_location} leads to, it takes about {together}."
+
+
+def _describe_saving(finding: Finding) -> str:
+    """Return a projected saving, which is as uncertain as the time of its cost."""
+    assert finding.saves_s is not None
+    seconds, low, high = finding.at_target, finding.at_target_low, finding.at_target_high
+    if finding.time_at_target_s is not None:
+        seconds, low, high = finding.time_at_target_s, finding.time_low_s, finding.time_high_s
+    ends = ""
+    if seconds and low is not None and high is not None and finding.resource != "memory":
+        factor = finding.saves_s / seconds
+        ends = describe_range(factor * low, factor * high, "s")
+    return f"{format_duration(finding.saves_s)} (projected{ends})"
 
 
 def _describe_place(phase: str) -> str:
     """Return the phase as words that follow a noun, or nothing if it would add no information."""
-    if phase in (SERVER_PHASE, ALL_PHASES):
+    if phase in ("", SERVER_PHASE, ALL_PHASES):
         return ""
     if phase == MERGED_GATHERS:
         return " in the AllGathers"
@@ -313,8 +347,7 @@ def _distinct_durations(first_s: float, second_s: float) -> tuple[str, str]:
     return texts if texts[0] != texts[1] else (f"{first_s:.5g} s", f"{second_s:.5g} s")
 
 
-def _format(finding: Finding, amount: float) -> str:
-    unit = UNITS.get(finding.resource)
+def _format(amount: float, unit: str | None) -> str:
     if unit is None:
         return f"{amount:,.0f}"
     return format_duration(amount) if unit == "s" else format_size(amount)

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
-from emucoll.harness.results.analysis.exact_growth import fit_exact_growth
+from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.results.phases import left_out_phases
 from emucoll.harness.runtime.simulation.groups import KindFigures
 from emucoll.harness.runtime.simulation.times import Times
@@ -54,16 +54,14 @@ def project_plan(
         low = high = None
         if factors is not None:
             low, high = quantile_interval(phase_time_per_sample(times, factors, name))
-        complexity = fit_exact_growth(
-            list(by_size), [run.phases.get(name, 0.0) for run in by_size.values()]
-        )
+        seconds = {size: run.phases.get(name, 0.0) for size, run in by_size.items()}
         phases.append(
             ProjectedPhase(
                 name=name,
                 seconds=times.phases[name],
                 low_s=low,
                 high_s=high,
-                law=complexity.text,
+                law=_name_growth(seconds),
                 within=outer,
             )
         )
@@ -97,6 +95,10 @@ def project_plan(
     )
 
 
+def _name_growth(by_size: dict[int, float]) -> str:
+    return fit_growth(by_size, noise=None, target=max(by_size)).formula
+
+
 def _project_groups(figures: KindFigures, by_size: dict[int, Times]) -> ProjectedGroups:
     """Return the `figures` of one kind of process groups, with the complexity of each over the
     simulated sizes.
@@ -109,8 +111,7 @@ def _project_groups(figures: KindFigures, by_size: dict[int, Times]) -> Projecte
     }
 
     def complexity_of(field: str) -> str:
-        values = [getattr(at_size, field) for at_size in figures_by_size.values()]
-        return fit_exact_growth(list(figures_by_size), values).text
+        return _name_growth({n: getattr(each, field) for n, each in figures_by_size.items()})
 
     return ProjectedGroups(
         kind=figures.kind,

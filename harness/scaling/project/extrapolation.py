@@ -11,7 +11,7 @@ import msgspec
 
 from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.dry_run import MAX_MESSAGES
-from emucoll.harness.results.analysis.exact_growth import MIN_SIZES, predict_growth_factor
+from emucoll.harness.results.analysis.growth import growth_factor
 from emucoll.harness.results.phases import AFTER_LAST, WAIT_FOR_LAST
 from emucoll.harness.runtime.simulation.times import Task, Times
 from emucoll.harness.spec.resolved import resolve
@@ -25,6 +25,7 @@ _MIN_REACH = 8
 """The least factor between the extrapolated size and the simulated ones. It keeps the many
 simulations for the interval small.
 """
+_SIZES = 4
 _NO_ALLGATHER = "none"
 
 
@@ -44,7 +45,7 @@ def sizes_to_extrapolate_from(run: Spec) -> tuple[int, ...]:
     """Return the ascending sizes that stand in for a run. Each has whole hosts, and twice as many
     as the one before it.
     """
-    sizes = [sum(host_sizes(run.ranks_per_host)) << doublings for doublings in range(MIN_SIZES)]
+    sizes = [sum(host_sizes(run.ranks_per_host)) << doublings for doublings in range(_SIZES)]
     while 2 * sizes[-1] * _MIN_REACH <= run.nranks:
         larger = msgspec.structs.replace(run, nranks=2 * sizes[-1])
         if has_too_many_messages(larger, MAX_SAMPLE_MESSAGES):
@@ -63,9 +64,9 @@ def extrapolate(task: Task, simulate: Callable[[Task], Times]) -> Times:
         added_s[size] = times.total_s - simulate(_only_formation(small)).total_s
         own_s[size] = times.allgather_s or 0.0
     largest = task.extrapolate_from[-1]
-    allgather_s = own_s[largest] * predict_growth_factor(own_s, n)
+    allgather_s = own_s[largest] * growth_factor(own_s)(n)
     # Besides its own time, the AllGather adds the lookups of its peers' addresses.
-    extra_s = max(allgather_s, added_s[largest] * predict_growth_factor(added_s, n))
+    extra_s = max(allgather_s, added_s[largest] * growth_factor(added_s)(n))
     formed = simulate(_only_formation(task))
     total_s = formed.total_s + extra_s
     mean_formed_s = sum(s for name, s in formed.phases.items() if formed.within[name] is None)

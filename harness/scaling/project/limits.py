@@ -9,14 +9,13 @@ import errno
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
 from typing import NamedTuple
 
 import msgspec
 
 from emucoll.formation.nccl import UNSTAGGERED_RANKS_2_22, NcclMultiRoot, NcclRoot
 from emucoll.harness.formatting import pluralize
-from emucoll.harness.results.analysis.exact_growth import predict_growth_factor
+from emucoll.harness.results.analysis.growth import growth_factor
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.simulation.times import Task, Times
@@ -447,7 +446,7 @@ class _Job:
         """
         if not wait_s[self._largest]:
             return None
-        factor_at = partial(predict_growth_factor, wait_s)
+        factor_at = growth_factor(wait_s)
         horizon = min(MAX_SIMULATED_RANKS, MAX_EXTRAPOLATION * self._largest)
         needed_factor = limit_s / wait_s[self._largest]
         if factor_at(horizon) <= needed_factor:

@@ -257,7 +257,7 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
     """
     names = series_names(spec.runs)
     values_by_series_and_metric: dict[tuple[str, str], dict[int, list[float]]] = {}
-    units: dict[str, str] = {}
+    latest: dict[str, Metric] = {}
     for point, result in results.items():
         if not result.ok:
             continue
@@ -266,9 +266,9 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
         for name in _select_metrics(workload_of(point.spec).metrics.fitted, metrics):
             by_size = values_by_series_and_metric.setdefault((series, name), {})
             by_size.setdefault(point.spec.nranks, []).append(metrics[name].value)
-            units[name] = metrics[name].unit
+            latest[name] = metrics[name]
     return [
-        fit_metric(series, metric, units[metric], by_size)
+        fit_metric(series, metric, latest[metric].unit, by_size, latest[metric].kind == "exact")
         for (series, metric), by_size in values_by_series_and_metric.items()
         if len(by_size) > 1
     ]
@@ -304,7 +304,7 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
             'of `real`. Fit each library separately, with real="one".'
         )
     by_size: dict[int, list[float]] = {}
-    unit = ""
+    latest = Metric(value=0.0, unit="", kind="exact")
     for result in results:
         if result.error is not None:
             raise UsageError(f"cannot fit the growth, because a run failed: {result.error.what}")
@@ -320,6 +320,6 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
         if not (workload := workload_of(result.spec)).has_metric(metric):
             main = workload.metrics.main
             raise UsageError(f"{workload.noun} has no {metric}. Its time is {main}.")
-        value, unit, _ = metrics.get(metric, Metric(value=0.0, unit=unit, kind="exact"))
-        by_size.setdefault(result.spec.nranks, []).append(value)
-    return fit_metric(series="", metric=metric, unit=unit, by_size=by_size)
+        latest = metrics.get(metric, latest._replace(value=0.0))
+        by_size.setdefault(result.spec.nranks, []).append(latest.value)
+    return fit_metric("", metric, latest.unit, by_size, latest.kind == "exact")

@@ -7,7 +7,8 @@ from statistics import median
 from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import as_sentence, format_duration, join_words, pluralize
 from emucoll.harness.report.model import Statement
-from emucoll.harness.results.analysis.growth import CONSTANT, MIN_SIZES
+from emucoll.harness.results.analysis.curves import CONSTANT
+from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.metrics import extract_metrics
 from emucoll.harness.results.schema import RunError, RunResult

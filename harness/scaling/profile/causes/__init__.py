@@ -1,9 +1,10 @@
 """Profiles the user's own code by following causes, and proves the verdict by experiment.
 
 1. `baseline` simulates doubling sizes. That gives the load of each cost, and counts the lines that
-   a few ranks execute. `curves` fits how these grow.
+   a few ranks execute.
 2. `scale_model` finds out how often each cost recurs along the critical path. It then simulates a
    small job whose costs have the proportions that they have at the target.
 3. `blame` gives each second of that job's critical path to a line, and `ranking` simulates the job
    again without each of the largest costs.
+4. `costs` describes them for the part of the profile that all workloads share.
 """

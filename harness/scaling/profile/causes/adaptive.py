@@ -6,18 +6,12 @@ real sizes instead, and is added to the model's.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from typing import NamedTuple
 
+from emucoll.harness.results.analysis.curves import LINEAR, Curve, as_guess, term
+from emucoll.harness.results.analysis.growth import Noise, fit_growth
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
 from emucoll.harness.scaling.profile.causes.blame import Blame, Suspect, blame_path, suspect_of
-from emucoll.harness.scaling.profile.causes.curves import (
-    Curve,
-    Order,
-    constant,
-    fit_curve,
-    fit_measured,
-)
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.scale_model import BUDGET_SHARE, ScaleModel, small_sizes
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
@@ -25,6 +19,9 @@ from emucoll.sim.causes.trail import Cost, Scaling, Site
 
 _SERVER_SHARE = 0.3
 """The share of a cost's load from which on the process that has it counts as a server."""
+_POLLING_NOISE = Noise(systematic=0.1, unrepeated=0.0, drift=0.1, min_sizes=3)
+"""A simulation has no noise, but it is chance how much of a pause is left when a wait ends."""
+_PAUSE_SPREAD = 2.0
 _ROUND_TRIP_S = 100e-6
 """About how often a rank polls that does not pause."""
 
@@ -48,7 +45,7 @@ def find_additions(
     blames: Mapping[int, Mapping[Suspect, Blame]],
 ) -> Iterator[Addition]:
     """Yield what the model lacks. `blames` has the baseline's critical paths by size."""
-    largest = baseline.largest
+    largest, target = baseline.largest, experiments.spec.target
     overloads = {addition.suspect: addition for addition in _overloads(experiments, baseline)}
     yield from overloads.values()
     for cost, load_s in model.absent.items():
@@ -65,26 +62,23 @@ def find_additions(
         last_s = seconds.at(largest.n)
         if suspect.activity == "backlog":
             # The kernel retries at fixed times, so this time grows in steps that no curve follows.
-            per_rank_s = last_s / largest.n
-            seconds = Curve(lambda n, each_s=per_rank_s: each_s * n, Order(1), False)  # type: ignore[misc]
+            seconds = as_guess(term(last_s / largest.n, LINEAR))
         elif blame.chain_site is not None:
-            seconds = fit_measured({n: seconds.at(n) for n in blames})
-        elif not seconds.is_supported:
-            seconds = constant(
-                last_s
-            )  # a single pause, of which a different part is left each time
+            seconds = fit_growth({n: seconds.at(n) for n in blames}, _POLLING_NOISE, target)
+        elif not seconds.estimate(target).is_supported:
+            # It is a single pause, of which a different part is left each time.
+            seconds = term(last_s, spread=_PAUSE_SPREAD)
         yield Addition(suspect, blame, seconds)
 
 
 def _fit_on_path(
     suspect: Suspect, blames: Mapping[int, Mapping[Suspect, Blame]], costs: set[Cost]
 ) -> Curve:
-    return fit_curve(
-        {
-            n: sum(on_path.get(suspect, Blame()).costs_s.get(cost, 0.0) for cost in costs)
-            for n, on_path in blames.items()
-        }
-    )
+    seconds = {}
+    for n, on_path in blames.items():
+        costs_s = on_path.get(suspect, Blame()).costs_s
+        seconds[n] = sum(costs_s.get(cost, 0.0) for cost in costs)
+    return fit_growth(seconds, noise=None)
 
 
 def _server_costs(trace: Trace) -> set[Cost]:
@@ -135,11 +129,12 @@ def _overloads(experiments: Experiments, baseline: Baseline) -> Iterator[Additio
             paths[n] = blame_path(trace)
     for site in sites:
         suspect = Suspect(site, "traffic")
-        seconds = fit_measured({n: path.get(suspect, Blame()).seconds for n, path in paths.items()})
+        by_size = {n: path.get(suspect, Blame()).seconds for n, path in paths.items()}
+        seconds = fit_growth(by_size, _POLLING_NOISE, target)
         cost = min(cost for cost in _server_costs(largest) if cost.site == site)
         load_s = largest.loads[cost].most_s
         if not seconds.at(target):  # it takes at least one round of all ranks' polls
             each_s = load_s / largest.calls[site]
-            seconds = replace(constant(each_s * target), is_supported=False)
+            seconds = as_guess(term(each_s * target))
         blame = paths[max(paths)].get(suspect) if paths else None
         yield Addition(suspect, blame or Blame.of(cost, load_s), seconds, saturates=True)

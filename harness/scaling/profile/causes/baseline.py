@@ -8,7 +8,7 @@ from statistics import median
 import psutil
 
 from emucoll.errors import HarnessError
-from emucoll.harness.results.analysis.exact_growth import exponent_between
+from emucoll.harness.results.analysis.curves import exponent_between
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.scaling.profile.causes.experiments import Experiments, GivenUp
 from emucoll.harness.scaling.profile.causes.meters import TimeMeter

@@ -5,20 +5,15 @@ import linecache
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
+from emucoll.harness.results.analysis.curves import LINEAR, Curve, sum_of, term
+from emucoll.harness.results.analysis.growth import CPU_TIME, fit_growth
+from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
-from emucoll.harness.scaling.profile.causes.curves import (
-    MIN_POINTS,
-    Curve,
-    Order,
-    constant,
-    fit_curve,
-    fit_measured,
-)
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.meters import Charge, LineUse, TimeMeter
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
@@ -43,6 +38,12 @@ _CLEAR_EXECUTION_S = 300e-6
 """The same for the growth of a single execution."""
 _MIN_STEADY_RISE, _MIN_UNSTEADY_RISE = 3.0, 10.0
 """The factors over all sizes by which a shorter execution must slow down to count as growing."""
+_TIMING_SPREAD = 2.0
+"""The factor by which a line may be slower or faster in a large job than it was timed here."""
+_RESUMPTION_S = 10e-6
+"""The most that the meter adds when a coroutine resumes, which it does with cold caches. Otherwise
+an `await` of a loop over the ranks would seem to compute more in a larger job.
+"""
 _TURN_S = 25e-6
 """Roughly what emucoll's own code adds to the CPU time of each turn."""
 _MAX_UNTRACED_S = 2.0
@@ -81,21 +82,18 @@ class Computation:
     """Whether a single execution takes longer in a larger job."""
     only_ranks: Mapping[int, int]
     """By size, the one rank that does this, if the others do far less of it."""
+    target: int
 
     @property
     def cost(self) -> Cost:
         """What its time is charged to."""
         return Cost("computation", self.call.site)
 
-    @property
+    @cached_property
     def seconds(self) -> Curve:
         """The time of the busiest rank."""
-        lines = [self.counts[line].times(self.each_s[line]) for line in self.counts]
-        return Curve(
-            lambda n: sum(line.at(n) for line in lines),
-            max(line.order for line in lines),
-            all(line.is_supported for line in lines),
-        )
+        lines = (self.counts[line].times(self.each_s[line]) for line in self.counts)
+        return sum_of(lines, self.target)
 
     def lines_in_all_ranks(self, n: int) -> float:
         """Return about how many lines a job of `n` ranks executes in it."""
@@ -127,8 +125,9 @@ def find_computations(experiments: Experiments, baseline: Baseline) -> list[Comp
     groups: dict[object, list[Line]] = defaultdict(list)
     counts, each_s = dict[Line, Curve](), dict[Line, Curve]()
     for line, sizes in by_line.items():
-        counts[line] = fit_curve({n: sizes[n].executions if n in sizes else 0 for n in meters})
-        each_s[line] = _fit_each_s(sizes, speed)
+        executions = {n: sizes[n].executions if n in sizes else 0 for n in meters}
+        counts[line] = fit_growth(executions, None, target)
+        each_s[line] = _fit_each_s(sizes, speed, target)
         is_heavy = sizes[largest].each_s > _HEAVY_S
         loop = None if is_heavy else _enclosing_loop(line)
         groups[line if loop is None else (line.file, loop, counts[line].order)].append(line)
@@ -143,6 +142,7 @@ def find_computations(experiments: Experiments, baseline: Baseline) -> list[Comp
             each_s={line: each_s[line] for line in lines},
             is_in_c=each_s[line].order.power > 0,
             only_ranks=_only_ranks(by_line[line]),
+            target=target,
         )
         if computation.seconds.at(target) >= MIN_SECONDS:
             computations.append(computation)
@@ -182,11 +182,14 @@ def uncounted_computation(
         clear = {baseline.warm_up.n: max(baseline.warm_up.cpu_s.values())}
     elif max(seconds) not in clear:
         return None
-    return Cost("computation", Site(line, COMPUTE)), fit_measured(clear)
+    return Cost("computation", Site(line, COMPUTE)), fit_growth(
+        clear, CPU_TIME, experiments.spec.target
+    )
 
 
 def _each_s(use: LineUse, delay_s: float) -> float:
-    return max(_MIN_LINE_S, (use.amount - delay_s * (use.count + 2 * use.calls)) / use.count)
+    meter_s = delay_s * (use.count + 2 * use.calls) + _RESUMPTION_S * use.resumptions
+    return max(_MIN_LINE_S, (use.amount - meter_s) / use.count)
 
 
 def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Observation]:
@@ -212,7 +215,7 @@ def _only_ranks(sizes: Mapping[int, _Observation]) -> dict[int, int]:
     return {n: rank for n, rank in last.items() if rank is not None and None not in last.values()}
 
 
-def _fit_each_s(sizes: Mapping[int, _Observation], speed: _Speed | None) -> Curve:
+def _fit_each_s(sizes: Mapping[int, _Observation], speed: _Speed | None, target: int) -> Curve:
     last = sizes[max(sizes)]
     if last.each_s <= _HEAVY_S:
         # The meter's delay varies by some tenths of a microsecond, which must not pass for growth.
@@ -220,23 +223,22 @@ def _fit_each_s(sizes: Mapping[int, _Observation], speed: _Speed | None) -> Curv
         doubles = all(later > _DOUBLING * earlier for earlier, later in pairwise(times_s))
         is_clear = last.each_s > _HEAVY_S / 2 and last.executions * last.each_s > 10 * _CLEAR_S
         if is_clear and len(times_s) == MIN_POINTS and doubles:
-            largest = max(sizes)
-            return Curve(lambda n: last.each_s * n / largest, Order(1))
+            return term(last.each_s / max(sizes), LINEAR, _TIMING_SPREAD)
         # The meter's delay differs between sizes, so the factor holds only for its own size.
         if speed is not None and speed.n in sizes and sizes[speed.n].each_s <= _HEAVY_S:
-            return constant(speed.factor * sizes[speed.n].each_s)
-        return constant(median(times_s))
+            return term(speed.factor * sizes[speed.n].each_s, spread=_TIMING_SPREAD)
+        return term(median(times_s), spread=_TIMING_SPREAD)
     clear = {
         n: seen.each_s for n, seen in sizes.items() if seen.each_s * seen.executions > _CLEAR_S
     }
-    curve = fit_measured(clear if max(sizes) in clear else {})
+    curve = fit_growth(clear if max(sizes) in clear else {}, CPU_TIME, target)
     is_large = last.each_s * last.executions > 10 * _CLEAR_S
     # A few microseconds that do not grow clearly are noise, and not worth an undecided answer.
-    is_notable = is_large or (curve.is_supported and len(clear) > 3)
+    is_notable = is_large or (curve.estimate(target).is_supported and len(clear) > 3)
     times_s = [seen.each_s for seen in sizes.values()]
     if curve.order.power > 0 and is_notable and _rises_beyond_noise(times_s):
         return curve
-    return constant(min(times_s[-MIN_POINTS:]))
+    return term(min(times_s[-MIN_POINTS:]), spread=_TIMING_SPREAD)
 
 
 def _rises_beyond_noise(times_s: Sequence[float]) -> bool:

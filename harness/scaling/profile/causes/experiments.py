@@ -45,7 +45,7 @@ class Experiments:
         self.entry = defining_line(users_functions(resolve(spec.virtual_run_spec(spec.n[0])))[0])
         """The line that defines the user's code."""
         self.noun = FORMATION if spec.allgather == NO_ALLGATHER else ALGORITHM
-        self.noun = self.noun if spec.program is None else PROGRAM
+        self.noun = self.noun if spec.workload.forms_ring else PROGRAM
         """What the user's code is called. The names of its phases begin with this, too."""
         self.pauses: frozenset[Site] = frozenset()
         """The sleeps with which ranks poll, once they are known."""
@@ -72,7 +72,8 @@ class Experiments:
             gc.collect()
             self._uncollected_events = 0
         spec = msgspec.structs.replace(self.spec.virtual_run_spec(n), charge_cpu=False)
-        run = (TracedFormation if spec.program is None else TracedProgram)(
+        traced_run = TracedFormation if self.spec.workload.forms_ring else TracedProgram
+        run = traced_run(
             resolve(spec),
             replace(setting_of(spec, self.cluster), times_only=False, vectorize_above=math.inf),
             entry=self.entry,

@@ -1,6 +1,7 @@
 """Says why a line of the user's code takes its time, and what would help."""
 
 from emucoll.harness.formatting import format_size
+from emucoll.harness.results.analysis.curves import ONE
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.scaling.profile.causes.computation import Computation
@@ -117,7 +118,7 @@ def explain_sleep(
             "This call waits until its timeout expires.",
             "Make sure that what it waits for arrives, or do not wait for it.",
         )
-    grows = judgement.order > (0, 0)
+    grows = judgement.order > ONE
     if grows and is_repeated:
         cause = f"{'Each rank' if who is None else who.capitalize()} sleeps here more often in a "
         cause += f"larger job, one sleep after another, and {_others_wait(judgement)}."
@@ -151,7 +152,7 @@ def explain_computation(
     subject = "Each rank" if who is None else f"Only {who}"
     if computation.is_in_c:
         cause = f"{subject} executes this line, which does more work each time in a larger job"
-    elif count.order > (0, 0) and count.is_supported:
+    elif count.order > ONE and count.estimate(target).is_supported:
         times = f"{count.at(target):,.0f} times"
         cause = f"A rank executes this line up to {times}"
         if who is not None:
@@ -159,7 +160,7 @@ def explain_computation(
     else:
         cause = f"{subject} computes here"
     cause += "." if who is None else f", and {_others_wait(judgement)}."
-    if computation.is_in_c and count.order > (0, 0):
+    if computation.is_in_c and count.order > ONE:
         remedy = (
             "This line goes through all the data again in each iteration. Do that once outside the "
             "loop, work only on what is new, or look items up in a set or a dictionary."
@@ -201,7 +202,7 @@ def explain_traffic(
         return serial
     if server is None:
         what = "moves more bytes" if resource == "bytes" else "makes more round trips"
-        if judgement.order > (0, 0):
+        if judgement.order > ONE:
             return Bottleneck(
                 f"A rank {what} here in a larger job, one after another.",
                 "Send less, send several items in one message, or divide the work among the ranks.",

@@ -1,7 +1,10 @@
 """Fits the time that one cost takes in its busiest process."""
 
+from dataclasses import replace
+
+from emucoll.harness.results.analysis.curves import Curve, Estimate, sum_of
+from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
-from emucoll.harness.scaling.profile.causes.curves import Curve, fit_curve
 from emucoll.sim.causes.store import Batches
 from emucoll.sim.causes.trail import Cost
 
@@ -13,16 +16,14 @@ def fit_load(baseline: Baseline, cost: Cost, target: int) -> Curve:
         for n, trace in baseline.traces.items()
     }
     if (reparsing := fit_reparsing(baseline, cost)) is None:
-        return fit_curve(loads_s)
-    rest = fit_curve(
-        {n: loads_s[n] - each.reparsing_s for n, each in _batches(baseline, cost).items()}
-    )
-    main = max(rest, reparsing, key=lambda curve: curve.at(target))
-    return Curve(
-        lambda n: loads_s[n] if n in loads_s else rest.at(n) + reparsing.at(n),
-        main.order,
-        main.is_supported,
-    )
+        return fit_growth(loads_s, None, target)
+    rest_s = {n: loads_s[n] - each.reparsing_s for n, each in _batches(baseline, cost).items()}
+    both = sum_of([fit_growth(rest_s, None, target), reparsing], target)
+
+    def estimate(n: float) -> Estimate:
+        return Estimate.exactly(loads_s[int(n)]) if n in loads_s else both.estimate(n)
+
+    return replace(both, estimate=estimate)
 
 
 def fit_reparsing(baseline: Baseline, cost: Cost) -> Curve | None:
@@ -32,12 +33,14 @@ def fit_reparsing(baseline: Baseline, cost: Cost) -> Curve | None:
     if cost.kind != "store-cpu" or cost.site not in baseline.largest.batches:
         return None
     batches = _batches(baseline, cost)
-    pass_s = fit_curve({n: each.pass_s for n, each in batches.items()})
-    reads_s = fit_curve({n: each.reads_s for n, each in batches.items()})
-    # A request of r reads is parsed (r - 1) / 2 more times.
-    return Curve(
-        lambda n: max(0.0, reads_s.at(n) - pass_s.at(n)) / 2, reads_s.order, reads_s.is_supported
-    )
+    pass_s = fit_growth({n: each.pass_s for n, each in batches.items()}, noise=None)
+    reads_s = fit_growth({n: each.reads_s for n, each in batches.items()}, noise=None)
+
+    def estimate(n: float) -> Estimate:
+        # A request of r reads is parsed (r - 1) / 2 more times.
+        return reads_s.estimate(n).scaled_to(max(0.0, reads_s.at(n) - pass_s.at(n)) / 2)
+
+    return replace(reads_s, estimate=estimate)
 
 
 def _batches(baseline: Baseline, cost: Cost) -> dict[int, Batches]:

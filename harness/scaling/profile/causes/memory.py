@@ -5,8 +5,9 @@ import tracemalloc
 from collections import defaultdict
 from dataclasses import dataclass
 
+from emucoll.harness.results.analysis.curves import Curve
+from emucoll.harness.results.analysis.growth import ALLOCATED, fit_growth
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
-from emucoll.harness.scaling.profile.causes.curves import Curve, fit_bytes
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.meters import LineUse, MemoryMeter
 from emucoll.sim.causes.trail import Line, Scaling
@@ -70,11 +71,13 @@ def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Alloc
     if len(by_size) < 2 and experiments.spec.target not in by_size:
         return None
     target = experiments.spec.target
-    notable = [each for each in _allocations(by_size) if each.size_bytes.at(target) >= MIN_BYTES]
+    notable = [
+        each for each in _allocations(by_size, target) if each.size_bytes.at(target) >= MIN_BYTES
+    ]
     return sorted(notable, key=lambda each: -each.size_bytes.at(target))
 
 
-def _allocations(by_size: dict[int, dict[int, list[LineUse]]]) -> list[Allocation]:
+def _allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) -> list[Allocation]:
     uses: dict[Line, dict[int, dict[int, LineUse]]] = defaultdict(lambda: defaultdict(dict))
     for n, by_rank in by_size.items():
         for rank, lines in by_rank.items():
@@ -92,7 +95,7 @@ def _allocations(by_size: dict[int, dict[int, list[LineUse]]]) -> list[Allocatio
         callers = sizes[largest][ranks[largest][0]].callers
         is_one = all(len(each) == 1 for each in ranks.values())
         only_ranks = {n: each[0] for n, each in ranks.items() if is_one}
-        curve = fit_bytes(most)
-        if curve.is_supported or most[largest] > _MIN_UNFITTED_BYTES:
+        curve = fit_growth(most, ALLOCATED, target)
+        if curve.estimate(target).is_supported or most[largest] > _MIN_UNFITTED_BYTES:
             allocations.append(Allocation(line, callers, most, curve, only_ranks))
     return allocations

@@ -5,6 +5,7 @@ into seconds, and to see the work that a single line does in C.
 """
 
 import gc
+import inspect
 import sys
 import tracemalloc
 from abc import ABC, abstractmethod
@@ -75,6 +76,8 @@ class LineUse:
     """Seconds or bytes, depending on the meter."""
     calls: int = 0
     """The calls of Python functions that it has made, each of which the meter has slowed down."""
+    resumptions: int = 0
+    """How often a coroutine has gone on after an `await` in this line."""
 
 
 class LineMeter(Meter, ABC):
@@ -130,6 +133,8 @@ class LineMeter(Meter, ABC):
         frame.f_trace_lines = owner is Owner.USER
         # A generator or a coroutine resumes in the middle of a line.
         self._current = lines.get(frame.f_lineno)
+        if self._current is not None and frame.f_code.co_flags & inspect.CO_COROUTINE:
+            self._current.resumptions += 1
 
         def on_event(frame: FrameType, event: str, _value: object) -> object:
             if self._current is not None:

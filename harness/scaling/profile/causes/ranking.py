@@ -1,8 +1,10 @@
-"""Ranks the suspects by what the job would gain without each, and proves that by simulation."""
+"""Finds what each suspect takes at the target, and simulates what the job gains without it."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from emucoll.harness.results.analysis.curves import LINEAR, Curve, Estimate, Order, add_up, term
+from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.scaling.profile.causes.adaptive import Addition, find_additions
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
 from emucoll.harness.scaling.profile.causes.blame import (
@@ -17,7 +19,6 @@ from emucoll.harness.scaling.profile.causes.computation import (
     charges_at,
     uncounted_computation,
 )
-from emucoll.harness.scaling.profile.causes.curves import Curve, Order, fit_curve
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.meters import ChargingMeter
 from emucoll.harness.scaling.profile.causes.scale_model import ScaleModel
@@ -37,6 +38,8 @@ _PROOF_SHARE = 0.2
 """The share of the budget that the proof at a real size may take."""
 _CHARGED_LINE_S = 0.25e-6
 """About how long it takes to count one execution of a line that is charged."""
+_MODEL_ERROR = Estimate(low=1 / 1.1, value=1.0, high=1.1)
+"""The error of the scale model itself, whose queues are shorter than those at the target."""
 _CHEAP_S = 0.3
 _RUNS_AT_TARGET = 3
 """How many more simulations of the target must fit into the budget for it to replace the model."""
@@ -48,10 +51,9 @@ class Judgement:
 
     suspect: Suspect
     blame: Blame
-    seconds: float
-    order: Order
-    is_supported: bool
-    """If false, the seconds are a guess that may rank the suspect, but must not be printed."""
+    time: Estimate
+    """If it is not supported, it is a guess that may rank the suspect, but must not be printed."""
+    growth: Curve
     saturates: bool = False
     saves_s: float | None = None
     hidden: Suspect | None = None
@@ -61,9 +63,14 @@ class Judgement:
     is_confirmed: bool = False
 
     @property
-    def has_figure(self) -> bool:
-        """True if a fit supports `seconds`, so that the result may give them."""
-        return self.is_supported and not self.saturates
+    def seconds(self) -> float:
+        """Its likeliest time."""
+        return self.time.value
+
+    @property
+    def order(self) -> Order:
+        """How its time grows."""
+        return self.growth.order
 
     @property
     def weight(self) -> float:
@@ -77,7 +84,7 @@ class Judgement:
 
 @dataclass
 class Ranking:
-    """The suspects of a profile in their order, and the job's total time at the target."""
+    """The suspects of a profile, and the job's total time at the target."""
 
     judgements: list[Judgement]
     """Of every suspect on the critical path, the worst first."""
@@ -112,8 +119,6 @@ class Ranker:
         ranking = self._rank_at_target() or self._rank_in_model()
         ranking.blames = self._blames
         ranking.judgements.sort(key=lambda judgement: (-judgement.weight, -judgement.seconds))
-        if ranking.judgements and ranking.judgements[0].experiment is None:
-            self._prove(ranking.judgements[0])
         return ranking
 
     def _simulate(self, n: int, without: frozenset[Cost], wall_s: float) -> Trace | None:
@@ -145,10 +150,12 @@ class Ranker:
         experiments.report(f"simulating {n:,} ranks without each cost")
         if (trace := self._simulate(n, frozenset(), allowed_s)) is None:
             return None
-        judgements = [
-            Judgement(suspect, blame, blame.seconds, self._order_on_path(suspect, blame), True)
-            for suspect, blame in self._blame(trace).items()
-        ]
+        judgements = []
+        for suspect, blame in self._blame(trace).items():
+            growth, time = self._growth_on_path(suspect, blame), Estimate.exactly(blame.seconds)
+            if suspect.activity == "computation":  # it is charged as it was timed
+                time = growth.estimate(n).scaled_to(blame.seconds)._replace(is_supported=True)
+            judgements.append(Judgement(suspect, blame, time, growth))
         self._remove_each(
             judgements,
             trace,
@@ -162,12 +169,12 @@ class Ranker:
                 judgement.is_confirmed = judgement.saves_s > 0
         return Ranking(judgements, trace.total_s, at_target=trace)
 
-    def _order_on_path(self, suspect: Suspect, blame: Blame) -> Order:
+    def _growth_on_path(self, suspect: Suspect, blame: Blame) -> Curve:
         """Return the growth of a suspect that was simulated at the target."""
         cost, traces = blame.main_cost, self._baseline.traces
         if cost in self._computations:
             load_s = self._computations[cost].seconds
-            return load_s.order.times(Order(blame.chain_site is not None))
+            return load_s if blame.chain_site is None else load_s.times(term(1.0, LINEAR))
         loads = {n: trace.loads[cost] for n, trace in traces.items() if cost in trace.loads}
         is_serial = blame.chain_site is not None
         seconds = {n: load.total_s if is_serial else load.most_s for n, load in loads.items()}
@@ -175,7 +182,7 @@ class Ranker:
         recurs = blame.costs_s[cost] > 1.5 * seconds.get(self._target, 0.0)
         if recurs or cost.site in self._baseline.elastic or cost.kind == "backlog":
             seconds = {n: path.get(suspect, Blame()).seconds for n, path in self._blames.items()}
-        return fit_curve(seconds).order
+        return fit_growth(seconds, None, self._target)
 
     def _rank_in_model(self) -> Ranking:
         experiments, baseline = self._experiments, self._baseline
@@ -190,9 +197,9 @@ class Ranker:
         trace = model.simulate()
         blames = self._standalone_blames(model) if trace is None else self._blame(trace)
         judgements = [
-            judgement
+            self._judge_in_model(model, suspect, blame)
             for suspect, blame in blames.items()
-            if (judgement := self._judge_in_model(model, suspect, blame)) is not None
+            if any(seconds for cost, seconds in blame.costs_s.items() if cost in model.growths)
         ]
         judgements.sort(key=lambda judgement: -judgement.seconds)
         if trace is None:
@@ -208,49 +215,45 @@ class Ranker:
     def _standalone_blames(self, model: ScaleModel) -> dict[Suspect, Blame]:
         """Return blames as if no two costs overlapped, for a model that cannot be simulated."""
         on_path = self._blames[self._baseline.largest.n]
+        # A cost that is part of a chain in the largest job belongs to that chain here, too.
+        chain_of_cost: dict[Cost, Suspect] = {}
+        for suspect, blame in on_path.items():
+            if blame.chain_site is not None:
+                chain_of_cost = dict.fromkeys(blame.costs_s, suspect) | chain_of_cost
         blames: dict[Suspect, Blame] = {}
         for cost, growth in model.growths.items():
-            chains = (
-                s for s, blame in on_path.items() if blame.chain_site and cost in blame.costs_s
-            )
-            suspect = next(chains, None) or suspect_of(cost)
-            blame = blames.setdefault(suspect, Blame.of(cost, 0.0))
-            blame.costs_s[cost] += model.time_scale * growth.path_s.at(self._target)
-            blame.chain_site = on_path.get(suspect, blame).chain_site
+            suspect = chain_of_cost.get(cost, suspect_of(cost))
+            if suspect not in blames:
+                blames[suspect] = Blame.of(cost, 0.0)
+                blames[suspect].chain_site = on_path.get(suspect, Blame()).chain_site
+            blames[suspect].costs_s[cost] += model.time_scale * growth.path_s.at(self._target)
         return blames
 
-    def _judge_in_model(
-        self, model: ScaleModel, suspect: Suspect, blame: Blame
-    ) -> Judgement | None:
-        costs_s = {
-            cost: seconds for cost, seconds in blame.costs_s.items() if cost in model.growths
+    def _judge_in_model(self, model: ScaleModel, suspect: Suspect, blame: Blame) -> Judgement:
+        # Each cost's time on the model's path is as uncertain as the growth by which it was scaled.
+        times = {
+            cost: model.growths[cost].path_s.estimate(self._target).scaled_to(s / model.time_scale)
+            for cost, s in blame.costs_s.items()
+            if cost in model.growths
         }
-        if not (model_s := sum(costs_s.values())):
-            return None
-        curves: dict[Cost, Curve] = {cost: model.growths[cost].path_s for cost in costs_s}
-        unsupported_s = sum(costs_s[cost] for cost in costs_s if not curves[cost].is_supported)
-        main_cost = max(costs_s, key=costs_s.__getitem__)
+        main = model.growths[max(times, key=lambda cost: times[cost].value)]
         # The model may be too small for a chain of a few ranks to stand out on its path.
-        recurrence = model.growths[main_cost].recurrence
-        if blame.chain_site is None and recurrence.order >= Order(1):
+        if blame.chain_site is None and main.recurrence.order >= LINEAR:
             in_largest = self._blames[self._baseline.largest.n].get(suspect, blame)
             blame.chain_site = in_largest.waiting_site or blame.waiting_site
-        blame.is_in_groups = recurrence.at(self._target) < self._target / 16
-        order = curves[main_cost].order
-        is_supported = unsupported_s < 0.1 * model_s
-        return Judgement(suspect, blame, model_s / model.time_scale, order, is_supported)
+        blame.is_in_groups = main.recurrence.at(self._target) < self._target / 16
+        return Judgement(suspect, blame, add_up(times.values()).times(_MODEL_ERROR), main.path_s)
 
     def _add(self, judgements: list[Judgement], addition: Addition) -> None:
         suspect, blame, curve, saturates = addition
-        seconds = curve.at(self._target)
-        added = Judgement(suspect, blame, seconds, curve.order, curve.is_supported, saturates)
-        added.saves_s = seconds
+        time = curve.estimate(self._target).times(_MODEL_ERROR)
+        added = Judgement(suspect, blame, time, curve, saturates, saves_s=time.value)
         # A line that has a part in the model keeps one judgement, that of its larger part.
         for index, other in enumerate(judgements):
             if other.suspect == suspect:
                 larger = judgements[index] = max(other, added, key=lambda each: each.seconds)
-                larger.saves_s = seconds + (other.saves_s or 0.0)
-                larger.seconds = seconds + other.seconds
+                larger.saves_s = time.value + (other.saves_s or 0.0)
+                larger.time = add_up([time, other.time])
                 return
         judgements.append(added)
 
@@ -282,9 +285,8 @@ class Ranker:
             hidden = max(gains, key=lambda suspect: gains[suspect][0], default=None)
             if hidden is None or gains[hidden][0] < _MIN_HIDDEN_SHARE * shares[judgement.suspect]:
                 continue
-            if (
-                neither := simulate(costs | costs_of(hidden, gains[hidden][1], self._costs))
-            ) is None:
+            neither = simulate(costs | costs_of(hidden, gains[hidden][1], self._costs))
+            if neither is None:
                 continue
             both_s = whole_s - total_s(neither)
             if both_s > 2 * judgement.saves_s:
@@ -302,13 +304,11 @@ class Ranker:
         """Return when an experiment at a real size is given up. A removal can add polls."""
         return min(self._experiments.budget.left_s(0.9), max(1.0, 2.5 * self._expected_s(n)))
 
-    def _prove(self, judgement: Judgement) -> None:
+    def prove(self, judgement: Judgement) -> None:
         """Simulate the largest size that the time allows, with and without the suspect."""
-        experiments, costs = (
-            self._experiments,
-            costs_of(judgement.suspect, judgement.blame, self._costs),
-        )
-        if not costs:
+        experiments = self._experiments
+        costs = costs_of(judgement.suspect, judgement.blame, self._costs)
+        if not costs or judgement.experiment is not None:
             return
         runs = 2 if self._computations else 1
         for n in reversed(self._baseline.traces):

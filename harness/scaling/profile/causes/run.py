@@ -1,49 +1,38 @@
-"""Profiles a program or a formation in virtual time, and fills in the result."""
+"""Measures the costs of a program or a formation in virtual time."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from dataclasses import replace
 
-from msgspec.structs import replace
+import msgspec
 
-from emucoll.errors import ErrorCode
-from emucoll.harness.formatting import format_duration, join_words
-from emucoll.harness.results.schema import RunError, RunWarning
+from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.baseline import Baseline, simulate_baseline
-from emucoll.harness.scaling.profile.causes.blame import Blame
 from emucoll.harness.scaling.profile.causes.computation import (
     find_computations,
     uncounted_computation,
 )
-from emucoll.harness.scaling.profile.causes.curves import MIN_POINTS
+from emucoll.harness.scaling.profile.causes.costs import CostsOfLines
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.explanations import location_of
-from emucoll.harness.scaling.profile.causes.findings import Findings
 from emucoll.harness.scaling.profile.causes.memory import find_allocations
-from emucoll.harness.scaling.profile.causes.ranking import Judgement, Ranker, Ranking
+from emucoll.harness.scaling.profile.causes.ranking import Ranker, Ranking
+from emucoll.harness.scaling.profile.costs import Costs, sum_times
 from emucoll.harness.scaling.profile.critical_path import merge_short_segments
-from emucoll.harness.scaling.profile.program_findings import line_figures
-from emucoll.harness.scaling.profile.program_lines import follow_lines
-from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE, fastest_growing
+from emucoll.harness.scaling.profile.program_lines import busiest_counts, follow_lines
+from emucoll.harness.scaling.profile.ranking import group_by_line
 from emucoll.harness.scaling.profile.schema import TARGET_NOT_SIMULATED, ProfileResult
-from emucoll.harness.scaling.profile.simulate import SimulationFailed, setting_of
+from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.scaling.profile.spec import BUDGET_S, ProfileSpec, Progress
-from emucoll.harness.scaling.profile.wording import Wording
 from emucoll.harness.spec.profiles.clusters import Cluster
-from emucoll.loading import find_program
-
-_MIN_DOMINANT_SHARE = 0.5
-_MIN_OF_LARGEST = 0.8
-"""The share of the largest simulated job's time that the projected total must reach."""
+from emucoll.harness.spec.resolved import resolve
 
 
 def follow_causes(
-    result: ProfileResult,
-    spec: ProfileSpec,
-    cluster: Cluster,
-    progress: Progress,
-) -> SimulationFailed | None:
-    """Fill `result` with the findings about the user's code, and return its failure at a larger
-    size, if any.
+    result: ProfileResult, spec: ProfileSpec, cluster: Cluster, progress: Progress
+) -> Costs:
+    """Return the costs of the user's code, with its failure at a larger size, if any. `result`
+    gets the sizes, the critical path and the warnings.
 
     Raises SimulationFailed if the smallest size or one of `-np` fails, and HarnessError.
     """
@@ -51,85 +40,44 @@ def follow_causes(
     baseline = simulate_baseline(experiments, min(spec.max_np or spec.target, spec.target))
     computations = find_computations(experiments, baseline)
     allocations = find_allocations(experiments, baseline)
-    ranking = Ranker(experiments, baseline, computations).rank()
+    ranker = Ranker(experiments, baseline, computations)
+    ranking = ranker.rank()
 
-    lines = []
-    if spec.program is not None:
+    lines, smallest = [], spec.virtual_run_spec(min(spec.n))
+    if (program := resolve(smallest).program) is not None:
         calls = {n: trace.program_calls for n, trace in baseline.traces.items()}
-        costs = setting_of(spec.virtual_run_spec(min(spec.n)), cluster).costs
-        lines = follow_lines(find_program(spec.program), calls, spec.target, costs)
-    findings = Findings(experiments, baseline, computations, ranking, lines)
-    is_simulated = ranking.at_target is not None
-    result.findings = findings.all(allocations or ())
+        prices = setting_of(smallest, cluster).costs
+        lines = follow_lines(program, calls, spec.target, prices, "simulated")
+    described = CostsOfLines(experiments, baseline, computations, ranking, lines)
+    if times := described.times():  # the cost that will come first deserves a proof
+        ranker.prove(ranking.judgements[times.index(group_by_line(times)[0][0])])
+        times = described.times()
+    memory = [described.memory(allocation, times) for allocation in allocations or ()]
+    # The number of polls changes its growth once their server is overloaded.
     polls = {location_of(site.line) for site in baseline.elastic}
     counts = [
-        # The number of polls changes its growth once their server is overloaded.
-        replace(figure, at_target=None) if figure.location in polls and not is_simulated else figure
-        for figure in line_figures(lines, spec.target, "simulated", is_simulated)
+        replace(count, is_withheld=count.location in polls and count.is_projected)
+        for count in busiest_counts(lines)
     ]
-    result.figures = [*findings.figures(), *counts, *result.figures]
-    result.stacks_at_target, result.simulated_sizes = findings.stacks(), list(baseline.traces)
-    result.total_at_target_s = result.whole_at_target_s = findings.total_s
+
+    result.simulated_sizes, result.kind = list(baseline.traces), result.kind or "simulated"
     if ranking.at_target is not None:
-        result.critical_path = merge_short_segments(findings.path_segments(ranking.at_target))
+        result.critical_path = merge_short_segments(described.path_segments(ranking.at_target))
     if spec.chooses_sizes:
-        result.spec = replace(spec, n=tuple(baseline.traces))
-    result.kind = result.kind or "simulated"
+        result.spec = msgspec.structs.replace(spec, n=tuple(baseline.traces))
     warnings = _warnings(experiments, baseline, ranking, has_memory=allocations is not None)
-    result.warnings = [
-        *(RunWarning(code=code, text=text) for code, text in warnings),
-        *result.warnings,
-    ]
-
-    is_memory = bool(result.findings) and result.findings[0].resource == "memory"
-    doubt = None if is_memory else _doubt(baseline, ranking, spec.target)
-    if doubt is None and result.findings:
-        result.verdict, result.ok = result.findings[0], baseline.failure is None
-        result.fastest_growing = fastest_growing(result.findings)
-    else:
-        result.error = RunError(
-            code=ErrorCode.NO_BOTTLENECK,
-            what=f"it is undecided what dominates at {spec.target:,} ranks",
-            evidence=doubt or "Your code takes no measurable time.",
-            next="Raise --budget, so that larger sizes are simulated, or lower --target.",
-        )
-    Wording(result, spec).fill_in_texts()
-    return baseline.failure
-
-
-def _doubt(baseline: Baseline, ranking: Ranking, target: int) -> str | None:
-    """Return why the first judgement may not be the bottleneck; None if it clearly is."""
-    largest = baseline.largest
-    if ranking.at_target is not None or not ranking.judgements:
-        return None
-    if len(baseline.traces) < MIN_POINTS:
-        sizes = join_words([f"{n:,}" for n in baseline.traces])
-        return f"Only {sizes} ranks could be simulated, which does not show how the costs grow."
-    worst, *others = ranking.judgements
-    if worst.has_figure and ranking.total_s < _MIN_OF_LARGEST * largest.total_s:
-        return (
-            f"The simulation of {largest.n:,} ranks takes {format_duration(largest.total_s)}, "
-            "which is more than the fitted curves explain."
-        )
-    if worst.is_supported:
-        return None
-    # Without a fit, a cost still decides if it already dominates and is still growing, or if it
-    # would do so even with one power of n less.
-    on_path_s = ranking.blames[largest.n].get(worst.suspect, Blame()).seconds
-    rival_s = max((other.seconds for other in others), default=0.0)
-    is_dominant = on_path_s > _MIN_DOMINANT_SHARE * largest.total_s and all(
-        other.order <= worst.order for other in _notable(others, ranking)
+    result.warnings[:0] = [RunWarning(code=code, text=text) for code, text in warnings]
+    whole = sum_times(times).scaled_to(ranking.total_s)
+    return Costs(
+        costs=[*times, *memory],
+        quantities=[*described.quantities(), *counts, *(cost.amount for cost in memory)],
+        whole=whole,
+        total_s=whole.value if whole.is_supported else None,
+        largest_total_s=baseline.largest.total_s,
+        stacks=described.stacks(),
+        advice="Raise --budget, so that larger sizes are simulated, or lower --target.",
+        failure=baseline.failure,
     )
-    if is_dominant or worst.seconds * largest.n / target > rival_s:
-        return None
-    return (
-        f"The cost at {location_of(worst.suspect.site.line)} may be the largest, but its growth up "
-        f"to {largest.n:,} ranks fits no curve."
-    )
-
-
-def _notable(judgements: Sequence[Judgement], ranking: Ranking) -> list[Judgement]:
-    return [each for each in judgements if each.seconds >= MIN_FINDING_SHARE * ranking.total_s]
 
 
 def _warnings(

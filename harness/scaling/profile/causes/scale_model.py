@@ -12,16 +12,13 @@ if each sleeps while it holds a lock. The recurrence is found by making the cost
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
+from emucoll.harness.results.analysis.curves import LINEAR, Curve, term
+from emucoll.harness.results.analysis.growth import fit_growth
+from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
 from emucoll.harness.scaling.profile.causes.computation import Computation, charges_at
-from emucoll.harness.scaling.profile.causes.curves import (
-    MIN_POINTS,
-    Curve,
-    Order,
-    constant,
-    fit_curve,
-)
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.loads import fit_load
 from emucoll.harness.scaling.profile.causes.meters import ChargingMeter
@@ -48,13 +45,13 @@ _SAME = 0.1
 
 
 @dataclass(frozen=True)
-class Growth:
+class CostGrowth:
     """How one cost grows."""
 
     load_s: Curve
     recurrence: Curve
 
-    @property
+    @cached_property
     def path_s(self) -> Curve:
         """The time that the cost would take if nothing else took any."""
         return self.load_s.times(self.recurrence)
@@ -97,19 +94,19 @@ class ScaleModel:
         self.n, self.target = self._sizes[-1], experiments.spec.target
         loads = self._fit_loads() | {each.cost: each.seconds for each in computations}
         self._computations = {each.cost: each for each in computations}
-        self.growths: dict[Cost, Growth] = {}
+        self.growths: dict[Cost, CostGrowth] = {}
         """The costs that the model has."""
         least_total_s = max((load.at(self.target) for load in loads.values()), default=0.0)
         for cost in sorted(loads, key=lambda cost: -loads[cost].at(self.target)):
             if loads[cost].at(self.n) <= 0 or self.is_outside(cost):
                 continue
-            recurrence = constant(1.0)
+            recurrence = term(1.0)
             # The store is one process, so its load cannot recur. Others can at most add up.
             most_s = self._sum_over_ranks_s(cost, loads[cost])
             if not cost.kind.startswith("store") and most_s > _NEGLIGIBLE_SHARE * least_total_s:
                 recurrence = self._probe_recurrence(cost, loads[cost])
             recurrence = self._with_larger_sizes(cost, recurrence)
-            self.growths[cost] = growth = Growth(loads[cost], recurrence)
+            self.growths[cost] = growth = CostGrowth(loads[cost], recurrence)
             least_total_s = max(least_total_s, growth.path_s.at(self.target))
         self.absent = {
             cost: load
@@ -172,23 +169,23 @@ class ScaleModel:
             if load_s.at(n) > 0 and (recurrence := self._probe(cost, n, load_s.at(n))) is not None:
                 recurrences[n] = recurrence
         if len(recurrences) < 2:
-            return constant(1.0)
+            return term(1.0)
         first, *_, last = recurrences.values()
         # A recurrence is a number of loads, or one part in a number of loads that overlap.
         if min(first, last) <= 0 or max(last - first, 1 / last - 1 / first) < _MIN_CHANGE:
             # A cost that no rank waits for keeps its load, and the model shows that it is hidden.
-            return constant(last or 1.0)
+            return term(last or 1.0)
         if last > first:
-            curve, per_rank = fit_curve(recurrences), last / max(recurrences)
+            curve = fit_growth(recurrences, None, self.target)
             # A load cannot recur more often than there are ranks.
-            return curve if curve.order <= Order(1) else Curve(lambda n: per_rank * n, Order(1))
-        return fit_curve({n: 1 / value for n, value in recurrences.items() if value}).inverse()
+            return curve if curve.order <= LINEAR else term(last / max(recurrences), LINEAR)
+        overlaps = {n: 1 / value for n, value in recurrences.items() if value}
+        return fit_growth(overlaps, None, self.target).inverse()
 
     def _probe(self, cost: Cost, n: int, load_s: float) -> float | None:
         """Return how many loads of a cost lie on the critical path when it dominates."""
-        scaled_s = (
-            self._duration_s(n) / n
-        )  # so the job is no longer even if the load recurs n times
+        # With this load, the job takes no longer than before even if the load recurs n times.
+        scaled_s = self._duration_s(n) / n
         trace = self._simulate(
             n,
             {cost: scaled_s / load_s},
@@ -213,7 +210,8 @@ class ScaleModel:
         if on_path(largest) <= _MAX_EXCESS * max(1.0, probed.at(largest.n)):
             return probed
         traces = self._baseline.traces
-        return fit_curve({n: max(on_path(trace), probed.at(n)) for n, trace in traces.items()})
+        recurrences = {n: max(on_path(trace), probed.at(n)) for n, trace in traces.items()}
+        return fit_growth(recurrences, None, self.target)
 
     def simulate(self, without: frozenset[Cost] = frozenset()) -> Trace | None:
         """Simulate the model without some costs. Return None if that fails."""

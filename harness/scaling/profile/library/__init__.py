@@ -2,5 +2,5 @@
 
 `measure` runs one real rank among each number of ranks while `recorder` samples it with perf.
 `stacks` charges each sample to a function of the library. `prediction` divides the rank's CPU into
-parts and extrapolates them, and `findings` describes the outcome. `run` puts these together.
+parts and extrapolates them, and `costs` describes them. `profiler` puts these together.
 """

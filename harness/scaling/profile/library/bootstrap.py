@@ -1,21 +1,21 @@
-"""Makes the profile of the bootstrap of all ranks (`--real bootstrap`).
+"""Measures the bootstrap of all ranks (`--real bootstrap`).
 
 The ranks form their ring at each size, which shows the root's functions and everyone's sleeps. The
 AllGathers of NCCL need n² messages, so they run only at smaller sizes, where their counts and
 simulated times are just as exact.
 """
 
+import shlex
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from emucoll.harness.results.analysis.exact_growth import predict_growth_factor
-from emucoll.harness.results.analysis.growth import CONSTANT, fit_growth
-from emucoll.harness.results.analysis.growth_terms import LINEAR, QUADRATIC, fit_terms
+from emucoll.harness.report.model import Block, Statement, Table
+from emucoll.harness.results.analysis.curves import ONE, Order
+from emucoll.harness.results.analysis.growth import CPU_TIME
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunFailed
 from emucoll.harness.runtime.library.bootstrap import resources
 from emucoll.harness.runtime.library.bootstrap.execute import Execution, Runner
@@ -30,22 +30,35 @@ from emucoll.harness.runtime.library.bootstrap.sharing import (
     require_success,
 )
 from emucoll.harness.scaling.profile.budget import Budget
-from emucoll.harness.scaling.profile.library import bootstrap_report as report
-from emucoll.harness.scaling.profile.library.findings import growth_figure
-from emucoll.harness.scaling.profile.library.prediction import Series, extrapolate_cpu
+from emucoll.harness.scaling.profile.costs import Costs, JobCost, Place, Quantity
 from emucoll.harness.scaling.profile.library.spec import check_library_profile, run_spec
-from emucoll.harness.scaling.profile.saving import keep_result
-from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, ProfileResult
+from emucoll.harness.scaling.profile.library.tables import figure_row
+from emucoll.harness.scaling.profile.profiler import Profiler
+from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
+from emucoll.harness.scaling.profile.verdict import describe_sizes
 from emucoll.harness.spec.run import NO_ALLGATHER
 
 _ALLGATHER_SIZES = (128, 256, 512, 1024, 2048)
-_DOUBLINGS = {CONSTANT: 1, LINEAR: 2, QUADRATIC: 4}
-"""By what factor a value grows when the ranks double."""
+COMPUTATION, SLEEP, SOCKETS, DESCRIPTORS = "computation", "sleep", "sockets", "descriptors"
+ALLGATHERS, CHAIN, MESSAGES, CONNECTIONS = "allgathers", "chain", "messages", "connections"
+"""The phases of the figures and findings."""
+_NAMES = {
+    ("root", COMPUTATION): "the root's CPU time",
+    ("root", SLEEP): "the root's sleep",
+    ("root", SOCKETS): "the root's time in socket calls",
+    ("root", DESCRIPTORS): "the root's peak of open descriptors",
+    ("rank", SLEEP): "the longest sleep of a rank",
+    ("rank", ALLGATHERS): "the time of the AllGathers",
+    ("rank", CHAIN): "the longest chain of dependent messages",
+    ("rank", MESSAGES): "the messages of the busiest rank",
+    ("rank", CONNECTIONS): "the connections of the busiest rank",
+}
 _SAMPLE_S = 250e-6
 _MIN_SAMPLES = 20
 """The samples at the largest size from which a function of the root is fitted by itself."""
 _MIN_SHARE_OF_LARGEST = 0.01
+_N_LOG_N = Order(1, 1)
 
 
 class _Part(NamedTuple):
@@ -59,14 +72,21 @@ class _Part(NamedTuple):
 
 _Values = dict[_Part, dict[int, list[float]]]
 """The values of each part, by size and by repeat."""
-_OTHER_CPU = _Part("root", report.COMPUTATION, "cpu")
+_OTHER_CPU = _Part("root", COMPUTATION, "cpu")
 
 
-def profile_bootstrap(spec: ProfileSpec, progress: Progress, result: ProfileResult) -> None:
-    """Fill `result` with the profile of `spec.library`. Raises UsageError, RunFailed."""
-    check_library_profile(spec)
-    runner = prepare(run_spec(spec, max(spec.n)), lambda doing: progress(doing, 0.0))
-    with lock_directory(spec.out), keep_result(result, spec.out):
+class BootstrapProfiler(Profiler):
+    """Forms the ring of all ranks of `spec.library` at each size."""
+
+    def prepare(self, progress: Progress) -> None:
+        """Also link the library."""
+        check_library_profile(self.spec)
+        largest = run_spec(self.spec, max(self.spec.n))
+        self._runner = prepare(largest, lambda doing: progress(doing, 0.0))
+
+    def measure(self, progress: Progress) -> Costs:
+        """The times overlap, so the costs have no whole of which they could be shares."""
+        result, spec, runner = self.result, self.spec, self._runner
         result.environment = read_environment("virtual")
         try:
             sharing = find_sharing(runner, spec.roots or 1, spec.record_bytes or 0)
@@ -81,15 +101,57 @@ def profile_bootstrap(spec: ProfileSpec, progress: Progress, result: ProfileResu
             failed.error = replace(failed.error, what=what)
             raise RunFailed(failed) from None
         largest, _ = finished_result(runner, rings[max(rings)][-1], sharing.arrays)
-        result.spec = spec = replace(spec, repeat=len(rings[max(rings)]))
+        result.spec = replace(spec, repeat=len(rings[max(rings)]))
         result.kind, result.library, result.warnings = (
             "simulated",
             largest.library,
             largest.warnings,
         )
-        result.figures = [_figure(part, by_size, spec.target) for part, by_size in values.items()]
-        _rank_findings(result, spec)
-        result.ok = True
+        quantities = [_fit(part, by_size, spec.target) for part, by_size in values.items()]
+        return Costs(costs=list(_costs(quantities)), quantities=quantities)
+
+    def name(self, finding: Finding | GrowthFigure) -> str:
+        """Return what a finding or a figure is about."""
+        place = "" if finding.function is None else f" in {finding.function}"
+        if finding.phase == COMPUTATION and finding.function is None:
+            place = " in functions with few samples"
+        return _NAMES[finding.entity, finding.phase] + place
+
+    def describe_runs(self) -> list[Statement]:
+        """Return what ran, and how to form the ring at the target."""
+        result, spec = self.result, self.spec
+        if result.library is None:  # a run has failed
+            return []
+        version = result.library.version
+        ran = f"All ranks of NCCL {version} formed the ring at {describe_sizes(spec)}."
+        if any(figure.phase == ALLGATHERS for figure in result.figures):
+            smallest, *_, largest = _ALLGATHER_SIZES
+            ran += f" The AllGathers ran with {smallest:,} to {largest:,} ranks."
+        note = (
+            "These times overlap, so they do not add up. They leave out the ranks' computation, "
+            "which a profile without --real bootstrap measures."
+        )
+        library = f"--library {shlex.quote(spec.label)} --real bootstrap --allgather none"
+        return [
+            Statement("ran", ran),
+            Statement("note", note),
+            Statement("next", "To form the ring at the target itself, run:"),
+            Statement("", f"emucoll run -np {spec.target} {library}", is_command=True),
+        ]
+
+    def tables(self) -> Sequence[Block]:
+        """Return the growth of the times, the largest at the target first, and of the counts."""
+        head = ("growth", "exponent", "largest run", f"at {self.spec.target:,}", "range")
+        by_size = sorted(self.result.figures, key=lambda figure: -(figure.at_target or 0.0))
+        return [
+            Table(
+                (title, *head),
+                [(self.name(each), *figure_row(each)[1:]) for each in by_size if each.unit == unit],
+                text_columns=3,
+                is_data=True,
+            )
+            for title, unit in (("time", "s"), ("count", ""))
+        ]
 
 
 def _execute(runner: Runner, sharing: Sharing, nranks: int, *, is_ring: bool) -> Execution:
@@ -143,9 +205,9 @@ def _formation_parts(
     yield _OTHER_CPU, cpu_s * max(0.0, 1 - sum(shares.values()))
     for entity, count in (("root", len(roots)), ("rank", 1)):
         for function, nanos in _amounts(runner, run, f"{entity} sleeps").items():
-            yield _Part(entity, report.SLEEP, "wait", function), nanos / count / NANOS_PER_S
-    yield _Part("root", report.SOCKETS, "wait"), roots["in_socket_calls"].mean() / NANOS_PER_S
-    yield _Part("root", report.DESCRIPTORS, "connections"), roots["peak_descriptors"].max()
+            yield _Part(entity, SLEEP, "wait", function), nanos / count / NANOS_PER_S
+    yield _Part("root", SOCKETS, "wait"), roots["in_socket_calls"].mean() / NANOS_PER_S
+    yield _Part("root", DESCRIPTORS, "connections"), roots["peak_descriptors"].max()
 
 
 def _formation_values(runner: Runner, rings: dict[int, list[Execution]]) -> _Values:
@@ -170,82 +232,41 @@ def _allgather_values(
         # Before the last rank has formed the ring, the AllGathers only wait for it.
         seconds = (ranks["finished_at"].max() - ranks["formed_at"].max()) / NANOS_PER_S
         for phase, resource, value in (
-            (report.ALLGATHERS, "wait", seconds),
-            (report.CHAIN, "requests", ranks["chain"].max()),
-            (report.MESSAGES, "requests", ranks["messages"].max()),
-            (report.CONNECTIONS, "connections", ranks["connections"].max()),
+            (ALLGATHERS, "wait", seconds),
+            (CHAIN, "requests", ranks["chain"].max()),
+            (MESSAGES, "requests", ranks["messages"].max()),
+            (CONNECTIONS, "connections", ranks["connections"].max()),
         ):
             values[_Part("rank", phase, resource)][n] = [float(value)]
     return dict(values)
 
 
-def _figure(part: _Part, by_size: dict[int, list[float]], target: int) -> GrowthFigure:
-    series, unit = Series(by_size), "s" if part.resource in ("cpu", "wait") else ""
+def _fit(part: _Part, by_size: dict[int, list[float]], target: int) -> Quantity:
     if part.resource == "cpu":
-        series = Series(by_size, quantum=_SAMPLE_S)
-        figure = growth_figure("cpu", unit, series, series.fit, extrapolate_cpu([series], target))
-    else:
-        fit = fit_terms(by_size, is_repeatable=True)
-        figure = growth_figure(part.resource, unit, series, fit, fit.at(target))
-        figure = replace(figure, kind="simulated")
-        # Those sums of powers have no logarithm, which is how the best AllGathers grow.
-        growth = fit_growth(list(by_size), list(by_size.values()))
-        if not all(figure.values):
-            figure = _fit_above_threshold(figure, target)
-        elif growth.fits and (reached := growth.at(target)):
-            laws = [each.law for each in growth.fits]
-            figure = replace(figure, law=laws[0], laws=laws, at_target=reached.value)
-            figure = replace(figure, at_target_low=reached.low, at_target_high=reached.high)
-    return replace(figure, entity=part.entity, phase=part.phase, function=part.function)
+        return Quantity.fit(by_size, CPU_TIME._replace(quantum=_SAMPLE_S), target, **part._asdict())
+    return Quantity.fit(by_size, None, target, kind="simulated", **part._asdict())
 
 
-def _fit_above_threshold(figure: GrowthFigure, target: int) -> GrowthFigure:
-    """Fit what is zero in small jobs, as NCCL's stagger is. A fit of all sizes would take that step
-    for a steep growth.
+def _costs(quantities: Sequence[Quantity]) -> Iterator[JobCost]:
+    """Yield the times, and descriptors that the root does not close. A time that grows faster than
+    the ranks comes first, since a linear one, such as NCCL's stagger, is usually there by design.
     """
-    by_size = {n: value for n, value in zip(figure.sizes, figure.values, strict=True) if value}
-    reached = figure.values[-1] * predict_growth_factor(by_size, target)
-    doubling = predict_growth_factor(by_size, 2 * figure.sizes[-1])
-    law = min(_DOUBLINGS, key=lambda law: abs(_DOUBLINGS[law] - doubling))
-    figure = replace(figure, law=law, laws=[law], exponent=None, low=None, high=None)
-    return replace(figure, at_target=reached, at_target_low=reached, at_target_high=reached)
-
-
-def _rank_findings(result: ProfileResult, spec: ProfileSpec) -> None:
-    """The times overlap, so they have no shares. One that grows faster than the ranks comes first,
-    since a linear one, such as NCCL's stagger, is usually there by design.
-    """
-    times = [figure for figure in result.figures if figure.unit == "s"]
-    largest_s = max(figure.at_target or 0.0 for figure in times)
-    notable = [f for f in times if (f.at_target_low or 0.0) >= _MIN_SHARE_OF_LARGEST * largest_s]
-
-    def is_too_fast(figure: GrowthFigure) -> bool:
-        return not {CONSTANT, "log n", LINEAR, "n log n"} & {figure.law, *figure.laws}
-
-    notable.sort(key=lambda figure: (not is_too_fast(figure), -(figure.at_target or 0.0)))
-    leaks = [f for f in result.figures if f.phase == report.DESCRIPTORS and f.law != CONSTANT]
-    result.findings = [_finding(figure, result, spec) for figure in (*notable, *leaks)]
-    result.verdict = next(iter(result.findings), None)
-
-
-def _finding(figure: GrowthFigure, result: ProfileResult, spec: ProfileSpec) -> Finding:
-    finding = Finding(
-        entity=figure.entity,
-        phase=figure.phase,
-        resource="cpu" if figure.resource == "cpu" else "wait" if figure.unit else "connections",
-        function=figure.function,
-        location=figure.function,
-        kind=figure.kind,
-        law=figure.law,
-        laws=figure.laws,
-        exponent=figure.exponent,
-        low=figure.low,
-        high=figure.high,
-        at_target=figure.at_target,
-        at_target_low=figure.at_target_low,
-        at_target_high=figure.at_target_high,
-        largest_size=figure.sizes[-1],
-        at_largest_size=figure.values[-1],
-        text="",
-    )
-    return replace(finding, text=report.describe_finding(finding, result, spec))
+    by_phase = {quantity.phase: quantity for quantity in quantities}
+    largest_s = max(each.at_target.low for each in quantities if each.unit == "s")
+    least_s = _MIN_SHARE_OF_LARGEST * largest_s
+    for amount in quantities:
+        place = Place(location=amount.function)
+        if amount.phase == DESCRIPTORS and amount.growth.order > ONE:
+            yield JobCost(amount=amount, is_always_listed=True, weight_s=0.0)
+        elif amount.unit == "s" and amount.at_target.value >= least_s:
+            note = None
+            if amount.phase == ALLGATHERS:
+                chain, messages = by_phase[CHAIN], by_phase[MESSAGES]
+                note = (
+                    f"At the target, the busiest rank sends about {messages.at_target.value:,.0f} "
+                    f"messages (growth: {messages.growth.law}), and the longest chain has "
+                    f"{chain.at_target.value:,.0f} ({chain.growth.law})."
+                )
+            is_too_fast = min(amount.growth.orders, default=ONE) > _N_LOG_N
+            is_too_fast = is_too_fast and amount.at_target.low >= least_s
+            yield JobCost(amount=amount, place=place, note=note, is_prohibitive=is_too_fast)

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.analysis.growth import CONSTANT
-from emucoll.harness.results.analysis.growth_terms import CUBIC, LINEAR, QUADRATIC, fit_terms
+from emucoll.harness.results.analysis.curves import LINEAR, ONE, QUADRATIC, Order
+from emucoll.harness.results.analysis.growth import fit_sum
 from emucoll.harness.scaling.profile.library.measure import Runs
 from emucoll.harness.scaling.profile.library.prediction import Series, function_series, timer_series
 from emucoll.harness.spec.plan_file import Curve, LibraryPlan, describe_library
@@ -44,7 +44,7 @@ def _timer_curves(runs: Runs, timers: dict[str, Series]) -> dict[str, Curve]:
     found_s = sum(
         _curve(series).quadratic_s
         for series in function_series(runs).values()
-        if series.fit.best.law in (QUADRATIC, CUBIC)
+        if series.growth.order > LINEAR
     )
     missing_s = found_s - sum(curve.quadratic_s for curve in curves.values())
     if missing_s <= _TOLERATED_SHARE * found_s:
@@ -69,15 +69,14 @@ def _curve_with(series: Series, quadratic_s: float) -> Curve:
         n: [max(0.0, value - quadratic_s * n**2) for value in values]
         for n, values in series.by_size.items()
     }
-    slower = _curve(replace(series, by_size=remains), faster_terms=())
+    slower = _curve(replace(series, by_size=remains), orders=(ONE, LINEAR))
     return Curve(constant_s=slower.constant_s, linear_s=slower.linear_s, quadratic_s=quadratic_s)
 
 
-def _curve(series: Series, faster_terms: tuple[str, ...] = (QUADRATIC,)) -> Curve:
-    fit = fit_terms(series.by_size, series.quantum, series.systematic_error, faster_terms)
-    factors = fit.best.factors
+def _curve(series: Series, orders: tuple[Order, ...] = (ONE, LINEAR, QUADRATIC)) -> Curve:
+    factors = fit_sum(series.by_size, series.noise, orders)
     return Curve(
-        constant_s=factors.get(CONSTANT, 0.0),
+        constant_s=factors.get(ONE, 0.0),
         linear_s=factors.get(LINEAR, 0.0),
         quadratic_s=factors.get(QUADRATIC, 0.0),
     )

@@ -4,7 +4,6 @@ Functions make better parts than NCCL's timers. A timer may hold both socket cal
 n and are noisy, and a loop over pairs, which is still small at the measured sizes.
 """
 
-import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -14,8 +13,8 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from emucoll.harness.results.analysis.growth import Extrapolation
-from emucoll.harness.results.analysis.growth_terms import TermFit, fit_terms
+from emucoll.harness.results.analysis.curves import Curve, add_up
+from emucoll.harness.results.analysis.growth import CPU_TIME, Noise, fit_growth
 from emucoll.harness.scaling.profile.hot_functions import MAX_FUNCTIONS, MIN_SAMPLES, MIN_SHARE
 from emucoll.harness.scaling.profile.library.measure import RankRun, Runs
 from emucoll.harness.scaling.profile.library.stacks import (
@@ -29,13 +28,10 @@ from emucoll.harness.scaling.profile.schema import Prediction
 TOTAL = "total"
 """NCCL's timer of the whole initialization."""
 OTHER_FUNCTIONS, UNSAMPLED_KERNEL = "(other functions)", "(the kernel, not sampled)"
-DRIFT_PER_DOUBLING = 0.15
-"""By how much the cost of the same work may change each time that the size doubles, mostly because
-its data outgrows a cache. No fit can see that, so the range of a CPU time allows for it.
-"""
-_USER_SPACE_ERROR, _KERNEL_ERROR = 0.05, 0.3
-"""The relative error of a time at one size that repeating does not remove. The cost of the same
-page faults and socket calls may double from one size to the next, which must not pass for n².
+_KERNEL_ERROR = 0.3
+"""The relative error of the kernel's time at one size that repeating does not remove. The cost of
+the same page faults and socket calls may double from one size to the next, which must not pass for
+n².
 """
 _KERNEL_SHARE_OF_TIMERS = 0.5
 """Timers do not show how much of their time is the kernel's, so this is assumed."""
@@ -52,14 +48,15 @@ class Series:
     """The share of a time that is spent in the kernel."""
 
     @property
-    def systematic_error(self) -> float:
-        """The relative error at one size that repeating does not remove."""
-        return _USER_SPACE_ERROR + self.kernel_share * (_KERNEL_ERROR - _USER_SPACE_ERROR)
+    def noise(self) -> Noise:
+        """The errors of the values, if they are CPU times."""
+        more = self.kernel_share * (_KERNEL_ERROR - CPU_TIME.systematic)
+        return CPU_TIME._replace(systematic=CPU_TIME.systematic + more, quantum=self.quantum)
 
     @cached_property
-    def fit(self) -> TermFit:
-        """How it grows."""
-        return fit_terms(self.by_size, self.quantum, self.systematic_error)
+    def growth(self) -> Curve:
+        """How those times grow."""
+        return fit_growth(self.by_size, self.noise)
 
     def median_at(self, n: int) -> float:
         """Return the median of the runs at `n` ranks."""
@@ -142,19 +139,6 @@ def _seconds_by_function(run: RankRun, hot: list[str]) -> dict[str, float]:
     }
 
 
-def extrapolate_cpu(parts: Iterable[Series], n: int) -> Extrapolation:
-    """Return the sum of these CPU times at `n` ranks. Their fits err independently, but the drift
-    acts on all of them.
-    """
-    parts = list(parts)
-    ranges = [part.fit.at(n) for part in parts]
-    value = sum(part.value for part in ranges)
-    below = math.hypot(*(part.value - part.low for part in ranges))
-    above = math.hypot(*(part.high - part.value for part in ranges))
-    drift = (1 + DRIFT_PER_DOUBLING) ** math.log2(n / max(parts[0].by_size))
-    return Extrapolation(low=(value - below) / drift, value=value, high=(value + above) * drift)
-
-
 def predict(runs: Runs, n: int) -> Prediction:
     """Return the CPU time of a rank among `n`, from the finest parts that the runs have."""
     sum_of: Literal["functions", "timers", "whole"] = "functions"
@@ -163,7 +147,7 @@ def predict(runs: Runs, n: int) -> Prediction:
         sum_of = "timers" if timers else "whole"
         rest = series_of(runs, lambda run: _outside_timers(run, timers), _KERNEL_SHARE_OF_TIMERS)
         parts = [*timers.values(), rest]
-    low_s, cpu_s, high_s = extrapolate_cpu(parts, n)
+    low_s, cpu_s, high_s, _ = add_up(part.growth.estimate(n) for part in parts)
     return Prediction(n=n, cpu_s=cpu_s, low_s=low_s, high_s=high_s, sum_of=sum_of)
 
 

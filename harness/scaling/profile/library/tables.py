@@ -53,11 +53,12 @@ def figure_row(figure: GrowthFigure) -> tuple[str, ...]:
         is_time = figure.unit == "s" and value is not None
         return short_seconds(value or 0.0) if is_time else format_metric(value, figure.unit)
 
+    ends = figure.at_target_low, figure.at_target_high  # there are none if the target has run
     return (
         figure.function or figure.phase or _LABELS.get(figure.resource, figure.resource),
         format_growth(figure),
         format_exponent(figure),
         amount(figure.values[-1]),
         amount(figure.at_target),
-        f"{amount(figure.at_target_low)} to {amount(figure.at_target_high)}",
+        " to ".join(amount(figure.at_target if end is None else end) for end in ends),
     )

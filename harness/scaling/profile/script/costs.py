@@ -1,37 +1,28 @@
-"""Fits how the time and the memory of each line grow, and weighs them against each other."""
+"""Divides the time and the memory of a script's runs among its lines, and describes each line."""
 
-import math
+import linecache
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import replace
 from statistics import median
 
 import numpy as np
 
-from emucoll.harness.results.analysis.exact_growth import NOT_ENOUGH_SIZES
-from emucoll.harness.results.analysis.growth import (
-    CONSTANT,
-    Exponent,
-    Extrapolation,
-    Floats,
-    fit_growth,
-)
-from emucoll.harness.results.analysis.growth_terms import (
-    CUBIC,
-    QUADRATIC,
-    TermFit,
-    fit_terms,
-)
+from emucoll.harness.formatting import format_size
+from emucoll.harness.results.analysis.curves import LINEAR
+from emucoll.harness.results.analysis.growth import ALLOCATED, CPU_TIME, Noise, fit_growth
+from emucoll.harness.results.analysis.growth_models import Floats
+from emucoll.harness.runtime.script.lines import describe_line, is_users_own, location_of
 from emucoll.harness.runtime.script.messages import SAMPLE_INTERVAL_S, Frame, Stack
-from emucoll.harness.scaling.profile.script.blame import Scales, blame_lines
+from emucoll.harness.scaling.profile.costs import Costs, JobCost, Place, Proof, Quantity, sum_times
+from emucoll.harness.scaling.profile.ranking import grows, may_grow, weight_s
+from emucoll.harness.scaling.profile.schema import StackTime
+from emucoll.harness.scaling.profile.script.blame import Scales, blame_lines, nameable_lines
 from emucoll.harness.scaling.profile.script.evidence import TIMES, Amounts, Resource, ScriptRun
-from emucoll.harness.scaling.profile.script.spec import FEWEST_SIZES
+from emucoll.harness.scaling.profile.source_lines import excerpt
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.spec.profiles.clusters import find_cluster
 
-SECONDS_PER_BYTE = 60 / 2**30
-"""For the ranking, a GiB that a rank needs hurts as much as a minute of waiting."""
-MIN_WEIGHT_S = 1.0
-"""A cost that gains less than this up to the target does not count as growing."""
 _QUANTA: dict[Resource, float] = {
     "cpu": SAMPLE_INTERVAL_S,
     "wait": 1e-6,
@@ -39,128 +30,70 @@ _QUANTA: dict[Resource, float] = {
     "gpu-memory": 2**12,
 }
 """The smallest amounts that a run resolves."""
+_NOISES: dict[Resource, Noise] = {
+    "cpu": CPU_TIME,
+    "wait": ALLOCATED,  # it grows in steps too, since a larger job crosses more levels of switches
+    "memory": ALLOCATED,
+    "gpu-memory": ALLOCATED,
+}
 _MIN_QUANTA = 10
 """A line with fewer at the largest size is not told apart from the rest."""
-_FITTED_SIZES: dict[Resource, int] = {"wait": 4, "memory": 3, "gpu-memory": 3}
-"""Only this many of the largest sizes are fitted. In small jobs, the peak of the memory is at
-another moment, and the network has fewer levels.
-"""
-_STEEP_EXPONENT = 1.35
-"""Caches and garbage make linear work look a little steeper than it is, but less than this."""
-_MIN_STEEP_QUANTA, _MIN_STEEP_BYTES = 100, 64 << 20
-_MIN_RISE = 1.25
-_NOISE = 0.15
-"""The relative error of one run, apart from that of sampling."""
+_MEMORY_SIZES = 3
+"""Only this many of the largest sizes count for memory, whose peak is elsewhere in small jobs."""
+_MIN_STEEP_BYTES = 64 << 20
+_MAX_LISTED, _MAX_FIGURES = 12, 24
+_MIN_CONSTANT_S = 0.1
+"""A line that does not grow is a finding only if it takes longer."""
+_MIN_BAR_SHARE = 0.002
+_NO_LINE = "garbage collection and other time outside the script's lines"
 
 
-@dataclass(frozen=True)
-class Cost:
-    """What one line takes of one resource, on the real rank that takes the most."""
-
-    resource: Resource
-    line: Frame | None
-    """None for all small costs together."""
-    by_size: Mapping[int, Sequence[float]]
-    """The value of each run, by ascending size."""
-    fit: TermFit
-    target: int
-    ranks: Mapping[int, float]
-    """Each real rank's amount in the last of the largest runs."""
-    stacks: Amounts
-    """Those of the rank that has taken the most in that run."""
-
-    @cached_property
-    def values(self) -> list[float]:
-        """The median at each size."""
-        return [median(values) for values in self.by_size.values()]
-
-    @cached_property
-    def at_target(self) -> Extrapolation:
-        """The amount at the target. If that size has run, nothing is extrapolated."""
-        if self.target in self.by_size:
-            return Extrapolation(*[self.values[-1]] * 3)
-        if self.values[-1] < self.values[0] / 2 and self.laws == [CONSTANT]:  # as a shard shrinks
-            return Extrapolation(0.0, self.values[-1], self.values[-1])
-        low, value, high = self.fit.at(self.target)
-        if self.resource == "memory" and (fitted := self.fit.best.at(max(self.by_size))):
-            # Small jobs reuse freed memory, which pulls the fit below the largest size's amount.
-            factor = max(1.0, self.values[-1] / fitted)
-            value, high = factor * value, factor * high
-        return Extrapolation(low, value, high)
-
-    @property
-    def has_enough_sizes(self) -> bool:
-        """False if the script ran at too few sizes for its growth to be fitted."""
-        return len(self.by_size) >= FEWEST_SIZES
-
-    @property
-    def laws(self) -> list[str]:
-        """The growths that fit, the best first."""
-        plausible = [each.law for each in self.fit.plausible]
-        return plausible if self.has_enough_sizes else [NOT_ENOUGH_SIZES]
-
-    @property
-    def exponent(self) -> Exponent | None:
-        """The exponent of the growing part, if there are enough sizes to fit one."""
-        if self.fit.best.law == CONSTANT:
-            return None
-        quantum = _QUANTA[self.resource]
-        errors = [math.sqrt(_NOISE**2 + quantum / max(value, quantum)) for value in self.values]
-        return fit_growth(list(self.by_size), [[value] for value in self.values], errors).exponent
-
-    @property
-    def weight_s(self) -> float:
-        """How much the cost hurts at the target."""
-        return self._weigh(self.at_target.value)
-
-    @property
-    def may_grow(self) -> bool:
-        """True if the best fit rises by enough to be reported, although that may be noise."""
-        if not self.has_enough_sizes:
-            return self.weight_s >= MIN_WEIGHT_S
-        gain = self.at_target.value - self.values[0]
-        is_large = gain > self.values[0] and self._weigh(gain) >= MIN_WEIGHT_S
-        return is_large and self.fit.best.law != CONSTANT
-
-    @property
-    def grows(self) -> bool:
-        """True if several runs show that rise, or the run at the target shows it."""
-        if not self.may_grow or self.target in self.by_size:
-            return self.may_grow
-        if not self.has_enough_sizes or CONSTANT in self.laws:
-            return False
-        # The size before the largest must already show a good part of the growth.
-        *_, previous_n, last_n = self.by_size
-        *smaller, previous, last = self.values
-        floor = max(min(smaller), _QUANTA[self.resource])
-        power = {QUADRATIC: 2, CUBIC: 3}.get(self.laws[0], 1)
-        expected_gain = (last - floor) * (previous_n / last_n) ** power
-        if self.resource == "memory":  # the first megabytes reuse what the imports have freed
-            expected_gain = 0.0
-        return previous > _MIN_RISE * floor and previous - floor > expected_gain / 3
-
-    @property
-    def is_steep(self) -> bool:
-        """Whether the cost grows at least as n²."""
-        return self.grows and set(self.laws) <= {QUADRATIC, CUBIC}
-
-    def _weigh(self, amount: float) -> float:
-        return amount if self.resource in TIMES else amount * SECONDS_PER_BYTE
-
-
-def find_costs(runs: Sequence[ScriptRun], target: int) -> list[Cost]:
-    """Return the costs of all resources, the one that hurts most first."""
+def line_costs(runs: Sequence[ScriptRun], spec: ProfileSpec) -> dict[JobCost, Amounts]:
+    """Return the costs of all resources, the one that hurts most first. Each has the stacks of the
+    rank that has taken the most in the last of the largest runs.
+    """
     ordered = sorted(runs, key=lambda run: run.n)
-    ledgers = (_Ledger(ordered, resource, target) for resource in _QUANTA)
-    costs = [cost for ledger in ledgers for cost in ledger.costs()]
-    return sorted(costs, key=lambda cost: -cost.weight_s)
+    costs: dict[JobCost, Amounts] = {}
+    for resource in _QUANTA:
+        costs |= _Ledger(ordered, resource, spec).costs()
+    return {cost: costs[cost] for cost in sorted(costs, key=weight_s, reverse=True)}
+
+
+def script_costs(runs: Sequence[ScriptRun], spec: ProfileSpec) -> Costs:
+    """Return all that the runs show about the target."""
+    stacks = line_costs(runs, spec)
+    whole, largest = sum_times(list(stacks)), max(runs, key=lambda run: run.n)
+    lines = [cost for cost in stacks if not cost.is_remainder]
+    remainders = [cost for cost in stacks if cost.is_remainder]
+    growing = list(filter(grows, lines))[:_MAX_LISTED]
+    # Memory that does not grow is that of the model, and no finding.
+    costs = [
+        replace(cost, is_always_listed=cost in growing)
+        for cost in lines
+        if may_grow(cost) or (cost.seconds and cost.amount.at_target.value >= _MIN_CONSTANT_S)
+    ]
+    shown = [
+        *lines[:_MAX_FIGURES],
+        *(rest for rest in remainders if any(rest.amount.values.values())),
+    ]
+    total_s = whole.value if whole.is_supported else None
+    advice = "Give a longer --budget." if spec.chooses_sizes else "Give -np more and larger sizes."
+    return Costs(
+        costs=[*costs, *remainders],
+        quantities=[cost.amount for cost in shown],
+        whole=whole,
+        total_s=largest.result.total_s if largest.n == spec.target else total_s,
+        stacks=_stacks_at_target(stacks, whole.value),
+        is_only_about_growth=True,
+        advice=advice if spec.max_np is None else "Raise --max-np, or give a longer --budget.",
+    )
 
 
 class _Ledger:
     """One resource's amounts, with a row for each stack and a column for each rank of a run."""
 
-    def __init__(self, runs: Sequence[ScriptRun], resource: Resource, target: int) -> None:
-        self._runs, self._resource, self._target = runs, resource, target
+    def __init__(self, runs: Sequence[ScriptRun], resource: Resource, spec: ProfileSpec) -> None:
+        self._runs, self._resource, self._spec = runs, resource, spec
         columns = [amounts for run in runs for amounts in run.spent[resource].values()]
         self._rows: dict[Stack, Floats] = defaultdict(lambda: np.zeros(len(columns)))
         for column, amounts in enumerate(columns):
@@ -171,15 +104,16 @@ class _Ledger:
         self._min_amount = _MIN_QUANTA * _QUANTA[resource]
         # Small allocations reuse freed memory, or are charged to a later line. That makes a line's
         # memory look steeper than it is, so the total has to agree.
-        self._may_be_steep = resource != "memory" or _is_steep_total(self._by_size(self._rows))
+        may_be_steep = resource != "memory" or _is_steep_total(self._by_size(self._rows))
+        self._fastest = None if may_be_steep else LINEAR
 
-    def costs(self) -> list[Cost]:
+    def costs(self) -> dict[JobCost, Amounts]:
         """Return a cost for each line that is large enough to measure, and one for the rest."""
         scales = Scales(self._measured, self._projected if self._resource == "cpu" else None)
         parts = blame_lines(self._rows, scales).items()
         large = {line: part for line, part in parts if self._measured(part) >= self._min_amount}
         rest = self._rows.keys() - {stack for part in large.values() for stack in part}
-        return [*map(self._cost, large, large.values()), self._cost(None, rest)]
+        return dict([*map(self._cost, large, large.values()), self._cost(None, rest)])
 
     def _sum(self, stacks: Collection[Stack]) -> Floats:
         return sum((self._rows[stack] for stack in stacks), np.zeros(self._starts[-1]))
@@ -188,9 +122,12 @@ class _Ledger:
         return float(self._sum(stacks)[self._starts[-2] :].max())
 
     def _projected(self, stacks: Collection[Stack]) -> float:
+        """Return the most that the stacks may take. A loop's own lines have few samples, and their
+        likeliest growth is therefore often slower than that of the whole loop.
+        """
         if self._measured(stacks) < self._min_amount:
             return 0.0
-        return self._fit(self._by_size(stacks)).best.at(self._target)
+        return self._fit(stacks).at_target.high
 
     def _by_size(self, stacks: Collection[Stack]) -> dict[int, list[float]]:
         by_size: dict[int, list[float]] = {}
@@ -199,45 +136,38 @@ class _Ledger:
             by_size.setdefault(run.n, []).append(float(amount))
         return by_size
 
-    def _fit(self, by_size: Mapping[int, Sequence[float]], is_one_line: bool = True) -> TermFit:
-        sizes = list(by_size)[-_FITTED_SIZES.get(self._resource, len(by_size)) :]
-        quantum = _QUANTA[self._resource]
-        is_steep = is_one_line and self._may_be_steep and _rises_steeply(by_size, quantum)
-        return fit_terms(
+    def _fit(self, stacks: Collection[Stack], is_one_line: bool = True) -> Quantity:
+        by_size, target = self._by_size(stacks), self._spec.target
+        sizes = list(by_size) if self._resource in TIMES else list(by_size)[-_MEMORY_SIZES:]
+        growth = fit_growth(
             {n: by_size[n] for n in sizes},
-            quantum,
-            faster_terms=(QUADRATIC, CUBIC)
-            if is_steep and is_one_line and self._may_be_steep
-            else (),
-            is_repeatable=self._resource != "cpu",
+            _NOISES[self._resource]._replace(quantum=_QUANTA[self._resource]),
+            target,
+            # More and more small lines join the rest, which would look like steep growth.
+            fastest=self._fastest if is_one_line else LINEAR,
         )
+        values = {n: median(each) for n, each in by_size.items()}
+        kind = "simulated" if self._resource == "wait" else "measured"
+        return Quantity.of(values, growth, target, resource=self._resource, kind=kind)
 
-    def _cost(self, line: Frame | None, stacks: Collection[Stack]) -> Cost:
-        by_size, last = self._by_size(stacks), self._runs[-1].spent[self._resource]
-        ranks = dict(zip(last, self._sum(stacks)[self._starts[-2] :].tolist(), strict=True))
-        amounts = last[max(ranks, key=ranks.__getitem__)]
-        own = {stack: amounts[stack] for stack in stacks if amounts.get(stack)}
-        fit = self._fit(by_size, is_one_line=line is not None)
-        return Cost(self._resource, line, by_size, fit, self._target, ranks, own)
-
-
-def _rises_steeply(by_size: Mapping[int, Sequence[float]], quantum: float) -> bool:
-    """Return whether the largest sizes allow for growth that is faster than linear.
-
-    A linear cost that begins at some size, such as the padding of uneven shards, also rises steeply
-    at first. But it is then missing at a size where steep growth would have shown.
-    """
-    if len(by_size) < 2:
-        return False
-    *smaller, previous_n, last_n = by_size
-    previous, last = median(by_size[previous_n]), median(by_size[last_n])
-    if last < _MIN_STEEP_QUANTA * quantum or previous < _MIN_QUANTA / 2 * quantum:
-        return False
-    exponent = math.log(last / previous, last_n / previous_n)
-    if exponent < _STEEP_EXPONENT or not smaller:
-        return exponent >= _STEEP_EXPONENT
-    expected = previous * math.pow(smaller[-1] / previous_n, max(exponent, 2.0))
-    return median(by_size[smaller[-1]]) >= expected / 3 - quantum
+    def _cost(self, line: Frame | None, stacks: Collection[Stack]) -> tuple[JobCost, Amounts]:
+        last = self._runs[-1].spent[self._resource]
+        by_rank = dict(zip(last, self._sum(stacks)[self._starts[-2] :].tolist(), strict=True))
+        first, *others = sorted(by_rank, key=lambda rank: -by_rank[rank])
+        own = {stack: last[first][stack] for stack in stacks if last[first].get(stack)}
+        amount = self._fit(stacks, is_one_line=line is not None)
+        is_alone = others and by_rank[first] > 4 * by_rank[others[0]]
+        amount = replace(amount, entity=f"rank {first}" if is_alone else "rank")
+        if line is None:
+            return JobCost(amount=replace(amount, phase="other lines"), is_remainder=True), own
+        cost = JobCost(amount=replace(amount, location=location_of(line)), place=_place(line, own))
+        if self._resource in TIMES and amount.has_figure:
+            # Nothing is run without the line, so its own time is all that is known.
+            note = _name_inner_line(line, own) if self._resource == "cpu" else None
+            cost = replace(cost, proof=Proof(saves_s=amount.at_target.value), note=note)
+        elif self._resource == "memory" and amount.has_figure:
+            cost = _compare_with_host(cost, self._spec)
+        return cost, own
 
 
 def _is_steep_total(by_size: Mapping[int, Sequence[float]]) -> bool:
@@ -248,3 +178,81 @@ def _is_steep_total(by_size: Mapping[int, Sequence[float]]) -> bool:
     gains = np.diff([median(by_size[n]) for n in sizes])
     before, after = gains / np.diff(sizes)
     return bool(after > 1.6 * before and gains[-1] > _MIN_STEEP_BYTES)
+
+
+def _compare_with_host(cost: JobCost, spec: ProfileSpec) -> JobCost:
+    """Say whether the ranks of one host have room for a line's memory."""
+    cluster = find_cluster(spec.cluster, min(spec.n))
+    host_bytes, limit_bytes = cost.amount.at_target.value, cluster.host_memory_bytes
+    if cost.amount.entity == "rank":
+        host_bytes *= spec.ranks_per_host or cluster.gpus_per_host
+    outcome = "out of" if host_bytes <= limit_bytes else "which does not fit into"
+    needed, limit = format_size(host_bytes), format_size(limit_bytes)
+    note = f"One host needs {needed} for it, {outcome} its {limit}."
+    return replace(cost, note=note, is_prohibitive=host_bytes > limit_bytes and grows(cost))
+
+
+def _name_inner_line(line: Frame, stacks: Amounts) -> str | None:
+    """Say where a loop spends most of its time, if that is in another function."""
+    by_line: dict[tuple[str, str], float] = defaultdict(float)
+    for stack, seconds in stacks.items():
+        inner = describe_line(stack)
+        by_line[inner["location"], inner["function"]] += seconds
+    location, function = busiest = max(by_line, key=by_line.__getitem__)
+    if function == line.function or 2 * by_line[busiest] < sum(by_line.values()):
+        return None
+    return f"Most of that time is spent at {location} in {function}."
+
+
+def _place(line: Frame, stacks: Amounts) -> Place:
+    callers = _users_callers(line, stacks)
+    own = [*callers, line] if is_users_own(line.file) else callers
+    return Place(
+        location=location_of(line),
+        caller=line.function,
+        source_line=linecache.getline(line.file, line.line).strip() or None,
+        callers=[f"{location_of(frame)} in {frame.function}" for frame in callers],
+        user_location=location_of(own[-1]) if own else None,
+        excerpt=excerpt(line.file, line.line),
+    )
+
+
+def _users_callers(line: Frame, stacks: Amounts) -> list[Frame]:
+    """Return the user's lines on the costliest way to `line`, the outermost first."""
+    totals: dict[tuple[Frame, ...], float] = defaultdict(float)
+    for stack, amount in stacks.items():
+        frames = nameable_lines(stack)
+        functions = [(frame.file, frame.function) for frame in frames]
+        # The line of a loop is not on the stacks of its body, but its function is.
+        depth = functions.index((line.file, line.function))
+        if line in frames:
+            depth = frames.index(line)
+        totals[tuple(frame for frame in frames[:depth] if is_users_own(frame.file))] += amount
+    return list(max(totals, key=totals.__getitem__, default=()))
+
+
+def _stacks_at_target(costs: Mapping[JobCost, Amounts], whole_s: float) -> list[StackTime]:
+    """Scale the stacks of each line to its time at the target, without bars too narrow to see."""
+    scaled: list[tuple[tuple[str, ...], bool, float]] = []
+    widths_s: dict[tuple[str, ...], float] = defaultdict(float)
+    for cost, stacks in costs.items():
+        measured_s = sum(stacks.values())
+        if cost.seconds and measured_s:
+            for stack, seconds in stacks.items():
+                names = [f"{frame.function} ({location_of(frame)})" for frame in reversed(stack)]
+                path = tuple(names or [_NO_LINE])
+                seconds *= cost.amount.at_target.value / measured_s
+                scaled.append((path, cost.amount.resource == "wait", seconds))
+                for depth in range(len(path)):
+                    widths_s[path[: depth + 1]] += seconds
+    merged: dict[tuple[tuple[str, ...], bool], float] = defaultdict(float)
+    for path, is_waiting, seconds in scaled:
+        while len(path) > 1 and widths_s[path] < _MIN_BAR_SHARE * whole_s:
+            path = path[:-1]
+        merged[path, is_waiting] += seconds
+    return [
+        StackTime(
+            frames=list(path), activity="waiting" if is_waiting else "computation", seconds=seconds
+        )
+        for (path, is_waiting), seconds in sorted(merged.items())
+    ]

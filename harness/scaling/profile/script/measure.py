@@ -15,7 +15,7 @@ from emucoll.harness.runtime.script.cluster_time import ClusterTime
 from emucoll.harness.runtime.script.result import build_result, own_ranks_error
 from emucoll.harness.runtime.script.run import record
 from emucoll.harness.scaling.profile.budget import Budget
-from emucoll.harness.scaling.profile.script.costs import find_costs
+from emucoll.harness.scaling.profile.script.costs import line_costs
 from emucoll.harness.scaling.profile.script.evidence import ScriptRun, collect_evidence
 from emucoll.harness.scaling.profile.script.sizes import next_size
 from emucoll.harness.scaling.profile.script.spec import FEWEST_SIZES, run_spec
@@ -62,7 +62,7 @@ class Measurements:
 
     def _chosen_sizes(self) -> Iterator[int]:
         while True:
-            costs = find_costs(self.runs, self._spec.target) if self.runs else []
+            costs = list(line_costs(self.runs, self._spec)) if self.runs else []
             left_s = self._budget.left_s(_BUDGET_SHARE)
             n = next_size(self._spec, self.runs, self.failures, costs, left_s)
             if n is None or left_s <= 0:

@@ -3,9 +3,10 @@
 import math
 from collections.abc import Collection, Sequence
 
+from emucoll.harness.results.analysis.curves import LINEAR, NOT_ENOUGH_SIZES, QUADRATIC
 from emucoll.harness.results.analysis.growth import MIN_SIZES
-from emucoll.harness.results.analysis.growth_terms import CUBIC, QUADRATIC
-from emucoll.harness.scaling.profile.script.costs import Cost
+from emucoll.harness.scaling.profile.costs import JobCost
+from emucoll.harness.scaling.profile.ranking import grows, weight_s
 from emucoll.harness.scaling.profile.script.evidence import ScriptRun
 from emucoll.harness.scaling.profile.script.spec import FEWEST_SIZES
 from emucoll.harness.scaling.profile.spec import ProfileSpec
@@ -46,7 +47,7 @@ def next_size(
     spec: ProfileSpec,
     runs: Sequence[ScriptRun],
     failed: Collection[int],
-    costs: Sequence[Cost],
+    costs: Sequence[JobCost],
     left_s: float,
 ) -> int | None:
     """Return the size to run next. Return None if the evidence is clear or the time is up."""
@@ -89,26 +90,31 @@ def _is_power_of_two(n: int) -> bool:
     return n.bit_count() == 1
 
 
-def _is_clear(costs: Sequence[Cost]) -> bool:
+def _is_clear(costs: Sequence[JobCost]) -> bool:
     worst, *others = costs
-    rival_s = max((cost.weight_s for cost in others if cost.line != worst.line), default=0.0)
-    is_measurable = worst.resource == "cpu" and worst.values[-1] >= _CLEAR_CPU_S
-    return worst.is_steep and is_measurable and worst.weight_s >= _CLEAR_LEAD * rival_s
+    rival_s = max(
+        (weight_s(cost) for cost in others if cost.place.location != worst.place.location),
+        default=0.0,
+    )
+    amount = worst.amount
+    is_measurable = amount.resource == "cpu" and max(amount.values.values()) >= _CLEAR_CPU_S
+    is_steep = grows(worst) and min(amount.growth.orders, default=LINEAR) >= QUADRATIC
+    return is_steep and is_measurable and weight_s(worst) >= _CLEAR_LEAD * rival_s
 
 
-def _predict_wall_s(runs: Sequence[ScriptRun], costs: Sequence[Cost], n: int) -> float:
-    """Steep lines grow as they were fitted. All else beyond the quickest run grows linearly."""
+def _predict_wall_s(runs: Sequence[ScriptRun], costs: Sequence[JobCost], n: int) -> float:
+    """Steep lines grow as fast as their fits allow. The rest grows linearly."""
     last = max(runs, key=lambda run: run.n)
     fixed_s = min(run.wall_s for run in runs)
-    cpu = [cost for cost in costs if cost.resource == "cpu"]
-    if cpu[0].has_enough_sizes:
-        steep = [cost for cost in cpu if cost.fit.best.law in (QUADRATIC, CUBIC)]
-        steep_s = sum(cost.fit.best.at(n) for cost in steep)
-    else:  # any line that has not stayed the same may be quadratic, or worse
-        steep = [c for c in cpu if len(c.values) == 1 or c.values[-1] > 2 * c.values[0]]
-        steep_s = sum(
-            max(cost.values[-1] * (n / last.n) ** 2, cost.fit.best.at(n)) for cost in steep
-        )
-    growing_s = last.wall_s - fixed_s - sum(cost.values[-1] for cost in steep)
+    growing_s, steep_s = last.wall_s - fixed_s, 0.0
+    for amount in (cost.amount for cost in costs if cost.amount.resource == "cpu"):
+        first_s, last_s = amount.values[min(amount.values)], amount.values[last.n]
+        is_steep, expected_s = amount.growth.order > LINEAR, amount.growth.estimate(n).high
+        if amount.growth.failure == NOT_ENOUGH_SIZES:
+            # Any line that has not stayed the same may be quadratic, or worse.
+            is_steep = len(amount.values) == 1 or last_s > 2 * first_s
+            expected_s = max(expected_s, last_s * (n / last.n) ** 2)
+        if is_steep:
+            growing_s, steep_s = growing_s - last_s, steep_s + expected_s
     linear_s = max(0.0, growing_s) * n / last.n
     return _SAFETY_FACTOR * (fixed_s + linear_s + steep_s)

@@ -112,9 +112,10 @@ def test_a_page_has_no_empty_section() -> None:
 
 
 def test_the_verdict_on_a_page_keeps_its_labels() -> None:
-    texts = [block.text for block in diagnosis_page(crash()).sections[0].blocks]
-    assert texts[0] == "CRASH: Rank 2: CUDA out of memory."
-    assert "victims: ranks 0, 1 and 3" in texts
+    parts = diagnosis_page(crash()).sections[0].blocks
+    texts = [(part.label, part.blocks[0].text) for part in parts]
+    assert texts[0] == ("CRASH", "Rank 2: CUDA out of memory.")
+    assert ("victims", "ranks 0, 1 and 3") in texts
 
 
 def test_markdown_begins_with_the_outcome() -> None:

@@ -1,238 +1,387 @@
-"""Growth laws out of noisy series, whose truth is known."""
+"""The growth of series whose true function is known, with and without noise."""
 
-from collections import Counter
+import math
+import random
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
-from emucoll.harness.results.analysis.growth import CONSTANT, TERMS, effective_exponent, fit_growth
-from tests.growing import TARGET, is_among, is_covered, is_right
-from tests.growing import series as drawn
+from emucoll.harness.results.analysis.curves import (
+    ALL_ZERO,
+    LINEAR,
+    NONE_FITS,
+    NOT_ENOUGH_SIZES,
+    ONE,
+    QUADRATIC,
+    Curve,
+    Order,
+)
+from emucoll.harness.results.analysis.growth import (
+    ALLOCATED,
+    CPU_TIME,
+    MEASURED,
+    Noise,
+    fit_growth,
+    fit_sum,
+    growth_factor,
+)
+from tests import growing
+from tests.growing import LAWS, is_among, is_covered, is_right
 
-SIZES = (128, 256, 512, 1024, 2048)
+SIZES, TARGET = (128, 256, 512, 1024, 2048), 98_304
+ODD_VALUES = (-1, 0, 1e-9, 0.004, 1, 1.1, 2, 4, 1e6, 1e15)
 MIDDLE = SIZES[2]
-NOISE = 0.05
-FEW = ("n", "n²")
-"""Laws that stand for all where each is one of many series."""
+Truth = Callable[[int], float]
 
 
-def series(law: str, constant: float) -> np.ndarray:
-    """1 at the middle size, and `constant` beside it."""
-    n, middle = np.array(SIZES, dtype=float), np.array([MIDDLE], dtype=float)
-    if law == CONSTANT:
-        return np.ones_like(n)
-    return np.asarray(constant + TERMS[law](n) / TERMS[law](middle))
+def exactly(truth: Truth, sizes: Sequence[int] = SIZES) -> Curve:
+    return fit_growth({n: truth(n) for n in sizes}, noise=None)
 
 
-def noisy(values: np.ndarray, repeats: int, seed: int) -> list[list[float]]:
-    numbers = np.random.default_rng(seed)
-    return [list(v * (1 + NOISE * numbers.standard_normal(repeats))) for v in values]
+def noisy(
+    truth: Truth, seed: int, repeats: int = 5, noise: float = 0.05, sizes: Sequence[int] = SIZES
+) -> dict[int, list[float]]:
+    draws = np.random.default_rng(seed)
+    return {n: list(truth(n) * (1 + noise * draws.standard_normal(repeats))) for n in sizes}
 
 
-def counts(values: np.ndarray, repeats: int, draws: int = 20) -> Counter[str]:
-    found: Counter[str] = Counter()
-    for seed in range(draws):
-        growth = fit_growth(SIZES, noisy(values, repeats, seed))
-        found[growth.fits[0].law if growth.fits else growth.answer] += 1
-    return found
+def of_law(law: str, constant: float) -> Truth:
+    """Return a function whose growing term is 1 at the middle size."""
+    return lambda n: constant + float(np.divide(*LAWS[law](np.array([n, MIDDLE], dtype=float))))
+
+
+def width(growth: Curve) -> float:
+    assert growth.exponent is not None
+    return growth.exponent.high - growth.exponent.low
+
+
+# -- without noise
 
 
 @pytest.mark.parametrize(
-    "law", [pytest.param(law, marks=() if law in FEW else pytest.mark.full) for law in TERMS]
+    ("formula", "law"),
+    [
+        (lambda n: 1, "constant"),
+        (lambda n: n - 1, "n"),
+        (lambda n: 2 * n * n + 4 * n, "n²"),
+        (lambda n: n * (n - 1) // 2, "n²"),
+        (lambda n: 10_000 * n + n * n, "n²"),  # the square is less than 1 % at the largest size
+        (lambda n: n**3 + 5, "n³"),
+    ],
 )
-@pytest.mark.parametrize("constant", [0.0, 0.1, 1.0])
-def test_complexity_and_exponent_are_recovered(law: str, constant: float) -> None:
-    draws = [fit_growth(SIZES, noisy(series(law, constant), 5, seed)) for seed in range(20)]
-    assert sum(bool(growth.fits) and growth.fits[0].law == law for growth in draws) >= 14
-    assert sum(law in {fit.law for fit in growth.fits} for growth in draws) >= 19
-    truth, covered = effective_exponent(law, SIZES), 0
-    for growth in draws:
-        if growth.exponent is not None:
-            covered += growth.exponent.low - 0.005 <= truth <= growth.exponent.high + 0.005
-    assert covered >= 18
+def test_a_polynomial_is_found_exactly(formula: Callable[[int], int], law: str) -> None:
+    growth = exactly(formula, (4, 8, 16, 32, 64))
+    assert growth.law == law
+    assert growth.estimate(TARGET) == (*[formula(TARGET)] * 3, True)
 
 
-@pytest.mark.parametrize("law", TERMS)
-def test_without_noise_it_is_exact(law: str) -> None:
-    growth = fit_growth(SIZES, [[v, v] for v in series(law, 0.2)])
-    assert growth.fits[0].law == law
-    assert growth.fits[0].at(98304) == pytest.approx(
-        1.0 if law == CONSTANT else 0.2 + TERMS[law](np.array([98304.0]))[0]
-        / TERMS[law](np.array([float(MIDDLE)]))[0], rel=1e-6
-    )  # fmt: skip
+@pytest.mark.parametrize(
+    ("truth", "law"),
+    [
+        (lambda n: 3 * math.log2(n) + 1, "log n"),
+        (lambda n: math.log2(n / 8), "log n"),
+        (lambda n: n**0.5, "n^0.5"),
+        (lambda n: n * math.log2(n) + n, "n log n"),
+        (lambda n: n * math.log2(n) + 50 * n, "n log n"),
+        (lambda n: n**1.5, "n^1.5"),
+        (lambda n: 0.2 + n * n * math.log2(n), "n² log n"),
+        (lambda n: n + 1e-6 * n**2.5, "n^2.5"),
+        (lambda n: 100 / n, "n^-1"),
+        (lambda n: 5.0 if n > MIDDLE else 1.0, "constant"),
+        (lambda n: n * (5.0 if n > MIDDLE else 1.0), "n"),
+        (lambda n: 0.01 * n + (1e-4 * n * n if n > MIDDLE else 0), "n²"),
+        (lambda n: n / 7000 if n > MIDDLE else 0.0, "n"),
+        (lambda n: max(0, n - 300), "n"),
+    ],
+)
+def test_other_formulas_are_continued(truth: Truth, law: str) -> None:
+    growth = exactly(truth)
+    low, value, high, is_supported = growth.estimate(TARGET)
+    assert (growth.law, is_supported) == (law, True)
+    assert value == pytest.approx(truth(TARGET), rel=1e-4)
+    assert low <= value <= high < 2 * low
+
+
+def test_a_count_that_follows_no_formula_exactly_has_a_range() -> None:
+    def key_bytes(n: int) -> int:
+        return sum(len(f"address/of/rank/{rank}") for rank in range(n))
+
+    growth = exactly(key_bytes)
+    low, _, high, is_supported = growth.estimate(TARGET)
+    assert (growth.law, is_supported) == ("n", True)
+    assert low < key_bytes(TARGET) < high and width(growth) > 0
 
 
 @pytest.mark.parametrize(
     "values",
+    [(1, 1, 1, 2, 40), (5, 1, 7, 2, 9), (0, 0, 0, 0, 3), (1, 1, 1, 1, 5), (1, 4, 16, 64, 128)],
+)
+def test_an_irregular_amount_is_not_supported(values: tuple[int, ...]) -> None:
+    growth = fit_growth(dict(zip(SIZES, values, strict=True)), noise=None)
+    low, _, high, is_supported = growth.estimate(TARGET)
+    assert not is_supported and high > 3 * low
+
+
+def test_whole_numbers_that_match_a_formula_by_chance_are_not_exact() -> None:
+    """For each rank, the last three sizes have 8, 11 and 14, as a logarithm would."""
+
+    def count(n: int) -> int:
+        return 3 * n + n * math.isqrt(n)
+
+    low, _, high, _ = exactly(count, (8, 16, 32, 64, 128)).estimate(TARGET)
+    assert low < count(TARGET) < high
+
+
+def test_no_value_without_noise_is_supported_and_far_off() -> None:
+    scores = growing.score(growing.our_answer, seed=1, noise="no noise")
+    for family in growing.FAMILIES:
+        assert (scores[family, "misleading"], scores[family, "range"]) == (0, 1), family
+        # A faster term that only the last size has looks like a jump.
+        assert scores[family, "value"] == 1 or family == "threshold at the last size", family
+
+
+@pytest.mark.parametrize(
+    ("truth", "formula"),
     [
-        [(n / MIDDLE) ** 1.5 for n in SIZES],
-        [(n / MIDDLE) ** 0.5 for n in SIZES],
-        [(n / MIDDLE) ** 3 for n in SIZES],
-        [5.0 if n > MIDDLE else 1.0 for n in SIZES],
-        [n * (5.0 if n > MIDDLE else 1.0) for n in SIZES],
-        [n / MIDDLE + (n / MIDDLE) ** 2 for n in SIZES],
-        [5.0, 4.0, 3.0, 2.0, 1.0],
+        (lambda n: 3.0, "1"),
+        (lambda n: 1e-9 * n * n + 2e-5 * n, "n² + n"),
+        (lambda n: 4.0 + 2e-5 * n, "1 + n"),
+        (lambda n: 1e-3 * math.log2(n), "log n"),
+        (lambda n: 5e-5 * n + 0.02, "n"),
+        (lambda n: 0.0, ALL_ZERO),
+        (lambda n: n % 3 * 4 + 1.0, NONE_FITS),
     ],
 )
-def test_irregular_growth_fits_no_class(values: list[float]) -> None:
-    assert counts(np.array(values), 5)["none fits"] >= 19
+def test_the_formula_has_the_terms_that_matter_at_the_largest_size(
+    truth: Truth, formula: str
+) -> None:
+    assert exactly(truth, (512, 1024, 2048, 4096, 8192, TARGET)).formula == formula
 
 
-def test_a_power_between_classes_has_its_exponent() -> None:
-    growth = fit_growth(SIZES, noisy(np.array(SIZES, dtype=float) ** 1.5, 5, 1))
-    assert growth.answer == "none fits"
-    assert growth.exponent is not None
-    assert 1.4 < growth.exponent.low <= 1.5 <= growth.exponent.high < 1.6
+def test_two_sizes_give_no_law() -> None:
+    growth = fit_growth({8: 64, 16: 256}, noise=None)
+    assert (growth.law, growth.estimate(TARGET).is_supported) == (NOT_ENOUGH_SIZES, False)
 
 
-def test_a_step_has_no_exponent() -> None:
-    growth = fit_growth(SIZES, noisy(np.array([1.0, 1, 1, 5, 5]), 5, 1))
-    assert growth == type(growth)("none fits")
+def test_a_line_that_is_no_longer_reached_counts_nothing_at_the_target() -> None:
+    assert fit_growth({8: 3, 16: 1, 32: 0}, noise=None).at(TARGET) == 0
 
 
-def test_indistinguishable_classes_are_all_reported() -> None:
-    """A constant that is twice what grows, once each: n and n log n look alike."""
-    growth = fit_growth(SIZES, noisy(series("n", 2.0), 1, 3))
-    assert {"n", "n log n"} <= {fit.law for fit in growth.fits}
-    says = [fit.at(98304) for fit in growth.fits]
-    assert max(says) > 1.3 * min(says)
+@pytest.mark.parametrize(
+    ("by_size", "factor"),
+    [
+        ({64: 9.0, 128: 3.0, 256: 5.0, 512: 9.0, 1024: 17.0}, 33 / 17),  # 1 + n, from 128 on
+        ({256: 5.0, 512: 0.0, 1024: 10.0}, 2**0.5),
+        ({256: 1.0, 512: 1e-9, 1024: 1.0}, 8.0),  # a guess is no faster than n³
+        ({256: 5.0, 1024: 1.0}, 1.0),
+        ({1024: 3.0}, 2.0),
+        ({1024: 0.0}, 1.0),
+    ],
+)
+def test_a_simulated_time_is_continued(by_size: dict[int, float], factor: float) -> None:
+    assert growth_factor(by_size)(2048) == pytest.approx(factor)
 
 
-def test_few_sizes_are_not_enough() -> None:
-    assert fit_growth(SIZES[:4], [[1.0]] * 4).answer == "not enough evidence"
-    assert fit_growth((64, 64, 128, 256, 512), [[1.0]] * 5).answer == "not enough evidence"
+# -- with noise
 
 
-def test_all_zeros_have_no_class() -> None:
-    assert fit_growth(SIZES, [[0.0, 0.0]] * 5).answer == "nothing"
-    assert fit_growth(SIZES, [[0.0], [0.0], [0.0], [0.0], [1.0]]).answer == "none fits"
+@pytest.mark.parametrize(
+    "law", [pytest.param(law, marks=() if law in ("n", "n²") else pytest.mark.full) for law in LAWS]
+)
+@pytest.mark.parametrize("constant", [0.0, 0.1, 1.0])
+def test_law_and_exponent_are_recovered(law: str, constant: float) -> None:
+    fits = [fit_growth(noisy(of_law(law, constant), seed), MEASURED) for seed in range(20)]
+    assert sum(growth.law == law for growth in fits) >= 14
+    assert sum(law in {order.law for order in growth.orders} for growth in fits) >= 19
+    exponents = [growth.exponent for growth in fits if growth.exponent is not None]
+    assert sum(low <= growing.slope(law, SIZES) <= high for _, low, high in exponents) >= 18
+
+
+@pytest.mark.parametrize(
+    ("truth", "power"),
+    [
+        (lambda n: (n / MIDDLE) ** 1.5, 1.5),
+        (lambda n: (n / MIDDLE) ** 0.5, 0.5),
+        (lambda n: (n / MIDDLE) ** 3, 3),
+        (lambda n: 5.0 if n > MIDDLE else 1.0, 0),
+        (lambda n: n * (5.0 if n > MIDDLE else 1.0), 1),
+        (lambda n: n / MIDDLE + (n / MIDDLE) ** 2, 2),
+    ],
+)
+def test_powers_steps_and_sums_are_recognized(truth: Truth, power: float) -> None:
+    fits = [fit_growth(noisy(truth, seed), MEASURED) for seed in range(20)]
+    assert sum(abs(growth.order.power - power) < 0.15 for growth in fits) >= 16
+    ranges = [growth.estimate(TARGET) for growth in fits]
+    assert sum(each.low <= truth(TARGET) <= each.high for each in ranges) >= 18
+
+
+def test_laws_that_look_the_same_are_all_reported() -> None:
+    growth = fit_growth(noisy(of_law("n", 2.0), seed=3, repeats=1), MEASURED)
+    assert {"n", "n log n"} <= {order.law for order in growth.orders}
+    values = [growth.at(TARGET), *(value_at(TARGET) for value_at in growth.alternatives.values())]
+    assert max(values) > 1.3 * min(values)
+
+
+def test_few_sizes_and_zeros_have_no_law() -> None:
+    assert fit_growth(dict.fromkeys(SIZES[:4], 1.0), MEASURED).law == NOT_ENOUGH_SIZES
+    assert fit_growth({n: [0.0, 0.0] for n in SIZES}, MEASURED).law == ALL_ZERO
+    assert fit_growth({n: float(n == 2048) for n in SIZES}, MEASURED).law == NONE_FITS
+    assert fit_growth({n: float(n < 2048) for n in SIZES}, MEASURED).law == NONE_FITS
+
+
+def test_a_measured_zero_at_the_largest_size_is_not_exact() -> None:
+    low, _, high, is_supported = fit_growth(
+        {n: 0.01 * (n < 2048) for n in SIZES}, CPU_TIME
+    ).estimate(TARGET)
+    assert low < high and not is_supported
+
+
+def test_a_stored_sum_survives_timers_that_were_rounded_to_zero() -> None:
+    by_size = dict(zip(SIZES, (0, 0, 0.01, 0.02, 0.04), strict=True))
+    factors = fit_sum(by_size, CPU_TIME, (ONE, LINEAR, QUADRATIC))
+    at_largest = sum(factor * order.at(2048) for order, factor in factors.items())
+    assert at_largest == pytest.approx(0.04, rel=0.5)
 
 
 def test_the_order_of_sizes_does_not_matter() -> None:
-    samples = noisy(series("n²", 0.1), 2, 5)
-    there, back = fit_growth(SIZES, samples), fit_growth(SIZES[::-1], samples[::-1])
-    assert there.exponent == back.exponent
-    assert [fit.law for fit in there.fits] == [fit.law for fit in back.fits]
-
-
-def counted(means: list[float], seed: int) -> tuple[list[list[float]], list[float]]:
-    """Counts of samples, and how far each is off."""
-    seen = np.random.default_rng(seed).poisson(means)
-    return [[float(count)] for count in seen], [count**-0.5 if count else np.inf for count in seen]
+    by_size = noisy(of_law("n²", 0.1), seed=5, repeats=2)
+    there, back = (
+        fit_growth(by_size, MEASURED),
+        fit_growth(dict(reversed(by_size.items())), MEASURED),
+    )
+    assert (there.exponent, there.orders) == (back.exponent, back.orders)
 
 
 def test_few_samples_give_a_wider_interval() -> None:
-    """Growing as n, from 20 counts (22 % off) to 320: noise that one number for all has not."""
-    draws = [
-        fit_growth(SIZES, *counted([20 * n / SIZES[0] for n in SIZES], seed)) for seed in range(40)
+    """The counts grow as n, from 20, which is 22 % off, to 320."""
+    counted = [
+        {n: float(np.random.default_rng([seed, n]).poisson(20 * n / SIZES[0])) for n in SIZES}
+        for seed in range(40)
     ]
-    assert sum("n" in {fit.law for fit in growth.fits} for growth in draws) >= 36
-    exponents = [growth.exponent for growth in draws if growth.exponent is not None]
-    assert sum(case.low - 0.005 <= 1 <= case.high + 0.005 for case in exponents) >= 36
+    fits = [fit_growth(by_size, MEASURED._replace(quantum=1.0)) for by_size in counted]
+    assert sum(LINEAR in growth.orders for growth in fits) >= 36
+    assert sum(growth.exponent.low <= 1 <= growth.exponent.high for growth in fits) >= 36
+    expected = {n: 20 * n / SIZES[0] for n in SIZES}
+    few, many = (fit_growth(expected, MEASURED._replace(quantum=each)) for each in (1.0, 0.01))
+    assert width(few) > 1.5 * width(many)
 
 
-def test_known_errors_replace_estimated_ones() -> None:
-    samples = noisy(series("n", 0.1), 2, 1)
-    few, many = (fit_growth(SIZES, samples, [off] * len(SIZES)).exponent for off in (0.2, 0.0))
-    assert few is not None
-    assert many is not None
-    assert few.high - few.low > 3 * (many.high - many.low)
+def test_counted_samples_may_be_zero_at_small_sizes() -> None:
+    draws, quantum = np.random.default_rng(1), 0.001
+    sizes = (256, 1024, 2048, 4096, 8192, 16384)
+    counted = {n: list(draws.poisson(4e-10 * n**2 / quantum, 3) * quantum) for n in sizes}
+    assert not any(counted[256])
+    growth = fit_growth(counted, CPU_TIME._replace(quantum=quantum))
+    assert growth.law == "n²"
+    assert growth.at(TARGET) == pytest.approx(4e-10 * TARGET**2, rel=0.25)
 
 
-def test_a_size_at_which_nothing_was_counted_is_left_out() -> None:
-    seen = [[0.0], [4.0], [8.0], [16.0], [32.0], [64.0]]
-    off = [np.inf, *(case[0] ** -0.5 for case in seen[1:])]
-    without = fit_growth(SIZES, seen[1:], off[1:])
-    assert fit_growth((64, *SIZES), seen, off) == without
-    assert without.fits[0].law == "n"
-    assert fit_growth((64, *SIZES), seen).answer == "none fits"
-    assert fit_growth(SIZES, seen[:5], off[:5]).answer == "not enough evidence"
+def test_hidden_noise_widens_the_range() -> None:
+    """This is a server's CPU at few ranks, once each, and 30 % off."""
+    values = dict(zip(SIZES, (0.011, 0.009, 0.017, 0.013, 0.026), strict=True))
+    unclear = fit_growth(values, MEASURED).estimate(TARGET)
+    assert unclear.high > 30 * unclear.low and not unclear.is_supported
+    clear = fit_growth(noisy(of_law("n", 1), seed=1), MEASURED).estimate(TARGET)
+    assert clear.low < clear.high < 3 * clear.low and clear.is_supported
 
 
-def test_zero_at_the_largest_size_fits_no_class() -> None:
-    assert fit_growth((*SIZES, 4096), [[4.0]] * 5 + [[0.0]], [0.5] * 6).answer == "none fits"
+def test_values_that_are_measured_never_get_an_exact_answer() -> None:
+    growth = fit_growth({n: [3.0 * n] * 3 for n in SIZES}, MEASURED)
+    low, value, high, _ = growth.estimate(TARGET)
+    assert low < value == pytest.approx(3.0 * TARGET) and value < high < 2 * low
+    assert width(growth) > 0
 
 
-def test_a_size_that_is_given_twice_is_known_better() -> None:
-    samples = noisy(series("n", 0.0), 1, 2)
-    once = fit_growth(SIZES, samples, [0.1] * 5).exponent
-    twice = fit_growth(SIZES * 2, samples * 2, [0.1] * 10).exponent
-    assert once is not None
-    assert twice is not None
-    assert twice.high - twice.low < 0.8 * (once.high - once.low)
+@pytest.mark.parametrize(
+    ("truth", "law"),
+    [(lambda n: 0.03 + 4e-5 * n, "n"), (lambda n: 4e-6 * n + 1e-9 * n**2, "n²")],
+)
+def test_noisy_cpu_gives_the_growth_and_a_range_that_covers(truth: Truth, law: str) -> None:
+    sizes = (1024, 2048, 4096, 8192, 16384)
+    fits = [fit_growth(noisy(truth, seed, 3, 0.15, sizes), CPU_TIME) for seed in range(40)]
+    ranges = [growth.estimate(TARGET) for growth in fits]
+    assert sum(growth.law == law for growth in fits) >= 36
+    assert sum(each.low <= truth(TARGET) <= each.high for each in ranges) >= 32
+    assert np.median([each.high / each.low for each in ranges]) < 3
+
+
+@pytest.mark.parametrize("power", range(4))
+def test_a_whole_power_survives_a_busy_machine(power: int) -> None:
+    draws = random.Random(power)
+    for _ in range(25):
+        by_size = {n: n**power * draws.uniform(1.0, 1.25) for n in (8, 16, 32, 64, 128)}
+        growth = fit_growth(by_size, CPU_TIME)
+        assert growth.order == Order(power)
+        assert growth.at(TARGET) == pytest.approx(1.125 * TARGET**power, rel=0.25)
+
+
+def test_memory_that_first_fills_freed_space_is_not_taken_for_quadratic() -> None:
+    growth = fit_growth({n: 64 * n - 1950 for n in (32, 64, 128, 256)}, ALLOCATED)
+    assert growth.order == LINEAR
+    assert growth.at(TARGET) == pytest.approx(64 * TARGET, rel=0.01)
+
+
+def test_page_faults_at_the_largest_size_do_not_raise_the_power() -> None:
+    measured_us = {64: 33.1, 128: 120.0, 256: 504.5, 512: 5190.4}  # of filling 8 n² bytes
+    assert fit_growth(measured_us, CPU_TIME).order == QUADRATIC
+
+
+def test_a_caller_can_rule_out_faster_growth() -> None:
+    assert fit_growth({n: n**2 for n in SIZES}, CPU_TIME, fastest=LINEAR).order <= LINEAR
+
+
+def test_a_stored_sum_has_only_the_given_terms_and_subtracts_none() -> None:
+    orders = (ONE, LINEAR, QUADRATIC)
+    factors = fit_sum({n: 0.05 + 2e-4 * n + 3e-7 * n**2 for n in SIZES}, MEASURED, orders)
+    assert factors == pytest.approx({ONE: 0.05, LINEAR: 2e-4, QUADRATIC: 3e-7})
+    assert list(fit_sum({n: n**3 for n in SIZES}, MEASURED, orders)) == [QUADRATIC]
+
+
+@given(
+    by_size=st.dictionaries(
+        st.sampled_from([1, 2, 3, 8, 9, 100, 128, 1000, 4096, TARGET]),
+        st.lists(st.sampled_from(ODD_VALUES), min_size=1, max_size=3),
+    ),
+    noise=st.sampled_from([None, MEASURED, ALLOCATED, CPU_TIME._replace(quantum=0.004)]),
+    fastest=st.sampled_from([None, LINEAR]),
+)
+@settings(max_examples=60, deadline=None)
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_any_values_get_an_ordered_range(
+    by_size: dict[int, list[float]], noise: Noise | None, fastest: Order | None
+) -> None:
+    growth = fit_growth(by_size, noise, fastest=fastest)
+    for n in (5, TARGET):
+        low, value, high, _ = growth.estimate(n)
+        assert 0 <= low <= value <= high < math.inf
+    assert growth.exponent is None or growth.exponent.low <= growth.exponent.high
 
 
 @pytest.mark.ci
-def test_classes_and_intervals_hold_over_many_series() -> None:
-    """60 series, four times over: as in `tests/interop/test_growth_laws.py`."""
-    growth = [(case, fit_growth(case.sizes, case.samples)) for case in drawn(seed=2, times=4)]
-    lawful = [pair for pair in growth if pair[0].kind in TERMS]
-    others = [pair for pair in growth if pair[0].kind not in TERMS]
-    share = {
-        name: sum(right(*pair) for pair in pairs) / len(pairs)
-        for name, right, pairs in (
-            ("laws", is_right, lawful),
-            ("laws, or among those printed together", is_among, lawful),
-            ("none fits", is_right, others),
-            ("intervals", is_covered, [pair for pair in growth if pair[0].exponent is not None]),
-        )
-    }
-    assert share["laws"] >= 0.8, share
-    assert share["laws, or among those printed together"] >= 0.95, share
-    assert share["none fits"] >= 0.8, share
-    assert share["intervals"] >= 0.9, share
+def test_laws_and_intervals_hold_over_many_series() -> None:
+    """These are the series of `tests/interop/test_growth_laws.py`, four times over."""
+    fits = [(each, fit_growth(each.by_size, MEASURED)) for each in growing.series(seed=2, times=4)]
+    of_one_law = [pair for pair in fits if pair[0].kind in LAWS]
+    assert np.mean([is_right(*pair) for pair in of_one_law]) >= 0.8
+    assert np.mean([is_among(*pair) for pair in of_one_law]) >= 0.95
+    assert np.mean([is_right(*pair) for pair in fits if pair[0].kind not in LAWS]) >= 0.8
+    assert np.mean([is_covered(*pair) for pair in fits if pair[0].exponent is not None]) >= 0.9
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("repeats", "noise"), [(5, 0.05), (1, 0.05), pytest.param(3, 0.2, marks=pytest.mark.full)]
-)
-def test_the_predicted_range_covers_the_truth(repeats: int, noise: float) -> None:
-    """Of 16 to 64 times as many ranks as were measured, steps and sums of two laws included."""
+@pytest.mark.parametrize(("repeats", "noise"), [(5, 0.05), (1, 0.05), (3, 0.2)])
+def test_the_range_covers_the_truth(repeats: int, noise: float) -> None:
+    """The target has 16 to 64 times as many ranks as were measured."""
     covered, exponents = [], []
-    for case in drawn(seed=3, repeats=repeats, noise=noise):
-        growth = fit_growth(case.sizes, case.samples)
-        predicted = growth.at(TARGET)
-        assert predicted is not None
-        assert predicted.low <= predicted.value <= predicted.high
-        covered.append(0.97 * predicted.low <= case.at_target <= 1.03 * predicted.high)
+    for case in growing.series(seed=3, repeats=repeats, noise=noise):
+        growth = fit_growth(case.by_size, MEASURED)
+        low, value, high, _ = growth.estimate(growing.TARGET)
+        assert low <= value <= high
+        covered.append(0.97 * low <= case.at_target <= 1.03 * high)
         if case.exponent is not None:
             exponents.append(is_covered(case, growth))
     assert np.mean(covered) >= 0.9
     assert np.mean(exponents) >= 0.9
-
-
-def test_hidden_noise_widens_the_predicted_range() -> None:
-    """A server's CPU at few ranks, once each, 30 % off."""
-    values = np.array([[0.011], [0.009], [0.017], [0.013], [0.026]])
-    noise, clear = (
-        fit_growth(SIZES, values).at(98304),
-        fit_growth(SIZES, noisy(series("n", 1), 5, 1)),
-    )
-    assert noise is not None
-    assert noise.high > 30 * noise.low
-    predicted = clear.at(98304)
-    assert predicted is not None
-    assert predicted.high < 3 * predicted.low
-
-
-def test_noise_free_growth_has_a_narrow_range() -> None:
-    growth = fit_growth(SIZES, [[v, v] for v in series("n²", 0.2)], [0.0] * 5)
-    predicted = growth.at(98304)
-    assert predicted is not None
-    assert predicted.value == growth.fits[0].at(98304)
-    assert predicted.low < predicted.value < predicted.high < 2 * predicted.low
-
-
-def test_growth_without_a_class_is_still_extrapolated() -> None:
-    power = fit_growth(SIZES, noisy(np.array(SIZES, dtype=float) ** 1.5, 5, 1)).at(SIZES[-1] * 4)
-    assert power is not None
-    assert power.low <= 8 * SIZES[-1] ** 1.5 <= power.high < 1.3 * power.low
-    step = fit_growth(SIZES, noisy(np.array([1.0, 1, 1, 5, 5]), 5, 1)).at(98304)
-    assert step is not None
-    assert 4.5 < step.low <= step.high < 5.5
-
-
-def test_no_prediction_without_usable_values() -> None:
-    assert fit_growth(SIZES, [[0.0]] * 5).at(98304) is None
-    assert fit_growth(SIZES[:4], [[1.0]] * 4).at(98304) is None

@@ -1,6 +1,7 @@
 """Gates, from values alone."""
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 import pytest
@@ -76,6 +77,22 @@ def test_growth(metric: str, power: int, allowed: str, verdict: str) -> None:
     result = judged(gate("law", metric, grows=allowed), sizes)
     assert result.verdict == verdict, result
     assert result.bound == allowed
+
+
+@pytest.mark.parametrize(
+    ("count", "verdict"),
+    [
+        (lambda n: 1000 * n + n * n, "fail"),
+        (lambda n: 50 * n + n * math.log2(n), "fail"),
+        (lambda n: 3 * n + (n // 24) ** 2, "fail"),
+        (lambda n: n * min(n, 64), "pass"),
+        (lambda n: sum(len(f"address/{rank}") for rank in range(n)), "pass"),
+    ],
+    ids=["small-square", "small-logarithm", "rounded-square", "levels-off", "digits"],
+)
+def test_counts_that_are_nearly_linear(count: Callable[[int], float], verdict: str) -> None:
+    sizes = {n: ([], [float(count(n))]) for n in (8, 16, 32, 64, 128)}
+    assert judged(gate("law", grows="n"), sizes).verdict == verdict
 
 
 def test_a_librarys_memory_that_just_leaves_its_floor_decides_nothing() -> None:

@@ -4,6 +4,7 @@ from functools import cache
 from pathlib import Path
 
 from emucoll.harness.scaling.profile.causes.run import follow_causes
+from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -15,7 +16,9 @@ def small_profile(target: int = 98_304, max_size: int = 32, **code: str) -> Prof
     limits = {"budget_s": 3600, "max_np": max_size, "chooses_sizes": True}
     spec = ProfileSpec(n=(4, 8), target=target, **limits, **code)  # type: ignore[arg-type]
     result = ProfileResult(ok=False, spec=spec)
-    follow_causes(result, spec, find_cluster(spec.cluster, target), lambda *_: None)
+    conclude(
+        result, follow_causes(result, spec, find_cluster(spec.cluster, target), lambda *_: None)
+    )
     return result
 
 

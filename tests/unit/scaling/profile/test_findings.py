@@ -6,15 +6,12 @@ import msgspec
 import numpy as np
 import pytest
 
+from emucoll.harness.results.analysis.curves import LINEAR, QUADRATIC
 from emucoll.harness.results.schema import HotKey
 from emucoll.harness.scaling.profile import known_bottlenecks as known
-from emucoll.harness.scaling.profile.findings import (
-    Evidence,
-    PhaseTimes,
-    estimate_exponent,
-    fit_complexity,
-    ranked_findings,
-)
+from emucoll.harness.scaling.profile.conclusion import conclude
+from emucoll.harness.scaling.profile.costs import Costs
+from emucoll.harness.scaling.profile.emulated.phase_costs import Evidence, PhaseTimes, phase_costs
 from emucoll.harness.scaling.profile.known_bottlenecks import (
     BottleneckQuery,
     find_bottleneck,
@@ -22,11 +19,9 @@ from emucoll.harness.scaling.profile.known_bottlenecks import (
 )
 from emucoll.harness.scaling.profile.measure import Metric, Series
 from emucoll.harness.scaling.profile.phases import GROUPS, MERGED_GATHERS
-from emucoll.harness.scaling.profile.ranking import fastest_growing
 from emucoll.harness.scaling.profile.schema import Finding, PathSegment, ProfileResult
 from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
-from emucoll.harness.scaling.profile.wording import Wording
 from emucoll.loading import find_plan
 from emucoll.sim.path import What
 
@@ -55,15 +50,18 @@ def measured(values: dict[int, list[float]], *metric: str) -> Series:
     return {Metric(metric[0], metric[1], metric[2]): values}  # type: ignore[arg-type]
 
 
-def with_texts(found: Evidence) -> list[Finding]:
-    findings = ranked_findings(found)
-    result = ProfileResult(ok=True, findings=findings, verdict=findings[0])
-    Wording(result, found.spec).fill_in_texts()
-    return result.findings
+def profile_of(found: Evidence) -> ProfileResult:
+    result = ProfileResult(ok=False, spec=found.spec)
+    conclude(result, Costs(costs=list(phase_costs(found)), quantities=[], whole=found.whole))
+    return result
+
+
+def ranked_findings(found: Evidence) -> list[Finding]:
+    return profile_of(found).findings
 
 
 def first(series: Series) -> Finding:
-    return with_texts(evidence(series))[0]
+    return ranked_findings(evidence(series))[0]
 
 
 def test_a_simulated_phase_is_reported_with_its_source_location() -> None:
@@ -74,18 +72,25 @@ def test_a_simulated_phase_is_reported_with_its_source_location() -> None:
     assert "The code is at rings.py:7" in finding.text
 
 
-@pytest.mark.parametrize(("seen", "law"), [(0.75, "n"), (0.3, "none fits"), (1.5, "none fits")])
-def test_a_phase_partly_hidden_at_the_target_keeps_its_complexity(seen: float, law: str) -> None:
-    """Somebody else is waited for meanwhile. More than the law says is another threshold."""
+@pytest.mark.parametrize("seen", [0.75, 0.3])
+def test_a_phase_partly_hidden_at_the_target_keeps_its_complexity(seen: float) -> None:
+    """Somebody else is waited for meanwhile."""
     seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 1e-4 * TARGET * seen}
-    assert fit_complexity(PhaseTimes("store", "serve", seconds, {"bytes": 1.0})) == law
+    growth = PhaseTimes("store", "serve", seconds, {"bytes": 1.0}).quantity(TARGET).growth
+    assert (growth.orders, growth.threshold) == ([LINEAR], TARGET)
+
+
+def test_a_phase_that_rises_at_the_target_may_have_a_faster_term() -> None:
+    seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 1e-4 * TARGET * 1.5}
+    growth = PhaseTimes("store", "serve", seconds, {"bytes": 1.0}).quantity(TARGET).growth
+    assert (growth.orders, growth.threshold) == ([LINEAR, QUADRATIC], TARGET)
 
 
 def test_an_extrapolated_size_is_not_fitted() -> None:
     seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 2e-4 * TARGET}
     timed = PhaseTimes("store", "serve", seconds, {"bytes": 1.0}, extrapolated_size=TARGET)
-    assert fit_complexity(timed) == "n"
-    assert estimate_exponent(timed) == pytest.approx((1.0, 1.0, 1.0))
+    assert timed.quantity(TARGET).growth.law == "n"
+    assert timed.quantity(TARGET).growth.exponent == pytest.approx((1.0, 1.0, 1.0))
 
 
 @pytest.mark.parametrize(
@@ -211,16 +216,15 @@ def test_the_text_explains_a_missing_complexity(seconds: dict[int, float], says:
     found = evidence({}, ring_s=seconds[TARGET])
     spec = msgspec.structs.replace(found.spec, n=tuple(sorted(seconds))[:-1])
     timed = PhaseTimes(*RING, seconds, {"steps": seconds[TARGET]})
-    assert says in with_texts(replace(found, spec=spec, phase_times=[timed]))[0].text
+    assert says in ranked_findings(replace(found, spec=spec, phase_times=[timed]))[0].text
 
 
 def test_nearly_flat_cpu_is_reported_as_constant_first() -> None:
     """Up to the target, a logarithm of such a factor is hardly more than a constant."""
     flat = {n: [1e3 * (1 + 0.01 * np.log2(n)) * each for each in (0.9, 1, 1.1)] for n in SIZES}
     finding = first(measured(flat, "rank", "bootstrap.check", "cpu"))
-    assert len(finding.laws) > 1
     assert finding.laws[0] == "constant"
-    assert "grows roughly as n^0.0" in finding.text  # every curve fits, so none is named
+    assert finding.exponent == pytest.approx(0, abs=0.05)
 
 
 def test_uncertain_excess_cpu_is_a_finding_and_shares_add_up() -> None:
@@ -234,7 +238,7 @@ def test_uncertain_excess_cpu_is_a_finding_and_shares_add_up() -> None:
 
 def test_the_measured_cpu_of_groups_is_not_added_to_their_projected_time() -> None:
     busy = {n: [1e-3 * n] * 3 for n in SIZES}
-    assert evidence(measured(busy, "rank", GROUPS, "cpu")).whole_s == 1.0
+    assert evidence(measured(busy, "rank", GROUPS, "cpu")).whole.value == 1.0
 
 
 def test_a_cheap_server_is_no_finding() -> None:
@@ -263,7 +267,7 @@ def test_a_key_that_all_ask_for_is_named(requests: list[int], bottleneck: known.
             for key, times in zip(("topology", "a", "b"), requests, strict=False)
         ],
     )
-    finding, second = with_texts(found)
+    finding, second = ranked_findings(found)
     assert (finding.phase, finding.known_fix) == ("serve", bottleneck.fix)
     count = f"At 256 ranks, 'topology' was requested {requests[0]:,} times."
     assert bottleneck.cause in finding.text and (count in finding.text) is (requests != [2])
@@ -281,7 +285,7 @@ def test_memory_counts_by_what_a_rank_may_have() -> None:
 
 
 def test_one_rank_is_named_where_it_is_the_same_at_every_size() -> None:
-    finding = with_texts(evidence({}, alone="rank 7"))[0]
+    finding = ranked_findings(evidence({}, alone="rank 7"))[0]
     assert finding.entity == "rank 7"
     assert "the time that rank 7 waits in the phase bootstrap.ring" in finding.text
     assert finding.cause == known.LATE_RANK.cause
@@ -289,9 +293,7 @@ def test_one_rank_is_named_where_it_is_the_same_at_every_size() -> None:
 
 def test_what_overtakes_the_verdict_is_named_too() -> None:
     loops = {n: [2e-8 * n**2] * 3 for n in SIZES}
-    findings = ranked_findings(evidence(measured(loops, "rank", "rest.loop", "cpu")))
-    fastest = fastest_growing(findings)
-    assert findings[0].phase == "bootstrap.ring"
-    assert fastest is not None and fastest.phase == "rest.loop"
-    assert fastest_growing(findings[:1]) is None
-    assert fastest_growing([]) is None
+    result = profile_of(evidence(measured(loops, "rank", "rest.loop", "cpu")))
+    assert result.findings[0].phase == "bootstrap.ring"
+    assert result.fastest_growing is not None and result.fastest_growing.phase == "rest.loop"
+    assert profile_of(evidence({})).fastest_growing is None

@@ -9,9 +9,10 @@ from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.results.codec import decode, to_json
 from emucoll.harness.runtime.simulation.groups import GROUP_PHASES
 from emucoll.harness.scaling.profile import known_bottlenecks as known
+from emucoll.harness.scaling.profile.conclusion import conclude
+from emucoll.harness.scaling.profile.emulated.profiler import collect_costs, simulated_evidence
 from emucoll.harness.scaling.profile.options import parse_profile_spec
 from emucoll.harness.scaling.profile.phases import GroupPhase
-from emucoll.harness.scaling.profile.run import add_findings, simulated_evidence
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import check_profile
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -27,7 +28,7 @@ def simulated_profile(**options: Any) -> ProfileResult:
     spec = parse_profile_spec({"np": "8,16", "target": 64, **options})
     check_profile(spec)
     cluster, result = find_cluster(spec.cluster, spec.target), ProfileResult(ok=True, spec=spec)
-    add_findings(result, simulated_evidence(spec, cluster), cluster, real_programs={})
+    conclude(result, collect_costs(result, simulated_evidence(spec, cluster), cluster, {}))
     return result
 
 
@@ -53,6 +54,15 @@ def test_the_total_with_groups_is_that_of_project(options: dict[str, Any]) -> No
     largest = max(phases, key=lambda phase: phase["seconds"])
     of_groups = [finding for finding in result.findings if finding.phase.startswith("groups.")]
     assert of_groups[0].phase == largest["name"]
+
+
+def test_no_line_of_a_built_in_plan_is_the_users(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(tmp_path)  # from where emucoll's files may have absolute paths
+    findings = simulated_profile(plan="nccl-2.22.3").findings
+    assert any(finding.location for finding in findings)
+    assert not any(finding.user_location for finding in findings)
 
 
 def test_the_verdict_names_the_largest_cost_of_the_groups() -> None:

@@ -91,7 +91,7 @@ def test_own_time_is_of_one_rank_in_one_bring_up() -> None:
     own = self_times([few, many])
     assert set(own) == {("rank", "b (x.py:2)")}  # a is not seen at the largest size
     assert own["rank", "b (x.py:2)"].seconds == {10: 0.01, 20: pytest.approx(0.1)}
-    assert own["rank", "b (x.py:2)"].relative_error[20] == pytest.approx(200**-0.5)
+    assert own["rank", "b (x.py:2)"].sample_s[20] == pytest.approx(0.1 / 200)
 
 
 def test_own_time_is_of_whole_allgathers() -> None:
@@ -103,7 +103,7 @@ def test_own_time_is_of_whole_allgathers() -> None:
     cut = msgspec.structs.replace(sampled("rank", 10, stacks), steps=4.0)
     own = self_times([cut])["rank", "send (a.py:1)"]
     assert own.seconds == {10: pytest.approx((4 * 50 + 10) * 0.01 / 10)}
-    assert own.relative_error == {10: pytest.approx(60**-0.5)}
+    assert own.sample_s == {10: pytest.approx(own.seconds[10] / 60)}
 
 
 def test_own_time_is_of_one_root() -> None:

@@ -12,16 +12,15 @@ from emucoll.harness.report.text import render_full
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.runtime.script.messages import SAMPLE_INTERVAL_S, Frame, Stack
+from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.options import parse_profile_spec
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult
-from emucoll.harness.scaling.profile.script.costs import find_costs
+from emucoll.harness.scaling.profile.script.costs import line_costs, script_costs
 from emucoll.harness.scaling.profile.script.evidence import Resource, ScriptRun
-from emucoll.harness.scaling.profile.script.findings import analyse
 from emucoll.harness.scaling.profile.script.sizes import next_size
 from emucoll.harness.scaling.profile.script.spec import check_script_profile, run_spec
 from emucoll.harness.scaling.profile.spec import ProfileSpec
-from emucoll.harness.spec.profiles.clusters import find_cluster
 
 SOURCE = """\
 def overlaps(a, b):
@@ -78,7 +77,7 @@ def profile(model: Model, sizes: Iterable[int] = SIZES, seed: int = 0) -> Profil
     spec = make_spec(np=list(sizes))
     result = ProfileResult(ok=False, spec=spec)
     runs = [made_up_run(model, n, seed) for n in spec.n]
-    analyse(result, runs, spec, find_cluster(spec.cluster, TARGET))
+    conclude(result, script_costs(runs, spec))
     return result
 
 
@@ -138,9 +137,14 @@ def constant(n: int) -> dict[Resource, dict[Stack, float]]:
 def test_noise_is_not_named(seed: int) -> None:
     near = profile(constant, (256, 1024, 4096, 16384, TARGET), seed)
     assert near.ok and near.verdict is None
-    assert "Nothing in the script grows" in render_full(build_report(near))
+    assert "Nothing grows enough" in render_full(build_report(near))
     far = profile(constant, seed=seed)
     assert not far.ok and far.verdict is None
+
+
+def test_script_without_a_notable_line_has_no_bottleneck() -> None:
+    result = profile(lambda n: {"cpu": {stack(10): 0.01}}, (4096, 16384, TARGET))
+    assert result.ok and result.findings == []
 
 
 def test_script_that_runs_only_at_the_target_gets_a_verdict_without_growth() -> None:
@@ -194,7 +198,7 @@ def sizes_tried(
     spec, left_s = make_spec(**options), 280.0
     runs: list[ScriptRun] = []
     failed: list[int] = []
-    while n := next_size(spec, runs, failed, find_costs(runs, spec.target) if runs else [], left_s):
+    while n := next_size(spec, runs, failed, list(line_costs(runs, spec)) if runs else [], left_s):
         if fits(n):
             runs.append(made_up_run(model, n))
         else:

@@ -3,10 +3,10 @@
 import pytest
 
 from emucoll.harness.results.program import ProgramResult
-from emucoll.harness.scaling.profile.culprits import Culprits
+from emucoll.harness.scaling.profile.costs import Quantity
+from emucoll.harness.scaling.profile.emulated.culprits import Culprits
+from emucoll.harness.scaling.profile.emulated.profiler import simulated_evidence
 from emucoll.harness.scaling.profile.measure import OWN_CPU, Metric, own_cpu_series
-from emucoll.harness.scaling.profile.run import simulated_evidence
-from emucoll.harness.scaling.profile.schema import Finding
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from tests.unit.scaling.profile.small_profiles import source_at
@@ -18,11 +18,9 @@ FORMATIONS = "tests.planted.bottlenecks"
 def locate(entity: str, phase: str, resource: str, activity: str | None, **what: str) -> str | None:
     spec = ProfileSpec(n=(8, 16), target=16, **what)
     evidence = simulated_evidence(spec, CLUSTER)
-    finding = Finding(
-        entity=entity, phase=phase, resource=resource, law="", at_target=0, kind="measured", text=""
-    )
+    amount = Quantity.fit({8: [1.0]}, None, 16, entity=entity, phase=phase, resource=resource)
     culprits = Culprits(spec, CLUSTER, evidence.breakdowns, evidence.locations)
-    return culprits.locate(finding, activity)
+    return culprits.locate(amount, activity)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,8 @@ from collections import Counter
 import pytest
 
 from emucoll.errors import ConnectFailed
-from emucoll.harness.results.analysis.exact_growth import NONE_FITS, fit_exact_growth
+from emucoll.harness.results.analysis.curves import LINEAR
+from emucoll.harness.results.analysis.growth import MEASURED, fit_growth
 from emucoll.net.base import Listener
 from emucoll.sim.cost import SYN_RETRIES_S, Costs
 from emucoll.sim.loop import VirtualLoop
@@ -20,8 +21,7 @@ OPEN_MPI_INIT_S = {128: 4.341, 256: 4.713, 512: 5.143, 1024: 6.596, 2048: 9.240,
 
 
 def test_the_growth_of_open_mpis_init_is_not_taken_for_linear() -> None:
-    law = fit_exact_growth(list(OPEN_MPI_INIT_S), list(OPEN_MPI_INIT_S.values()))
-    assert law.text == NONE_FITS or "n²" in law.text
+    assert fit_growth(OPEN_MPI_INIT_S, MEASURED).order > LINEAR
 
 
 def storm(backlog: int, peers: int, apart_s: float = 0.0) -> Counter[float]:

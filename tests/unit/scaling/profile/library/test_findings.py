@@ -17,10 +17,12 @@ from msgspec.structs import replace
 from emucoll.errors import UsageError
 from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.schema import Library
-from emucoll.harness.scaling.profile.library.findings import analyse
+from emucoll.harness.scaling.profile.conclusion import conclude
+from emucoll.harness.scaling.profile.library.costs import library_costs
 from emucoll.harness.scaling.profile.library.measure import RankRun, Runs
 from emucoll.harness.scaling.profile.library.plan import library_plan
 from emucoll.harness.scaling.profile.library.prediction import function_series, predict
+from emucoll.harness.scaling.profile.library.profiler import LibraryProfiler
 from emucoll.harness.scaling.profile.library.stacks import KERNEL, NO_CALLER, Stack
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult
@@ -65,7 +67,8 @@ def without_timers(run: RankRun) -> RankRun:
 
 def profile_of(runs: Runs) -> ProfileResult:
     spec = ProfileSpec(n=tuple(runs), target=TARGET, library="my nccl.a")
-    analyse(result := ProfileResult(ok=False, spec=spec), runs, spec)
+    result = ProfileResult(ok=False, spec=spec)
+    conclude(result, library_costs(result, runs, TARGET), LibraryProfiler(result).name)
     return result
 
 
@@ -121,7 +124,7 @@ def test_the_short_answer_names_the_function_its_caller_and_the_remedy() -> None
     assert "is the function ncclBuildRings, which ncclTopoPostset calls" in words
     assert "grows as n²" in words and "remedy Use a bitmap" in words
     assert result.verdict is not None and result.verdict.caller == "ncclTopoPostset"
-    assert "which ncclTopoPostset calls. Its CPU time grows as n²" in result.verdict.text
+    assert "which ncclTopoPostset calls. It grows as n²" in result.verdict.text
 
 
 def test_without_samples_the_verdict_is_a_timer() -> None:

@@ -1,21 +1,27 @@
-"""Turns judgements and allocations into the findings and the figures of a result."""
+"""Turns judgements and allocations into the costs of a profile."""
 
 import linecache
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import groupby
-from typing import Any
-
-from msgspec.structs import replace
 
 from emucoll.harness.formatting import format_size
-from emucoll.harness.results.analysis.exact_growth import NONE_FITS
-from emucoll.harness.results.analysis.growth import CONSTANT
+from emucoll.harness.results.analysis.curves import (
+    LINEAR,
+    NONE_FITS,
+    NOT_ENOUGH_SIZES,
+    ONE,
+    as_guess,
+    sum_of,
+    term,
+)
+from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.runtime.script.lines import is_users_own
 from emucoll.harness.scaling.profile.causes import explanations
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
 from emucoll.harness.scaling.profile.causes.blame import Blame, Suspect
 from emucoll.harness.scaling.profile.causes.computation import Computation
-from emucoll.harness.scaling.profile.causes.curves import Order
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.explanations import location_of
 from emucoll.harness.scaling.profile.causes.loads import fit_reparsing
@@ -23,30 +29,29 @@ from emucoll.harness.scaling.profile.causes.memory import Allocation
 from emucoll.harness.scaling.profile.causes.ranking import Judgement, Ranking
 from emucoll.harness.scaling.profile.causes.traced_formation import CONNECT_PEERS, FORM, LOOK_UP
 from emucoll.harness.scaling.profile.causes.traced_run import CONNECT, LISTEN, Trace
-from emucoll.harness.scaling.profile.findings import (
+from emucoll.harness.scaling.profile.costs import (
     MIN_SUPERLINEAR_EXPONENT,
-    exponent_fields,
-    remedy_fields,
+    JobCost,
+    Place,
+    Proof,
+    Quantity,
 )
 from emucoll.harness.scaling.profile.known_bottlenecks import Bottleneck
 from emucoll.harness.scaling.profile.phases import ALL_PHASES
 from emucoll.harness.scaling.profile.program_lines import Line as CountedLine
 from emucoll.harness.scaling.profile.program_lines import Traffic
 from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE
-from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, PathSegment, StackTime
+from emucoll.harness.scaling.profile.schema import PathSegment, StackTime
 from emucoll.harness.scaling.profile.source_lines import excerpt
 from emucoll.sim.causes.network import COMPUTE
 from emucoll.sim.causes.trail import Cost, Line, Piece, Site
 
-MAX_UNKNOWN_SHARE = 0.1
-"""The share of the total that may rest on no fit for the total to be given."""
 LARGE_BYTES = 2**30
 """The memory of a rank from which on it is the real problem of a line that also takes time."""
 _BULK_BYTES = 4096
 _BATCHES = ("multi_get", "multi_set")
 _GIVEN = (FORM, LOOK_UP, CONNECT_PEERS)
 """What emucoll does for the user's code, at the line that defines that code."""
-_PROOF_FIELDS = ("saves_s", "confirmed", "experiment")
 _PATH_ACTIVITIES = {
     "store-cpu": "cpu",
     "store-bytes": "bytes",
@@ -56,8 +61,8 @@ _PATH_ACTIVITIES = {
 """The names that a result's critical path has for the kinds of time, where they differ."""
 
 
-class Findings:
-    """Describes the ranking of one profile."""
+class CostsOfLines:
+    """Describes what the simulations of one profile have shown."""
 
     def __init__(
         self,
@@ -72,74 +77,68 @@ class Findings:
         self._target = experiments.spec.target
         self._computations = {each.cost: each for each in computations}
         self._lines = {(line.call.location, line.call.operation): line for line in lines}
-        unknown_s = sum(each.seconds for each in ranking.judgements if not each.has_figure)
-        is_known = unknown_s <= MAX_UNKNOWN_SHARE * ranking.total_s
-        self.total_s = ranking.total_s if is_known else None
 
-    def all(self, allocations: Sequence[Allocation]) -> list[Finding]:
-        """Return the findings, the worst first. Memory that does not fit comes before any time."""
-        min_s = MIN_FINDING_SHARE * self._ranking.total_s
-        findings = [
-            self._time_finding(judgement)
-            for index, judgement in enumerate(self._ranking.judgements)
-            if not index or judgement.seconds >= min_s or self._is_superlinear(judgement.suspect)
-        ]
-        limit_bytes = self._experiments.cluster.host_memory_bytes
-        for allocation in reversed(allocations):
-            memory = self._memory_finding(allocation)
-            same_line = [each for each in findings if each.location == memory.location]
-            rank_bytes = allocation.size_bytes.at(self._target)
-            if allocation.size_bytes.is_supported and self._host_bytes(allocation) > limit_bytes:
-                findings.insert(0, memory)
-            elif same_line and same_line[0].resource == "cpu" and rank_bytes > LARGE_BYTES:
-                # The line takes its time because it fills that memory.
-                proof = {name: getattr(same_line[0], name) for name in _PROOF_FIELDS}
-                findings.insert(findings.index(same_line[0]), replace(memory, **proof))
-            else:
-                findings.append(memory)
-        return findings
+    def times(self) -> list[JobCost]:
+        """Return the cost of each judgement, in their order."""
+        return list(map(self._time_cost, self._ranking.judgements))
 
     def _is_superlinear(self, suspect: Suspect) -> bool:
         """Return whether a suspect's traffic grows faster than the ranks."""
         line = self._counted(suspect.site)
         if line is None or suspect.activity != "traffic" or suspect.site in self._baseline.elastic:
             return False
-        return any(_is_steep(line, resource) for resource in line.growth)
+        return any(count.is_superlinear for count in line.quantities.values())
 
     def _counted(self, site: Site) -> CountedLine | None:
         return self._lines.get((location_of(site.line), site.operation))
 
     # -- time
 
-    def _time_finding(self, judgement: Judgement) -> Finding:
-        suspect, largest = judgement.suspect, self._baseline.largest
-        seconds = judgement.seconds if judgement.has_figure else None
-        at_largest_s = self._seconds_by_size(judgement).get(largest.n)
-        is_comparable = largest.n < self._target and not judgement.saturates
-        finding = Finding(
-            entity="rank",
-            phase=self._phase_of(suspect.site),
-            resource="cpu" if suspect.activity == "computation" else "wait",
-            kind="measured" if suspect.activity == "computation" else "simulated",
-            **_growth_fields(judgement.order, judgement.has_figure),
-            at_target=seconds,
-            per_rank_at_target=seconds,
-            in_total_at_target=seconds and seconds * self._target,
-            share_at_target=seconds / self.total_s if seconds and self.total_s else None,
-            largest_size=largest.n,
-            at_largest_size=at_largest_s if at_largest_s and is_comparable else None,
-            **self._place_fields(*self._place_of(judgement)),
-            saves_s=_saving_s(judgement),
-            confirmed=judgement.is_confirmed,
-            experiment=judgement.experiment,
-            hides=judgement.hidden and location_of(judgement.hidden.site.line),
-            saves_with_hidden_s=judgement.saves_with_hidden_s if judgement.has_figure else None,
-            text="",
+    def _time(self, judgement: Judgement) -> Quantity:
+        """Return a suspect's time on the critical path by size."""
+        site, values = judgement.suspect.site, self._seconds_by_size(judgement)
+        is_computation = judgement.suspect.activity == "computation"
+        is_simulated = self._ranking.at_target is not None
+        if is_simulated:
+            values[self._target] = judgement.seconds
+        time = Quantity(
+            resource="cpu" if is_computation else "wait",
+            values=values,
+            growth=judgement.growth,
+            at_target=judgement.time,
+            is_projected=is_computation or not is_simulated,
+            is_withheld=judgement.saturates,
+            kind="measured" if is_computation else "simulated",
+            phase=self._phase_of(site),
+            location=location_of(site.line),
         )
-        if suspect.activity == "traffic":
-            return self._with_traffic(finding, judgement)
+        if time.has_figure:
+            return time
+        reason = NOT_ENOUGH_SIZES if len(self._baseline.traces) < MIN_POINTS else NONE_FITS
+        return replace(time, growth=replace(as_guess(time.growth, reason), exponent=None))
+
+    def _time_cost(self, judgement: Judgement) -> JobCost:
+        time = self._time(judgement)
+        # No experiment was made without a small suspect. It saves at most its own time.
+        most_s = max(each.weight for each in self._ranking.judgements)
+        is_untested = judgement.saves_s is None
+        cost = JobCost(
+            amount=time,
+            place=self._place(*self._place_of(judgement)),
+            proof=Proof(
+                saves_s=_saving_s(judgement) if time.has_figure else None,
+                confirmed=judgement.is_confirmed,
+                experiment=judgement.experiment,
+                hides=judgement.hidden and location_of(judgement.hidden.site.line),
+                saves_with_hidden_s=judgement.saves_with_hidden_s if time.has_figure else None,
+            ),
+            weight_s=min(judgement.seconds, most_s) if is_untested else judgement.weight,
+            is_always_listed=self._is_superlinear(judgement.suspect),
+        )
+        if judgement.suspect.activity == "traffic":
+            return self._with_traffic(cost, judgement)
         entity, bottleneck = self._explain(judgement)
-        return replace(finding, entity=entity or "rank", **remedy_fields(bottleneck))
+        return replace(cost, amount=replace(time, entity=entity or "rank"), bottleneck=bottleneck)
 
     def _explain(self, judgement: Judgement) -> tuple[str | None, Bottleneck | None]:
         """Return the one rank that causes a wait or a computation, if any, and the explanation."""
@@ -187,7 +186,7 @@ class Findings:
                 return f"rank {at_target.pop()}"
         return None
 
-    def _with_traffic(self, finding: Finding, judgement: Judgement) -> Finding:
+    def _with_traffic(self, timed: JobCost, judgement: Judgement) -> JobCost:
         """Describe the time of a busy server by the exact count that keeps it busy."""
         site, cost = judgement.suspect.site, judgement.blame.main_cost
         line, polls = self._counted(site), site in self._baseline.elastic
@@ -206,34 +205,21 @@ class Findings:
         has_count = line is not None and any(line.counts[resource].values())
         is_steep = judgement.order.power > MIN_SUPERLINEAR_EXPONENT
         if line is not None and has_count:
-            is_steep = _is_steep(line, resource)
+            is_steep = line.quantities[resource].is_superlinear
         reparsing = fit_reparsing(self._baseline, cost)
         if not is_steep and reparsing and 2 * reparsing.at(self._target) > judgement.seconds:
-            return replace(finding, entity="store", **remedy_fields(explanations.LONG_REQUEST))
+            amount = replace(timed.amount, entity="store")
+            return replace(timed, amount=amount, bottleneck=explanations.LONG_REQUEST)
         bottleneck = explanations.explain_traffic(judgement, resource, is_steep, server, polls)
         if site == Site(self._experiments.entry, CONNECT):
             bottleneck = explanations.STORE_CONNECTIONS
-        finding = replace(finding, entity=process or "rank", **remedy_fields(bottleneck))
+        time = replace(timed.amount, entity=process or "rank")
         if line is None or not has_count or server is None or judgement.blame.chain_site:
-            return finding
-        growth, counts = line.growth[resource], line.counts[resource]
-        is_known = self._target in counts or (judgement.has_figure and not polls)
-        count = growth.at_target if is_known else None
-        growth_fields = {
-            "law": growth.law,
-            "laws": [growth.law],
-            **exponent_fields(growth.exponent),
-        }
-        return replace(
-            finding,
-            resource=resource,
-            **(growth_fields if is_known else {}),
-            at_target=count,
-            per_rank_at_target=count and count / self._target,
-            in_total_at_target=count,
-            time_at_target_s=finding.at_target,
-            at_largest_size=None if self._target in counts else counts[max(counts)],
-        )
+            return replace(timed, amount=time, bottleneck=bottleneck)
+        count = replace(line.quantities[resource], entity=time.entity)
+        if count.is_projected and (polls or not time.has_figure):
+            count = replace(count, growth=time.growth, is_withheld=True)
+        return replace(timed, amount=count, time=time, ranks=self._target, bottleneck=bottleneck)
 
     def _place_of(self, judgement: Judgement) -> tuple[Site, Sequence[Line]]:
         """Return the site to change, and its callers. The server sets the size of its backlog."""
@@ -242,134 +228,124 @@ class Findings:
             return listening[0], ()
         return judgement.suspect.site, judgement.blame.callers
 
-    def _place_fields(self, site: Site, callers: Sequence[Line]) -> dict[str, Any]:
+    def _place(self, site: Site, callers: Sequence[Line]) -> Place:
         if site.operation == START_SKEW:  # it passes before any code of the job runs
-            return {}
+            return Place()
         line = site.line
-        is_given = site == Site(self._experiments.entry, CONNECT) or site.operation in _GIVEN
-        source = linecache.getline(line.file, line.number).strip()
-        return {
-            "location": location_of(line),
-            "caller": line.function,
-            "source_line": None if is_given else source or None,
-            "callers": [f"{location_of(caller)} in {caller.function}" for caller in callers],
-            "excerpt": excerpt(line.file, line.number),
-        }
+        place = Place(
+            location=location_of(line),
+            caller=line.function,
+            callers=[f"{location_of(caller)} in {caller.function}" for caller in callers],
+            excerpt=excerpt(line.file, line.number),
+        )
+        if site == Site(self._experiments.entry, CONNECT) or site.operation in _GIVEN:
+            return place
+        own = [each for each in (*callers, line) if is_users_own(each.file)]
+        return place._replace(
+            source_line=linecache.getline(line.file, line.number).strip() or None,
+            user_location=location_of(own[-1]) if own else None,
+        )
 
     def _seconds_by_size(self, judgement: Judgement) -> dict[int, float]:
         """Return a suspect's time at the simulated sizes, whose paths have no computation."""
         blames = self._ranking.blames
         if judgement.suspect.activity != "computation":
             return {n: path.get(judgement.suspect, Blame()).seconds for n, path in blames.items()}
-        if (computation := self._computations.get(judgement.blame.main_cost)) is None:
-            return {}
-        is_serial = judgement.blame.chain_site is not None
-        return {n: computation.seconds.at(n) * (n if is_serial else 1) for n in blames}
+        return {n: judgement.growth.at(n) for n in blames}
 
     # -- memory
 
-    def _host_bytes(self, allocation: Allocation) -> float:
-        spec = self._experiments.spec
-        ranks = spec.ranks_per_host or self._experiments.cluster.gpus_per_host
-        return allocation.size_bytes.at(self._target) * (1 if allocation.only_ranks else ranks)
-
-    def _memory_finding(self, allocation: Allocation) -> Finding:
-        curve, who = allocation.size_bytes, self._name_rank(allocation.only_ranks)
-        largest = max(allocation.measured_bytes)
-        rank_bytes = curve.at(self._target) if curve.is_supported else None
-        # A result gives the memory of all ranks together, and the growth of that.
-        is_everywhere = not allocation.only_ranks
-        total_bytes = rank_bytes and rank_bytes * (self._target if is_everywhere else 1)
-        note = None
-        if rank_bytes is not None and is_everywhere:
-            growth = "is constant" if curve.order.law == CONSTANT else f"grows as {curve.order.law}"
-            note = f"One rank needs {format_size(rank_bytes)}"
-            note += "." if curve.order.law == NONE_FITS else f", which {growth}."
-        host_bytes = rank_bytes and self._host_bytes(allocation)
-        limit_bytes = self._experiments.cluster.host_memory_bytes
-        return Finding(
+    def memory(self, allocation: Allocation, times: Sequence[JobCost]) -> JobCost:
+        """Return the cost of a line's memory. `times` are the costs in time."""
+        cluster, who = self._experiments.cluster, self._name_rank(allocation.only_ranks)
+        in_rank = Quantity.of(
+            allocation.measured_bytes,
+            allocation.size_bytes,
+            self._target,
+            resource="memory",
             entity=who or "rank",
             phase=ALL_PHASES,
-            resource="memory",
-            kind="measured",
-            **_growth_fields(curve.order.times(Order(is_everywhere)), curve.is_supported),
-            at_target=total_bytes,
-            per_rank_at_target=rank_bytes,
-            in_total_at_target=total_bytes,
-            largest_size=largest,
-            at_largest_size=allocation.measured_bytes[largest] * (largest if is_everywhere else 1),
-            growth_note=note,
-            **self._place_fields(Site(allocation.line, COMPUTE), allocation.callers),
-            **remedy_fields(explanations.explain_memory(host_bytes, limit_bytes, who)),
-            text="",
+            location=location_of(allocation.line),
+        )
+        amount, ranks, note = in_rank, 1, None
+        host_bytes = rank_bytes = in_rank.at_target.value
+        if not allocation.only_ranks:
+            # A result gives the memory of all ranks together, and the growth of that.
+            ranks = self._target
+            host_bytes *= self._experiments.spec.ranks_per_host or cluster.gpus_per_host
+            amount = replace(
+                in_rank,
+                values={n: n * size_bytes for n, size_bytes in in_rank.values.items()},
+                growth=in_rank.growth.times(term(1.0, LINEAR)),
+                at_target=in_rank.at_target.scaled_to(rank_bytes * ranks),
+                is_withheld=not in_rank.has_figure,
+            )
+            growth = (
+                "is constant" if in_rank.growth.order == ONE else f"grows as {in_rank.growth.law}"
+            )
+            note = f"One rank needs {format_size(rank_bytes)}, which {growth}."
+        place = self._place(Site(allocation.line, COMPUTE), allocation.callers)
+        if not amount.has_figure:
+            bottleneck = explanations.explain_memory(None, cluster.host_memory_bytes, who)
+            return JobCost(amount=amount, ranks=ranks, place=place, bottleneck=bottleneck)
+        # A line that fills much memory takes its time for that, and would save it.
+        filling = [
+            time.proof
+            for time in times
+            if (time.place.location, time.amount.resource) == (place.location, "cpu")
+        ]
+        return JobCost(
+            amount=amount,
+            ranks=ranks,
+            place=place,
+            note=note,
+            proof=filling[0] if filling and rank_bytes > LARGE_BYTES else Proof(),
+            bottleneck=explanations.explain_memory(host_bytes, cluster.host_memory_bytes, who),
+            # Memory that fits and does not grow is no bottleneck of a large job.
+            weight_s=None if in_rank.growth.order > ONE else 0.0,
+            is_prohibitive=host_bytes > cluster.host_memory_bytes,
+            is_always_listed=True,
         )
 
     # -- figures
 
-    def figures(self) -> list[GrowthFigure]:
-        """Return each suspect's time on the critical path by size."""
-        figures = []
+    def quantities(self) -> Iterator[Quantity]:
+        """Yield each suspect's time, and the lines that the busiest rank executes in a loop."""
         for judgement in (*self._ranking.judgements, *self._hidden_at_target()):
-            site, by_size = judgement.suspect.site, self._seconds_by_size(judgement)
-            if self._ranking.at_target is not None:
-                by_size[self._target] = judgement.seconds
-            is_computation = judgement.suspect.activity == "computation"
-            figure = GrowthFigure(
-                entity="rank",
-                phase=self._phase_of(site),
-                resource="cpu" if is_computation else "wait",
-                location=location_of(site.line),
-                kind="measured" if is_computation else "simulated",
-                unit="s",
-                sizes=list(by_size),
-                values=list(by_size.values()),
-                **_growth_fields(judgement.order, judgement.has_figure),
-                at_target=judgement.seconds if judgement.has_figure else None,
-                simulated_at_target=self._ranking.at_target is not None,
-            )
-            figures += [figure] if by_size else []
-            if is_computation and (counted := self._computations.get(judgement.blame.main_cost)):
-                figures.append(self._lines_figure(counted, figure))
-        return figures
+            yield (time := self._time(judgement))
+            if computation := self._computations.get(judgement.blame.main_cost):
+                lines = sum_of(computation.counts.values(), self._target)
+                yield replace(
+                    time,
+                    resource="lines",
+                    values={n: lines.at(n) for n in time.values},
+                    growth=lines,
+                    at_target=lines.estimate(self._target),
+                    is_withheld=not lines.estimate(self._target).is_supported,
+                )
 
     def _hidden_at_target(self) -> list[Judgement]:
         """Return the suspects that take much of a small job's time, and none at the target."""
-        largest, judged = (
-            self._baseline.largest,
-            {each.suspect for each in self._ranking.judgements},
-        )
+        largest, nothing = self._baseline.largest, as_guess(term(0.0))
+        judged = {each.suspect for each in self._ranking.judgements}
         return [
-            Judgement(suspect, blame, 0.0, Order(), is_supported=False)
+            Judgement(suspect, blame, nothing.estimate(self._target), nothing)
             for suspect, blame in self._ranking.blames[largest.n].items()
             if suspect not in judged and blame.seconds > MIN_FINDING_SHARE * largest.total_s
         ]
 
-    def _lines_figure(self, computation: Computation, time: GrowthFigure) -> GrowthFigure:
-        """Return the lines that the busiest rank executes in a computation."""
-        counts = computation.counts.values()
-        is_supported = all(count.is_supported for count in counts)
-        return replace(
-            time,
-            resource="lines",
-            unit="",
-            values=[sum(count.at(n) for count in counts) for n in time.sizes],
-            **_growth_fields(max(count.order for count in counts), is_supported),
-            at_target=sum(count.at(self._target) for count in counts) if is_supported else None,
-        )
-
     def stacks(self) -> list[StackTime]:
-        """Return the time at the target by call stack; nothing if the total is not known."""
+        """Return the time at the target by call stack."""
         stacks = []
-        for judgement in self._ranking.judgements if self.total_s else ():
+        for judgement in self._ranking.judgements:
             (site, activity), stacks_s = judgement.suspect, judgement.blame.stacks_s
             what = {
                 "chain": f"{site.operation}, in a chain of ranks",
                 "backlog": "full accept queue",
             }
             for callers, seconds in stacks_s.items():
-                frames = [
-                    f"{line.function} ({location_of(line)})" for line in (*callers, site.line)
-                ]
+                lines = (*callers, site.line)
+                frames = [f"{line.function} ({location_of(line)})" for line in lines]
                 stack = StackTime(
                     frames=[*frames, what.get(activity, site.operation)],
                     activity="computation" if activity == "computation" else "waiting",
@@ -402,15 +378,12 @@ class Findings:
     def _phase_of(self, site: Site) -> str:
         if site.operation == START_SKEW:
             return START_SKEW
-        return (
-            self._experiments.noun
-            if site.operation == COMPUTE
-            else f"{self._experiments.noun}.{site.operation}"
-        )
+        noun = self._experiments.noun
+        return noun if site.operation == COMPUTE else f"{noun}.{site.operation}"
 
 
 def _saving_s(judgement: Judgement) -> float | None:
-    if not judgement.has_figure or (saves_s := judgement.saves_s) is None:
+    if (saves_s := judgement.saves_s) is None:
         return None
     # A removal reorders some queues. A saving just above the line's own time would only puzzle.
     return judgement.seconds if 1 < saves_s / judgement.seconds < 1.05 else saves_s
@@ -423,15 +396,3 @@ def _moves_bulk(line: CountedLine | None) -> bool:
     requests, sizes = line.counts["requests"], line.counts["bytes"]
     each = [sizes[n] / requests[n] for n in sorted(requests) if requests[n]][-2:]
     return each[-1] > _BULK_BYTES or each[-1] > 1.5 * each[0]
-
-
-def _is_steep(line: CountedLine, resource: Traffic) -> bool:
-    exponent = line.growth[resource].exponent
-    return exponent is not None and exponent.value > MIN_SUPERLINEAR_EXPONENT
-
-
-def _growth_fields(order: Order, is_supported: bool) -> dict[str, Any]:
-    if not is_supported:
-        return {"law": NONE_FITS, "laws": [], "exponent": None, "low": None, "high": None}
-    power = float(order.power)
-    return {"law": order.law, "laws": [order.law], "exponent": power, "low": power, "high": power}

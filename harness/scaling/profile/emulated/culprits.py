@@ -17,10 +17,10 @@ from typing import TypeAlias
 from emucoll.formation import store_client
 from emucoll.harness.runtime.ranks.frames import call_stack, is_users, short_path
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.scaling.profile.costs import Quantity
 from emucoll.harness.scaling.profile.hot_functions import hottest_line
 from emucoll.harness.scaling.profile.program_lines import Line
 from emucoll.harness.scaling.profile.samples import RoleSamples
-from emucoll.harness.scaling.profile.schema import Finding
 from emucoll.harness.scaling.profile.simulate import TimeBreakdown, make_simulation
 from emucoll.harness.scaling.profile.source_lines import definition_of, users_functions
 from emucoll.harness.scaling.profile.spec import ProfileSpec
@@ -60,35 +60,36 @@ class Culprits:
     lines: Sequence[Line] = ()
     """What the lines of a program have done."""
 
-    def locate(self, finding: Finding, activity: str | None) -> str | None:
-        """Return the user's `file:line` that causes the finding. Return None if no more is known
+    def locate(self, amount: Quantity, activity: str | None) -> str | None:
+        """Return the user's `file:line` that causes the amount. Return None if no more is known
         than its phase, or if the cause is emucoll's; neither is so in a program.
         """
         if self._entry is None:
             return None
-        if finding.resource == "memory":
+        if amount.resource == "memory":
             return self._allocating_line or self._receiving_line() or self._entry
-        if self.spec.program is not None:
-            return self._computing_line(finding) or self._entry
-        if finding.resource == "connections":
+        if not self.spec.workload.forms_ring:
+            return self._computing_line(amount) or self._entry
+        if amount.resource == "connections":
             return _largest(self._formation_work["connections"]) or self._entry
-        if finding.entity == "store":
+        if amount.entity == "store":
             return _largest(self._formation_work["store"])
-        if self.phase_locations.get(finding.phase, "emucoll/").startswith("emucoll/"):
+        if self.phase_locations.get(amount.phase, "emucoll/").startswith("emucoll/"):
             return None
         if activity == "sleep":
-            return _largest(self._formation_work[f"sleep in {finding.phase}"])
-        return self._computing_line(finding) if finding.kind == "measured" else None
+            return _largest(self._formation_work[f"sleep in {amount.phase}"])
+        return self._computing_line(amount) if amount.kind == "measured" else None
 
     @cached_property
     def _entry(self) -> str | None:
         """The line that defines the user's function; None if none runs."""
         functions = users_functions(resolve(self.spec.real_run_spec(self.spec.n[0])))
         place = next(filter(None, map(definition_of, functions)), None)
-        return self.spec.program if place is None else f"{place[0]}:{place[1]}"
+        return self.spec.label if place is None else f"{place[0]}:{place[1]}"
 
-    def _computing_line(self, finding: Finding) -> str | None:
-        return hottest_line(self.sampled, is_growing=(finding.low or 0.0) > 0.5)
+    def _computing_line(self, amount: Quantity) -> str | None:
+        exponent = amount.growth.exponent
+        return hottest_line(self.sampled, is_growing=exponent is not None and exponent.low > 0.5)
 
     def _receiving_line(self) -> str | None:
         """Return the line of a program that receives most, which may well be what it keeps."""

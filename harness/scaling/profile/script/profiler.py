@@ -1,0 +1,139 @@
+"""Measures a torchrun script, and describes its profile."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import msgspec
+
+from emucoll.harness.formatting import (
+    format_duration,
+    format_or_dash,
+    format_quantity,
+    format_size,
+    pluralize,
+)
+from emucoll.harness.report.model import Block, Statement, Table
+from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.schema import RunFailed, RunWarning
+from emucoll.harness.scaling.profile.costs import Costs
+from emucoll.harness.scaling.profile.profiler import Profiler
+from emucoll.harness.scaling.profile.schema import UNITS, Finding
+from emucoll.harness.scaling.profile.script.costs import script_costs
+from emucoll.harness.scaling.profile.script.measure import Measurements
+from emucoll.harness.scaling.profile.script.spec import check_script_profile
+from emucoll.harness.scaling.profile.spec import Progress
+from emucoll.harness.scaling.profile.tables import format_exponent, format_growth
+from emucoll.harness.scaling.profile.verdict import describe_sizes, describe_total
+from emucoll.harness.spec.library_plan import MAX_REACH
+from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.harness.spec.script import installed_torch
+
+
+class ScriptProfiler(Profiler):
+    """Runs a few real ranks of `spec.script` at growing sizes."""
+
+    limits = (
+        "The times leave out imports, GPU kernels, compilation, and waiting for files. CPU times "
+        "are those of this machine. A rank that behaves unlike all real ranks is not seen."
+    )
+
+    def prepare(self, progress: Progress) -> None:
+        """Also make sure that the cluster and PyTorch exist."""
+        check_script_profile(self.spec)
+        self.result.cluster = find_cluster(self.spec.cluster, self.spec.target).profile.text
+        installed_torch()
+
+    def measure(self, progress: Progress) -> Costs:
+        """After a failure or an interruption, return what the other sizes show."""
+        result, measurements = self.result, Measurements(self.spec)
+        result.environment = read_environment("virtual")
+        failure: BaseException | None = None
+        try:
+            measurements.run_all(progress)
+        except BaseException as error:
+            failure = error
+        if failure is None and measurements.decisive_failure is not None:
+            failure = RunFailed(measurements.decisive_failure)
+        if failure is not None and not measurements.runs:
+            raise failure
+        runs, target = measurements.runs, self.spec.target
+        largest = max(runs, key=lambda run: run.n)
+        result.spec = msgspec.structs.replace(self.spec, n=tuple(sorted({run.n for run in runs})))
+        result.kind, result.script = "measured", largest.result.script
+        result.warnings = measurements.warnings()
+        if target > MAX_REACH * largest.n:
+            text = (
+                f"The target is {target / largest.n:,.0f} times the largest size that ran. A cost "
+                "that begins in a larger job is not seen."
+            )
+            result.warnings.append(RunWarning(code="far-target", text=text))
+        return replace(script_costs(runs, self.spec), failure=failure)
+
+    def name(self, finding: Finding) -> str:
+        """Return the resource, who uses it, and the line."""
+        owner = "a rank" if finding.entity == "rank" else finding.entity
+        subject = {
+            "cpu": f"the CPU time of {owner}",
+            "wait": "the time that the job waits for the network and the store",
+            "memory": f"the host memory of {owner}",
+            "gpu-memory": f"the GPU memory of {owner}",
+        }.get(finding.resource, finding.resource)
+        return f"{subject} at {finding.location}"
+
+    def describe_runs(self) -> list[Statement]:
+        """Also name PyTorch's version and the number of real ranks."""
+        spec, script = self.spec, self.result.script
+        if script is None:
+            return []
+        # Lines on different ranks overlap, so the total of a run is less than the sum of its lines.
+        total = msgspec.structs.replace(self.result, whole_at_target_s=None)
+        basis = "projected"
+        if spec.target in spec.n:
+            basis = "simulated, with the CPU time that was measured here"
+        ran = (
+            f"emucoll ran {spec.label} with PyTorch {script.torch_version} at "
+            f"{describe_sizes(spec)}. The largest job had "
+            f"{pluralize(len(script.real_ranks), 'real rank')}."
+        )
+        return [describe_total(total, spec, basis), Statement("ran", ran)]
+
+    def tables(self) -> Sequence[Block]:
+        """Return the findings, and each line's amount at each size."""
+        result, spec = self.result, self.spec
+        findings = [
+            (
+                *(finding.location, finding.user_location, finding.entity, finding.resource),
+                *(format_growth(finding), format_exponent(finding)),
+                _format_amount(finding),
+                format_or_dash(finding.share_at_target, ".1%"),
+            )
+            for finding in result.findings
+        ]
+        head = ("line", "your line", "who", "resource", "growth", "exponent")
+        caption = f"The findings at {spec.target:,} ranks, starting with the worst."
+        figures = [
+            (
+                *(figure.location or figure.phase, figure.resource, format_growth(figure)),
+                *(format_quantity(figure.at(n), figure.unit) for n in spec.n),
+            )
+            for figure in result.figures
+        ]
+        return [
+            Table(
+                (*head, f"at {spec.target:,}", "share"), findings, len(head), caption, is_data=True
+            ).unless_empty(),
+            Table(
+                ("line", "resource", "growth", *(f"at {n:,}" for n in spec.n)),
+                figures,
+                text_columns=3,
+                caption="What each line took. `wait` is simulated, and the rest is measured.",
+                is_folded=True,
+            ),
+        ]
+
+
+def _format_amount(finding: Finding) -> str | None:
+    if finding.at_target is None:
+        return None
+    is_time = UNITS.get(finding.resource) == "s"
+    return format_duration(finding.at_target) if is_time else format_size(finding.at_target)
