@@ -67,8 +67,7 @@ CASES = (
          ("--formation", "tcpstore", "--allgather", "ring", "--driver", "python"),
          "store", "serve", "cpu", {"n²", "n² log n"}, server="scanning-store",
          known=(causes.STORE.cause, causes.SCANNED_STORE.cause)),
-    # Below 128 ranks the loop's constant and linear costs outweigh its quadratic one. No law has
-    # three terms, so precise measurements at such sizes rightly fit none.
+    # Below 128 ranks the loop's constant and linear costs outweigh its quadratic one.
     Case("busy-polling", "128,256,512,768,1024", formation("BusyPolling"),
          "rank", "bootstrap.poll", "cpu", {"n²", "n² log n"}),
     Case("connection-per-message", SMALL, formation("ConnectionPerMessage"),

@@ -1,6 +1,7 @@
 """Turns the runs of a library into a profile's costs, prediction and warnings."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from emucoll.harness.results.analysis.curves import LINEAR, QUADRATIC, Estimate
 from emucoll.harness.results.analysis.growth import ALLOCATED, fit_growth, noise_of_count
@@ -10,6 +11,7 @@ from emucoll.harness.scaling.profile.known_bottlenecks import RING_CHECK
 from emucoll.harness.scaling.profile.library.measure import Runs
 from emucoll.harness.scaling.profile.library.prediction import (
     OTHER_FUNCTIONS,
+    SPEED_OF_LARGE_RUN,
     UNSAMPLED_KERNEL,
     Series,
     function_series,
@@ -78,6 +80,8 @@ def _cpu_costs(runs: Runs, parts: Mapping[str, Series], target: int, label: str)
     whole_s = sum(series.median_at(largest) for series in parts.values())
     for name, series in parts.items():
         amount = Quantity.fit(series.by_size, series.noise, target, resource="cpu", **{label: name})
+        if amount.is_projected:
+            amount = replace(amount, at_target=amount.at_target.times(SPEED_OF_LARGE_RUN))
         function = amount.function
         cost = JobCost(
             amount=amount,

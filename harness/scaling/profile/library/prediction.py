@@ -13,7 +13,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from emucoll.harness.results.analysis.curves import Curve, add_up
+from emucoll.harness.results.analysis.curves import Curve, Estimate, add_up
 from emucoll.harness.results.analysis.growth import CPU_TIME, Noise, fit_growth
 from emucoll.harness.scaling.profile.hot_functions import MAX_FUNCTIONS, MIN_SAMPLES, MIN_SHARE
 from emucoll.harness.scaling.profile.library.measure import RankRun, Runs
@@ -35,6 +35,11 @@ n².
 """
 _KERNEL_SHARE_OF_TIMERS = 0.5
 """Timers do not show how much of their time is the kernel's, so this is assumed."""
+SPEED_OF_LARGE_RUN = Estimate(1 / 1.3, 1.0, 1.3)
+"""What the same work costs in a later and larger run, compared with the measured ones. A shared
+machine changes its speed from hour to hour, and does so for all functions alike. So this error does
+not average out in their sum.
+"""
 
 
 @dataclass(frozen=True)
@@ -147,7 +152,8 @@ def predict(runs: Runs, n: int) -> Prediction:
         sum_of = "timers" if timers else "whole"
         rest = series_of(runs, lambda run: _outside_timers(run, timers), _KERNEL_SHARE_OF_TIMERS)
         parts = [*timers.values(), rest]
-    low_s, cpu_s, high_s, _ = add_up(part.growth.estimate(n) for part in parts)
+    total = add_up(part.growth.estimate(n) for part in parts)
+    low_s, cpu_s, high_s, _ = total.times(SPEED_OF_LARGE_RUN)
     return Prediction(n=n, cpu_s=cpu_s, low_s=low_s, high_s=high_s, sum_of=sum_of)
 
 

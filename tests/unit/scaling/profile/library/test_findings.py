@@ -100,6 +100,13 @@ def test_the_range_covers_a_size_that_was_held_out(version: str, smallest: int) 
     assert prediction.low_s < measured_s < prediction.high_s < 4 * prediction.low_s
 
 
+@pytest.mark.parametrize("version", ["2.22.3", "2.29.7"])
+def test_the_ranges_allow_for_a_machine_that_is_a_third_faster_or_slower(version: str) -> None:
+    result = profile_of(five_sizes(version))
+    assert (total := result.prediction) is not None
+    assert total.low_s < 0.75 * total.cpu_s and total.high_s > 1.33 * total.cpu_s
+
+
 def test_the_held_out_size_has_no_part_in_its_prediction() -> None:
     runs = five_sizes()
     slower = [run._replace(library=replace(run.library, cpu_s=50.0)) for run in runs[16384]]
