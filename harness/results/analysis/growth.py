@@ -178,7 +178,8 @@ def _guess(values: Mapping[int, float], reason: str) -> Curve:
         ends = last, last * reach ** (power + 1)
         return Estimate(min(ends), last * reach**power, max(ends), is_supported=False)
 
-    exponent = Exponent(slope, min(slope, 0.0), slope + 1) if len(points) > 1 else None
+    shown = round(slope, 2)
+    exponent = Exponent(shown, min(shown, 0.0), round(shown + 1, 2)) if len(points) > 1 else None
     return Curve(estimate, Order(round(power, 1)), exponent, reason)
 
 
@@ -314,16 +315,18 @@ class _Posterior:
         best_by_order = self._likely_orders()
         order, row = next(iter(best_by_order.items()))
         model, sizes = self._fits.catalogue.models[row], self._fits.points.sizes
-        misfit = float(np.abs(self._fits.residuals[row, model.first :]).max())
+        misfits = np.abs(self._fits.residuals[row, model.first :])
         threshold = max(model.starts, default=sizes[model.first] if model.first else None)
         # A term that only one or two sizes show can follow them by chance.
         is_confirmed = threshold is None or threshold <= sizes[-MIN_POINTS]
         is_confirmed = is_confirmed and not self._is_barely_confirmed[row]
-        is_exact = not self._has_noise and misfit < _EXACT and is_confirmed
+        is_exact = not self._has_noise and bool(misfits.max() < _EXACT) and is_confirmed
         estimate = cache(lambda n: self._estimate(row, n, is_exact))
         exponent = self._exponent(order, row, is_exact)
 
-        does_fit = misfit <= _MAX_MISFIT
+        # In small jobs, fixed costs overlap with the growing ones, so they follow a law less well.
+        is_small = self._fits.points.values[model.first :] < 0.1
+        does_fit = bool(np.all(misfits <= np.where(is_small, 3, 1) * _MAX_MISFIT))
         if self._has_noise:
             _, scales, weights = self._hypotheses
             does_fit = float(weights @ (scales > _MAX_NOISE_FACTOR)) < 0.5

@@ -125,6 +125,13 @@ def test_an_irregular_amount_is_not_supported(values: tuple[int, ...]) -> None:
     assert not is_supported and high > 3 * low
 
 
+def test_the_smallest_sizes_may_stray_from_the_law() -> None:
+    # These are the simulated times of a program in which each rank gets every address.
+    growth = fit_growth({4: 0.001428, 8: 0.003511, 16: 0.01265, 32: 0.04856, 64: 0.1911}, None)
+    low, _, high, is_supported = growth.estimate(128)
+    assert growth.law == "n²" and is_supported and low < 0.759 < high
+
+
 def test_whole_numbers_that_match_a_formula_by_chance_are_not_exact() -> None:
     """For each rank, the last three sizes have 8, 11 and 14, as a logarithm would."""
 
