@@ -107,7 +107,7 @@ def fit_growth(
     is larger. `fastest` rules out faster growth, where the caller knows that there is none.
     """
     repeats = _repeats(by_size)
-    values = {n: _typical(each) for n, each in repeats.items()}
+    values = {n: _typical(runs) for n, runs in repeats.items()}
     if not any(values.values()):
         return Curve(lambda _: Estimate.exactly(0.0), ONE, None, ALL_ZERO)
     target = max(target, *values)
@@ -250,8 +250,8 @@ def _make_points(
     variance, is_repeated = noise.unrepeated**2, (counts > 1) & (means > 10 * quanta)
     if is_repeated.any():
         spreads = [
-            (np.var(repeats[n], ddof=1) - each * fmean(repeats[n])) / fmean(repeats[n]) ** 2
-            for n, each in compress(zip(sizes, quanta, strict=True), is_repeated)
+            (np.var(repeats[n], ddof=1) - step * fmean(repeats[n])) / fmean(repeats[n]) ** 2
+            for n, step in compress(zip(sizes, quanta, strict=True), is_repeated)
         ]
         variance = max(0.0, float(np.average(spreads, weights=counts[is_repeated] - 1)))
     quanta = quanta / counts
@@ -338,11 +338,10 @@ class _Posterior:
             return as_guess(Curve(estimate, order, exponent, threshold=threshold))
 
         shares: dict[Order, float] = defaultdict(float)
-        for each, factor in zip(model.orders[::-1], self._fits.factors[row][::-1], strict=False):
-            shares[each] += float(factor)
-        others = {
-            each: partial(self._value, best_by_order[each]) for each in list(best_by_order)[1:]
-        }
+        for part, factor in zip(model.orders[::-1], self._fits.factors[row][::-1], strict=False):
+            shares[part] += float(factor)
+        runners_up = list(best_by_order)[1:]
+        others = {other: partial(self._value, best_by_order[other]) for other in runners_up}
         return Curve(estimate, order, exponent, None, others, shares, threshold)
 
     def _likely_orders(self) -> dict[Order, int]:
@@ -369,7 +368,8 @@ class _Posterior:
         shares = dict.fromkeys(orders, 0.0)
         for order, part in zip(orders, parts[-len(orders) :], strict=True):
             shares[order] += part / sum(parts)
-        order = max((each for each in orders if shares[each] >= MIN_TERM_SHARE), default=ONE)
+        notable = [order for order in orders if shares[order] >= MIN_TERM_SHARE]
+        order = max(notable, default=ONE)
         # A rank's number in a key adds a few digits, which is not what people mean by n log n.
         is_exact = np.abs(self._fits.residuals[row, model.first :]).max() < _EXACT
         if order.power and shares.get(Order(order.power), 0.0) > 0.5 and not is_exact:

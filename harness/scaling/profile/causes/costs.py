@@ -120,7 +120,7 @@ class CostsOfLines:
     def _time_cost(self, judgement: Judgement) -> JobCost:
         time = self._time(judgement)
         # No experiment was made without a small suspect. It saves at most its own time.
-        most_s = max(each.weight for each in self._ranking.judgements)
+        most_s = max(judgement.weight for judgement in self._ranking.judgements)
         is_untested = judgement.saves_s is None
         cost = JobCost(
             amount=time,
@@ -240,7 +240,7 @@ class CostsOfLines:
         )
         if site == Site(self._experiments.entry, CONNECT) or site.operation in _GIVEN:
             return place
-        own = [each for each in (*callers, line) if is_users_own(each.file)]
+        own = [frame for frame in (*callers, line) if is_users_own(frame.file)]
         return place._replace(
             source_line=linecache.getline(line.file, line.number).strip() or None,
             user_location=location_of(own[-1]) if own else None,
@@ -327,7 +327,7 @@ class CostsOfLines:
     def _hidden_at_target(self) -> list[Judgement]:
         """Return the suspects that take much of a small job's time, and none at the target."""
         largest, nothing = self._baseline.largest, as_guess(term(0.0))
-        judged = {each.suspect for each in self._ranking.judgements}
+        judged = {judgement.suspect for judgement in self._ranking.judgements}
         return [
             Judgement(suspect, blame, nothing.estimate(self._target), nothing)
             for suspect, blame in self._ranking.blames[largest.n].items()
