@@ -11,7 +11,7 @@ import inspect
 import os
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import redirect_stdout
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, get_args
@@ -29,7 +29,7 @@ from emucoll.plans.releases import registered_name, with_retries_of
 from emucoll.plans.steps import Gather, Local, Plan, Step
 from emucoll.plans.validation import mistakes
 from emucoll.programs.program import Program
-from emucoll.source_files import is_users_file
+from emucoll.source_files import is_users_file, loaded_own_modules
 from emucoll.wire.nccl import CheckInLayout
 
 
@@ -46,6 +46,7 @@ _ALLGATHER = "AllGather"
 _PLAN = "plan"
 _FRONT = "front"
 _POLICY = "policy"
+_INVARIANT = "invariant"
 _REQUIREMENTS = {
     _FORMATION: _Requirements(
         {
@@ -72,6 +73,7 @@ _REQUIREMENTS = {
         ("leaders", "start", "requests"),
     ),
     _POLICY: _Requirements({}, ("__call__",)),
+    _INVARIANT: _Requirements({}, ("__call__",)),
 }
 """The attributes and methods that an object of each kind must have."""
 _USE_SCRIPT = "\nTo run a whole torchrun script, use --script FILE."
@@ -197,7 +199,25 @@ def find_program(path: str) -> Program:
     with emulate(path), (first_import := FirstImport(module_name)).watching():
         module = _import_module("program", path, module_name)
     function = _find_attribute("program", path, module, attribute)
-    return Program.of(path, function, first_import.modules_to_copy())
+    own_modules = loaded_own_modules(imported_with([module_name]))
+    return Program.of(path, function, first_import.modules_to_copy(), own_modules)
+
+
+def find_invariant(path: str) -> Callable[[dict[int, object]], object]:
+    """Return the user's function that checks what the ranks of a program have returned. Raises
+    UsageError.
+    """
+    invariant: Callable[[dict[int, object]], object] = _load(_INVARIANT, path)
+    try:
+        inspect.signature(invariant).bind({})
+    except (TypeError, ValueError):
+        raise UsageError(
+            f"invariant {path}: expected a function with one argument, which gets a dictionary "
+            "from each rank to what it has returned"
+        ) from None
+    if inspect.iscoroutinefunction(invariant):
+        raise UsageError(f"invariant {path}: expected a plain function, not an `async def`")
+    return invariant
 
 
 @lru_cache

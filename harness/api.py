@@ -24,6 +24,7 @@ import msgspec
 from emucoll.code_cache import describe_ignored_files
 from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.report.progress import Callback
+from emucoll.harness.resilience.ft.schema import FuzzResult
 from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.scaling.check.defaults import WORKLOAD_OPTIONS, check_subject, default_check
 from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
@@ -45,6 +46,7 @@ __all__ = [
     "CheckResult",
     "CheckSpec",
     "CompareResult",
+    "FuzzResult",
     "HarnessError",
     "Law",
     "ProfileResult",
@@ -57,6 +59,7 @@ __all__ = [
     "UsageError",
     "check",
     "compare",
+    "fuzz",
     "law",
     "profile",
     "project",
@@ -88,8 +91,9 @@ def specs(**options: Option) -> list[Spec]:
 
 
 def _with_named_programs(options: Mapping[str, object]) -> dict[str, object]:
+    functions = ("program", "invariant")
     return {
-        key: name_programs(value) if key == "program" else value for key, value in options.items()
+        key: name_programs(value) if key in functions else value for key, value in options.items()
     }
 
 
@@ -261,6 +265,34 @@ def project(
     with lock_directory(project_spec.out):
         result = run_projection(project_spec, show_progress, script_progress=reporter)
         try_save_with_chart(result, project_spec.out, PROJECTION_FILE)
+    return result
+
+
+def fuzz(
+    program: Function | str, np: int, progress: Progress | None = None, **options: Option
+) -> FuzzResult:
+    """Search for crashes, restarts and pauses that your program does not survive, as `emucoll ft
+    fuzz --program` does. `program` and `invariant` are functions at the top level of a module, or
+    names of the form `module:function`.
+
+        result = fuzz("examples.election:elect", np=3, invariant="examples.election:agree", seeds=0)
+        for violation in result.violations:
+            print(violation.what, violation.command)
+
+    If the result is not `ok` but has no violations, the search was incomplete. If the program
+    cannot be searched, for example because it fails without any fault, `search` is None as well.
+    Raises UsageError if an option is wrong.
+    """
+    from emucoll.harness.resilience.ft.search import options as declared
+    from emucoll.harness.resilience.ft.search.search import search
+    from emucoll.harness.spec.options.keywords import parse_keywords
+
+    groups = {"Options": [*declared.PROGRAM_OPTIONS, *declared.SEED_OPTIONS]}
+    values = parse_keywords(groups, _with_named_programs({"program": program, "np": np, **options}))
+    try:
+        result, _exit_code = search(declared.make_search_spec(values), Callback(progress))
+    except RunFailed as failure:
+        return FuzzResult(ok=False, error=failure.result.error)
     return result
 
 

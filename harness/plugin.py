@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from emucoll.harness.api import Law, Option, RunResult
+    from emucoll.harness.api import Function, FuzzResult, Law, Option, RunResult
 
 
 class Emucoll:
     """The value of the fixture `emucoll`. A run that fails makes the test fail, with the reason.
-    If a limit of emucoll stops a script, the test is skipped instead.
+    If a limit of emucoll stops a script or a search, the test is skipped instead.
     """
 
     def run(self, **options: "Option") -> "RunResult":
@@ -52,6 +52,26 @@ class Emucoll:
             results.append(result)
         return results
 
+    def fuzz(self, program: "Function | str", np: int, **options: "Option") -> "FuzzResult":
+        """Search for faults that a program does not survive; see `emucoll.api.fuzz`. A violation
+        makes the test fail, with the command that replays it.
+
+            emucoll.fuzz("examples.election:elect", np=3, faults="pause", seeds=0)
+        """
+        from emucoll.harness import api
+        from emucoll.harness.report.failure import render_failure
+        from emucoll.harness.report.text import render_full
+        from emucoll.harness.resilience.ft.search.report import build_search_report
+
+        result = api.fuzz(program, np, None, **options)
+        if result.search is None:
+            pytest.fail(render_failure(result), pytrace=False)
+        if result.violations:
+            pytest.fail(render_full(build_search_report(result)), pytrace=False)
+        if not result.ok:
+            pytest.skip(render_failure(result))
+        return result
+
     def law(self, metric: str, runs: "list[RunResult]") -> "Law":
         """Return how a metric grows over runs of five sizes or more; see `emucoll.api.law`.
 
@@ -65,7 +85,7 @@ class Emucoll:
 
 @pytest.fixture(scope="session")
 def emucoll() -> Emucoll:
-    """Run emucoll from tests, with the methods `run`, `runs` and `law`.
+    """Run emucoll from tests, with the methods `run`, `runs`, `fuzz` and `law`.
 
     For example:
 

@@ -11,6 +11,8 @@ from emucoll.source_files import is_users_file
 STARTED_AT: ContextVar[tuple[CodeType, int] | None] = ContextVar("started at", default=None)
 """The line of the user's code that has started the running thread."""
 MAX_HELPER_DEPTH = 4
+RETURN = "return"
+"""In place of an operation, the moment before a rank returns from the program."""
 _is_users_file = cache(is_users_file)
 
 

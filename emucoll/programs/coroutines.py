@@ -25,13 +25,13 @@ _real_sleep, _real_all_tasks = asyncio.sleep, asyncio.all_tasks
 _real_current_task = asyncio.current_task
 
 
-def run_main(process: EmulatedProcess, main: Callable[..., Any], *arguments: int) -> None:
+def run_main(process: EmulatedProcess, main: Callable[..., Any], *arguments: int) -> object:
     """Run a coroutine function as `asyncio.run` does. The servers and tasks that it leaves go on
     in another thread, until all ranks have returned.
     """
     loop = NetworkLoop(process)
     try:
-        loop.run_until_complete(main(*arguments))
+        result = loop.run_until_complete(main(*arguments))
     except BaseException as error:
         # The tasks get to run when they are cancelled, and must not change what is reported.
         if isinstance(error, Exception | Stopped):
@@ -43,6 +43,7 @@ def run_main(process: EmulatedProcess, main: Callable[..., Any], *arguments: int
         process.start_task(_keep_running(loop))
     else:
         loop.close()
+    return result
 
 
 async def _keep_running(loop: RankLoop) -> None:

@@ -14,6 +14,19 @@ from emucoll.programs.sockets import patch_sockets
 from emucoll.programs.thread_locals import patch_thread_locals
 from emucoll.programs.threads import patch_threads
 
+_lasting_patches: Patches | None = None
+
+
+def keep_emulating(program: str) -> None:
+    """Leave the patches in place for all runs of this process and of its forks. With PyTorch, making
+    them takes longer than a small run. Call this again after importing more modules.
+    """
+    global _lasting_patches
+    if _lasting_patches is not None:
+        _lasting_patches.close()
+        _lasting_patches = None
+    _lasting_patches = emulate(program)
+
 
 def emulate(program: str) -> Patches:
     """Patch the standard library and PyTorch for `program`, until the result is closed. Code that
@@ -23,6 +36,8 @@ def emulate(program: str) -> Patches:
     class or a `functools.partial`, leads to the emulation.
     """
     patches = Patches()
+    if _lasting_patches is not None:
+        return patches
     patches.set(sys, "argv", [program])  # the arguments of this process are emucoll's
     with patches.rebinding_together():
         patch_clocks(patches)

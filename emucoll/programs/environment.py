@@ -22,6 +22,8 @@ MASTER_PORT = 29500
 MAX_PRINTED_LINES = 200
 """How many lines the ranks of one worker may print. Further ones are only counted."""
 MAX_LINE_LENGTH = 10_000
+_PID_LIMIT = 2**22
+"""Linux gives no process an id above this one."""
 _SHARED = "thousands of ranks share this process"
 
 _VARIABLES: dict[str, Callable[[EmulatedProcess], object]] = {
@@ -33,6 +35,7 @@ _VARIABLES: dict[str, Callable[[EmulatedProcess], object]] = {
     "GROUP_WORLD_SIZE": lambda process: process.shared.hosts.count,
     "MASTER_ADDR": lambda _process: host_name(0),
     "MASTER_PORT": lambda _process: MASTER_PORT,
+    "TORCHELASTIC_RESTART_COUNT": lambda process: process.restarts,
 }
 """The variables that torchrun sets. They are computed when asked for, so they take no memory."""
 
@@ -234,7 +237,14 @@ def _process_redirects() -> list[Redirect]:
     def exit_rank(_process: EmulatedProcess, status: int) -> NoReturn:
         raise SystemExit(status)
 
+    real_getpid = os.getpid
+
+    def getpid(process: EmulatedProcess) -> int:
+        # Programs tell a restarted process from the old one by its id.
+        return _PID_LIMIT + process.restarts if process.restarts else real_getpid()
+
     return [
+        Redirect(real_getpid, getpid),
         Redirect(os._exit, exit_rank),
         Redirect(os.abort, refuse("os.abort", f"{_SHARED}; use sys.exit")),
         Redirect(os.chdir, refuse("os.chdir", f"{_SHARED}; use absolute paths")),

@@ -6,6 +6,7 @@ loop's own stack.
 """
 
 import asyncio
+import ctypes
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, TypeVar
@@ -60,6 +61,11 @@ class GreenThread(greenlet):
 
     def kill(self) -> None:
         """End the thread where it waits."""
+        if self.process.is_dead and not self.dead:
+            # Freeing a greenlet runs its `finally` blocks, which a crashed process does not. Even a
+            # global list would be freed when Python exits.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
+            return
         for _ in range(MAX_KILLS):
             if self.dead:
                 return
@@ -85,6 +91,8 @@ async def run_thread(thread: GreenThread, function: Callable[..., Any], *argumen
     uncharged_s = 0.0
     try:
         while True:
+            if thread.process.resumption is not None:
+                await thread.process.until_resumed()
             # Other ranks have put their own copies into `sys.modules` since this thread's last
             # turn.
             if thread.process.modules is not None:

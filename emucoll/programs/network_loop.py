@@ -67,7 +67,13 @@ class NetworkLoop(RankLoop):
         number = LOOPBACK if host is None else resolve_host(self.process, host)
         target = Endpoint(LOOPBACK if number == ANY else number, resolve_port(port))
         site = self.process.shared.calls.count("connect")
-        transport = Transport(self, *await connect(self, target, site), site)
+        on_end = self.process.observe_call(site, host, port) or _ignore
+        try:
+            transport = Transport(self, *await connect(self, target, site), site)
+        except (OSError, asyncio.CancelledError) as error:
+            on_end(error)
+            raise
+        on_end(None)
         transport.start(protocol := protocol_factory())
         return transport, protocol
 
@@ -169,6 +175,10 @@ class NetworkLoop(RankLoop):
         super().close()
         for number in self._handled_signals:
             self.remove_signal_handler(number)
+
+
+def _ignore(_outcome: object) -> None:
+    pass
 
 
 def _check_signal(number: object) -> None:

@@ -99,6 +99,11 @@ class SimulatedPorts:
         """See PortTable."""
         del self._bindings[endpoint]
 
+    def release_all(self, rank: int) -> None:
+        """Remove the servers of a rank that has crashed."""
+        bindings = self._bindings.items()
+        self._bindings = {endpoint: kept for endpoint, kept in bindings if kept.rank != rank}
+
     def greet(self, channel: Any, greeting: Greeting, counters: Counters) -> None:
         """See PortTable."""
         self._greetings[channel.peer] = greeting

@@ -11,12 +11,15 @@ from typing import Any, Protocol, TypeAlias
 
 from emucoll.hosts import HostMap
 from emucoll.net.waits import DirectTask
-from emucoll.programs.calls import CallLog
+from emucoll.programs.calls import CallLog, CallSite
 from emucoll.programs.ports import PortTable
 from emucoll.rank import Job, Rank
 from emucoll.trace import Metered
 
 Callback: TypeAlias = Callable[..., object]
+CallObserver: TypeAlias = Callable[
+    ["EmulatedProcess", CallSite, tuple[object, ...]], Callable[[object], None] | None
+]
 CURRENT: "ContextVar[EmulatedProcess | None]" = ContextVar("emulated process", default=None)
 """The rank whose code is running. Greenlets, tasks and callbacks each have their own value."""
 COLLECT_AFTER_OBJECTS = 200_000
@@ -61,6 +64,13 @@ class Shared:
     """CPU time is collected until there is this much, since charging it costs an event."""
     on_timer: Callable[[float, Callback], tuple[float, Callback]] | None = None
     """Gets the delay and the callback of each timer of a rank's loop, and returns those to use."""
+    on_call: CallObserver | None = None
+    """Called in a rank's thread before each call of the store or the network, with its arguments.
+    It may return a function that is to get the call's result or exception. It is set only in runs
+    with faults.
+    """
+    store_owner: int | None = None
+    """The rank that has opened the store with `is_master=True`."""
     max_turn_s: float | None = None
     """The longest that a rank may run without a pause, if not the watchdog's usual limit."""
     ports: PortTable | None = None
@@ -114,16 +124,24 @@ class EmulatedProcess:
 
     __slots__ = (
         "environment",
+        "is_dead",
         "main_thread",
         "modules",
         "partial_line",
         "private",
         "rank",
+        "restarts",
+        "resumption",
         "shared",
     )
 
-    def __init__(self, rank: Rank, shared: Shared) -> None:
+    def __init__(self, rank: Rank, shared: Shared, restarts: int = 0) -> None:
         self.rank, self.shared = rank, shared
+        self.restarts = restarts
+        """The number of processes that this rank has had before."""
+        self.resumption: asyncio.Event | None = None
+        """What the threads wait for while a fault has stopped the process."""
+        self.is_dead = False
         self.environment: dict[str, str | None] | None = None
         """The variables that the rank has set, or deleted (None)."""
         self.main_thread: Any = None
@@ -159,7 +177,17 @@ class EmulatedProcess:
         task.add_done_callback(self.shared.tasks.discard)
         return task
 
+    def observe_call(self, site: CallSite, *arguments: object) -> Callable[[object], None] | None:
+        """Announce a call of the store or the network, which is where a fault may strike."""
+        on_call = self.shared.on_call
+        return None if on_call is None else on_call(self, site, arguments)
+
+    async def until_resumed(self) -> None:
+        """Wait for as long as the process is paused. For a dead one, that is for ever."""
+        while self.resumption is not None:
+            await self.resumption.wait()
+
     def fail(self, error: BaseException) -> None:
         """End the run because of an exception in this rank, unless it is ending already."""
-        if not self.shared.is_ending:
+        if not self.shared.is_ending and not self.is_dead:
             self.shared.on_failure(self.rank, error)

@@ -1,7 +1,7 @@
 """A user's program: its function, and what it needs of the machine."""
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
@@ -27,11 +27,15 @@ class Program:
     is_async: bool
     copied_modules: Mapping[str, ModuleType] = field(default_factory=dict, compare=False)
     """The modules that each rank imports for itself (see `emucoll.programs.modules`)."""
+    shared_modules: tuple[str, ...] = field(default=(), compare=False)
+    """The names of the user's other modules, beginning with that of the function."""
 
     @classmethod
-    def of(cls, path: str, function: object, copied: Mapping[str, ModuleType]) -> "Program":
-        """Return the program of the function that was loaded from `path`. Raises UsageError if it
-        has neither of the two signatures.
+    def of(
+        cls, path: str, function: object, copied: Mapping[str, ModuleType], own: Iterable[str] = ()
+    ) -> "Program":
+        """Return the program of the function that was loaded from `path`, which has imported the
+        user's `own` modules. Raises UsageError if it has neither of the two signatures.
         """
         name = path.partition(":")[2]
         expected = f"expected {SIGNATURES.format(name)}"
@@ -42,16 +46,18 @@ class Program:
             raise UsageError(f"program {path}: it is a generator: {expected}")
         # A decorator may be a plain function that returns the coroutine of the one it wraps.
         is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
+        modules = dict.fromkeys([getattr(inspect.unwrap(function), "__module__", ""), *sorted(own)])
+        shared = tuple(module for module in modules if module not in copied)
         try:
             signature = inspect.signature(function)
         except ValueError:  # a function in C need not describe itself
-            return cls(path, function, is_async, copied)
+            return cls(path, function, is_async, copied, shared)
         try:
             signature.bind(*range(2 if is_async else 3))
         except TypeError:
             found = f"{'async def' if is_async else 'def'} {name}{signature}"
             raise UsageError(f"program {path}: it is `{found}`: {expected}") from None
-        return cls(path, function, is_async, copied)
+        return cls(path, function, is_async, copied, shared)
 
     @property
     def plan(self) -> Plan:

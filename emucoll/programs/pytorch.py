@@ -27,6 +27,7 @@ from emucoll.programs.store import (
     TCPStore,
     add,
     builtin_class,
+    connect,
     get,
     pytorch_class,
 )
@@ -190,7 +191,9 @@ def _init_tcp_store(
             f"torch.distributed.TCPStore({host_name!r}, {port}), a C++ store,",
             f"{_USE_THE_STORE}, or connect to it at the rank's MASTER_ADDR and MASTER_PORT",
         )
-    TCPStore.__init__(self, StoreConnection.open_for(self, process), timeout, (host_name, port))
+    if is_master:
+        process.shared.store_owner = process.rank.rank
+    TCPStore.__init__(self, connect(self, process, timeout), timeout, (host_name, port))
     # As in PyTorch, every client counts itself, but only the master waits for the others.
     if wait_for_workers and world_size > 0:
         add(self, _WORKERS_KEY, 1)

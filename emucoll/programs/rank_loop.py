@@ -221,6 +221,8 @@ class RankLoop(asyncio.BaseEventLoop):
 
     def report_unseen_exceptions(self, until: float = math.inf) -> None:
         """Report the unretrieved exceptions that tasks have raised up to the time `until`."""
+        if self.process.is_dead:
+            return
         failed, self._failed_at = self._failed_at, None
         for task, failed_at in list(failed.items() if failed else ()):
             # asyncio clears `_log_traceback` when the program retrieves the exception.

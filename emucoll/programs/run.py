@@ -4,18 +4,23 @@ import asyncio
 import inspect
 import random
 import traceback
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from emucoll.errors import EmucollError, UsageError
+from emucoll.programs.calls import RETURN, CallSite
 from emucoll.programs.coroutines import run_main
 from emucoll.programs.emulation import emulate
 from emucoll.programs.environment import divert_stdout, show_line
 from emucoll.programs.green import GreenThread, run_thread
-from emucoll.programs.modules import STATEFUL_CLASSES, ModuleCopier
+from emucoll.programs.modules import ModuleCopier
+from emucoll.programs.ports import SimulatedPorts
 from emucoll.programs.process import EmulatedProcess, Shared
 from emucoll.programs.program import PROGRAM, Program
+from emucoll.programs.shared_state import SharedGlobals
 from emucoll.programs.store import TCPStore
 from emucoll.programs.store_connection import StoreConnection
 from emucoll.programs.threads import call_program
@@ -39,16 +44,22 @@ class ProgramRun:
             self._patches.callback(random.setstate, random.getstate())
             random.seed(seed)
             divert_stdout(self._patches)
-        self._globals = getattr(inspect.unwrap(program.function), "__globals__", {})
-        self._globals_before = {name: _state(value) for name, value in self._globals.items()}
+        self._globals = SharedGlobals(program.shared_modules)
+        self.returned: dict[int, object] = {}
+        """What each rank has returned. It is kept only in runs with faults or an invariant."""
+        self._processes: dict[int, EmulatedProcess] = {}
+        """The present process of each rank that a fault has stopped or may stop."""
+        self._pauses: Counter[EmulatedProcess] = Counter()
 
     async def run(self, rank: Rank) -> None:
         """Call the program on one rank, and raise what it raises. The threads, tasks and servers
         that it starts go on until `finish`, as they would in a process that goes on to train.
         """
-        process = EmulatedProcess(rank, self.shared)
+        may_be_stopped = self.shared.on_call is not None
+        process = self._process_of(rank) if may_be_stopped else EmulatedProcess(rank, self.shared)
         arguments = rank.rank, self.shared.job.nranks
         call: tuple[Any, ...]
+        result = None
         try:
             with rank.span(PROGRAM):
                 try:
@@ -60,17 +71,34 @@ class ProgramRun:
                     else:
                         with rank.span(f"{PROGRAM}.connect", peer="store"):
                             call = main, TCPStore(await StoreConnection.open(process))
+                    if may_be_stopped:
+                        call = self._call_and_announce_return, process, *call
                     result = await run_thread(GreenThread(process), call_program, *call, *arguments)
                     _check_result(self.program, result)
                 except SystemExit as exit_request:
                     self._note_exit(exit_request)
             rank.phase = rank.trace.phase(PROGRAM)  # for what it has left running
+            if may_be_stopped:
+                self.returned[rank.rank] = result
         except Exception as error:
             self._mention_real_sockets(error)
             raise
         finally:
-            if process.partial_line:
+            if process.partial_line and not process.is_dead:
                 show_line(process, process.partial_line)
+
+    def _call_and_announce_return(
+        self, process: EmulatedProcess, main: Callable[..., object], *arguments: object
+    ) -> object:
+        """A rank may also crash after its last call, when its writes are done but it is not."""
+        result = main(*arguments)
+        function = inspect.unwrap(self.program.function)
+        code = getattr(function, "__code__", call_program.__code__)
+        if (
+            on_end := process.observe_call(CallSite(code, code.co_firstlineno, RETURN))
+        ) is not None:
+            on_end(result)
+        return result
 
     def _call_own_copy(self, process: EmulatedProcess, *arguments: object) -> object:
         module_name, _, name = self.program.path.partition(":")
@@ -96,14 +124,8 @@ class ProgramRun:
         self.exits[place] = self.exits.get(place, 0) + 1
 
     def assigned_globals(self) -> list[str]:
-        """Return the globals of the program's module that ranks have assigned to or resized."""
-        return [
-            name
-            for name, value in self._globals.items()
-            if not name.startswith("__")
-            and not inspect.ismodule(value)
-            and self._globals_before.get(name) != _state(value)
-        ]
+        """Return the globals of the user's modules that ranks share, and have changed."""
+        return self._globals.changed()
 
     async def finish(self) -> None:
         """End what the ranks have left running, once all ranks of the run have returned, and wait
@@ -117,11 +139,41 @@ class ProgramRun:
             with suppress(EmucollError):  # the program has broken this connection
                 await connection.settle()
 
+    def _process_of(self, rank: Rank) -> EmulatedProcess:
+        if rank.rank not in self._processes:
+            self._processes[rank.rank] = EmulatedProcess(rank, self.shared)
+        return self._processes[rank.rank]
+
     def crash(self, rank: Rank) -> None:
-        """End the threads, tasks and servers that a rank has started."""
+        """End a rank's process, so that none of its threads runs another line."""
+        process = self._process_of(rank)
+        process.is_dead, process.resumption = True, asyncio.Event()
         for task in self.shared.tasks:
             if task.get_coro().rank is rank:  # type: ignore[attr-defined]
                 task.cancel()
+        assert isinstance(self.shared.ports, SimulatedPorts)
+        self.shared.ports.release_all(rank.rank)
+
+    def replace_process(self, rank: Rank) -> None:
+        """Give a rank that has crashed a new process, for the next call of `run`."""
+        restarts = self._process_of(rank).restarts + 1
+        self._processes[rank.rank] = EmulatedProcess(rank, self.shared, restarts)
+        self.returned.pop(rank.rank, None)
+        rank.youngest = None  # the spans of the old process never end
+
+    def pause(self, rank: Rank) -> Callable[[], None]:
+        """Stop all threads of a rank, as SIGSTOP does. Return the function that resumes them."""
+        process = self._process_of(rank)
+        resumption = process.resumption = process.resumption or asyncio.Event()
+        self._pauses[process] += 1
+
+        def resume() -> None:
+            self._pauses[process] -= 1
+            if not self._pauses[process] and not process.is_dead:
+                process.resumption = None
+                resumption.set()
+
+        return resume
 
     async def stop(self) -> None:
         """End the threads and tasks that the ranks have started."""
@@ -137,13 +189,6 @@ class ProgramRun:
         """Undo the patches."""
         self.shared.is_ending = True
         self._patches.close()
-
-
-def _state(value: Any) -> tuple[int, ...]:
-    """Return a cheap fingerprint that changes when a global is rebound or resized."""
-    if issubclass(type(value), STATEFUL_CLASSES):  # the module was imported too early to be copied
-        return id(value), *(each for each in vars(value).values() if isinstance(each, int))
-    return id(value), len(value) if type(value) in (list, dict, set) else 0
 
 
 def _check_result(program: Program, result: object) -> None:

@@ -19,7 +19,7 @@ from emucoll.errors import LocalProtocolError, NetworkError, RemoteProtocolError
 from emucoll.hosts import host_name
 from emucoll.programs.environment import MASTER_PORT
 from emucoll.programs.green import block
-from emucoll.programs.process import NotEmulated
+from emucoll.programs.process import EmulatedProcess, NotEmulated
 from emucoll.programs.store_arguments import (
     MILLISECOND,
     Text,
@@ -255,9 +255,18 @@ class TCPStore(Store):
     def clone(self) -> "TCPStore":
         """Return a client with a connection of its own."""
         clone, process = TCPStore.__new__(TCPStore), self._emucoll_connection.process
-        connection = StoreConnection.open_for(clone, process)
+        connection = connect(clone, process, self._emucoll_timeout)
         TCPStore.__init__(clone, connection, self._emucoll_timeout, self._emucoll_address)
         return clone
+
+
+def connect(store: TCPStore, process: EmulatedProcess, timeout: timedelta) -> StoreConnection:
+    """Open the connection of a new client."""
+    try:
+        return StoreConnection.open_for(store, process, timeout.total_seconds())
+    except TimeoutError:
+        text = f"The client socket has timed out after {timeout // MILLISECOND}ms while connecting"
+        raise pytorch_class(DistNetworkError)(text) from None
 
 
 def _name(key: Text) -> bytes:
@@ -302,21 +311,31 @@ def call(
     timeout = store._emucoll_timeout if timeout is None else timeout
     with connection.lock:
         site = connection.site = connection.process.shared.calls.count(operation, is_method=True)
+        on_end = None
+        if connection.process.shared.on_call is not None:
+            arguments = encode.args if isinstance(encode, partial) else wait_for or ()
+            on_end = connection.process.observe_call(site, *arguments)
         exchange = connection.exchange(
             wait_for, arrivals, timeout.total_seconds(), encode, read_reply, further_strings
         )
+        outcome: Any
         try:
-            return block(exchange, site, peer="store")
+            outcome = block(exchange, site, peer="store")
         except TimeoutError:
             site.retries += 1
             keys = b", ".join(wait_for or ()).decode(errors="replace")
             after = f"timeout after {timeout // MILLISECOND}ms"
             is_wait = arrivals is None
             text = f"wait {after}, keys: {keys}" if is_wait else f"barrier {after}, key: {keys[1:]}"
-            raise pytorch_class(DistStoreError)(text) from None
+            outcome = pytorch_class(DistStoreError)(text)
         # PyTorch sends a key or value that is too long, and its server then closes the connection.
         except (NetworkError, RemoteProtocolError, LocalProtocolError) as error:
-            raise pytorch_class(DistNetworkError)(str(error)) from None
+            outcome = pytorch_class(DistNetworkError)(str(error))
+        if on_end is not None:
+            on_end(outcome)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
 
 def _join(prefix: Text, key: Text) -> Text:

@@ -7,6 +7,7 @@ of the program that has caused them.
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from emucoll.errors import ConnectionClosed, EmucollError
@@ -21,6 +22,8 @@ from emucoll.sim.sleep import sleep_until
 from emucoll.wire import tcpstore
 
 T = TypeVar("T")
+_READ_S = 1e-3
+"""Enough time to read an answer that has already arrived."""
 
 
 class StoreConnection:
@@ -58,11 +61,22 @@ class StoreConnection:
         return connection
 
     @classmethod
-    def open_for(cls, owner: object, process: EmulatedProcess) -> "StoreConnection":
-        """Open a further connection of the running rank, for as long as `owner` exists."""
+    def open_for(
+        cls, owner: object, process: EmulatedProcess, timeout_s: float
+    ) -> "StoreConnection":
+        """Open a further connection of the running rank, for as long as `owner` exists. Raises
+        TimeoutError if a fault has kept the store away for `timeout_s`.
+        """
         site = process.shared.calls.count("connect")
         site.connections += 1
-        return block(cls._open_further(process, owner), site, peer="store")
+        opening = partial(cls._open_further, process, owner)
+        if process.shared.on_call is None or timeout_s <= 0:
+            return block(opening(), site, peer="store")
+        on_end = process.observe_call(site)
+        connection = block(within(timeout_s, opening()), site, peer="store")
+        if on_end is not None:
+            on_end(None)
+        return connection
 
     @classmethod
     async def _open_further(cls, process: EmulatedProcess, owner: object) -> "StoreConnection":
@@ -105,7 +119,7 @@ class StoreConnection:
                 else tcpstore.barrier_request(wait_for[0], arrivals)
             )
             try:
-                await (self._fill(1) if timeout_s < 0 else within(timeout_s, self._fill(1)))
+                await (self._fill(1) if timeout_s < 0 else self._await_answer(timeout_s))
             except TimeoutError:
                 # Replies are not tagged, so a late reply to this wait would pass for the next
                 # call's.
@@ -118,6 +132,22 @@ class StoreConnection:
         reply = None if read_reply is None else await read_reply(self)
         self._is_idle, self._is_unanswered = True, encode is not None and read_reply is None
         return reply
+
+    def _await_answer(self, timeout_s: float) -> Awaitable[None]:
+        if self.process.shared.on_call is None:  # this saves each waiting rank a coroutine
+            return within(timeout_s, self._fill(1))
+        return self._await_answer_despite_pauses(timeout_s)
+
+    async def _await_answer_despite_pauses(self, timeout_s: float) -> None:
+        """A process that resumes after its timeout first reads what has arrived meanwhile."""
+        try:
+            await within(timeout_s, self._fill(1))
+        except TimeoutError:
+            if self.process.resumption is None:
+                raise
+            await self.process.until_resumed()
+            await within(_READ_S, self._fill(1))
+        await self.process.until_resumed()
 
     def _compute(self, sent_strings: int = 0, received_strings: int = 0) -> Awaitable[None]:
         """Charge the client's CPU time for a batch of keys. This does nothing over sockets."""
@@ -190,7 +220,7 @@ class StoreConnection:
 
     async def settle(self) -> None:
         """Wait until the store has handled the last request, if that has no reply of its own."""
-        if self._is_idle and self._is_unanswered:
+        if self._is_idle and self._is_unanswered and not self.process.is_dead:
             self._is_unanswered = False
             self.process.shared.pings += 1
             self.process.rank.trace.requests += 1

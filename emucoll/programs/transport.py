@@ -110,6 +110,11 @@ class Transport(_FlowControlMixin):
         protocol.connection_made(self)
         self._receive()
 
+    @property
+    def peer(self) -> str:
+        """The other end, as `address:port`."""
+        return "{}:{}".format(*self._socket.getpeername())
+
     def _soon(self, callback: Callable[..., object], *arguments: object) -> None:
         if not self._rank_loop.is_ending:
             self._rank_loop.call_soon_threadsafe(callback, *arguments, context=self._context)
@@ -197,7 +202,13 @@ class Transport(_FlowControlMixin):
             return
         # The program may reuse its buffer as soon as `write` returns.
         data = bytes(data)
-        self._rank_loop.process.shared.calls.count("write").sent_bytes += len(data)
+        process = self._rank_loop.process
+        site = process.shared.calls.count("write")
+        if process.shared.on_call is not None and (
+            on_end := process.observe_call(site, self.peer, data)
+        ):
+            on_end(None)
+        site.sent_bytes += len(data)
         try:
             self._channel.send(data)
         except EmucollError:

@@ -143,11 +143,13 @@ class VirtualNetwork:
             if held > self.world.max_descriptors:
                 self.world.on_too_many_descriptors(self)
 
-    def listen(self, backlog: int = LISTEN_BACKLOG) -> "VirtualListener":
-        """See Network.listen."""
+    def listen(
+        self, backlog: int = LISTEN_BACKLOG, address: Address | None = None
+    ) -> "VirtualListener":
+        """See Network.listen. A server that is restarted gives the `address` that it had before."""
         if self._ports > LAST_PORT:
             raise ListenFailed(f"no listener on {self.source}: all ports of this address are taken")
-        address = Address(self.source, self._ports)
+        address = address or Address(self.source, self._ports)
         self._ports += 1
         self.cpu.spend(self.loop.now, self.costs.listen_s)
         listener = self.listener_type(self, address, min(backlog, self.costs.somaxconn))
@@ -187,10 +189,15 @@ class VirtualNetwork:
         if self.cpu.free_at <= now:
             path.woken(self.number, cause, self.cpu.done_s(now))
 
-    def close(self) -> None:
-        """End the process: reset its connections and close its listeners. Idempotent."""
-        for each in list(self.open):
-            each.abort()
+    def close(self, resets: bool = True) -> None:
+        """End the process: reset its connections and close its listeners. Without `resets`, only a
+        connection with unread data is reset, as when Linux kills a process. Idempotent.
+        """
+        for endpoint in list(self.open):
+            if resets:
+                endpoint.abort()
+            else:
+                endpoint.close()
         self.open.clear()
 
 

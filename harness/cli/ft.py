@@ -6,7 +6,7 @@ import click
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
+from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command, is_on_command_line
 from emucoll.harness.cli.forkserver import start_fork_server
 from emucoll.harness.cli.help import DocumentedGroup
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
@@ -14,6 +14,11 @@ from emucoll.harness.exit_codes import OK, WRONG
 from emucoll.harness.resilience.ft.coordination.schema import CoordinationResult
 from emucoll.harness.resilience.ft.coordination.spec import CoordinationSpec, parse_managers
 from emucoll.harness.resilience.ft.schema import FtResult, FuzzResult
+from emucoll.harness.resilience.ft.search.options import (
+    PROGRAM_OPTIONS,
+    SEED_OPTIONS,
+    make_search_spec,
+)
 from emucoll.harness.resilience.ft.spec import FtSpec, parse_fault
 from emucoll.harness.spec.options.option import (
     BANDWIDTH,
@@ -280,14 +285,7 @@ def _compare_jobs(
     return Output(comparison, build_grid_report(comparison), OK if comparison.ok else WRONG)
 
 
-_FUZZ_OPTIONS = [
-    Option(
-        "--seeds N",
-        "Number of jobs to simulate, each with different faults. Default: 1000.",
-        COUNT,
-        default=1000,
-    ),
-    Option("--first-seed S", "Random seed of the first job. Default: 0.", COUNT, default=0),
+_FUZZED_POLICY_OPTIONS = [
     Option("--replicas R", "Number of replicas in each job. Default: 3.", COUNT, default=3),
     Option(
         "--ranks-per-replica K", "Number of ranks in each replica. Default: 2.", COUNT, default=2
@@ -297,20 +295,51 @@ _FUZZ_OPTIONS = [
 ]
 
 
+_FUZZ_OPTIONS = {
+    "Your own recovery code": PROGRAM_OPTIONS,
+    "A quorum policy": _FUZZED_POLICY_OPTIONS,
+    "Random faults": SEED_OPTIONS,
+    OUTPUT: [],
+}
+
+
 @command(FuzzResult, _FUZZ_OPTIONS, spec_type=FtSpec, with_quiet=True)
 def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) -> Output:
-    """Test a quorum policy against random faults.
+    """Search for faults that break your recovery code, or a quorum policy.
 
-    A policy chooses the quorum, which is the set of replicas that train the next step together. The
-    command simulates many small jobs, with one to three random faults in each. It verifies that
-    each job ends, that no step is lost or done twice, that all replicas have the same state, and
-    that the reported times add up.
+    With --program, the command crashes, restarts and pauses a rank before each of its calls of the
+    store or the network. It then tries pairs and triples of faults. A schedule of faults fails if a
+    rank raises an exception, if the job hangs, or if your invariant does not hold.
+
+        emucoll ft fuzz --program mine:main -np 4 --invariant mine:one_leader
+
+    Without --program, it tests the policy that chooses which replicas train the next step together.
+    It simulates many small jobs, with one to three random faults in each. It verifies that each job
+    ends, that no step is lost or done twice, that all replicas have the same state, and that the
+    reported times add up.
 
         emucoll ft fuzz --seeds 200 --policy strict
 
-    If a job breaks one of these rules, the exit code is 1. The command then prints an
-    `emucoll ft run` command that reproduces the problem with as few faults as possible.
+    If something fails, the exit code is 1, and a printed command reproduces it with as few faults
+    as possible. It is 2 if your program cannot be searched, for example because it fails without
+    any fault. It is 4 if the search found nothing, but could not try all single faults.
+
+    For a guide, see docs/guides/test-your-recovery-code.md.
     """
+    for_program = {option.name: options.pop(option.name) for option in PROGRAM_OPTIONS}
+    has_program = for_program["program"] is not None
+    for option in _FUZZED_POLICY_OPTIONS if has_program else PROGRAM_OPTIONS:
+        if is_on_command_line(option.name):
+            problem = "does not apply to" if has_program else "needs"
+            raise UsageError(f"{option.flag} {problem} --program")
+    if has_program:
+        from emucoll.harness.resilience.ft.search.report import build_search_report
+        from emucoll.harness.resilience.ft.search.search import search
+
+        spec = make_search_spec({**for_program, "seeds": seeds, "first_seed": first_seed})
+        result, exit_code = search(spec, invocation.progress)
+        return Output(result, build_search_report(result), exit_code)
+
     from emucoll.harness.resilience.ft.fuzz import fuzz as run_fuzzer
     from emucoll.harness.resilience.ft.fuzz_case import make_fuzz_job
     from emucoll.harness.resilience.ft.report import build_fuzz_report

@@ -12,6 +12,7 @@ import msgspec
 
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.program import ProgramResult
+from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.work import Work
@@ -568,6 +569,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     """With `--library`, what the real NCCL did. It is None if the run failed."""
     program: ProgramResult | None = None
     """With `--program`, what your program did. It is None if the run failed."""
+    recovery: Recovery | None = None
+    """What the crashes and pauses of `--inject` did to your program, also if it failed."""
     script: ScriptResult | None = None
     """With `--script`, what your script did, also if it failed."""
     fails: list[JobFailure] = []

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.runtime.rpc.messages import (
     Finished,
     Progress,
@@ -57,6 +58,8 @@ class Outcome:
     """The keys of emucoll's own store that clients wait for, each with the number of these clients.
     Asked for when a run hangs.
     """
+    recovery: Recovery | None = None
+    """What crashes and pauses have done to a program."""
     held_up: RootStall | None = None
     """What keeps emucoll's own root from serving its ranks. Asked for when a run hangs."""
     progress: dict[str, Progress] = field(default_factory=dict)

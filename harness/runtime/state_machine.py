@@ -191,6 +191,15 @@ class LimitReached:
 
 
 @dataclass(frozen=True, slots=True)
+class Rejection:
+    """All surviving ranks of a program have returned, but the run does not pass."""
+
+    weight: ClassVar = BlameWeight.BROKEN
+    error: RunError
+    exit_code: int
+
+
+@dataclass(frozen=True, slots=True)
 class Interruption:
     """The user has interrupted the run."""
 
@@ -200,7 +209,7 @@ class Interruption:
 
 Failure: TypeAlias = RankFailure | HarnessFailure | ProcessLoss | HostLoss | UsageMistake
 """The troubles that the controller reports as events."""
-Trouble: TypeAlias = Failure | DeadlineMissed | Standstill | LimitReached | Interruption
+Trouble: TypeAlias = Failure | DeadlineMissed | Standstill | LimitReached | Rejection | Interruption
 """The reason why a run did not finish."""
 
 Event: TypeAlias = ProcessEvent | Failure | TimeUp | DeadlineReached | Interrupted

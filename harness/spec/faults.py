@@ -1,8 +1,8 @@
 """The faults of `emucoll run --inject`: one class for each kind.
 
-A spec stores a fault by its target: `RankFault`, `ServerKill`, `WorkerKill`, `HostFault` or
-`LinkFault`. These five classes define the JSON. Where a target can have several kinds of fault,
-each kind is a subclass that narrows the target's fields and adds none.
+A spec stores a fault by its target: `RankFault`, `ServerKill`, `WorkerKill`, `HostFault`,
+`LinkFault` or `Outage`. These classes define the JSON. Where a target can have several kinds of
+fault, each kind is a subclass that narrows the target's fields and adds none.
 
 To add a kind, write such a subclass and add its word to the target's `what`. The parser, its error
 messages and the help find it by themselves. Then let it act where `spec.faults(NewKind)` is read.
@@ -12,9 +12,11 @@ messages and the help find it by themselves. Then let it act where `spec.faults(
 # ruff: noqa: D102
 
 import difflib
+import os
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import cache
 from typing import Annotated, Any, ClassVar, Literal, TypeAlias, get_args
 
 import msgspec
@@ -24,6 +26,7 @@ from emucoll.harness.spec.numbers import parse_number, parse_share, strip_thousa
 from emucoll.harness.spec.units import parse_time
 from emucoll.harness.spec.user_text import quoted
 from emucoll.hosts import HostMap
+from emucoll.programs.calls import RETURN, CallSite
 from emucoll.sim.faults import Link
 from emucoll.spans import NO_PEER, PEER_ALL, PEER_STORE
 
@@ -37,6 +40,16 @@ _RANK = r"rank=(?P<rank>\d{1,9})"
 _HOST = r"host=(?P<host>\d{1,9})"
 _HOST_RANGE = r"store|\d{1,9}(?:-\d{1,9})?"
 _LINK = rf"link=(?P<hosts>{_HOST_RANGE})/(?P<others>{_HOST_RANGE})"
+
+_TIME = r"(?P<at_s>[^a-z_,:#][^,:#]*)"
+_CALL = r"(?P<call>[a-z_]+|[\w./-]+:\d{1,9})(?:#(?P<nth>\d{1,9}))?"
+_BACK = r"(?:\s*,\s*back=(?P<back_s>.+))?"
+_OPERATIONS = (
+    *("set", "get", "add", "compare_set", "check", "wait", "barrier", "append", "delete_key"),
+    *("multi_get", "multi_set", "num_keys", "list_keys", "queue_push", "queue_pop", "queue_len"),
+    *("connect", "read", "write", RETURN),
+)
+"""The calls of a program before which a fault can strike."""
 
 _Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0)]
 HostRange: TypeAlias = tuple[int, int]
@@ -215,7 +228,7 @@ class RankCrash(RankFault, frozen=True, kw_only=True):
     what: Literal["crash"] = "crash"
     at_s: float
 
-    pattern = rf"{_RANK}:crash@(?P<at_s>.+)"
+    pattern = rf"{_RANK}:crash@{_TIME}"
     form = "rank=R:crash@T"
     examples = ("rank={n}:crash@5s",)
     worlds = ("virtual",)
@@ -453,6 +466,104 @@ class LinkCut(LinkFault, frozen=True, kw_only=True):
         return f"{super().describe()} is cut"
 
 
+# -- the processes of a program
+
+
+class Outage(Fault, frozen=True, kw_only=True, tag="outage"):
+    """A rank of a program, or its store, crashes or pauses, and may come back."""
+
+    rank: int | None = None
+    """The rank that is struck. It is None for the store."""
+    what: Literal["crash", "pause"]
+    at_s: float | None = None
+    """When the fault strikes, unless it waits for a call."""
+    call: str | None = None
+    """The call before which the fault strikes: an operation such as `set`, `file.py:line`, or
+    `return` for the end of the program.
+    """
+    nth: int = 1
+    """Which of these calls it is. The calls of a rank are counted over all its restarts."""
+    caller: int | None = None
+    """For a fault of the store, the rank that makes the call."""
+    back_s: float | None = None
+    """The time after which the process is restarted or resumes. It is None if it never does."""
+
+    worlds = ("virtual",)
+
+    def __str__(self) -> str:
+        target = "store" if self.rank is None else f"rank={self.rank}"
+        when = f"{self.at_s or 0:g}s"
+        if self.call is not None:
+            caller = "" if self.caller is None else f"rank={self.caller}:"
+            when = f"{caller}{self.call}" + (f"#{self.nth}" if self.nth > 1 else "")
+        back = "" if self.back_s is None else f",back={self.back_s:g}s"
+        return f"{target}:{self.what}@{when}{back}"
+
+    @property
+    def calling_rank(self) -> int | None:
+        """The rank whose call the fault waits for; None if it strikes at a time."""
+        if self.call is None:
+            return None
+        return self.caller if self.rank is None else self.rank
+
+    def targets(self) -> list[tuple[str, int]]:
+        return [("rank", rank) for rank in (self.rank, self.caller) if rank is not None]
+
+    def check_values(self) -> None:
+        if self.what == "pause" and not self.back_s:
+            raise ValueError("a pause needs its length, as in pause@5s,back=10s")
+        if self.nth < 1:
+            raise ValueError("calls are counted from 1")
+        if self.call is not None and ":" not in self.call and self.call not in _OPERATIONS:
+            raise ValueError(
+                "expected a time such as 5s, a line such as mine.py:17, or one of the calls "
+                + ", ".join(_OPERATIONS)
+            )
+
+    def describe(self) -> str:
+        subject = "the store" if self.rank is None else f"rank {self.rank}"
+        if self.back_s is None:
+            return f"{subject} crashed"
+        if self.what == "pause":
+            return f"{subject} paused for {self.back_s:g} s"
+        return f"{subject} crashed and was restarted {self.back_s:g} s later"
+
+
+class RankOutage(Outage, frozen=True, kw_only=True):
+    """All threads of the rank stop. After a crash, it comes back as a new process."""
+
+    rank: int
+
+    pattern = rf"{_RANK}:(?P<what>crash|pause)@(?:{_TIME}|{_CALL}){_BACK}"
+    form = "rank=R:crash|pause@T|CALL[,back=T]"
+    examples = (
+        *("rank={n}:crash@5s,back=1s", "rank={n}:pause@5s,back=10s"),
+        *("rank={n}:crash@mine.py:17#2", "rank={n}:pause@set,back=10s"),
+    )
+
+
+class StoreOutage(Outage, frozen=True, kw_only=True):
+    """The store stops. After a crash, it comes back without its keys."""
+
+    rank: None = None
+
+    pattern = rf"store:(?P<what>crash|pause)@(?:{_TIME}|rank=(?P<caller>\d{{1,9}}):{_CALL}){_BACK}"
+    form = "store:crash|pause@T|rank=R:CALL[,back=T]"
+    examples = ("store:crash@5s,back=1s", "store:pause@rank={n}:mine.py:17,back=10s")
+
+
+def name_call(site: CallSite) -> str:
+    """Return the name by which a fault waits for the calls at a line, such as `mine.py:17`."""
+    if site.operation == RETURN:
+        return RETURN
+    return f"{_simplify_file_name(site.code.co_filename)}:{site.line}"
+
+
+@cache
+def _simplify_file_name(path: str) -> str:
+    return re.sub(r"[^\w.-]", "_", os.path.basename(path).lower(), flags=re.ASCII)
+
+
 def _parse_host_range(text: str) -> HostRange:
     """Parse one side of a link: `3`, `8-15` or `store`. Raises ValueError."""
     if text == "store":
@@ -480,7 +591,7 @@ def _name_hosts(hosts: HostRange) -> str:
 
 # -- all kinds
 
-Injection: TypeAlias = RankFault | ServerKill | WorkerKill | HostFault | LinkFault
+Injection: TypeAlias = RankFault | ServerKill | WorkerKill | HostFault | LinkFault | Outage
 """A fault as a spec stores it."""
 _TARGET_CLASSES: tuple[type[Injection], ...] = get_args(Injection)
 KINDS = [kind for target in _TARGET_CLASSES for kind in target.__subclasses__() or [target]]
@@ -489,9 +600,10 @@ HELP_FORMS = ", ".join(kind.help_form or kind.form for kind in KINDS if "loopbac
 """The faults that the help of `--inject` lists."""
 
 _FIELD_PARSERS: dict[str, Callable[[str], Any]] = {
-    **dict.fromkeys(("rank", "worker", "host"), int),
-    **dict.fromkeys(("at_s", "delay_s", "cut_from_s", "cut_to_s"), parse_time),
+    **dict.fromkeys(("rank", "worker", "host", "caller", "nth"), int),
+    **dict.fromkeys(("at_s", "back_s", "delay_s", "cut_from_s", "cut_to_s"), parse_time),
     **dict.fromkeys(("hosts", "others"), _parse_host_range),
+    "call": os.path.basename,  # reports show a line with its folders
     "factor": parse_number,
     "loss": parse_share,
 }

@@ -3,9 +3,9 @@
 from typing import Any
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.spec.faults import RankCorrupt, WorkerKill
+from emucoll.harness.spec.faults import HostDead, Outage, RankCorrupt, RankCrash, WorkerKill
 from emucoll.harness.spec.workload import RING_METRICS, Metrics, Workload
-from emucoll.loading import find_program
+from emucoll.loading import find_invariant, find_program
 from emucoll.plans.steps import Plan
 from emucoll.programs.program import PROGRAM, Program
 
@@ -16,6 +16,9 @@ _REPLACED_FIELDS = (
     *("start_window", "external_ranks", "restarts", "leave", "library", "real"),
 )
 """The options that configure NCCL's initialization, which a program replaces."""
+
+STOPPING_FAULTS = (Outage, RankCrash, HostDead)
+"""The faults that stop a process, and from which a program is expected to recover."""
 
 
 class ProgramWorkload(Workload):
@@ -62,6 +65,14 @@ class ProgramWorkload(Workload):
                     error_code=ErrorCode.UNSUPPORTED_OPTION,
                 )
         is_async = self.load_program().is_async
+        if spec.invariant is not None:
+            find_invariant(spec.invariant)
+        for outage in spec.faults(Outage):
+            if is_async and outage.rank is None:
+                raise UsageError(
+                    f"--inject {outage} does not apply to {name}: a coroutine gets no store.",
+                    error_code=ErrorCode.UNSUPPORTED_OPTION,
+                )
         if is_async and spec.launch is not None:
             raise UsageError(
                 f"--launcher does not apply to {name}, which is a coroutine. Its ranks find each "

@@ -17,6 +17,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.spec.faults import (
     Fault,
     Injection,
+    Outage,
     RankFault,
     as_kind,
 )
@@ -198,6 +199,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """The ranks that run the script, in ascending order. If there are none, emucoll chooses."""
     until: str | None = None
     """The function or line at which the ranks of a script stop."""
+    invariant: str | None = None
+    """`module:function` of the user's check of what the ranks of a program have returned."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into a base class such as RankFault. Convert each to its
@@ -429,6 +432,11 @@ def _check_faults(spec: Spec) -> None:
     workers = spec.workers or spec.nranks  # the harness chooses at most one worker per rank
     counts = {"rank": spec.nranks, "host": spec.host_map.count, "worker": workers}
     for injection in spec.inject:
+        if isinstance(injection, Outage) and spec.program is None:
+            raise UsageError(
+                f"--inject {injection} needs --program, since emucoll's own algorithms do not "
+                "recover. For fault-tolerant training, use `emucoll ft run`."
+            )
         injection.check(spec.world, counts)
     faults_by_rank: dict[int, list[RankFault]] = {}
     for fault in spec.faults(RankFault):

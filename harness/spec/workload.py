@@ -24,6 +24,7 @@ _ONLY_FOR = {
     "channels": "--plan",
     "plan_revision": "--plan",
     "charge_cpu": "--program",
+    "invariant": "--program",
     "real": "--library or --script",
     **dict.fromkeys(("script_args", "real_ranks", "until"), "--script"),
 }

@@ -219,10 +219,12 @@ class TracedNetwork(VirtualNetwork):
         assert isinstance(self.cpu, TracedSerial) and isinstance(self.wire, TracedSerial)
         self.is_store, self.cpu.kind, self.wire.kind = True, "store-cpu", "store-bytes"
 
-    def listen(self, backlog: int = LISTEN_BACKLOG) -> VirtualListener:
+    def listen(
+        self, backlog: int = LISTEN_BACKLOG, address: Address | None = None
+    ) -> VirtualListener:
         """See Network.listen."""
         self.world.locate(self)
-        listener = super().listen(backlog)
+        listener = super().listen(backlog, address)
         self.world.listened[listener.address] = self.loop.trail
         if not self.loop.scaling.has_backlogs:
             listener.backlog = _UNBOUNDED_BACKLOG

@@ -8,8 +8,10 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 from msgspec.structs import astuple
 
+from emucoll.harness.resilience.ft.search.spec import SearchSpec
 from emucoll.harness.resilience.ft.spec import FtSpec
-from emucoll.harness.results.schema import Document
+from emucoll.harness.results.recovery import Recovery
+from emucoll.harness.results.schema import Document, RunError
 from emucoll.harness.results.work import Work
 
 
@@ -239,11 +241,41 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """The number of faults that remain after the unnecessary ones were removed."""
     command: str
     """The command that reproduces the violation."""
+    schedules: int | None = None
+    """With `--program`, the number of schedules that failed in this way."""
+    error: RunError | None = None
+    """With `--program`, the error that `command` ends with."""
+    recovery: Recovery | None = None
+    """With `--program`, the faults of `command` and the last calls of each rank."""
+
+
+class ProgramSearch(msgspec.Struct, frozen=True, kw_only=True):
+    """Which faults were tried on your program."""
+
+    spec: SearchSpec
+    points: int
+    """The number of places at which a fault can strike in the run without faults. These are the
+    calls that are no idle polls, and the return of each rank.
+    """
+    covered_points: int
+    """The number of points at which every chosen kind of fault was tried and judged."""
+    singles: int
+    """The number of schedules with one fault."""
+    pairs: int
+    """The number of schedules with two faults."""
+    triples: int
+    """The number of schedules with three faults."""
+    undecided: int
+    """The number of schedules that a limit of emucoll has ended."""
+    store_owner: int | None = None
+    """The rank that has opened the store with `is_master=True`, if any."""
+    cpu_s: float
+    """The CPU time that simulating the schedules took on this machine."""
 
 
 class FuzzResult(Document, kw_only=True, tag="emucoll.ft-fuzz/1"):
     """The result of simulating many fault-tolerant jobs with random faults. `spec` describes the
-    job without any faults.
+    job without any faults. With `--program` it is None, and `search` has the options.
     """
 
     schema: ClassVar[str] = "emucoll.ft-fuzz/1"
@@ -257,6 +289,8 @@ class FuzzResult(Document, kw_only=True, tag="emucoll.ft-fuzz/1"):
     """The number of jobs that violated a correctness rule."""
     seconds: float | None = None
     """How long the simulation of all jobs took."""
+    search: ProgramSearch | None = None
+    """With `--program`, what the search has covered."""
 
 
 class GridRow(msgspec.Struct, frozen=True, kw_only=True):

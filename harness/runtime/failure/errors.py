@@ -8,6 +8,8 @@ import signal
 from pkgutil import resolve_name
 from typing import NamedTuple, assert_never
 
+from msgspec.structs import replace
+
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import HARNESS, INTERRUPTED, USAGE, WRONG
 from emucoll.harness.formatting import as_sentence, pluralize
@@ -28,6 +30,7 @@ from emucoll.harness.runtime.failure.injected_faults import (
     find_blamed_faults,
     injected_cause,
 )
+from emucoll.harness.runtime.failure.recovery import blame_faults
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.processes.children import FORK_SERVER_NAME, describe_exit
 from emucoll.harness.runtime.rpc.client import EXIT_CONTROLLER_LOST
@@ -40,11 +43,13 @@ from emucoll.harness.runtime.state_machine import (
     LimitReached,
     ProcessLoss,
     RankFailure,
+    Rejection,
     Standstill,
     UsageMistake,
 )
 from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.faults import Fault, RankCorrupt, RankRaise, ServerKill, WorkerKill
+from emucoll.harness.spec.program import STOPPING_FAULTS
 from emucoll.harness.spec.run import Spec
 
 
@@ -98,7 +103,18 @@ _FAILURE_KINDS = {
 
 def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
     """Return the error of a run that had trouble, and its exit code."""
+    error, exit_code = _explain_trouble(spec, outcome)
+    if outcome.recovery is None:
+        return error, exit_code
+    return blame_faults(error, exit_code, outcome.recovery)
+
+
+def _explain_trouble(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
     assert outcome.trouble is not None
+    if outcome.recovery is not None:
+        # A program is meant to survive these faults, so they are no excuse for its failure.
+        others = tuple(fault for fault in spec.inject if not isinstance(fault, STOPPING_FAULTS))
+        spec = replace(spec, inject=others)
     match outcome.trouble:
         case Interruption():
             what = f"interrupted while {describe_activity(outcome)}"
@@ -109,6 +125,8 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
             return explain_hang(spec, outcome), HARNESS
         case LimitReached(error):
             return error, HARNESS
+        case Rejection(error, exit_code):
+            return error, exit_code
         case ProcessLoss() as lost:
             return _explain_lost_process(spec, outcome, lost), HARNESS
         case HostLoss() as loss:

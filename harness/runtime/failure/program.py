@@ -41,6 +41,7 @@ def explain_program_error(
         return replace(error, cause="The program raised an exception.", next="See its traceback.")
     stacks = join_stacks(outcome.stacks, outcome.pids)
     unfinished = {rank for place in stacks.places for rank in place.ranks}
+    unfinished.update(outcome.recovery.crashed_ranks if outcome.recovery else ())
     returned = [rank for rank in range(spec.nranks) if rank not in unfinished]
     # Ranks that have timed out as well are still in the program's phase, but at no line.
     stacks = replace(

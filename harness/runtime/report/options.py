@@ -40,6 +40,7 @@ def describe_options(result: RunResult, spec: Spec) -> str:
         "external-ranks": ",".join(map(str, spec.external_ranks[:_MAX_EXTERNAL_RANKS_SHOWN])),
         "real-ranks": ",".join(map(str, spec.real_ranks)),
         "until": spec.until,
+        "invariant": spec.invariant,
         "seed": spec.seed,
         "deadline": f"{spec.deadline_s:g}s",
     }

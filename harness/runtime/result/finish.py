@@ -52,6 +52,7 @@ def finish_run(
         workers=len(placement.shares),
         servers=describe_servers(resolved, outcome),
         start_window=placement.window,
+        recovery=outcome.recovery,
         plan_revision=revision if resolved.workload.has_revised_plan else None,
     )
     times: Times = {}

@@ -145,8 +145,9 @@ def _code_warnings(
         yield "uncounted-sockets", text
     if names := dict.fromkeys(name for report in reports for name in report.assigned_globals):
         text = (
-            f"Ranks have changed the module's globals ({', '.join(list(names)[:5])}). Unlike real "
-            "processes, all ranks of a worker share these. Keep a rank's state in local variables."
+            f"Ranks have changed globals of your modules ({', '.join(list(names)[:5])}). Unlike "
+            "real processes, all ranks of a worker share these, and a restart does not reset them. "
+            "Keep a rank's state in local variables."
         )
         yield "shared-globals", text
     if exits := sum((Counter(report.exits) for report in reports), Counter[str]()):

@@ -29,7 +29,7 @@ from emucoll.harness.runtime.state_machine import (
     Stage,
     Trouble,
 )
-from emucoll.harness.spec.faults import STORE_HOST, HostSlow
+from emucoll.harness.spec.faults import STORE_HOST, HostSlow, Outage
 from emucoll.harness.spec.group_plan import group_phase_name
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.profiles.jitter import Jitter
@@ -83,7 +83,10 @@ class SimulatedCluster:
         jitter = partial(setting.jitter.draw, jitter_rng) if setting.jitter else None
         nhosts = int(setting.hosts.max()) + 1
         rules = [rule for fault in spec.inject if (rule := fault.network_rule(nhosts)) is not None]
-        links = Links(rules, loss_rng.random) if rules else None
+        pauses_s = [fault.back_s or 0.0 for fault in spec.faults(Outage) if fault.what == "pause"]
+        links = Links(rules, loss_rng.random) if rules or pauses_s else None
+        self.store_handshake_s = spec.handshake_s + sum(pauses_s)
+        """A store that is paused must not take the silence of its clients for their fault."""
         self.world = self.world_type(self.loop, setting.costs, jitter, links, path)
         # Timing. The trace has no CPU times, since this thread's say nothing about a rank's.
         self.trace = Unmetered(spec.nranks, self.loop.time)
@@ -109,12 +112,17 @@ class SimulatedCluster:
         self.root_networks: list[VirtualNetwork] = []
         self.group_ids: tuple[UniqueId, ...] = ()
         self.store: StoreServer | None = None
+        self.crashed_stores: list[StoreServer] = []
+        self._store_task: DirectTask | None = None
+        self._store_address: Address | None = None
         self.store_network: VirtualNetwork | None = None
         self._server_tasks: list[DirectTask] = []
         # The progress so far.
         self.outcome = Outcome(stage=Stage.FORMING, forms_ring=resolved.workload.forms_ring)
         self.totals = array("d", [0.0]) * spec.nranks
         """The total time of each rank in seconds; 0 until it has finished."""
+        self.done = 0
+        """The number of ranks that have finished, or that a program has lost for good."""
         self.formed = 0
         """The number of ranks that have formed the ring."""
         self._failed: asyncio.Future[None] = self.loop.create_future()
@@ -224,17 +232,47 @@ class SimulatedCluster:
         # A read may cost a store more than a rank, since it includes looking up the keys.
         if network.costs.store_read_s is not None:
             network.costs = replace(network.costs, recv_s=network.costs.store_read_s)
-        listener = network.listen(STORE_BACKLOG)
+        return self._serve_store(network)
+
+    def _serve_store(self, network: VirtualNetwork) -> Address:
+        listener = network.listen(STORE_BACKLOG, self._store_address)
         self.store = self._make_store(network)
         if self.resolved.workload.makes_own_calls:  # replies and later reads wait for the busy CPU
             self.store.on_batch = lambda request: network.cpu.spend(
                 self.loop.time(), network.costs.batch.store_s(request)
             )
-        self._server_tasks.append(DirectTask(self._serve("store", self.store.serve(listener))))
+        self._store_task = DirectTask(self._serve("store", self.store.serve(listener)))
+        self._server_tasks.append(self._store_task)
+        self._store_address = listener.address
         return listener.address
 
+    @property
+    def is_store_up(self) -> bool:
+        """Whether the run has a store, and that has not crashed."""
+        return self._store_task is not None
+
+    def crash_store(self) -> None:
+        """End the store's process, which loses its keys and closes its connections."""
+        assert self._store_task is not None and self.store_network is not None
+        self._store_task.cancel()
+        self._store_task = None
+        self.store_network.close(resets=False)
+
+    def restart_store(self) -> None:
+        """Start an empty store at the address of the one that has crashed."""
+        assert self.store is not None and self.store_network is not None
+        self.crashed_stores.append(self.store)
+        self._serve_store(self.store_network)
+
+    def pause_store(self, seconds: float) -> None:
+        """Let the store read nothing for some time. Its kernel still accepts connections."""
+        assert self.world.links is not None
+        all_hosts = range(STORE_HOST, int(self.setting.hosts.max()) + 1)
+        store_host, now_s = range(STORE_HOST, STORE_HOST + 1), self.loop.now
+        self.world.links.add_pause(store_host, all_hosts, now_s, now_s + seconds)
+
     def _make_store(self, network: VirtualNetwork) -> StoreServer:
-        return StoreServer(self.world.clock, self.spec.handshake_s)
+        return StoreServer(self.world.clock, self.store_handshake_s)
 
     async def _serve(self, name: str, server: Awaitable[None]) -> None:
         """Run the root or the store; if it fails, the run ends with its error."""
@@ -243,6 +281,9 @@ class SimulatedCluster:
         except EmucollError as error:
             if self.outcome.trouble is None:
                 self.fail(HarnessFailure(f"the {name} failed: {error}"))
+
+    def before_fault(self) -> None:
+        """Called just before a fault stops a process of a program."""
 
     def fail(self, trouble: Trouble) -> None:
         """End the run with this trouble."""

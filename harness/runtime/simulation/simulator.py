@@ -8,9 +8,12 @@ in the same form as in a measured run.
 import asyncio
 import hashlib
 import inspect
+import math
 import sys
+from array import array
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, nullcontext, redirect_stdout, suppress
+from functools import partial
 from pkgutil import resolve_name
 from typing import Any
 
@@ -21,6 +24,7 @@ from emucoll.errors import Deadlock, UsageError
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.failure.deadlock import join_stacks
 from emucoll.harness.runtime.failure.program import is_timeout
+from emucoll.harness.runtime.failure.recovery import judge_returns
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.signals import interrupt_between_events
 from emucoll.harness.runtime.processes.skip_cleanup import abandon, may_abandon, pause_gc
@@ -40,6 +44,7 @@ from emucoll.harness.runtime.rpc.messages import Finished, Progress, RankStacks
 from emucoll.harness.runtime.simulation.cluster import WORKER, SimulatedCluster
 from emucoll.harness.runtime.simulation.limits import LimitWatch
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
+from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
 from emucoll.harness.runtime.simulation.vectorized_path import last_rank
 from emucoll.harness.runtime.state_machine import (
     DeadlineMissed,
@@ -50,6 +55,7 @@ from emucoll.harness.runtime.state_machine import (
 from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.faults import RankCrash
 from emucoll.harness.spec.profiles.clusters import Setting
+from emucoll.harness.spec.program import STOPPING_FAULTS
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.loading import is_path
@@ -65,6 +71,7 @@ from emucoll.trace import IDLE
 
 MAX_STUCK_KEYS = 8
 """The largest number of the store's unset keys that a failed run reports."""
+_SHORTEST_TOTAL_S = 1e-12
 
 
 class VirtualRun(SimulatedCluster):
@@ -72,15 +79,16 @@ class VirtualRun(SimulatedCluster):
 
     def __init__(self, resolved: Resolved, setting: Setting, path: Path | None = None) -> None:
         super().__init__(resolved, setting, path)
-        self.done = 0
-        """The number of ranks that have finished."""
         self.last_done: int | None = None
         """The rank that finished last."""
         self._tasks: dict[int, DirectTask] = {}
         """The task of each rank that was started, in the order of their start."""
+        self._starts_s = array("d", [math.inf]) * self.spec.nranks
+        """When each rank first began to run."""
         self._all_done: asyncio.Future[None] = self.loop.create_future()
         self._job: Job | None = None
         self._program: ProgramRanks | None = None
+        self.program_faults: ProgramFaults | None = None
         self._cleanup = ExitStack()
         self.on_output: Callable[[str], None] = lambda line: None
         """Gets each line that the ranks of a user's program print."""
@@ -151,12 +159,29 @@ class VirtualRun(SimulatedCluster):
         await asyncio.wait({all_ranks, self._failed}, return_when=asyncio.FIRST_COMPLETED)
         if self.done < self.spec.nranks:
             await self._failed  # a rank is missing: wait for the deadlock or the deadline
+        if self.program_faults is not None:
+            self._judge_program(self.program_faults)
         if self._failed.done():
             return
         ended_s = self.loop.time()
         if self._program is not None:
             await self._program.finish()
         self.outcome.finished[WORKER] = self._report_ranks(initialization, ended_s)
+
+    def _judge_program(self, faults: ProgramFaults) -> None:
+        """Check what the ranks have returned, unless the run has failed already."""
+        assert self._program is not None
+        if self.outcome.trouble is None:
+            missed = [fault for waiting in faults.waiting_for_calls.values() for fault in waiting]
+            rejection = judge_returns(self._program.returned, self.spec.invariant, missed)
+            if rejection is not None:
+                self.fail(rejection)
+        faults.conclude()
+
+    def watches_calls(self) -> bool:
+        """Return whether a program's calls and results are needed, for faults or an invariant."""
+        has_faults = any(isinstance(fault, STOPPING_FAULTS) for fault in self.spec.inject)
+        return has_faults or self.spec.invariant is not None
 
     def _prepare_program(self, job: Job) -> None:
         """Patch this process for the user's code, if the ranks run any, until the end."""
@@ -185,6 +210,9 @@ class VirtualRun(SimulatedCluster):
         """
         crashes_s = {fault.rank: fault.at_s for fault in self.spec.faults(RankCrash)}
         self.create_ranks()
+        if self._program is not None and self.watches_calls():
+            crashes_s = {}
+            self._schedule_program_faults(self._program, initialization)
         for rank in map(self.ranks.__getitem__, self.start_order()):
             if self.faults.never_starts(rank.rank):
                 rank.phase = self.trace.phase(NEVER_STARTED)
@@ -193,6 +221,29 @@ class VirtualRun(SimulatedCluster):
             if rank.rank in crashes_s:
                 self.loop.at(crashes_s[rank.rank], VirtualRun._crash, self, rank)
         return self._all_done
+
+    def _schedule_program_faults(
+        self, program: ProgramRanks, initialization: VectorizedInitialization
+    ) -> None:
+        restart = partial(self._restart, initialization=initialization)
+        self.program_faults = ProgramFaults(self, program, self._end_crashed, restart)
+        self.outcome.recovery = self.program_faults.recovery
+        self.program_faults.schedule()
+
+    def _end_crashed(self, rank: Rank, comes_back: bool) -> None:
+        """End the task of a program's rank. The run waits for it only if it comes back."""
+        if (task := self._tasks.get(rank.slot)) is not None:
+            task.cancel()
+        rank.phase, rank.peer = self.trace.phase(CRASHED), None
+        has_returned = bool(self.totals[rank.slot])
+        if comes_back and has_returned:
+            self.totals[rank.slot] = 0.0
+            self.done -= 1
+        elif not comes_back and not has_returned:
+            self._count_finished(rank)
+
+    def _restart(self, rank: Rank, initialization: VectorizedInitialization) -> None:
+        self._tasks[rank.slot] = DirectTask(self._run_rank(rank, initialization))
 
     async def _skip_ahead(self, initialization: VectorizedInitialization, formed_s: Times) -> None:
         """Advance the clock through an initialization that is computed without running any rank.
@@ -207,19 +258,25 @@ class VirtualRun(SimulatedCluster):
 
     async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
         """Run one rank from its start to its end."""
-        late_s = start_delay_s(self.spec.start_skew, rank.rank, self.spec.seed)
-        if late_s:
+        # A rank that is restarted has no further delay.
+        late_s = start_delay_s(self.spec.start_skew, rank.rank, self.spec.seed) - self.loop.now
+        if late_s > 0:
             with rank.span(START_SKEW):
                 await self.world.clock.sleep(late_s)
         # The rank's total time counts from here, without the delay of --start-skew.
         rank.phase = self.trace.phase(IDLE)
-        began = self.loop.time()
+        self._starts_s[rank.slot] = min(self._starts_s[rank.slot], self.loop.now)
         try:
             await self._initialize(rank, initialization)
         except (Exception, SystemExit, Stopped) as error:  # a user's code may call sys.exit
             self.rank_failed(rank, error)
             return
-        self.totals[rank.slot] = self.loop.time() - began
+        self._count_finished(rank)
+
+    def _count_finished(self, rank: Rank) -> None:
+        # A total of 0 would mean that the rank has not finished.
+        total_s = self.loop.now - self._starts_s[rank.slot]
+        self.totals[rank.slot] = max(total_s, _SHORTEST_TOTAL_S) if self.program_faults else total_s
         self.done += 1
         self.last_done = rank.rank
         if self.done == self.spec.nranks:
@@ -241,12 +298,9 @@ class VirtualRun(SimulatedCluster):
     def _crash(self, rank: Rank) -> None:
         """End the process of a rank that has not finished: the kernel resets its connections."""
         task = self._tasks[rank.slot]
-        if self._program is not None:  # what it has started lives on after it has returned
-            self._program.crash(rank)
         if not task.done():
             task.cancel()
             rank.phase, rank.peer = self.trace.phase(CRASHED), None
-        if not task.done() or self._program is not None:
             self.networks[rank.slot].close()
 
     def _fail_forgotten_await(self, error: UsageError) -> None:
@@ -291,6 +345,8 @@ class VirtualRun(SimulatedCluster):
         if self.outcome.trouble is None:
             self._record_who_waits()
             self.outcome.trouble = Standstill(error.at_s)
+            if self.program_faults is not None:
+                self.program_faults.conclude()
 
     def _record_who_waits(self) -> None:
         """Record which peer each rank waits for, and the store's keys that clients wait for."""
@@ -344,7 +400,8 @@ class VirtualRun(SimulatedCluster):
             work = _total_work(self.root_networks)
             servers["root"] = report_servers(self.roots, work, self._root_spans)
         if self.store is not None and self.store_network is not None:
-            servers["store"] = report_servers([self.store], _total_work([self.store_network]))
+            stores = [*self.crashed_stores, self.store]
+            servers["store"] = report_servers(stores, _total_work([self.store_network]))
 
     def ends_s(self) -> Times:
         """Return when each rank has finished, in a run that was completed."""

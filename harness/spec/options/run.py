@@ -277,6 +277,12 @@ RUN_OPTIONS: OptionGroups = {
             list_type=NAMES,
         ),
         Option(
+            "--invariant MODULE:FUNCTION",
+            "Check what the ranks of the program have returned. Your function gets a dictionary "
+            "from each rank to its value, and fails the run with `assert` or by returning False.",
+            only_in="virtual",
+        ),
+        Option(
             "--charge-cpu/--no-charge-cpu",
             "Advance virtual time by the CPU time that your program uses. This can reveal races, "
             "but the results then vary from run to run. Default: off.",
@@ -414,8 +420,8 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--inject WHAT",
             "Inject a fault, such as `rank=7:never-start`. Over sockets, the faults are "
-            f"{HELP_FORMS}. Virtual time adds faults of hosts and links. All faults are described "
-            "in docs/topics/runs.md.",
+            f"{HELP_FORMS}. Virtual time adds crashes, pauses, and faults of hosts and links. All "
+            "faults are described in docs/topics/runs.md.",
             ParsedType("what", parse_injection),
             multiple=True,
         ),

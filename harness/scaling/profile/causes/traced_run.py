@@ -205,11 +205,14 @@ class TracedRun(VirtualRun):
     def _make_store(self, network: VirtualNetwork) -> StoreServer:
         assert isinstance(network, TracedNetwork)
         network.become_store()
-        return TracedStore(self.world, self.spec.handshake_s)
+        return TracedStore(self.world, self.store_handshake_s)
 
     async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
         self.loop.call = Call(Site(self.entry, START_SKEW), rank.rank)
         await super()._run_rank(rank, initialization)
+
+    def _count_finished(self, rank: Rank) -> None:
+        super()._count_finished(rank)
         self.last_trail = self.loop.trail
         if self.done == self.spec.nranks:  # what follows is emucoll's cleanup
             self.loads = {

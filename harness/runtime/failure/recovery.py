@@ -1,0 +1,139 @@
+"""Judges a program whose surviving ranks have all returned, and explains a failure after faults."""
+
+import dis
+import reprlib
+from collections.abc import Mapping, Sequence
+from types import TracebackType
+
+from msgspec.structs import replace
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.exit_codes import UNDECIDED, USAGE, WRONG
+from emucoll.harness.formatting import as_sentence, format_duration, join_words
+from emucoll.harness.results.recovery import Recovery, StruckFault
+from emucoll.harness.results.schema import RunError
+from emucoll.harness.runtime.ranks.state import users_traceback
+from emucoll.harness.runtime.state_machine import Rejection
+from emucoll.harness.spec.faults import Fault
+from emucoll.loading import describe_failure, find_invariant, find_users_line
+
+_MAX_FAULTS_NAMED, _MAX_GLOBALS_NAMED = 4, 5
+PROGRAMS_FAILURES = (
+    *(ErrorCode.HANG, ErrorCode.DEADLINE, ErrorCode.TIMEOUT, ErrorCode.WORKER_BLOCKED),
+    *(ErrorCode.RANK_RAISED, ErrorCode.INVARIANT_VIOLATED),
+)
+KEEP_STATE_LOCAL = (
+    "Keep a rank's state in local variables, and return what an invariant has to check. Or read "
+    'os.environ["RANK"] at the top of your module, which gives each process its own copy of it.'
+)
+_brief = reprlib.Repr()
+_brief.maxdict = _brief.maxlist = _brief.maxtuple = 8
+
+
+def judge_returns(
+    returned: Mapping[int, object], invariant: str | None, missed: Sequence[Fault]
+) -> Rejection | None:
+    """Return why a run cannot pass, although no rank has failed or is waiting. `returned` has the
+    value of each rank that has returned, and `missed` the faults whose call was never made.
+    """
+    if not returned:
+        what = "all ranks crashed, so none was left to recover"
+        error = RunError(code=ErrorCode.UNDECIDED, what=what, next="Let a rank come back.")
+        return Rejection(error, UNDECIDED)
+    if invariant is not None and (rejection := _check_invariant(invariant, returned)):
+        return rejection
+    if not missed:
+        return None
+    error = RunError(
+        code=ErrorCode.UNDECIDED,
+        what=f"--inject {missed[0]} never struck, because the rank did not make that call",
+        cause="The program has finished without this fault. Its lines may have moved.",
+        next="Correct the line, or run `emucoll ft fuzz --program`, which tries all calls.",
+    )
+    return Rejection(error, UNDECIDED)
+
+
+def _check_invariant(name: str, returned: Mapping[int, object]) -> Rejection | None:
+    evidence = f"The ranks returned {_brief.repr(dict(returned))}."
+    violation = RunError(
+        code=ErrorCode.INVARIANT_VIOLATED,
+        what=f"the invariant {name} does not hold",
+        evidence=evidence,
+    )
+    advice = (
+        "An invariant gets a dictionary from each rank to what it returned, without the ranks that "
+        "crashed for good. It reports a violation with `assert` or `raise`, or by returning False."
+    )
+    try:
+        holds = find_invariant(name)(dict(sorted(returned.items())))
+    except (Exception, SystemExit) as error:
+        if not _is_deliberate(error):
+            what = describe_failure(f"the invariant {name}", error)
+            mistake = replace(violation, code=ErrorCode.INVALID_INPUT, what=what, next=advice)
+            return Rejection(mistake, USAGE)
+        message = str(error).partition("\n")[0]
+        violation = replace(
+            violation,
+            what=f"{violation.what}: {message}" if message else violation.what,
+            next=f"Look at {find_users_line(error)}.",
+            traceback=users_traceback(error),
+        )
+        return Rejection(violation, WRONG)
+    if holds is None:
+        return None
+    if type(holds).__name__ not in ("bool", "bool_"):  # a message about a violation would be true
+        what = f"the invariant {name} returned {_brief.repr(holds)}"
+        mistake = replace(violation, code=ErrorCode.INVALID_INPUT, what=what, next=advice)
+        return Rejection(mistake, USAGE)
+    return None if holds else Rejection(violation, WRONG)
+
+
+def _is_deliberate(error: BaseException) -> bool:
+    """Return whether an invariant has asserted or raised, rather than stumbled as over a key."""
+    last: TracebackType | None = error.__traceback__
+    while last is not None and last.tb_next is not None:
+        last = last.tb_next
+    if last is None or isinstance(error, AssertionError):
+        return True
+    return dis.opname[last.tb_frame.f_code.co_code[last.tb_lasti]] == "RAISE_VARARGS"
+
+
+def describe_struck(faults: Sequence[StruckFault]) -> str:
+    """Return sentences such as `At 5 s, rank 1 crashed before its call at mine.py:7.`"""
+    sentences = []
+    if len(faults) > _MAX_FAULTS_NAMED:
+        sentences.append(f"Of {len(faults):,} faults, these were the last.")
+    for fault in faults[-_MAX_FAULTS_NAMED:]:
+        call = f", just before the call at {fault.location}" if fault.location else ""
+        sentences.append(f"At {format_duration(fault.at_s)}{call}, {fault.what}.")
+    return " ".join(sentences)
+
+
+def describe_shared_globals(names: Sequence[str]) -> str:
+    """Say which globals the ranks have changed, and why that matters."""
+    return (
+        f"Ranks have changed globals of your modules: {join_words(names[:_MAX_GLOBALS_NAMED])}. "
+        "Unlike real processes, all ranks share these, and a restart does not reset them."
+    )
+
+
+def blame_faults(error: RunError, exit_code: int, recovery: Recovery) -> tuple[RunError, int]:
+    """Add the faults that preceded a program's failure to its error."""
+    if not recovery.faults or error.code not in PROGRAMS_FAILURES:
+        return error, exit_code
+    error = replace(
+        error,
+        what=f"after {recovery.faults[-1].what}, {error.what}",
+        cause=" ".join(filter(None, [describe_struck(recovery.faults), error.cause])),
+    )
+    if not recovery.shared_globals:
+        return error, exit_code
+    undecided = replace(
+        error,
+        code=ErrorCode.UNDECIDED,
+        what="the program failed, but perhaps only because its ranks share globals",
+        evidence="\n".join(filter(None, [as_sentence(error.what), error.evidence])),
+        cause=describe_shared_globals(recovery.shared_globals),
+        next=KEEP_STATE_LOCAL,
+    )
+    return undecided, UNDECIDED

@@ -1,0 +1,132 @@
+"""Keeps the calls that the ranks of a program make of the store and the network, and tells idle
+polls from calls that achieve something.
+"""
+
+import reprlib
+from collections import defaultdict
+from dataclasses import dataclass
+
+from emucoll.harness.results.recovery import RecentCall
+from emucoll.harness.runtime.ranks.frames import short_path
+from emucoll.programs.calls import RETURN, CallSite
+from emucoll.programs.green import current_thread
+from emucoll.programs.process import EmulatedProcess
+
+MAX_RANKS = 64
+"""The largest run whose calls are kept."""
+CALLS_PER_RANK = 6
+"""How many of its last calls a failed run shows for each rank."""
+_WRITES = frozenset(("set", "append", "multi_set", "delete_key", "queue_push", "barrier"))
+"""The operations of the store that are never polls, even if they repeat."""
+_WAITING, _NOT_MADE = "was still waiting", "was not made"
+_brief = reprlib.Repr()
+_brief.maxstring = _brief.maxother = 60
+_brief.maxlist = 3
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """One call, which may not have ended yet."""
+
+    rank: int
+    restarts: int
+    at_s: float
+    site: CallSite
+    nth: int
+    """The number of the rank's calls at this line so far, including this one."""
+    arguments: tuple[object, ...]
+    outcome: object = _NOT_MADE
+    has_ended: bool = False
+    repeats: int = 1
+
+
+class CallHistory:
+    """The calls of all ranks, without the idle polls.
+
+    A call is an idle poll if its thread has made the same call with the same outcome before, and
+    has neither written to the store nor seen anything new since then.
+    """
+
+    def __init__(self) -> None:
+        self._calls: dict[Call, None] = {}
+        self._polls: defaultdict[object, dict[tuple[int, str], Call]] = defaultdict(dict)
+
+    @property
+    def calls(self) -> list[Call]:
+        """The calls in the order in which they began."""
+        return list(self._calls)
+
+    def add(
+        self, process: EmulatedProcess, site: CallSite, nth: int, arguments: tuple[object, ...]
+    ) -> Call:
+        """Record a call that the running thread is about to make."""
+        rank = process.rank
+        call = Call(rank.rank, process.restarts, rank.clock.now(), site, nth, arguments)
+        self._calls[call] = None
+        return call
+
+    def begin(self, call: Call, now_s: float) -> None:
+        """Note that no fault has kept the rank from making a call."""
+        call.at_s, call.outcome = now_s, _WAITING
+
+    def end(self, call: Call, outcome: object) -> None:
+        """Record what a call of the running thread has returned or raised."""
+        if isinstance(outcome, BaseException):
+            call.outcome = f"raised {type(outcome).__name__}"
+        else:
+            call.outcome, call.has_ended = outcome, True
+        polls, key = self._polls[current_thread()], (id(call.site), repr(call.arguments))
+        earlier = polls.get(key)
+        if call.site.operation in _WRITES:
+            polls.clear()
+        elif earlier is not None and earlier.outcome == call.outcome:
+            earlier.repeats += 1
+            del self._calls[call]
+        else:
+            if earlier is not None:
+                polls.clear()
+            polls[key] = call
+
+    def last_calls(self) -> list[RecentCall]:
+        """Return the last calls of each rank, in the order of time."""
+        by_rank: defaultdict[int, list[Call]] = defaultdict(list)
+        for call in self._calls:
+            by_rank[call.rank].append(call)
+        last = [call for calls in by_rank.values() for call in calls[-CALLS_PER_RANK:]]
+        return [_describe(call) for call in sorted(last, key=lambda call: call.at_s)]
+
+
+def locate(site: CallSite) -> str:
+    """Return the `file:line` of a call."""
+    return f"{short_path(site.code.co_filename)}:{site.line}"
+
+
+def _describe(call: Call) -> RecentCall:
+    outcome = str(call.outcome)
+    if call.has_ended:
+        outcome = "returned" if call.outcome is None else f"returned {_show(call.outcome)}"
+    text = f"{call.site.operation}({', '.join(map(_show, call.arguments))})"
+    if call.site.operation == RETURN:
+        text, outcome = "the program", outcome if call.has_ended else "had not returned"
+    return RecentCall(
+        rank=call.rank,
+        restarts=call.restarts,
+        at_s=call.at_s,
+        location=locate(call.site),
+        call=text,
+        outcome=outcome,
+        repeats=call.repeats,
+    )
+
+
+def _show(value: object) -> str:
+    """Return a key or a value as the program would write it, or else its size."""
+    if isinstance(value, list | tuple):
+        more = ", …" if len(value) > _brief.maxlist else ""
+        return f"[{', '.join(map(_show, value[: _brief.maxlist]))}{more}]"
+    if not isinstance(value, bytes):
+        return _brief.repr(value)
+    text = value.decode(errors="replace")
+    if "\N{REPLACEMENT CHARACTER}" in text:
+        return f"<{len(value):,} bytes>"
+    return _brief.repr(text.lstrip("/"))  # the store's client puts slashes before each key
