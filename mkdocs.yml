@@ -25,6 +25,7 @@ nav:
       - guides/write-a-formation.md
       - guides/write-an-allgather.md
       - guides/run-your-own-code.md
+      - guides/test-your-recovery-code.md
       - guides/test-a-change-to-nccl.md
       - guides/gate-pull-requests.md
       - guides/predict-your-start-up.md

@@ -28,7 +28,7 @@ from emucoll.plans.nccl import MULTIROOT, with_several_roots
 from emucoll.plans.releases import registered_name, with_retries_of
 from emucoll.plans.steps import Gather, Local, Plan, Step
 from emucoll.plans.validation import mistakes
-from emucoll.programs.program import Program
+from emucoll.programs.program import Program, ProgramModules
 from emucoll.source_files import is_users_file, loaded_own_modules
 from emucoll.wire.nccl import CheckInLayout
 
@@ -199,8 +199,14 @@ def find_program(path: str) -> Program:
     with emulate(path), (first_import := FirstImport(module_name)).watching():
         module = _import_module("program", path, module_name)
     function = _find_attribute("program", path, module, attribute)
-    own_modules = loaded_own_modules(imported_with([module_name]))
-    return Program.of(path, function, first_import.modules_to_copy(), own_modules)
+    own_modules = sorted(loaded_own_modules(imported_with([module_name])))
+    modules = ProgramModules(
+        names=tuple(dict.fromkeys([module_name, *own_modules])),
+        copied=first_import.modules_to_copy(),
+        copied_because=first_import.first_question,
+        copied_with_faults=first_import.modules_to_copy_with_faults(own_modules),
+    )
+    return Program.of(path, function, modules)
 
 
 def find_invariant(path: str) -> Callable[[dict[int, object]], object]:

@@ -48,7 +48,14 @@ def is_users_file(file: str) -> bool:
 
 def is_installed(path: str, module_name: str) -> bool:
     """Return whether a module belongs to a library, and not to the user's own source."""
-    return "-packages" in path or module_name.partition(".")[0] == "torch"
+    if "-packages" in path or module_name.partition(".")[0] == "torch":
+        return True
+    return f"{path}{os.sep}".startswith(_installation_prefixes(tuple(sys.path)))
+
+
+@cache
+def _installation_prefixes(search_path: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(f"{folder}{os.sep}" for folder in _folders_with_packages(search_path))
 
 
 def installation_folders() -> list[Path]:

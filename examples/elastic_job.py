@@ -47,12 +47,14 @@ class Worker(threading.Thread):
         self.rank, self.size = group.workers[0].global_rank, group.workers[0].world_size
         self.master = f"{group.master_addr}:{group.master_port}"
         self.checkpoint, self.failing_steps = store.clone(), failing_steps
+        self.checkpoint.set_timeout(COLLECTIVE_TIMEOUT)
         # Workers meet only if their agents are in the same round of the rendezvous.
         name = group.store.compare_set("name", "", str(self.checkpoint.add("groups", 1)))
         self.peers = PrefixStore(f"group/{name.decode()}", self.checkpoint)
         self.state, self.is_stopped = WorkerState.HEALTHY, False
 
     def run(self) -> None:
+        """Check what the agent has handed out, and train."""
         assert self.peers.add(f"rank/{self.rank}", 1) == 1, f"two nodes have rank {self.rank}"
         first_step = int(self.agree_on("step", self.checkpoint.add("step", 0)))
         assert self.agree_on("size", self.size) == str(self.size), "nodes disagree on the size"
@@ -67,18 +69,23 @@ class Worker(threading.Thread):
         return str(self.peers.compare_set(key, "", str(value)).decode())
 
     def train(self, first_step: int) -> WorkerState:
+        """Run the remaining steps, each of which ends with a collective."""
         for step in range(first_step, STEPS):
             time.sleep(STEP_S)
             may_fail = self.rank == self.size - 1 and step in self.failing_steps
             if self.is_stopped or (may_fail and self.checkpoint.add(f"failed/{step}", 1) == 1):
+                self.peers.set(f"outcome/{step}", "failed")  # as when a connection is closed
                 return WorkerState.FAILED
-            self.peers.barrier(f"step/{step}", self.size, COLLECTIVE_TIMEOUT)
+            if self.peers.add(f"arrived/{step}", 1) == self.size:
+                self.peers.set(f"outcome/{step}", "done")
+            if self.peers.get(f"outcome/{step}") != b"done":
+                return WorkerState.FAILED
             self.checkpoint.compare_set("step", str(step), str(step + 1))
         return WorkerState.SUCCEEDED
 
 
 class ModelledWorkers:
-    """The methods of an agent that start, watch and stop processes. Mix it into an agent's class."""
+    """Replaces the methods with which an agent starts, watches and stops its processes."""
 
     worker: Worker | None = None
 

@@ -135,7 +135,7 @@ def follow(
         elif with_slow or not step.is_slow:
             prefix = private_network() if "--launcher" in step.command else ()
             command = [*prefix, "bash", "-c", step.command]
-            needs_torch = "--script" in step.command
+            needs_torch = "--script" in step.command or "elastic_job" in step.command
             variables = environment | (torch_environment() if needs_torch else {})
             screen = run_on_terminal(command, COLUMNS, folder, variables)
             printed = _FIRST_USE.sub("", screen.text).replace(f"{folder}/", "")

@@ -18,8 +18,8 @@ _lasting_patches: Patches | None = None
 
 
 def keep_emulating(program: str) -> None:
-    """Leave the patches in place for all runs of this process and of its forks. With PyTorch, making
-    them takes longer than a small run. Call this again after importing more modules.
+    """Leave the patches in place for all runs of this process and of its forks. With PyTorch,
+    making them takes longer than a small run. Call this again after importing more modules.
     """
     global _lasting_patches
     if _lasting_patches is not None:

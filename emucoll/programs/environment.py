@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any, NoReturn, TextIO
 
 from emucoll.hosts import host_address, host_name, host_number
-from emucoll.programs.modules import is_asked_at_import
+from emucoll.programs.modules import is_asked_at_import, note_host_name_at_import
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess
 
@@ -195,8 +195,7 @@ class _HostName(Redirect):
     """A function that returns the host's name, which a module may ask for at import."""
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        # Called for its side effect: a module that asks at import is copied for each rank.
-        is_asked_at_import()
+        note_host_name_at_import()
         return super().__call__(*arguments, **keywords)
 
 

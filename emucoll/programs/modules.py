@@ -6,10 +6,11 @@ programs are imported once, which saves time and memory.
 """
 
 import importlib
+import logging
 import queue
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from copy import copy
@@ -29,6 +30,7 @@ STATEFUL_CLASSES = (
     *(queue.Queue, ThreadPoolExecutor),
 )
 """One of these that is made at import would connect all ranks, and would wait on real locks."""
+_LOGGING_CLASSES = (logging.Filterer, logging.Filter, logging.Formatter, logging.LoggerAdapter)
 _first_import: "FirstImport | None" = None
 
 
@@ -40,6 +42,8 @@ class FirstImport:
         self._known_before = set(sys.modules)
         self._askers: set[str] = set()
         """The top-level packages whose code has asked for something that is a rank's own."""
+        self.first_question: str | None = None
+        """The `file:line` at which that happened first."""
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -64,20 +68,39 @@ class FirstImport:
 
     def note_question(self, frame: FrameType | None) -> bool:
         """Record the frame's package and return True, if it is the program's own."""
-        if (package := self.own_package(frame)) is not None:
-            self._askers.add(package)
-        return package is not None
+        if frame is None or (package := self.own_package(frame)) is None:
+            return False
+        self._askers.add(package)
+        self.first_question = self.first_question or f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        return True
+
+    def note_host_name(self, frame: FrameType | None) -> None:
+        """Record that a frame has asked for the host's name, unless it is a logger of another
+        package. A wrong name in its lines is not worth a copy of that package for each rank.
+        """
+        is_logger = frame is not None and isinstance(frame.f_locals.get("self"), _LOGGING_CLASSES)
+        if not is_logger or self.own_package(frame) == self._package:
+            self.note_question(frame)
 
     def modules_to_copy(self) -> dict[str, ModuleType]:
         """Return the modules that each rank has to import for itself: none, or all new ones that
         lie beside the program or beside a module that has asked.
         """
-        if not self._askers:
-            return {}
-        packages = {self._package, *self._askers}
-        roots = {_root_of(package) for package in packages}
+        return self._modules_beside({self._package, *self._askers}) if self._askers else {}
+
+    def modules_to_copy_with_faults(self, own_modules: Iterable[str]) -> dict[str, ModuleType]:
+        """Return all of the user's modules if some lie in another folder than the program, as a
+        checkout of a library does. A restart must reset their state, too.
+        """
+        packages = {name.partition(".")[0] for name in own_modules} | {self._package}
+        if len({root_of(package) for package in packages}) == 1:
+            return self.modules_to_copy()
+        return self._modules_beside(packages | self._askers)
+
+    def _modules_beside(self, packages: set[str]) -> dict[str, ModuleType]:
+        roots = {root_of(package) for package in packages}
         for name in sys.modules.keys() - self._known_before:
-            root = _root_of(package := name.partition(".")[0])
+            root = root_of(package := name.partition(".")[0])
             if root and root in roots and not is_installed(root, package):
                 packages.add(package)
         return {
@@ -89,7 +112,7 @@ class FirstImport:
         }
 
 
-def _root_of(package: str) -> str:
+def root_of(package: str) -> str:
     """Return the folder of `sys.path` in which a top-level module or package was found."""
     names = namespace(sys.modules[package]) if package in sys.modules else {}
     location = next(iter(names.get("__path__") or ()), None) or names.get("__file__") or ""
@@ -109,6 +132,12 @@ def copy_modules_if_imported_by(frame: FrameType | None) -> bool:
 def is_asked_at_import() -> bool:
     """Return whether the program's own code is reading a rank's identity at first import."""
     return _first_import is not None and _first_import.note_question(innermost_users_frame())
+
+
+def note_host_name_at_import() -> None:
+    """Have the modules copied if the program's own code is asking for its host at first import."""
+    if _first_import is not None:
+        _first_import.note_host_name(innermost_users_frame())
 
 
 class OwnedByRank(Redirect):

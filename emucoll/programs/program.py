@@ -1,7 +1,7 @@
 """A user's program: its function, and what it needs of the machine."""
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
@@ -17,6 +17,20 @@ NO_SERVER = "none"
 SIGNATURES = "`def {0}(store, rank, world_size)` or `async def {0}(rank, world_size)`"
 
 
+@dataclass(frozen=True, kw_only=True)
+class ProgramModules:
+    """The user's modules that a program has imported."""
+
+    names: tuple[str, ...] = ()
+    """All of them, beginning with the program's own."""
+    copied: Mapping[str, ModuleType] = field(default_factory=dict)
+    """Those that each rank imports for itself (see `emucoll.programs.modules`)."""
+    copied_because: str | None = None
+    """The `file:line` that has made these copies necessary."""
+    copied_with_faults: Mapping[str, ModuleType] = field(default_factory=dict)
+    """Those that each process imports for itself in a small job with faults."""
+
+
 @dataclass(frozen=True)
 class Program:
     """The function that every rank calls."""
@@ -25,17 +39,12 @@ class Program:
     """`module:function`, as the user has named it."""
     function: Callable[..., Any]
     is_async: bool
-    copied_modules: Mapping[str, ModuleType] = field(default_factory=dict, compare=False)
-    """The modules that each rank imports for itself (see `emucoll.programs.modules`)."""
-    shared_modules: tuple[str, ...] = field(default=(), compare=False)
-    """The names of the user's other modules, beginning with that of the function."""
+    modules: ProgramModules = field(default_factory=ProgramModules, compare=False)
 
     @classmethod
-    def of(
-        cls, path: str, function: object, copied: Mapping[str, ModuleType], own: Iterable[str] = ()
-    ) -> "Program":
-        """Return the program of the function that was loaded from `path`, which has imported the
-        user's `own` modules. Raises UsageError if it has neither of the two signatures.
+    def of(cls, path: str, function: object, modules: ProgramModules) -> "Program":
+        """Return the program of the function that was loaded from `path`. Raises UsageError if it
+        has neither of the two signatures.
         """
         name = path.partition(":")[2]
         expected = f"expected {SIGNATURES.format(name)}"
@@ -46,18 +55,16 @@ class Program:
             raise UsageError(f"program {path}: it is a generator: {expected}")
         # A decorator may be a plain function that returns the coroutine of the one it wraps.
         is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
-        modules = dict.fromkeys([getattr(inspect.unwrap(function), "__module__", ""), *sorted(own)])
-        shared = tuple(module for module in modules if module not in copied)
         try:
             signature = inspect.signature(function)
         except ValueError:  # a function in C need not describe itself
-            return cls(path, function, is_async, copied, shared)
+            return cls(path, function, is_async, modules)
         try:
             signature.bind(*range(2 if is_async else 3))
         except TypeError:
             found = f"{'async def' if is_async else 'def'} {name}{signature}"
             raise UsageError(f"program {path}: it is `{found}`: {expected}") from None
-        return cls(path, function, is_async, copied, shared)
+        return cls(path, function, is_async, modules)
 
     @property
     def plan(self) -> Plan:

@@ -5,9 +5,10 @@ import inspect
 import random
 import traceback
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from types import ModuleType
 from typing import Any
 
 from emucoll.errors import EmucollError, UsageError
@@ -18,7 +19,7 @@ from emucoll.programs.environment import divert_stdout, show_line
 from emucoll.programs.green import GreenThread, run_thread
 from emucoll.programs.modules import ModuleCopier
 from emucoll.programs.ports import SimulatedPorts
-from emucoll.programs.process import EmulatedProcess, Shared
+from emucoll.programs.process import CallObserver, EmulatedProcess, Shared
 from emucoll.programs.program import PROGRAM, Program
 from emucoll.programs.shared_state import SharedGlobals
 from emucoll.programs.store import TCPStore
@@ -38,18 +39,29 @@ class ProgramRun:
         self.exits: dict[str, int] = {}
         """The number of ranks that have exited with status 0 instead of returning, by line."""
         self._patches = emulate(program.path)
-        self._copier = ModuleCopier(program.copied_modules, self._patches)
         self._patches.enter_context(watch(shared))
         if shared.is_virtual:
             self._patches.callback(random.setstate, random.getstate())
             random.seed(seed)
             divert_stdout(self._patches)
-        self._globals = SharedGlobals(program.shared_modules)
+        self._copy_modules(program.modules.copied)
         self.returned: dict[int, object] = {}
         """What each rank has returned. It is kept only in runs with faults or an invariant."""
         self._processes: dict[int, EmulatedProcess] = {}
         """The present process of each rank that a fault has stopped or may stop."""
         self._pauses: Counter[EmulatedProcess] = Counter()
+
+    def _copy_modules(self, modules: Mapping[str, ModuleType]) -> None:
+        """Let each process import these modules for itself, and watch the user's other ones."""
+        self._copier = ModuleCopier(modules, self._patches) if modules else None
+        names = self.program.modules.names
+        self._globals = SharedGlobals(name for name in names if name not in modules)
+
+    def expect_faults(self, on_call: CallObserver, is_small_job: bool) -> None:
+        """Prepare for `crash` and `pause`, before any rank runs. See `Shared.on_call`."""
+        self.shared.on_call = on_call
+        if is_small_job:
+            self._copy_modules(self.program.modules.copied_with_faults)
 
     async def run(self, rank: Rank) -> None:
         """Call the program on one rank, and raise what it raises. The threads, tasks and servers
@@ -64,8 +76,8 @@ class ProgramRun:
             with rank.span(PROGRAM):
                 try:
                     main = self.program.function
-                    if self.program.copied_modules:
-                        main = partial(self._call_own_copy, process)
+                    if self._copier is not None:
+                        main = partial(self._call_own_copy, self._copier, process)
                     if self.program.is_async:
                         call = run_main, process, main
                     else:
@@ -100,9 +112,11 @@ class ProgramRun:
             on_end(result)
         return result
 
-    def _call_own_copy(self, process: EmulatedProcess, *arguments: object) -> object:
+    def _call_own_copy(
+        self, copier: ModuleCopier, process: EmulatedProcess, *arguments: object
+    ) -> object:
         module_name, _, name = self.program.path.partition(":")
-        return getattr(self._copier.import_for(process, module_name), name)(*arguments)
+        return getattr(copier.import_for(process, module_name), name)(*arguments)
 
     def _mention_real_sockets(self, error: Exception) -> None:
         """A failed run has no warnings about its calls, but this one may explain the failure."""

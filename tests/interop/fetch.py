@@ -174,6 +174,21 @@ def fetch_triton() -> Path:
     return folder
 
 
+def fetch_nvrx() -> tuple[Path, Path]:
+    """The folders with NVRx 0.7.0, and with what its launcher imports besides PyTorch.
+
+    Installed once, into the cache. Raises FetchError.
+    """
+    folder = cache_folder() / "nvrx" / f"0.7.0-{sys.implementation.cache_tag}"
+    # The only wheel is for Python 3.12, because of an extension that the launcher does not need.
+    platform = ("--python-version", "3.12", "--platform", "manylinux_2_39_x86_64")
+    options = ("--no-deps", "--only-binary", ":all:", *platform)
+    _install_once(folder / "own", *options, "nvidia-resiliency-ext==0.7.0")
+    needs = ("defusedxml", "grpcio", "httpx", "nvidia-ml-py", "protobuf", "psutil", "pydantic")
+    _install_once(folder / "needs", *needs, "pyyaml")
+    return folder / "own", folder / "needs"
+
+
 TORCHFT = ("torchft==0.2.0", "torchft-nightly==2026.10.26")
 """The releases whose messages we know."""
 

@@ -243,6 +243,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """The command that reproduces the violation."""
     schedules: int | None = None
     """With `--program`, the number of schedules that failed in this way."""
+    calls: list[str] = []
+    """With `--program`, the lines before whose calls a single fault causes this violation."""
     error: RunError | None = None
     """With `--program`, the error that `command` ends with."""
     recovery: Recovery | None = None

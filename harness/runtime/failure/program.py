@@ -35,6 +35,8 @@ def explain_program_error(
         cause = "This call cannot work in emucoll, where many ranks share one process."
         remedy = "Replace the call, as the evidence describes."
         return replace(error, code=ErrorCode.NOT_EMULATED, cause=cause, next=remedy)
+    if outcome.recovery is not None:  # this follows a fault in one sentence, and needs no phase
+        error = replace(error, what=f"rank {failed.rank} raised {failed.what.partition(':')[0]}")
     if is_timeout(failed):
         error = replace(error, code=ErrorCode.TIMEOUT)
     if not is_timeout(failed) or not outcome.stacks:

@@ -24,7 +24,7 @@ PROGRAMS_FAILURES = (
 )
 KEEP_STATE_LOCAL = (
     "Keep a rank's state in local variables, and return what an invariant has to check. Or read "
-    'os.environ["RANK"] at the top of your module, which gives each process its own copy of it.'
+    'os.environ["RANK"] at the top of that module, which gives each process its own copy of it.'
 )
 _brief = reprlib.Repr()
 _brief.maxdict = _brief.maxlist = _brief.maxtuple = 8

@@ -39,6 +39,8 @@ START_SKEW = "start-skew"
 """The phase in which a rank is made to start late on purpose."""
 CRASHED = "crashed"
 """The phase of a rank that an injected fault has ended."""
+DOWNTIME = "downtime"
+"""In a profile, the time until a fault strikes, and until its process is back."""
 DONE = "done"
 """The phase of a rank that has finished."""
 BEFORE_CHECK_IN = (

@@ -21,6 +21,8 @@ NOTABLE_CPU_SHARE = 0.5
 """The ratio of a rank's own CPU time to its simulated time above which its absence is pointed out.
 """
 MIN_NOTABLE_CPU_S = 5e-3
+MAX_QUIET_IMPORTS = 10_000
+"""An import takes about a millisecond."""
 
 
 def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None:
@@ -37,6 +39,7 @@ def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None
     warnings = [
         *_timing_warnings(resolved.spec, result, program),
         *_code_warnings(program, reports),
+        *_copy_warnings(resolved),
     ]
     result.warnings += [RunWarning(code=code, text=printable(text)) for code, text in warnings]
 
@@ -129,6 +132,19 @@ def _timing_warnings(
                 "Add --charge-cpu to include that time."
             )
             yield "cpu-not-charged", text
+
+
+def _copy_warnings(resolved: Resolved) -> Iterator[tuple[str, str]]:
+    """Yield a warning if importing the user's modules in each rank has slowed the run down."""
+    assert resolved.program is not None
+    modules = resolved.program.modules
+    if (len(modules.copied) - 1) * resolved.spec.nranks > MAX_QUIET_IMPORTS:
+        text = (
+            f"Each rank imported its own copy of {len(modules.copied):,} modules, because "
+            f"{modules.copied_because} uses something of a rank's own at import. That costs time "
+            "and memory here. To avoid it, move that line into a function, or install the package."
+        )
+        yield "modules-copied", text
 
 
 def _code_warnings(

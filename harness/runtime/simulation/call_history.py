@@ -49,7 +49,7 @@ class CallHistory:
 
     def __init__(self) -> None:
         self._calls: dict[Call, None] = {}
-        self._polls: defaultdict[object, dict[tuple[int, str], Call]] = defaultdict(dict)
+        self._polls: defaultdict[object, dict[object, Call]] = defaultdict(dict)
 
     @property
     def calls(self) -> list[Call]:
@@ -75,7 +75,9 @@ class CallHistory:
             call.outcome = f"raised {type(outcome).__name__}"
         else:
             call.outcome, call.has_ended = outcome, True
-        polls, key = self._polls[current_thread()], (id(call.site), repr(call.arguments))
+        # Not the site itself: Python compiles the condition of a `while` loop twice.
+        key = id(call.site.code), call.site.line, call.site.operation, repr(call.arguments)
+        polls = self._polls[current_thread()]
         earlier = polls.get(key)
         if call.site.operation in _WRITES:
             polls.clear()

@@ -9,7 +9,7 @@ from emucoll.harness.runtime.ranks.program import ProgramRanks
 from emucoll.harness.runtime.simulation.call_history import MAX_RANKS, CallHistory, locate
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.spec.faults import Fault, HostDead, Outage, RankCrash, name_call
-from emucoll.programs.calls import CallSite
+from emucoll.programs.calls import RETURN, CallSite
 from emucoll.programs.green import suspend
 from emucoll.programs.process import EmulatedProcess
 from emucoll.rank import Rank
@@ -37,7 +37,7 @@ class ProgramFaults:
         """The faults that have not struck yet, by the rank whose call they wait for."""
         self._call_counts: Counter[tuple[int, str]] = Counter()
         self._down: set[int] = set()
-        program.shared.on_call = self._before_call
+        program.expect_faults(self._before_call, is_small_job=self.history is not None)
 
     def schedule(self) -> None:
         """Let the faults strike at their times, or wait for their calls."""
@@ -72,13 +72,13 @@ class ProgramFaults:
         if due := [fault for fault in waiting if (fault.call, fault.nth) in names]:
             self.waiting_for_calls[rank] = [fault for fault in waiting if fault not in due]
             # The faults strike outside of this thread, which goes on only if its process does.
-            suspend(self._strike_all(due, locate(site)))
+            suspend(self._strike_all(due, None if site.operation == RETURN else locate(site)))
         if history is None or call is None:
             return None
         history.begin(call, self._cluster.loop.now)
         return partial(history.end, call)
 
-    async def _strike_all(self, faults: list[Outage], location: str) -> None:
+    async def _strike_all(self, faults: list[Outage], location: str | None) -> None:
         for fault in faults:
             self._strike(fault, location)
 

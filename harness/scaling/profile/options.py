@@ -38,7 +38,9 @@ _DELAY_HELP = {
     "seconds. `normal:2s:500ms` gives a mean and a standard deviation. `ranks:7=20s` delays only "
     "rank 7. By default, all ranks start together.",
     "inject": "Slow down a rank, a host or a link, as in `rank=7:slow=10`, `host=1:slow=10` or "
-    "`link=0/1:delay=1ms`. The rank or host must exist at the smallest size.",
+    "`link=0/1:delay=1ms`. With --program, you can also crash or pause a rank, as in "
+    "`rank=1:crash@mine.py:17,back=5s`, to profile the time from then on. The rank or host "
+    "must exist at the smallest size.",
 }
 PROFILE_OPTIONS: OptionGroups = {
     "Sizes": [

@@ -72,6 +72,8 @@ class Profiler(ABC):
         for name in _OPTIONS_OF_COMMAND:
             if (value := getattr(spec, name)) is not None:
                 words += [f"--{name.replace('_', '-')}", str(value)]
+        for fault in spec.inject:
+            words += ["--inject", str(fault)]
         return shlex.join([*words, *self._target_options()])
 
     def _target_options(self) -> list[str]:

@@ -20,6 +20,7 @@ from emucoll.harness.spec.launch import Launch, reject_attach
 from emucoll.harness.spec.layouts import Layout
 from emucoll.harness.spec.options.run import DEFAULTS, complete_spec, refuse_unsupported
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.harness.spec.program import STOPPING_FAULTS
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import INT_MAX, Spec, check, is_endpoint
 from emucoll.harness.spec.skew import StartSkew
@@ -195,6 +196,11 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             used_groups=None,
         )
 
+    @property
+    def is_of_recovery(self) -> bool:
+        """Whether only the time after a crash or a pause is profiled."""
+        return any(isinstance(fault, STOPPING_FAULTS) for fault in self.inject)
+
     def run_options(self) -> dict[str, Any]:
         """Return the options that a profile shares with a run, by the names of a Spec's fields."""
         return {
@@ -313,7 +319,11 @@ def check_profile(spec: ProfileSpec) -> None:
     refuse_options_of_other_workloads(spec)
     if spec.save_plan is not None:
         raise UsageError("--save-plan needs --library", error_code=ErrorCode.UNSUPPORTED_OPTION)
-    if fault := next((fault for fault in spec.inject if not fault.is_slowdown), None):
+    survivable = STOPPING_FAULTS if spec.program is not None else ()
+    fatal = (
+        fault for fault in spec.inject if not (fault.is_slowdown or isinstance(fault, survivable))
+    )
+    if fault := next(fatal, None):
         raise UsageError(
             f"--inject {fault} does not apply to a profile, which needs runs that finish. Use a "
             "fault that only slows the job down, such as rank=7:slow=10, or use `emucoll run`.",

@@ -11,7 +11,7 @@ from emucoll.harness.formatting import format_duration, format_size, join_words
 from emucoll.harness.report.model import Statement
 from emucoll.harness.results.analysis.curves import ALL_ZERO, CONSTANT, NONE_FITS, NOT_ENOUGH_SIZES
 from emucoll.harness.runtime.ranks.frames import short_path
-from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.scaling.profile.phases import (
     ALGORITHM,
     ALL_PHASES,
@@ -83,6 +83,8 @@ def name_cost(finding: Finding) -> str:
     entity, phase = finding.entity, finding.phase
     if (group_phase := parse_group_phase(phase)) is not None:
         return f"the time that a rank spends {describe_group_phase(group_phase)}"
+    if phase == DOWNTIME:
+        return "the time until the crashed or paused process is back"
     if phase == START_SKEW:
         return f"the late start of {'the last ranks' if entity == 'rank' else entity}"
     is_connecting = (phase, finding.resource) == (f"{PROGRAM}.connect", "connections")

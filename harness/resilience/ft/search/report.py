@@ -7,6 +7,7 @@ from emucoll.harness.resilience.ft.schema import FuzzResult, ProgramSearch, Viol
 from emucoll.harness.runtime.failure.recovery import describe_struck
 from emucoll.harness.runtime.report.program import last_calls_table
 
+_MAX_CALLS_NAMED = 4
 _KIND_NAMES = {
     "crash": "a crash",
     "restart": "a restart",
@@ -42,6 +43,10 @@ def _example(violation: Violation) -> list[Block]:
     if error.stacks is not None and error.traceback:  # a timeout, so the others matter as well
         lines += stack_lines(error.stacks)
     same = f"{pluralize(violation.schedules or 1, 'schedule')} failed in this way."
+    if len(violation.calls) > 1:
+        more = ["other lines"] if len(violation.calls) > _MAX_CALLS_NAMED else []
+        calls = join_words([*violation.calls[:_MAX_CALLS_NAMED], *more], "or")
+        same += f" One fault is enough, before {calls}."
     return [
         [as_sentence(violation.what), describe_struck(recovery.faults), *map(Line, lines)],
         last_calls_table(recovery.last_calls),

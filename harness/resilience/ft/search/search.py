@@ -3,7 +3,7 @@
 import math
 import os
 import random
-import re
+import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -32,6 +32,7 @@ from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.program import ProgramWorkload
 from emucoll.harness.spec.run import Spec
 from emucoll.loading import own_search_path
+from emucoll.programs.modules import root_of
 
 Schedule = tuple[Outage, ...]
 _BATCH = 256
@@ -102,6 +103,9 @@ class _Search:
             deadline_s += math.ceil(expected_s)
         return replace(self._job, inject=schedule, deadline_s=deadline_s)
 
+    def _command(self, schedule: Schedule) -> str:
+        return _python_path_for(self._spec.program) + format_command(self._run_spec(schedule))
+
     def _trial(self, schedule: Schedule) -> Trial:
         spec = self._run_spec(schedule)
         return Trial(spec=spec, search_path=self._search_path, max_cpu_s=self._max_cpu_s)
@@ -118,7 +122,7 @@ class _Search:
         for count in (1, 2, 2):
             outcomes += self._simulate([trial] * count)
             if error := _why_not_searchable(outcomes, self._spec.program):
-                command = f"To see this run, use `{format_command(trial.spec)}`."
+                command = f"To see this run, use `{self._command(())}`."
                 raise _refusal(replace(error, next=f"{error.next or ''} {command}".strip()))
         return outcomes[-1]
 
@@ -147,7 +151,7 @@ class _Search:
         self._tried[tried.schedule] = outcome = tried.outcome
         error = _mistake_of(outcome)
         if error is not None:
-            command = f"To see this run, use `{format_command(self._run_spec(tried.schedule))}`."
+            command = f"To see this run, use `{self._command(tried.schedule)}`."
             raise _refusal(replace(error, next=f"{error.next} {command}"))
         if (kind := _kind_of(outcome)) is not None:
             self._violations.setdefault(kind, []).append(tried)
@@ -220,8 +224,9 @@ class _Search:
                     what=outcome.error.what,
                     seed=self._spec.first_seed,
                     faults=len(schedule),
-                    command=format_command(self._run_spec(schedule)),
+                    command=self._command(schedule),
                     schedules=len(same_kind),
+                    calls=_calls_of_single_faults(same_kind),
                     error=outcome.error,
                     recovery=outcome.recovery,
                 )
@@ -236,8 +241,10 @@ class _Search:
                 if (violation := self._confirm(same_kind, new_process)) is not None:
                     violations.append(violation)
                 else:
-                    command = format_command(self._run_spec(same_kind[0].schedule))
-                    text = f"A schedule failed only once, so the program is not deterministic: {command}"
+                    command = self._command(same_kind[0].schedule)
+                    text = (
+                        f"The program is not deterministic, since `{command}` did not fail again."
+                    )
                     doubts.append(RunWarning(code="not-deterministic", text=text))
         if self._undecided:
             doubts.append(self._describe_undecided())
@@ -291,7 +298,7 @@ class _Search:
             reason = f"{as_sentence(outcome.error.what)} {outcome.error.evidence or ''}".strip()
         text = (
             f"emucoll could not judge {pluralize(len(self._undecided), 'schedule')}. The first is "
-            f"`{format_command(self._run_spec(schedule))}`. {reason}"
+            f"`{self._command(schedule)}`. {reason}"
         )
         return RunWarning(code="undecided-schedules", text=text)
 
@@ -305,6 +312,21 @@ def _job_without_faults(spec: SearchSpec) -> Spec:
     if is_about_store and ProgramWorkload(job).load_program().is_async:
         raise UsageError(f"--faults: {spec.program} is a coroutine, which gets no store")
     return job
+
+
+def _python_path_for(program: str) -> str:
+    """Return what a command needs in order to find a program in a folder that pytest has added."""
+    known = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    folder = root_of(program.partition(":")[0].partition(".")[0])
+    if folder not in own_search_path() or folder in map(os.path.abspath, [".", *known]):
+        return ""
+    folders = os.pathsep.join(filter(None, [os.path.relpath(folder), *known]))
+    return f"PYTHONPATH={shlex.quote(folders)} "
+
+
+def _calls_of_single_faults(same_kind: list[_Tried]) -> list[str]:
+    calls = (schedule[0].call for schedule, _ in same_kind if len(schedule) == 1)
+    return [call for call in dict.fromkeys(calls) if call is not None]
 
 
 def _refusal(error: RunError) -> RunFailed:
@@ -363,9 +385,12 @@ def _kind_of(outcome: Outcome) -> object:
     error = outcome.error
     if error is None or error.code not in PROGRAMS_FAILURES:
         return None
-    if frames := [line for line in error.traceback if line.lstrip().startswith("File ")]:
-        exception = re.match(r"\w*", error.evidence or "")
-        return error.code, frames[-1], exception and exception[0]
+    frames = [line for line in error.traceback if line.lstrip().startswith("File ")]
+    exception = (
+        (error.evidence or "").partition(":")[0] if frames and error.rank is not None else ""
+    )
+    # After a timeout or a hang, the cause is where the other ranks are. Their functions are
+    # compared, since a rank that polls is now at one line of its loop, and now at another.
     places = error.stacks.places if error.stacks else []
-    # A rank that polls is now at one line of its loop, and now at another.
-    return error.code, frozenset((place.file, place.function) for place in places)
+    functions = frozenset((place.file, place.function) for place in places)
+    return error.code, exception, tuple(frames[-1:]), functions

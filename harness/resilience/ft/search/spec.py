@@ -62,8 +62,8 @@ def check_search(spec: SearchSpec) -> None:
     """Raise UsageError for values that no search could have."""
     if not 2 <= spec.nranks <= MAX_RANKS:
         raise UsageError(
-            f"-np is {spec.nranks}: expected 2 to {MAX_RANKS}. Search with 3 or 4 ranks, and replay "
-            "a schedule at a large size with `emucoll run --inject`."
+            f"-np is {spec.nranks}: expected 2 to {MAX_RANKS}. Search with 3 or 4 ranks, and "
+            "replay a schedule at a large size with `emucoll run --inject`."
         )
     if spec.seeds > MAX_SEEDS or spec.seeds < 0:
         raise UsageError(f"--seeds is {spec.seeds}: expected 0 to {MAX_SEEDS}")

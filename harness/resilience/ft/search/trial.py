@@ -30,6 +30,7 @@ from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.simulation.call_history import Call
+from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
 from emucoll.harness.runtime.simulation.run import prepare
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.spec.faults import name_call
@@ -169,8 +170,8 @@ class _TrialRun(VirtualRun):
         history = self.program_faults and self.program_faults.history
         return history.calls if history else []
 
-    async def _run_all(self) -> None:
-        await super()._run_all()
+    def _judge_program(self, faults: ProgramFaults) -> None:
+        super()._judge_program(faults)
         self._exit_with_outcome()
 
     def _note_standstill(self, error: Deadlock) -> None:

@@ -16,7 +16,7 @@ from emucoll.harness.results.analysis.curves import (
     term,
 )
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
-from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.runtime.script.lines import is_users_own
 from emucoll.harness.scaling.profile.causes import explanations
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
@@ -252,7 +252,7 @@ class CostsOfLines:
         return judgement.suspect.site, judgement.blame.callers
 
     def _place(self, site: Site, callers: Sequence[Line]) -> Place:
-        if site.operation == START_SKEW:  # it passes before any code of the job runs
+        if site.operation in (START_SKEW, DOWNTIME):  # no code of the job runs meanwhile
             return Place()
         line = site.line
         place = Place(
@@ -401,8 +401,8 @@ class CostsOfLines:
         return segments
 
     def _phase_of(self, site: Site) -> str:
-        if site.operation == START_SKEW:
-            return START_SKEW
+        if site.operation in (START_SKEW, DOWNTIME):
+            return site.operation
         noun = self._experiments.noun
         return noun if site.operation == COMPUTE else f"{noun}.{site.operation}"
 

@@ -9,9 +9,10 @@ from time import thread_time
 
 import msgspec
 
-from emucoll.errors import AlgorithmError
-from emucoll.harness.exit_codes import WRONG
+from emucoll.errors import AlgorithmError, ErrorCode
+from emucoll.harness.exit_codes import USAGE, WRONG
 from emucoll.harness.results.failures import error_from_exception
+from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.processes.signals import record_signals
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.meters import Meter
@@ -26,7 +27,7 @@ from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, ProfileSpec, Prog
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import resolve
 from emucoll.programs.program import PROGRAM
-from emucoll.sim.causes.trail import Scaling, Site, pieces_of
+from emucoll.sim.causes.trail import Scaling, Site
 
 _UNSCALED = Scaling()
 _EVENTS_PER_COLLECTION = 50_000
@@ -138,11 +139,15 @@ class Experiments:
             if not failure.is_interruption and (run.was_given_up or is_blocked):
                 raise GivenUp(run)
             raise failure
+        if outcome.recovery is not None and not outcome.recovery.faults:
+            what = f"the job had ended before --inject {spec.inject[0]}, so there is no recovery"
+            too_late = RunError(code=ErrorCode.INVALID_INPUT, what=what, next="Inject it earlier.")
+            raise SimulationFailed.with_error(spec, too_late, USAGE)
         self.has_own_tracer |= run.meter.was_displaced
         return Trace(
             n=n,
-            total_s=0.0 if run.last_trail is None else run.last_trail.until_s,
-            path=list(pieces_of(run.last_trail)),
+            total_s=0.0 if run.last_trail is None else run.last_trail.until_s - run.counts_from_s,
+            path=run.critical_path(),
             loads=run.loads,
             calls=run.calls,
             polls=frozenset(run.world.polls),

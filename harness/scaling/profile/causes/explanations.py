@@ -2,7 +2,7 @@
 
 from emucoll.harness.formatting import format_size
 from emucoll.harness.results.analysis.curves import ONE
-from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.ranking import Judgement
 from emucoll.harness.scaling.profile.causes.traced_formation import (
@@ -105,6 +105,11 @@ def explain_sleep(
     operation = judgement.suspect.site.operation
     if operation == START_SKEW:
         return LATE_START
+    if operation == DOWNTIME:
+        return Bottleneck(
+            "The job waits for the process that --inject has stopped.",
+            "Let a spare take its place, or go on without it.",
+        )
     if is_pause:
         is_chain = judgement.blame.chain_site is not None
         cause = "A rank that polls notices a change only when this pause ends"

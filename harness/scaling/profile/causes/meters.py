@@ -63,6 +63,9 @@ class Meter:
         """Return the virtual seconds of what was executed since the last call of this method."""
         return {}
 
+    def forget(self) -> None:
+        """Drop what has been counted so far."""
+
 
 @dataclass(slots=True)
 class LineUse:
@@ -97,9 +100,15 @@ class LineMeter(Meter, ABC):
     def uses(self) -> dict[int, list[LineUse]]:
         """Return the lines of each watched rank."""
         return {
-            rank: [use for lines in files.values() for use in lines.values()]
+            rank: [use for lines in files.values() for use in lines.values() if use.count]
             for rank, files in self._uses.items()
         }
+
+    def forget(self) -> None:
+        """See Meter. The running frames keep their entries, so these are emptied in place."""
+        for uses in self.uses().values():
+            for use in uses:
+                use.count, use.amount, use.calls, use.resumptions = 0, 0.0, 0, 0
 
     @abstractmethod
     def _settle(self, use: LineUse) -> None:

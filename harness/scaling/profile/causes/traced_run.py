@@ -9,7 +9,8 @@ from traceback import walk_tb
 from typing import NamedTuple
 
 from emucoll.harness.results.program import ProgramCall
-from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.runtime.ranks.program import ProgramRanks
+from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.state_machine import DeadlineMissed
@@ -23,11 +24,12 @@ from emucoll.servers.store import StoreServer
 from emucoll.sim.causes.loop import Timeouts, TracingLoop
 from emucoll.sim.causes.network import TracedNetwork, TracedWorld
 from emucoll.sim.causes.store import Batches, TracedStore
-from emucoll.sim.causes.trail import Call, Cost, Line, Piece, Scaling, Site, Step, graft
+from emucoll.sim.causes.trail import Call, Cost, Line, Piece, Scaling, Site, Step, graft, pieces_of
 from emucoll.sim.network import VirtualNetwork
 
 CONNECT, SLEEP, TIMEOUT, LISTEN = "connect", "sleep", "timeout", "listen"
 _EVENTS_PER_LOOK = 200
+_ROUNDING_S = 1e-9
 
 
 class Load(NamedTuple):
@@ -106,6 +108,8 @@ class TracedRun(VirtualRun):
         """The lines of a rank that the watchdog has stopped."""
         self.last_trail: Step | None = None
         """What has led to the end of the last rank."""
+        self.counts_from_s = 0.0
+        """The time of the first fault, if the profile is that of a recovery."""
         self.loads: dict[Cost, Load] = {}
         self.cpu_s: dict[int, float] = defaultdict(float)
         self.turns: Counter[int] = Counter()
@@ -145,6 +149,32 @@ class TracedRun(VirtualRun):
             own = tuple(line for line in lines if owner_of(line.file) is Owner.USER)
             self.blocked_at = own or (self.entry,)
         super().rank_failed(rank, error)
+
+    def before_fault(self) -> None:
+        """Forget the costs before the first fault, since they are no part of the recovery."""
+        assert self.outcome.recovery is not None
+        self.loop.call = Call(Site(self.entry, DOWNTIME), rank=0)
+        if not self.outcome.recovery.faults:
+            self.counts_from_s = self.loop.now
+            self.loop.loads.clear()
+            self.meter.forget()
+
+    def _schedule_program_faults(
+        self, program: ProgramRanks, initialization: VectorizedInitialization
+    ) -> None:
+        self.loop.call = Call(Site(self.entry, DOWNTIME), rank=0)
+        super()._schedule_program_faults(program, initialization)
+
+    def critical_path(self) -> list[Piece]:
+        """Return the pieces of what has led to the end of a finished run."""
+        pieces, until_s = [], 0.0
+        for piece in pieces_of(self.last_trail):
+            until_s += piece.seconds
+            if (counted_s := until_s - self.counts_from_s) >= piece.seconds:
+                pieces.append(piece)
+            elif counted_s > _ROUNDING_S:
+                pieces.append(piece._replace(seconds=counted_s))
+        return pieces
 
     def note_call(self, call: Call) -> Call:
         """Charge whatever is scheduled from now on to `call`, and return it."""

@@ -58,7 +58,7 @@ class Timeline:
         """`is_polling` says whether a frame is resumed whether or not the job makes progress."""
         self._loop, self._is_polling = loop, is_polling
         self._seconds: dict[tuple[Stack, bool], float] = defaultdict(float)
-        self._sampled_until_s = 0.0
+        self._sampled_until_s = self._counts_from_s = 0.0
         self._unassigned: list[tuple[float, _Computation | None]] = []
         """The samples since the last call returned, each with a computation that was under way."""
         self._computations: list[_Computation] = []
@@ -79,6 +79,13 @@ class Timeline:
         from_s = max(self._loop.now, self._computing_until_s.get(rank, 0.0))
         self._computing_until_s[rank] = from_s + seconds
         heapq.heappush(self._computations, _Computation(from_s + seconds, from_s, rank, stack))
+
+    def forget(self) -> None:
+        """Leave the time so far out of the result."""
+        self._sampled_until_s = self._counts_from_s = self._loop.now
+        self._seconds.clear()
+        self._seconds_by_rank.clear()
+        self._unassigned.clear()
 
     def _sample(self) -> None:
         now_s = self._loop.now
@@ -142,7 +149,7 @@ class Timeline:
                 from_s = max(now_s, computation.from_s)
                 self._seconds[computation.stack, True] += computation.until_s - from_s
         times = [TimeOfStack(*key, seconds) for key, seconds in self._seconds.items() if seconds]
-        return now_s if last is None else last.until_s, times
+        return (now_s if last is None else last.until_s) - self._counts_from_s, times
 
     def only_ranks(self) -> dict[Line, int]:
         """Return the lines at which nearly all computation is that of one rank, with that rank."""

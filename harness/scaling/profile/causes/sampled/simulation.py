@@ -94,6 +94,11 @@ class _Run(VirtualRun):
         self.shared.on_turn, self.timeline.knows_turns = self.timeline.watch, True
         return program
 
+    def before_fault(self) -> None:
+        """A profile of a recovery counts from the first fault."""
+        if self.outcome.recovery is not None and not self.outcome.recovery.faults:
+            self.timeline.forget()
+
     async def _run_all(self) -> None:
         await super()._run_all()
         self.on_end()

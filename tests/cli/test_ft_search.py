@@ -1,0 +1,173 @@
+"""`emucoll ft fuzz --program`: what it finds, what it passes, and what it refuses."""
+
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.cli.command import CHECKOUT, Commands, Ended
+
+SAMPLES = "tests.unit.programs.recovery_samples"
+AGREE = ("--invariant", "examples.election:agree")
+
+
+@pytest.fixture
+def emucoll(tmp_path: Path) -> Commands:
+    return Commands(tmp_path)
+
+
+def search(emucoll: Commands, program: str, *flags: object, np: int = 3) -> Ended:
+    seeds = () if "--seeds" in flags else ("--seeds", 0)
+    arguments = ("--program", program, "-np", np, *flags, *seeds, "--json")
+    return emucoll("ft", "fuzz", *arguments, cwd=CHECKOUT)
+
+
+def assert_replays(emucoll: Commands, violation: dict) -> None:
+    replayed = emucoll(*shlex.split(violation["command"])[1:], "--json", cwd=CHECKOUT)
+    assert replayed.error["what"] == violation["what"]
+    assert replayed.document["recovery"] == violation["recovery"]
+
+
+def test_a_race_is_found_and_its_command_replays_it(emucoll: Commands) -> None:
+    ended = search(emucoll, "examples.election:racy", *AGREE, "--faults", "pause", "--back", "1s")
+    assert ended.exit_code == 1
+    [violation] = ended.document["violations"]
+    assert violation["command"].endswith("--inject rank=0:pause@election.py:15,back=1s")
+    # Each rank checks, gets and returns, and the first one also sets.
+    assert (ended.document["search"]["covered_points"], ended.document["schedules"]) == (10, 10)
+    assert_replays(emucoll, violation)
+
+
+@pytest.mark.ci
+def test_the_correct_version_survives_pairs_and_triples(emucoll: Commands) -> None:
+    ended = search(emucoll, "examples.election:elect", *AGREE, "--seeds", 60)
+    counts = [ended.document["search"][name] for name in ("singles", "pairs", "triples")]
+    assert (ended.exit_code, counts) == (0, [6 * 5, 40, 20])
+
+
+@pytest.mark.ci
+def test_a_restart_breaks_a_barrier_that_counts(emucoll: Commands) -> None:
+    options = ("--faults", "restart,pause", "--back", "1s")
+    ended = search(emucoll, f"{SAMPLES}:barrier_by_counter", *options)
+    [violation] = ended.document["violations"]
+    assert "left too early" in violation["error"]["evidence"]
+    assert_replays(emucoll, violation)
+
+
+@pytest.mark.ci
+def test_a_crash_hangs_a_barrier_whose_idle_polls_are_no_points(emucoll: Commands) -> None:
+    ended = search(emucoll, f"{SAMPLES}:polls_for_all", "--faults", "crash", "--deadline", "20s")
+    [violation] = ended.document["violations"]
+    assert violation["error"]["code"] == "hang"
+    # A set, a check that succeeds and a return for each rank; the first two also fail a check.
+    assert (ended.document["search"]["points"], violation["schedules"]) == (3 * 3 + 2, 3)
+    assert_replays(emucoll, violation)
+    assert search(emucoll, f"{SAMPLES}:polls_for_all", "--faults", "restart,pause").exit_code == 0
+
+
+TWO_FAULTS = """
+import os
+def main(store, rank, world_size):
+    store.set("key", "1")
+    assert os.environ["TORCHELASTIC_RESTART_COUNT"] != "2"
+"""
+
+
+@pytest.mark.ci
+def test_a_violation_that_needs_two_faults_is_shown_with_two(emucoll: Commands, tmp_path) -> None:
+    (tmp_path / "twice.py").write_text(TWO_FAULTS)
+    options = ("--program", "twice:main", "-np", 2, "--seeds", 90, "--json")
+    [violation] = emucoll("ft", "fuzz", *options, cwd=tmp_path).document["violations"]
+    assert violation["faults"] == violation["command"].count("crash@") == 2
+
+
+@pytest.mark.parametrize(
+    ("program", "cause"),
+    [
+        ("fails_at_once", "fails without any fault"),
+        pytest.param("never_ends", "does not end", marks=pytest.mark.ci),
+        pytest.param("flips_coins", "is not deterministic", marks=pytest.mark.ci),
+        pytest.param("iterates_over_a_set", "is not deterministic", marks=pytest.mark.ci),
+    ],
+)
+def test_a_program_that_cannot_be_searched_is_no_violation(
+    emucoll: Commands, program, cause, monkeypatch
+) -> None:
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    ended = search(emucoll, f"{SAMPLES}:{program}")
+    assert (ended.exit_code, ended.document["violations"]) == (2, [])
+    assert cause in ended.error["what"]
+
+
+@pytest.mark.ci
+def test_a_global_that_a_restart_should_reset_is_named(emucoll: Commands, tmp_path) -> None:
+    source = "SEEN = set()\ndef main(store, rank, world_size):\n    SEEN.add(rank)\n"
+    (tmp_path / "stateful.py").write_text(source)
+    options = ("ft", "fuzz", "--program", "stateful:main", "-np", 2, "--seeds", 0, "--json")
+    ended = emucoll(*options, cwd=tmp_path)
+    assert ended.exit_code == 2 and "the global SEEN" in ended.error["what"]
+    (tmp_path / "stateful.py").write_text(f"import os\nos.environ['RANK']\n{source}")
+    assert emucoll(*options, cwd=tmp_path).exit_code == 0
+
+
+@pytest.mark.ci
+def test_a_search_that_runs_out_of_time_is_no_pass(emucoll: Commands) -> None:
+    ended = search(emucoll, "examples.election:elect", "--budget", "1ms")
+    assert (ended.exit_code, ended.document["search"]["covered_points"]) == (4, 0)
+
+
+@pytest.mark.full
+def test_a_schedule_that_takes_too_long_to_simulate_is_no_pass(emucoll: Commands) -> None:
+    ended = search(emucoll, f"{SAMPLES}:spins_for_all", "--faults", "crash", np=2)
+    assert (ended.exit_code, ended.document["search"]["undecided"]) == (4, 2)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        ("-np 3", "-np needs --program"),
+        ("--program examples.election:elect", "needs the number of ranks"),
+        ("--program examples.election:elect -np 3 --replicas 2", "does not apply to --program"),
+        ("--program examples.election:elect -np 98304", "expected 2 to 64"),
+        ("--program examples.election:elect -np 3 --faults kill", "there is no kind of fault"),
+    ],
+)
+def test_wrong_options_are_refused(emucoll: Commands, arguments: str, cause: str) -> None:
+    ended = emucoll("ft", "fuzz", *arguments.split(), "--json", cwd=CHECKOUT)
+    assert ended.exit_code == 2 and cause in ended.error["what"]
+
+
+PYTEST_FILE = """
+import time
+def racy(store, rank, world_size):
+    time.sleep(0.1 * rank)
+    if not store.check(["leader"]):
+        store.set("leader", str(rank))
+    return store.get("leader")
+def agree(leaders):
+    return len(set(leaders.values())) == 1
+def test_crashes(emucoll):
+    assert emucoll.fuzz(racy, np=2, invariant=agree, faults="crash", seeds=0).schedules == 7
+def test_pauses(emucoll):
+    emucoll.fuzz(racy, np=2, invariant=agree, faults=["pause"], seeds=0)
+"""
+
+
+@pytest.mark.ci
+def test_the_pytest_fixture_fails_with_a_command_that_replays(tmp_path: Path) -> None:
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests" / "test_mine.py").write_text(PYTEST_FILE)
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True
+    )
+    assert "1 failed, 1 passed" in done.stdout
+    [command] = [line for line in done.stdout.splitlines() if "emucoll run -np" in line]
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, "EMUCOLL_HISTORY": "off"}
+    replayed = subprocess.run(
+        command, shell=True, cwd=tmp_path, env=environment, capture_output=True
+    )
+    assert replayed.returncode == 1

@@ -1,0 +1,152 @@
+"""The faults that the search finds in torchrun and NVRx, and one of them with real processes."""
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from tests.cli.command import CHECKOUT, Commands
+from tests.interop.fetch import FetchError, fetch_nvrx
+from tests.interop.test_torch import emucoll, torch_path
+
+__all__ = ["emucoll", "torch_path"]  # fixtures
+pytestmark = pytest.mark.timeout(1800)
+
+
+def document_of(emucoll: Commands, environment: dict[str, str], *arguments: object) -> Any:
+    with emucoll.start(*arguments, "--json", env=environment, cwd=CHECKOUT) as running:
+        return running.end(within_s=1500).document
+
+
+@pytest.mark.ci
+def test_a_replaced_node_waits_for_the_master_in_vain(emucoll: Commands, torch_path) -> None:
+    document = document_of(
+        emucoll,
+        torch_path,
+        *("run", "-np", 3, "--program", "examples.elastic_job:main", "--ranks-per-host", 1),
+        *(
+            "--world",
+            "virtual",
+            "--cluster",
+            "h100-roce-98k",
+            "--inject",
+            "rank=1:crash@8s,back=1s",
+        ),
+    )
+    calls = {call["rank"]: call["call"] for call in document["recovery"]["last_calls"]}
+    assert document["error"]["code"] == "timeout"
+    assert calls[1] == "get('torch.rendezvous.job.1/MASTER_ADDR')"
+
+
+@pytest.mark.full
+def test_the_search_finds_both_faults_of_torchrun(emucoll: Commands, torch_path) -> None:
+    options = ("--program", "examples.elastic_job:main", "-np", 3, "--seeds", 0, "--back", "1s")
+    violations = document_of(emucoll, torch_path, "ft", "fuzz", *options, "--budget", "20min")[
+        "violations"
+    ]
+    evidence = [violation["error"]["evidence"] for violation in violations]
+    assert any("nodes disagree on the master" in text for text in evidence)
+    calls = (call for violation in violations for call in violation["recovery"]["last_calls"])
+    waits = {
+        (call["restarts"], call["call"]) for call in calls if "returned" not in call["outcome"]
+    }
+    assert (1, "get('torch.rendezvous.job.1/MASTER_ADDR')") in waits
+
+
+WORKER = """
+import os, pathlib, sys, time
+folder = pathlib.Path(sys.argv[1])
+(folder / f"trains-{os.environ['GROUP_RANK']}").touch()
+while not (folder / "peer-is-gone").exists():
+    time.sleep(0.1)
+sys.exit(1)
+"""
+
+
+@contextmanager
+def real_agent(node: int, port: int, log: Path, environment: dict[str, str]) -> Iterator[Any]:
+    options = ["--nnodes=2", "--max-restarts=5", "--rdzv-backend=c10d", "--rdzv-id=job"]
+    options += [f"--rdzv-endpoint=127.0.0.1:{port}", f"--local-addr=127.0.0.{node + 1}"]
+    options += [f"--rdzv-conf=is_host={int(node == 0)},read_timeout=30"]
+    command = [sys.executable, "-m", "torch.distributed.run", *options, "worker.py", log.parent]
+    environment = {**os.environ, **environment, "TMPDIR": str(log.parent)}
+    with log.open("w") as file:
+        agent = subprocess.Popen(command, cwd=log.parent, env=environment, stdout=file, stderr=file)
+    try:
+        yield agent
+    finally:
+        kill_node(agent)
+
+
+def kill_node(agent: "subprocess.Popen[bytes]") -> None:
+    if agent.poll() is None:
+        agent.send_signal(signal.SIGSTOP)  # so that it starts no further worker
+        for worker in psutil.Process(agent.pid).children():
+            with suppress(psutil.NoSuchProcess):
+                worker.kill()
+        agent.kill()
+    agent.wait()
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 300
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+@pytest.mark.full
+def test_real_agents_fail_in_the_same_way(torch_path, tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text(WORKER)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with ExitStack() as stack:
+
+        def start(node: int, name: str) -> Any:
+            return stack.enter_context(real_agent(node, port, tmp_path / name, torch_path))
+
+        survivor, victim = start(0, "survivor.log"), start(1, "victim.log")
+        wait_until(lambda: len(list(tmp_path.glob("trains-*"))) == 2)
+        kill_node(victim)
+        (tmp_path / "peer-is-gone").touch()
+        replacement = start(1, "replacement.log")
+        assert (survivor.wait(300), replacement.wait(300)) == (1, 1)
+    assert "role_info/1" in (tmp_path / "survivor.log").read_text()
+    assert "get(RendezvousStoreInfo.MASTER_ADDR_KEY)" in (tmp_path / "replacement.log").read_text()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_the_search_finds_nvrxs_reopened_round_until_it_is_fixed(
+    emucoll: Commands, torch_path, tmp_path: Path, is_fixed: bool
+) -> None:
+    try:
+        nvrx, needs = fetch_nvrx()
+    except FetchError as error:
+        pytest.skip(str(error))
+    if is_fixed:
+        nvrx = shutil.copytree(nvrx, tmp_path / "fixed")
+        file = nvrx / "nvidia_resiliency_ext/fault_tolerance/ft_rendezvous_barrier.py"
+        source = file.read_text()
+        for key in ("self.round_done_key", "next_round_done_key"):
+            source = source.replace(f'store.set({key}, "0"', f'store.compare_set({key}, "", "0"')
+        file.write_text(source)
+    environment = {"PYTHONPATH": f"{torch_path['PYTHONPATH']}:{nvrx}:{needs}"}
+    options = ("--program", "examples.nvrx_job:main", "-np", 4, "--faults", "pause", "--back", "5s")
+    document = document_of(
+        emucoll, environment, "ft", "fuzz", *options, "--seeds", 0, "--budget", "20min"
+    )
+    calls = {call for violation in document["violations"] for call in violation["calls"]}
+    # These are the two places that check whether a round is open, and then open it.
+    racy = {"ft_rendezvous_barrier.py:665", "ft_rendezvous_barrier.py:2313"}
+    assert (document["ok"], calls) == ((True, set()) if is_fixed else (False, racy))
