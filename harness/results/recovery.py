@@ -22,6 +22,7 @@ class RecentCall(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int
     """How often the rank had been restarted by then."""
     at_s: float
+    """When the call ended, or else when it began."""
     location: str
     """The line of the call, as `file:line`."""
     call: str

@@ -47,7 +47,8 @@ def judge_returns(
     error = RunError(
         code=ErrorCode.UNDECIDED,
         what=f"--inject {missed[0]} never struck, because the rank did not make that call",
-        cause="The program has finished without this fault. Its lines may have moved.",
+        cause="The program has finished without this fault. Its lines may have moved, or its "
+        "calls may depend on a file that another run has changed.",
         next="Correct the line, or run `emucoll ft fuzz --program`, which tries all calls.",
     )
     return Rejection(error, UNDECIDED)
@@ -75,7 +76,7 @@ def _check_invariant(name: str, returned: Mapping[int, object]) -> Rejection | N
         violation = replace(
             violation,
             what=f"{violation.what}: {message}" if message else violation.what,
-            next=f"Look at {find_users_line(error)}.",
+            next=f"It is checked at {find_users_line(error)}. Look at the ranks' last calls.",
             traceback=users_traceback(error),
         )
         return Rejection(violation, WRONG)
@@ -121,9 +122,10 @@ def blame_faults(error: RunError, exit_code: int, recovery: Recovery) -> tuple[R
     """Add the faults that preceded a program's failure to its error."""
     if not recovery.faults or error.code not in PROGRAMS_FAILURES:
         return error, exit_code
+    named = recovery.faults if len(recovery.faults) <= _MAX_FAULTS_NAMED else recovery.faults[-1:]
     error = replace(
         error,
-        what=f"after {recovery.faults[-1].what}, {error.what}",
+        what=f"after {join_words([fault.what for fault in named])}, {error.what}",
         cause=" ".join(filter(None, [describe_struck(recovery.faults), error.cause])),
     )
     if not recovery.shared_globals:

@@ -4,6 +4,7 @@ polls from calls that achieve something.
 
 import reprlib
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from emucoll.harness.results.recovery import RecentCall
@@ -14,8 +15,8 @@ from emucoll.programs.process import EmulatedProcess
 
 MAX_RANKS = 64
 """The largest run whose calls are kept."""
-CALLS_PER_RANK = 6
-"""How many of its last calls a failed run shows for each rank."""
+_CALLS_PER_RANK, _CALLS_OF_SMALL_JOB = 6, 48
+"""A failed run shows so many last calls of each rank, or so many together if that is more."""
 _WRITES = frozenset(("set", "append", "multi_set", "delete_key", "queue_push", "barrier"))
 """The operations of the store that are never polls, even if they repeat."""
 _WAITING, _NOT_MADE = "was still waiting", "was not made"
@@ -69,8 +70,9 @@ class CallHistory:
         """Note that no fault has kept the rank from making a call."""
         call.at_s, call.outcome = now_s, _WAITING
 
-    def end(self, call: Call, outcome: object) -> None:
+    def end(self, call: Call, now: Callable[[], float], outcome: object) -> None:
         """Record what a call of the running thread has returned or raised."""
+        call.at_s = now()
         if isinstance(outcome, BaseException):
             call.outcome = f"raised {type(outcome).__name__}"
         else:
@@ -94,7 +96,8 @@ class CallHistory:
         by_rank: defaultdict[int, list[Call]] = defaultdict(list)
         for call in self._calls:
             by_rank[call.rank].append(call)
-        last = [call for calls in by_rank.values() for call in calls[-CALLS_PER_RANK:]]
+        shown = max(_CALLS_PER_RANK, _CALLS_OF_SMALL_JOB // max(1, len(by_rank)))
+        last = [call for calls in by_rank.values() for call in calls[-shown:]]
         return [_describe(call) for call in sorted(last, key=lambda call: call.at_s)]
 
 

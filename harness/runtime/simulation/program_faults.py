@@ -76,7 +76,7 @@ class ProgramFaults:
         if history is None or call is None:
             return None
         history.begin(call, self._cluster.loop.now)
-        return partial(history.end, call)
+        return partial(history.end, call, lambda: self._cluster.loop.now)
 
     async def _strike_all(self, faults: list[Outage], location: str | None) -> None:
         for fault in faults:

@@ -48,10 +48,13 @@ PROGRAM_OPTIONS = [
         "Most ranks that one schedule ends for good. Default: fewer than half, but at least 1.",
         COUNT,
     ),
-    Option("--budget T", "Time limit for the search. Default: 4min.", TIME, dest="budget_s"),
+    Option(
+        "--budget T", "Start no schedule after this time. Default: 4min.", TIME, dest="budget_s"
+    ),
     Option(
         "--deadline T",
-        "Virtual time after which a job counts as hung. Default: 600s.",
+        "Virtual time after which a job counts as hung. A schedule gets longer if its faults "
+        "alone may take half of this time. Default: 600s.",
         TIME,
         dest="deadline_s",
         default=None,

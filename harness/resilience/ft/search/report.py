@@ -1,5 +1,6 @@
 """The report of a search for faults."""
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import as_sentence, format_duration, join_words, pluralize
 from emucoll.harness.report.model import Block, Line, Report, Section, Statement, labelled
 from emucoll.harness.report.stacks import stack_lines
@@ -43,12 +44,15 @@ def _example(violation: Violation) -> list[Block]:
     if error.stacks is not None and error.traceback:  # a timeout, so the others matter as well
         lines += stack_lines(error.stacks)
     same = f"{pluralize(violation.schedules or 1, 'schedule')} failed in this way."
+    if error.code == ErrorCode.DEADLINE:
+        lines.append("If the job only takes this long to recover, raise --deadline.")
     if len(violation.calls) > 1:
         more = ["other lines"] if len(violation.calls) > _MAX_CALLS_NAMED else []
         calls = join_words([*violation.calls[:_MAX_CALLS_NAMED], *more], "or")
         same += f" One fault is enough, before {calls}."
     return [
         [as_sentence(violation.what), describe_struck(recovery.faults), *map(Line, lines)],
+        "These are the last calls of each rank, with the times at which they ended.",
         last_calls_table(recovery.last_calls),
         # The command gets no leading `#`, so that it can be copied into a shell.
         [f"{same} This command replays the shortest:", Line("", " ", violation.command)],

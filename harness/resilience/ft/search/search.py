@@ -56,7 +56,13 @@ def search(spec: SearchSpec, progress: Progress) -> tuple[FuzzResult, int]:
     check_search(spec)
     # Two processes have different seeds for their hashes, which shows a program that depends on it.
     with ProcessPool(max(2, len(os.sched_getaffinity(0)))) as pool:
-        return _Search(spec, pool, progress).run()
+        searching = _Search(spec, pool, progress)
+        try:
+            return searching.run()
+        except KeyboardInterrupt:
+            for command in searching.failing_commands():
+                progress.note(f"this schedule had failed: {command}")
+            raise
 
 
 class _Search:
@@ -94,11 +100,17 @@ class _Search:
         covered = sum(decided.issuperset(schedules) for schedules in singles.values())
         return self._conclude(len(singles), covered)
 
+    def failing_commands(self) -> list[str]:
+        """Return a command for each kind of violation that has been found so far."""
+        return [self._command(same_kind[0].schedule) for same_kind in self._violations.values()]
+
     # -- running schedules
 
     def _run_spec(self, schedule: Schedule) -> Spec:
         deadline_s = self._job.deadline_s
-        expected_s = self._baseline.ended_s + sum(fault.back_s or 0.0 for fault in schedule)
+        # After each fault, the job may have to begin again.
+        expected_s = self._baseline.ended_s * (1 + len(schedule))
+        expected_s += sum(fault.back_s or 0.0 for fault in schedule)
         if expected_s > deadline_s / 2:  # the faults alone must not make the job look hung
             deadline_s += math.ceil(expected_s)
         return replace(self._job, inject=schedule, deadline_s=deadline_s)
