@@ -35,7 +35,7 @@ BUILD := build/bench
 PIP = $(VENV)/bin/python -m pip --disable-pip-version-check --cache-dir "$(EMUCOLL_CACHE)/pip"
 INSTALL = $(PIP) install -qq -c constraints.txt
 PYTEST = $(VENV)/bin/python -m pytest
-FETCH_NCCL = $(VENV)/bin/python -m emucoll.harness.runtime.library.debian
+FETCH_NCCL = $(VENV)/bin/emucoll-fetch-nccl
 # 5 is pytest's exit code where the arguments leave it no test.
 IF_ANY = test $$? -eq 5
 SELF_CONTAINED_TESTS := tests --ignore tests/interop --ignore tests/cluster --ignore tests/install

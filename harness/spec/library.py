@@ -24,8 +24,9 @@ MAX_RANKS = 1 << 22
 _MAX_ROOTS = 256
 """The ids of so many roots fit into the buffer of the socket to a rank's process."""
 _SUPPORTED_FIELDS = (
-    *("nranks", "library", "real", "ranks_per_host", "nvls", "inject", "bind", "roots"),
-    *("groups", "group_init", "deadline_s", "seed", "out", "record", "launch", *LAUNCH_OPTIONS),
+    *("nranks", "library", "real", "real_ranks", "ranks_per_host", "nvls", "inject", "bind"),
+    *("roots", "groups", "group_init", "deadline_s", "seed", "out", "record", "launch"),
+    *LAUNCH_OPTIONS,
 )
 """The options that have an effect on a real library. Any that is added later is refused."""
 _INSTEAD = {
@@ -84,7 +85,7 @@ class LibraryWorkload(Workload):
 
         fields["formation"] = FORMATION
         if fields["real"] is None:
-            is_small = fields["nranks"] <= MAX_ALL_REAL_BY_DEFAULT
+            is_small = fields["nranks"] <= MAX_ALL_REAL_BY_DEFAULT and not fields["real_ranks"]
             fields["real"] = "all" if is_small or fields["launch"] is not None else "one"
         if fields["ranks_per_host"] is None and (topology := users_topology()) is not None:
             fields["ranks_per_host"] = len(topology.gpu_bus_ids)
@@ -104,8 +105,8 @@ class LibraryWorkload(Workload):
             if is_impersonating or not isinstance(fault, RankNeverStart):
                 raise UsageError(
                     f"--inject {fault} does not apply to a real library. Its only fault is "
-                    "rank=R:never-start, with --real all. For other faults, send a signal to one "
-                    "of the processes in pids.json.",
+                    "rank=R:never-start, with --real all. For other faults, use --real bootstrap, "
+                    "or send a signal to one of the processes in pids.json.",
                     error_code=ErrorCode.UNSUPPORTED_OPTION,
                 )
         if (self.spec.roots or 1) > (1 if is_impersonating else _MAX_ROOTS):
@@ -116,13 +117,16 @@ class LibraryWorkload(Workload):
             )
         if is_impersonating:
             _check_impersonation(self.spec)
+        elif self.spec.real_ranks:
+            raise UsageError("--real-ranks chooses the rank of --real one. Leave out --real all.")
 
     def describe(self) -> str:
         return f"the library {self.spec.library}"
 
     def identity(self, others: Collection[Spec]) -> str:
         names = library_names(set(filter(None, (other.library for other in others))))
-        return f"{names[self.spec.label]} real {self.spec.real}"
+        rank = "".join(f" rank {rank}" for rank in self.spec.real_ranks)
+        return f"{names[self.spec.label]} real {self.spec.real}{rank}"
 
     @property
     def short_label(self) -> str:
@@ -190,6 +194,12 @@ def _check_impersonation(spec: Spec) -> None:
         )
     if spec.nranks > MAX_RANKS:
         raise UsageError(f"-np is {spec.nranks}: with --library, expected at most {MAX_RANKS}")
+    if len(spec.real_ranks) > 1:
+        raise UsageError("--real-ranks takes a single rank with --library. Make a run for each.")
+    if spec.real_ranks and spec.real_ranks[0] >= spec.nranks:
+        raise UsageError(
+            f"--real-ranks: there is no rank {spec.real_ranks[0]}, expected 0 to {spec.nranks - 1}"
+        )
     if spec.groups and not kinds_to_make(spec):
         raise UsageError(f"--real one cannot create any of these groups. {ONLY_WITHIN_HOSTS}")
 

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.spec.faults import RankNeverStart
+from emucoll.harness.spec.faults import RankCrash, RankNeverStart
 from emucoll.harness.spec.library import LibraryWorkload, check_hosts
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 from emucoll.harness.spec.workload import Metrics
@@ -16,6 +16,7 @@ _SIMULATED_FIELDS = ("allgather", "record_bytes", "world", "cluster", "start_ske
 _AFTER_BOOTSTRAP = "The ranks stop before they could create groups. Use --real all."
 _ONE_PROCESS = "--real bootstrap runs in one process. Leave out --launcher."
 _REFUSALS = {"groups": _AFTER_BOOTSTRAP, "group_init": _AFTER_BOOTSTRAP, "launch": _ONE_PROCESS}
+_REFUSALS["real_ranks"] = "All ranks are real here. It needs --real one."
 
 
 class BootstrapWorkload(LibraryWorkload):
@@ -63,10 +64,11 @@ class BootstrapWorkload(LibraryWorkload):
         if spec.allgather == NO_ALLGATHER and spec.record_bytes:
             raise UsageError("--record-bytes adds an AllGather, so leave out --allgather none")
         for fault in spec.inject:
-            if not isinstance(fault, RankNeverStart):
+            if not isinstance(fault, RankNeverStart | RankCrash):
                 raise UsageError(
-                    f"--inject {fault} does not apply to --real bootstrap. Its only fault is "
-                    "rank=R:never-start. To make a rank late, use --start-skew ranks:R=60s.",
+                    f"--inject {fault} does not apply to --real bootstrap. Its faults are "
+                    "rank=R:never-start and rank=R:crash@T. To make a rank late, use --start-skew "
+                    "ranks:R=60s.",
                     error_code=ErrorCode.UNSUPPORTED_OPTION,
                 )
 

@@ -25,8 +25,8 @@ _ONLY_FOR = {
     "plan_revision": "--plan",
     "charge_cpu": "--program",
     "invariant": "--program",
-    "real": "--library or --script",
-    **dict.fromkeys(("script_args", "real_ranks", "until"), "--script"),
+    **dict.fromkeys(("real", "real_ranks"), "--library or --script"),
+    **dict.fromkeys(("script_args", "until"), "--script"),
 }
 """The options that configure one kind of workload, with the flag that chooses this kind."""
 

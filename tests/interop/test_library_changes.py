@@ -2,6 +2,7 @@
 
 import math
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -68,6 +69,58 @@ def test_a_rank_of_16_bits_fails_only_above_65536(run: Runs) -> None:
     error = run("log-steps 16-bit-rank", 98304).error
     assert "already checked in" in error["cause"]
     assert error["rank"] is not None
+
+
+def test_sockets_and_clocks_behave_as_on_linux(run: Runs, tmp_path: Path) -> None:
+    program = tmp_path / "probes"
+    compile_it = "cc", "-DAS_PROGRAM", "-pthread", SOURCES / "socket_probes.c", "-o", program
+    subprocess.run(compile_it, check=True)
+    on_linux = subprocess.run([program], capture_output=True, text=True, check=True).stdout
+    assert run("socket-probes", 2, "--out", tmp_path / "out").exit_code == 0
+    [log] = (tmp_path / "out" / "nccl-logs").iterdir()
+    assert log.read_text().splitlines() == on_linux.splitlines()
+    assert "timed out" in on_linux
+    assert "Connection reset by peer" in on_linux
+
+
+@pytest.mark.parametrize("nranks", SIZES)
+def test_a_deadline_expires_only_for_a_dead_peer(run: Runs, nranks: int) -> None:
+    assert run("deadline log-steps", nranks).document["wrong"] == 0
+    error = run("deadline log-steps", nranks, "--inject", "rank=5:never-start").error
+    assert error["cause"] == "the deadline has expired"
+    assert "Rank 5 had still not connected" in error["evidence"]
+    # The deadline is 60 s, and is noticed at most a sixteenth late.
+    assert re.search(r"after 6[0-3](\.\d)? s", error["what"])
+
+
+@pytest.mark.parametrize("real", ["all", "bootstrap"])
+def test_what_nobody_defines_is_an_error_only_if_it_is_called(run: Runs, real: str) -> None:
+    assert run("reads-table", 2, real=real).exit_code == 0
+    for change, name in (("new-cuda", "cudaOfTomorrow"), ("calls-kernel", "ncclKernelOfTomorrow")):
+        ended = run(change, 2, real=real)
+        assert (ended.exit_code, ended.error["code"]) == (2, "cannot-emulate")
+        assert f"called {name}, which" in ended.error["what"]
+
+
+def test_a_late_rank_is_named(run: Runs) -> None:
+    assert run("deadline", 256).warnings == {}
+    late = run("deadline", 256, "--start-skew", "ranks:5=20s")
+    assert "rank 5 first connected 20 s after all other ranks" in late.warnings["late-ranks"]
+    assert run("deadline", 256, "--start-skew", "ranks:5=70s").exit_code == 1
+
+
+def test_whether_the_other_ranks_notice_a_crash(run: Runs) -> None:
+    before_ring, in_allgather = "rank=5:crash@1ms", "rank=5:crash@15ms"
+    hang = run("", 64, "--inject", before_ring)
+    assert (hang.exit_code, hang.error["code"], hang.error["rank"]) == (3, "hang", 5)
+    for changes, crash, limit in (("deadline", before_ring, "6"), ("", in_allgather, r".* [mµ]s")):
+        error = run(changes, 64, "--inject", crash).error
+        assert (error["code"], error["waiting"]) == ("library-error", [])
+        assert re.search(f"63 of 63 other ranks returned an error within {limit}", error["what"])
+    ignored = run("ignores-errors", 64, "--inject", in_allgather).error
+    assert ignored["code"] == "wrong-data"
+    assert "ignored an error" in ignored["cause"]
+    assert "fault-too-late" in run("", 64, "--inject", "rank=5:crash@9s").warnings
 
 
 def test_a_one_way_ring_doubles_the_chain(run: Runs) -> None:

@@ -4,9 +4,7 @@ import subprocess
 from pathlib import Path
 
 SOURCES = Path(__file__).parent
-BUILD_COMMAND = (
-    "cc -c -O1 -fPIC -Wall -Werror $FLAGS init.c bootstrap.c && ar rcs small.a init.o bootstrap.o"
-)
+BUILD_COMMAND = "cc -c -O1 -fPIC -Wall -Werror $FLAGS *.c && ar rcs small.a *.o"
 """Writes `small.a` in a folder with the sources. FLAGS may define CHANGES."""
 
 

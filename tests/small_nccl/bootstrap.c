@@ -4,6 +4,7 @@
  * A fault of a rank needs at least SMALL_NCCL_FROM ranks, and is planted in rank n - 3. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
+#include <errno.h>
 #include <pthread.h>
 #include <stdbool.h>
 #include <stdint.h>
@@ -12,13 +13,14 @@
 #include <string.h>
 #include <sys/epoll.h>
 #include <sys/socket.h>
+#include <time.h>
 #include <unistd.h>
 
 #ifndef CHANGES
 #define CHANGES ""
 #endif
 
-enum { SYSTEM_ERROR = 2, INTERNAL_ERROR = 3, MAX_STEPS = 24 };
+enum { SYSTEM_ERROR = 2, INTERNAL_ERROR = 3, MAX_STEPS = 24, DEADLINE_S = 60 };
 #define TRY(is_fine)                                                                               \
   if (!(is_fine)) return SYSTEM_ERROR
 
@@ -32,6 +34,12 @@ struct state {
 };
 
 static __thread int own_rank;
+static __thread bool has_deadline;
+
+void probeSockets(void);
+/* Nobody defines these, as with a new function of CUDA, or an archive without the device files. */
+int cudaOfTomorrow(void), ncclKernelOfTomorrow(void);
+extern const int ncclDevKernelCount;
 
 static bool has(const char *change) {
   const char *changes = getenv("SMALL_NCCL");
@@ -54,12 +62,37 @@ static bool put(int fd, const void *data, size_t size) {
   return send(fd, data, size, MSG_NOSIGNAL) == (ssize_t)size;
 }
 
+static double now_s(void) {
+  struct timespec time;
+  clock_gettime(CLOCK_MONOTONIC, &time);
+  return time.tv_sec + time.tv_nsec / 1e9;
+}
+
+/* With "deadline", a wait spins as NCCL's do, and gives up after DEADLINE_S. */
+static bool may_go_on(double began_s) {
+  return errno == EAGAIN && (now_s() - began_s < DEADLINE_S || !warn("the deadline has expired"));
+}
+
 static bool get(int fd, void *data, size_t size) {
-  return recv(fd, data, size, MSG_WAITALL) == (ssize_t)size;
+  if (!has_deadline) return recv(fd, data, size, MSG_WAITALL) == (ssize_t)size;
+  double began_s = now_s();
+  for (size_t done = 0; done < size;) {
+    ssize_t got = recv(fd, (char *)data + done, size - done, MSG_DONTWAIT);
+    if (got == 0 || (got < 0 && !may_go_on(began_s))) return false;
+    if (got > 0) done += got;
+  }
+  return true;
+}
+
+static int accept_from(int listener) {
+  int fd;
+  for (double began_s = now_s(); (fd = accept(listener, NULL, NULL)) < 0 && may_go_on(began_s);)
+    continue;
+  return fd;
 }
 
 static int listen_at(address *own) {
-  int fd = socket(AF_INET, SOCK_STREAM, 0);
+  int fd = socket(AF_INET, SOCK_STREAM | (has_deadline ? SOCK_NONBLOCK : 0), 0);
   socklen_t size = sizeof *own;
   *own = (address){.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
   bool is_open = !bind(fd, (void *)own, size) && !listen(fd, 16384);
@@ -77,7 +110,7 @@ static bool deliver(const address *peer, const void *data, size_t size) {
 }
 
 static bool collect(int listener, void *data, size_t size) {
-  int fd = accept(listener, NULL, NULL);
+  int fd = accept_from(listener);
   return get(fd, data, size) && !close(fd);
 }
 
@@ -188,7 +221,7 @@ static int connect_step(struct state *state, int step) {
   state->sources[step] = connect_to(&state->addresses[(state->rank + (1 << step)) % state->nranks]);
   TRY(put(state->sources[step], &step, sizeof step));
   while (!state->targets[step]) {
-    int fd = accept(state->listener, NULL, NULL), its_step;
+    int fd = accept_from(state->listener), its_step;
     TRY(get(fd, &its_step, sizeof its_step));
     state->targets[its_step] = fd;
   }
@@ -249,20 +282,25 @@ __attribute__((noinline)) void misbehave(struct state *state) {
   if (is_faulty(state, "epoll"))
     epoll_ctl(-1, EPOLL_CTL_ADD, state->next, &(struct epoll_event){0});
   for (volatile bool spins = is_faulty(state, "spin"); spins;) continue;
+  if (has("socket-probes") && state->rank == 0) probeSockets();
+  if (has("new-cuda")) cudaOfTomorrow();
+  if (has("calls-kernel") || (has("reads-table") && ncclDevKernelCount)) ncclKernelOfTomorrow();
   if (has("deadlock")) get(state->next, &byte, 1);
 }
 
 int bootstrapInit(const address *root, int nranks, int rank, struct state **made) {
   struct state *state = *made = calloc(1, sizeof *state);
   address own, next;
+  has_deadline = has("deadline");
   *state = (struct state){.rank = own_rank = rank, nranks, listen_at(&own)};
   TRY(!(has("store") ? ask_store(state, own, &next) : ask_root(root, state, own, &next)));
   /* The previous rank's connection comes first, because no rank has any other address yet. */
   TRY((state->next = connect_to(&next)) >= 0 &&
-      (state->previous = accept(state->listener, NULL, NULL)) >= 0);
+      (state->previous = accept_from(state->listener)) >= 0);
   if (own_rank != rank) return warn("a thread-local variable has changed");
   misbehave(state);
   state->addresses = calloc(nranks, sizeof own);
   state->addresses[rank] = own;
-  return bootstrapAllGather(state, (char *)state->addresses, sizeof own);
+  int result = bootstrapAllGather(state, (char *)state->addresses, sizeof own);
+  return has("ignores-errors") ? 0 : result;
 }

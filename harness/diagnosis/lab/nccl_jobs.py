@@ -107,7 +107,7 @@ def _build(spec: LabSpec) -> Build:
     if spec.library is None:
         raise UsageError(
             "the sets nccl and nccl-healthy need a real NCCL: add --library PATH, such as "
-            "build/lib/libnccl_static.a, or the file that `make nccl` fetches"
+            "build/lib/libnccl_static.a, or the file that `emucoll-fetch-nccl` downloads"
         )
     return prepare(spec.library)
 

@@ -22,7 +22,7 @@ import msgspec
 from emucoll import code_cache
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable_lines
-from emucoll.harness.runtime.library import symbols
+from emucoll.harness.runtime.library import placeholders, symbols
 from emucoll.harness.runtime.processes.helper import defer_signals
 
 SOURCES = Path(__file__).with_name("standin")
@@ -52,6 +52,8 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
     """Where the rank's program and the stand-in are."""
     library: str
     """The absolute path of the shared library."""
+    placeholders: str
+    """The shared library with what the user's library imports, but nobody else defines."""
     digest: str
     """The SHA-256 of the user's file."""
     cuda_version: int
@@ -69,9 +71,32 @@ def prepare(path: str, note: Callable[[str], None] = lambda _: None) -> Build:
     else:
         symbols.check_is_nccl(path, *symbols.read_symbols(path, dynamic=True))
     _, needed = symbols.read_symbols(library, dynamic=True)
-    symbols.check_imports(path, needed, symbols.read_symbols(folder / STANDIN, dynamic=True)[0])
-    version = symbols.cuda_version(needed)
-    return Build(folder=str(folder), library=str(library), digest=digest, cuda_version=version)
+    return Build(
+        folder=str(folder),
+        library=str(library),
+        placeholders=str(compile_placeholders(needed, folder, is_archive=is_archive)),
+        digest=digest,
+        cuda_version=symbols.cuda_version(needed),
+    )
+
+
+def compile_placeholders(needed: set[str], folder: Path, *, is_archive: bool) -> Path:
+    """Return the shared library of the placeholders for a library with these imports."""
+    standin, _ = symbols.read_symbols(folder / STANDIN, dynamic=True)
+    names = placeholders.missing_names(needed, standin, is_archive=is_archive)
+    source = placeholders.write_source(names)
+    path = folder / f"placeholders-{hashlib.sha256(source.encode()).hexdigest()[:16]}.so"
+    if not code_cache.is_trusted(path):
+        with new_file(path) as output:
+            output.with_suffix(".c").write_text(source)
+            options = [
+                "-shared",
+                "-fPIC",
+                f"-Wl,-soname,{path.name}",
+                str(output.with_suffix(".c")),
+            ]
+            run_compiler([*find_compiler(), *options], output, "the placeholders do not compile")
+    return path
 
 
 def file_digest(path: str) -> str:

@@ -30,6 +30,7 @@ _BLAME_ORDER = (
     "host-lost",
     "impersonator",
     "not-loaded",
+    "missing-function",
     "not-impersonated",
     "wrong-data",
     "exit",
@@ -61,7 +62,6 @@ class LibraryController:
         """
         self._ends_when_idle = ends_when_idle
         self._spec, self._request, self.layout = spec, request, lay_out(spec)
-        self._ranks = [rank_name(rank) for rank in self.layout.started]
         self._processes = self.layout.processes
         self._seen = Observation()
         self._troubles: list[Trouble] = []
@@ -95,6 +95,9 @@ class LibraryController:
                 self._seen.timers.setdefault(name, event)
             case events.LoadFailed():
                 self.on_trouble(Trouble(kind="not-loaded", process=name, detail=event.reason))
+            case events.MissingFunction():
+                trouble = Trouble(kind="missing-function", process=name, detail=event.function)
+                self.on_trouble(trouble)
             case events.Returned() if event.result:
                 self.on_trouble(Trouble(kind="error", process=name, code=event.result))
             case events.Exited():
@@ -135,6 +138,7 @@ class LibraryController:
             seen.trouble = min(self._troubles, key=lambda trouble: _BLAME_ORDER.index(trouble.kind))
             if self.impersonator is not None:
                 seen.streamed = list(self.impersonator.allgathers)
+                seen.has_gathered = len(seen.streamed) + self.impersonator.is_verified.is_set() > 1
             seen.unfinished = [name for name in self._processes if name in self._awaited]
             if seen.trouble.kind in ("deadline", "idle", "interrupted"):
                 asking = dict.fromkeys(seen.unfinished, events.AskState())
@@ -159,16 +163,20 @@ class LibraryController:
         if self.impersonator is None:
             unique_id = "".join([await self._new_unique_id() for _ in range(self._spec.roots or 1)])
         else:
-            unique_id = self.impersonator.start([self._seen.pids[name] for name in self._ranks])
+            pids = {rank: self._seen.pids[rank_name(rank)] for rank in self.layout.started}
+            unique_id = self.impersonator.start(pids)
         sizes = dict.fromkeys(self.layout.started, self.layout.sample_ranks)
-        sizes |= dict.fromkeys(self.layout.measured, self._spec.nranks)
+        sizes |= dict.fromkeys(self.layout.in_whole_job, self._spec.nranks)
         calls = [(rank, f"init {size} {rank} {unique_id}") for rank, size in sizes.items()]
         await self._run_stage("ncclCommInitRank", calls)
         if self.impersonator is not None:
             self._seen.streamed = list(self.impersonator.allgathers)
+            self._seen.has_gathered = bool(self._seen.streamed)
 
     async def _make_groups(self, kind: GroupKind) -> None:
         places = kind.places(range(self.layout.sample_ranks))
+        if beyond := self.layout.beyond_sample:
+            places |= kind.places(range(beyond[0], beyond[-1] + 1))
         if self._spec.group_init == "split":
             # A group's first rank is its color. That grows evenly from host to host, as the fields
             # of impersonated records must.

@@ -55,7 +55,7 @@ def find_culprit(spec: Spec, seen: Observation, observe: Callable[[Spec], Observ
         return _unknown("the groups need a job of this size")
     try:
         for nranks in sizes:
-            small = replace(small, nranks=nranks)
+            small = replace(small, nranks=nranks, real_ranks=_ranks_like(spec, nranks))
             one = seen if nranks == spec.nranks else observe(small)
             if one.trouble is not None:
                 return _compare_with_all_real(small, one, observe)
@@ -71,6 +71,12 @@ def _small_sizes(spec: Spec) -> list[int]:
     return sorted({min(spec.nranks, count * gpus) for count in hosts})
 
 
+def _ranks_like(spec: Spec, nranks: int) -> tuple[int, ...]:
+    """Return the real rank for a smaller job: the same one, or else its GPU on the last host."""
+    gpus = spec.host_map.most
+    return tuple(min(rank, nranks - gpus + rank % gpus) for rank in spec.real_ranks)
+
+
 def _compare_with_all_real(
     spec: Spec, one: Observation, observe: Callable[[Spec], Observation]
 ) -> Finding:
@@ -79,7 +85,7 @@ def _compare_with_all_real(
     failure = explain(spec, one, one.trouble)[0]
     if not may_be_impersonation(spec, one) and one.trouble.kind != "not-impersonated":
         return _unknown(f"a run of {spec.nranks} ranks failed in another way ({failure.what})")
-    all_real = replace(spec, real="all")
+    all_real = replace(spec, real="all", real_ranks=())
     seen = observe(all_real)
     if (trouble := seen.trouble) is None:
         detail = f" ({failure.cause})" if failure.cause and one.trouble.kind != "exit" else ""
@@ -102,7 +108,8 @@ def _compare_with_all_real(
 
 def _uses_store(spec: Spec) -> bool:
     """Return whether the library's bootstrap succeeds with the help of a store."""
-    small = replace(spec, real="bootstrap", world="virtual", cluster=DEFAULT_CLUSTER, groups=())
+    small = replace(spec, real="bootstrap", world="virtual", cluster=DEFAULT_CLUSTER)
+    small = replace(small, groups=(), real_ranks=())
     try:
         result = run_bootstrap(small, Silent())
     except EmucollError:  # for example, the library is not an archive
@@ -111,8 +118,5 @@ def _uses_store(spec: Spec) -> bool:
 
 
 def _unknown(reason: str) -> Finding:
-    text = (
-        "Small runs cannot tell whether the library or the impersonation is at fault, because "
-        f"{reason}. Try --real bootstrap, in which all ranks are real until the bootstrap is over."
-    )
-    return Finding("unknown", text)
+    text = "Small runs cannot tell whether the library or the impersonation is at fault, because"
+    return Finding("unknown", f"{text} {reason}.")

@@ -1,15 +1,11 @@
-"""Fetches Debian's build of NCCL into the cache, and prints the path of its static archive:
-
-    python -m emucoll.harness.runtime.library.debian
+"""Fetches Debian's build of NCCL into the cache, and prints the path of its static archive. This is
+the command `emucoll-fetch-nccl`. Earlier releases have documented `python -m` with this module.
 
 apt does the download and checks the signatures. It gets a source list and a state folder of its
-own, so nothing is installed, and no privileges are needed. Variables:
-
-    DEBIAN_SUITE    trixie, which has NCCL 2.22.3, or sid for a newer release [trixie]
-    DEBIAN_MIRROR   the URL of a mirror [on Debian, the one that apt uses]
-    EMUCOLL_CACHE   where the archive is kept [~/.cache/emucoll]
+own, so nothing is installed, and no privileges are needed.
 """
 
+import argparse
 import os
 import platform
 import re
@@ -25,6 +21,10 @@ from emucoll.harness.exit_codes import INTERRUPTED, USAGE
 DEFAULT_SUITE = "trixie"
 PACKAGE, ARCHIVE = "libnccl-dev", "libnccl_static.a"
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
+_VARIABLES = """environment variables:
+  DEBIAN_SUITE    trixie, which has NCCL 2.22.3, or sid for a newer release [trixie]
+  DEBIAN_MIRROR   the URL of a mirror [on Debian, the one that apt uses]
+  EMUCOLL_CACHE   where the archive is kept [~/.cache/emucoll]"""
 
 
 def fetch(suite: str = DEFAULT_SUITE) -> Path:
@@ -75,7 +75,8 @@ def _mirrors() -> list[str]:
     if not mirrors:
         raise UsageError(
             "apt has no mirror of Debian on this machine. Name one, as in "
-            "`make nccl DEBIAN_MIRROR=https://HOST/debian`. Debian's web site lists the mirrors."
+            "`DEBIAN_MIRROR=https://HOST/debian emucoll-fetch-nccl`. Debian's web site lists the "
+            "mirrors."
         )
     return list(dict.fromkeys(mirrors))
 
@@ -115,6 +116,13 @@ def _download(mirror: str, suite: str, folder: Path) -> Path:
 
 def main() -> int:
     """Print the archive's path, or why there is none."""
+    argparse.ArgumentParser(
+        prog="emucoll-fetch-nccl",
+        description="Download Debian's libnccl_static.a for --library, and print its path.\n"
+        "Nothing is installed, and no privileges are needed.",
+        epilog=_VARIABLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    ).parse_args()
     try:
         sys.stdout.write(f"{fetch(os.environ.get('DEBIAN_SUITE') or DEFAULT_SUITE)}\n")
     except UsageError as error:

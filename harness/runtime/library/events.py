@@ -127,6 +127,12 @@ class DialedImpersonated(_Event, frozen=True, kw_only=True, tag="dialed-imperson
     """The rank connects to an impersonated rank that is not its ring neighbour."""
 
 
+class MissingFunction(_Event, frozen=True, kw_only=True, tag="missing-function"):
+    """The library has called a function that neither it nor the stand-in defines."""
+
+    function: str
+
+
 class Exited(_Event, frozen=True, kw_only=True, tag="exited"):
     """The process has ended. A negative code is the number of a signal."""
 
@@ -149,6 +155,7 @@ Event: TypeAlias = (
     | State
     | SharedMemory
     | DialedImpersonated
+    | MissingFunction
     | Exited
     | Log
 )

@@ -15,6 +15,7 @@ from emucoll.harness.runtime.library.events import rank_name, rank_of
 from emucoll.harness.runtime.library.idleness import IDLE_S
 from emucoll.harness.runtime.library.layout import lay_out
 from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.runtime.library.placeholders import describe_missing
 from emucoll.harness.spec.faults import RankNeverStart
 from emucoll.harness.spec.run import Spec
 
@@ -32,6 +33,9 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
     name = trouble.process
     cause: str | None = trouble.detail
     advice = _ADVICE
+    other_modes = "--real all with fewer ranks"
+    if not seen.has_gathered:
+        other_modes = f"--real bootstrap, which runs any protocol at this size, or {other_modes}"
     match trouble.kind:
         case "impersonator":
             what = "the impersonator has failed"
@@ -45,23 +49,27 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
         case "not-loaded":
             code, exit_code = ErrorCode.LIBRARY_NOT_LOADED, USAGE
             what = f"--library {printable(spec.label)} cannot be loaded"
-            advice = "If it needs other libraries, add their folders to LD_LIBRARY_PATH."
+            advice = (
+                "An archive needs the objects of all host files. If it needs other libraries, add "
+                "their folders to LD_LIBRARY_PATH."
+            )
+        case "missing-function":
+            code, exit_code = ErrorCode.CANNOT_EMULATE, USAGE
+            what, advice = describe_missing(trouble.detail)
+            cause = None
         case "not-impersonated":
             code, exit_code = ErrorCode.CANNOT_IMPERSONATE, USAGE
             what = "the other ranks cannot be impersonated for this library"
             advice = (
-                "Use --real bootstrap, which runs any protocol at this size, or --real all with "
-                "fewer ranks. --real one needs NCCL's root and ring, and records whose fields "
-                "are constant or grow linearly from host to host. It also needs an initialization "
-                "without connections between hosts, so do not set NCCL_RUNTIME_CONNECT=0 or "
-                "NCCL_CUMEM_ENABLE=0."
+                f"Use {other_modes}. --real one needs NCCL's root and ring, and records whose "
+                "fields are constant or grow linearly from host to host. It also needs an "
+                "initialization without connections between hosts, so do not set "
+                "NCCL_RUNTIME_CONNECT=0 or NCCL_CUMEM_ENABLE=0."
             )
         case "wrong-data":
             code, exit_code = ErrorCode.WRONG_DATA, WRONG
             what = f"{name} forwarded data that differs from what it had received, in {seen.doing}"
-            advice = (
-                "If this AllGather is not meant to be a ring, use --real bootstrap or --real all."
-            )
+            advice = f"If this AllGather is not meant to be a ring, use {other_modes}."
         case "error":
             code, exit_code = ErrorCode.LIBRARY_ERROR, WRONG
             warnings = logs.read_warnings(seen.logs.get(name or "", ""))

@@ -59,19 +59,20 @@ class Impersonator:
         """`on_trouble` is called in one of the impersonator's threads."""
         self._nranks, self._gpus, self._on_trouble = nranks, gpus, on_trouble
         [self._measured], self._sample_ranks = layout.measured, layout.sample_ranks
+        self._started, self._in_whole_job = layout.started, layout.in_whole_job
         self._magic = int.from_bytes(os.urandom(8))
-        self._root = socket.create_server((_LOOPBACK, 0), backlog=self._sample_ranks)
-        self._pids: list[int] = []
-        self._own_records = [b""] * self._sample_ranks
+        self._root = socket.create_server((_LOOPBACK, 0), backlog=len(self._started))
+        self._pids: dict[int, int] = {}
+        self._own_records: dict[int, bytes] = {}
         self._records: Records
-        self._all_have_sent = threading.Barrier(self._sample_ranks, action=self._extrapolate)
+        self._all_have_sent = threading.Barrier(len(self._started), action=self._extrapolate)
         self.allgathers: list[LibraryAllGather] = []
         """Those that the measured rank has begun."""
         self.is_verified = threading.Event()
         """Set while all that the measured rank has to pass on has come, and was right."""
         self.is_verified.set()
 
-    def start(self, pids: list[int]) -> str:
+    def start(self, pids: dict[int, int]) -> str:
         """Begin to serve the real ranks, whose process ids are `pids`, and return the unique id
         that leads them here, in hexadecimal.
         """
@@ -98,7 +99,7 @@ class Impersonator:
         return thread
 
     def _accept_check_ins(self) -> None:
-        for _ in range(self._sample_ranks):
+        for _ in self._started:
             with self._root.accept()[0] as peer:
                 _receive(peer, HELLO_BYTES)
                 check_in = _receive(peer, _receive_length(peer))
@@ -110,7 +111,7 @@ class Impersonator:
         # answers, and the rank's ring listener. The check-in may have further fields.
         addresses = list(_ADDRESS.finditer(check_in))
         rank = int.from_bytes(check_in[:4], "little")
-        if len(addresses) != 2 or rank >= self._sample_ranks:
+        if len(addresses) != 2 or rank not in self._started:
             raise NotExtrapolable(
                 f"the library's {len(check_in)}-byte check-in at the root does not hold a rank and "
                 "two addresses"
@@ -152,8 +153,9 @@ class Impersonator:
         self._wait_for_all_records(is_measured)
 
         nranks, records = self._sample_ranks, self._records.for_sample
-        if is_measured:
+        if rank in self._in_whole_job:
             nranks, records = self._nranks, self._records.for_measured
+        if is_measured:
             self.is_verified.clear()
             self.allgathers.append(LibraryAllGather(record_bytes=record_bytes, two_way=two_way))
         # The rank gets records from ever farther away, and passes on all but the last.
@@ -180,8 +182,9 @@ class Impersonator:
         """Wait until every real rank has sent its own record. The others may wait long for the
         measured one, which works on all ranks' data between two AllGathers.
         """
+        timeout_s = _SAMPLE_WAIT_S * len(self._in_whole_job)
         try:
-            self._all_have_sent.wait(_SAMPLE_WAIT_S if is_measured else None)
+            self._all_have_sent.wait(timeout_s if is_measured else None)
         except threading.BrokenBarrierError:
             if is_measured:
                 raise NotExtrapolable(

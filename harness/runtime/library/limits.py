@@ -6,7 +6,7 @@ from typing import NamedTuple
 from emucoll.errors import PreflightRefused
 from emucoll.harness.formatting import format_size
 from emucoll.harness.results.schema import Limit
-from emucoll.harness.runtime.library.layout import SAMPLE_HOSTS
+from emucoll.harness.runtime.library.layout import lay_out
 from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.spec.run import Spec
 
@@ -32,7 +32,8 @@ def _need(spec: Spec, nranks: int, ranks_here: int) -> _Need:
     communicators = 1 + sum(kind.backend == "nccl" for kind in spec.groups)
     processes, measured = ranks_here, ranks_here
     if spec.real == "one":
-        processes, measured = min(nranks, SAMPLE_HOSTS * gpus), 1
+        layout = lay_out(spec)
+        processes, measured = min(nranks, len(layout.started)), len(layout.in_whole_job)
     per_process = _PROCESS_BYTES + communicators * _COMMUNICATOR_BYTES
     per_process += gpus * _BYTES_PER_LOCAL_RANK
     return _Need(
@@ -100,6 +101,12 @@ def require_room(spec: Spec, machine: Machine, ranks_here: int, where: str) -> N
     assert isinstance(limit.have, int)
     have = format_size(limit.have) if limit.name == "memory" else f"{limit.have:,}"
     shortage = f"{limit.because}, but {where} has {have}"
+    if spec.real == "one" and lay_out(spec).beyond_sample:
+        raise PreflightRefused(
+            f"the {gpus} real ranks of the host of rank {spec.real_ranks[0]:,} among "
+            f"{spec.nranks:,} need {shortage}. At most -np {fitting} fits. A smaller "
+            "--ranks-per-host needs less."
+        )
     if spec.real == "one":
         raise PreflightRefused(
             f"one real rank among {spec.nranks:,} needs {shortage}. At most -np {fitting} fits."

@@ -9,6 +9,7 @@ from emucoll.harness.runtime.library import events
 
 TroubleKind: TypeAlias = Literal[
     "not-loaded",
+    "missing-function",
     "error",
     "exit",
     "deadline",
@@ -54,6 +55,10 @@ class Observation(msgspec.Struct, kw_only=True):
     logs: dict[str, str] = {}
     streamed: list[LibraryAllGather] = []
     """With `--real one`, the AllGathers of the first communicator as the impersonator saw them."""
+    has_gathered: bool = False
+    """With `--real one`, whether the first AllGather was complete. The library has then formed its
+    ring, so a failure may lie in code that `--real bootstrap` does not reach.
+    """
     isolation_failure: str | None = None
     """Why the processes had no network of their own."""
 

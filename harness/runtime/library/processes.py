@@ -89,10 +89,11 @@ class RankProcesses:
     def _start(self, name: str, start: events.Start) -> None:
         channel, childs_end = socket.socketpair()
         log = create_memory_file("log")
+        libraries = self._build.placeholders, self._build.library
         try:
             with childs_end:
                 popen = subprocess.Popen(
-                    [f"{self._build.folder}/{PROGRAM}", self._build.library, str(start.device)],
+                    [f"{self._build.folder}/{PROGRAM}", *libraries, str(start.device)],
                     stdin=childs_end.fileno(),
                     stdout=log,
                     stderr=log,

@@ -7,10 +7,12 @@ out right, constants stay, and hashes differ from host to host. Only socket addr
 and replaced.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 
 import numpy as np
 import numpy.typing as npt
+
+from emucoll.harness.runtime.library.layout import SAMPLE_HOSTS
 
 Words = npt.NDArray[np.uint32]
 Ranks = npt.NDArray[np.int64]
@@ -32,35 +34,43 @@ class Records:
     """The records of one AllGather, as the measured rank and as the other real ranks get them."""
 
     def __init__(
-        self, sample: Sequence[bytes], gpus: int, measured: int, pids: Sequence[int]
+        self, real: Mapping[int, bytes], gpus: int, measured: int, pids: Mapping[int, int]
     ) -> None:
-        """`sample` has the records of the real ranks, on two or three hosts of `gpus` ranks, and
-        `pids` their process ids. The `measured` rank is on host 0. Raises NotExtrapolable.
+        """`real` has the records of the real ranks, and `pids` their process ids. They are on the
+        first two or three hosts of `gpus` ranks, and on that of the `measured` rank. Raises
+        NotExtrapolable.
         """
-        self.record_bytes, self._gpus = len(sample[measured]), gpus
-        if other_sizes := {len(record) for record in sample} - {self.record_bytes}:
+        ranks = sorted(real)
+        sample = [rank for rank in ranks if rank < SAMPLE_HOSTS * gpus]
+        self.record_bytes, self._gpus = len(real[measured]), gpus
+        if other_sizes := {len(record) for record in real.values()} - {self.record_bytes}:
             raise NotExtrapolable(
                 f"the real rank's record has {self.record_bytes} bytes, but in a job of "
                 f"{len(sample)} ranks the record has {min(other_sizes)}"
             )
         padding = bytes(-self.record_bytes % _WORD_BYTES)
-        joined = np.frombuffer(b"".join(record + padding for record in sample), np.uint32)
-        words = joined.reshape(len(sample), len(joined) // len(sample))
+        joined = np.frombuffer(b"".join(real[rank] + padding for rank in ranks), np.uint32)
+        real_words = joined.reshape(len(ranks), len(joined) // len(ranks))
+        words, own = real_words[: len(sample)], real_words[ranks.index(measured)]
 
         # A field on which all agree but the measured rank depends on the job's size, which only
         # that rank knows. Each side gets the value that it expects of its peers.
-        others = np.delete(words, measured, axis=0)
+        others = words[np.not_equal(sample, measured)]
         depends_on_size = (others == others[0]).all(axis=0) & (len(others) > 2)
         self._sample = np.where(depends_on_size, others[0], words)
-        hosts = np.where(depends_on_size, words[measured], words)
+        hosts = np.where(depends_on_size, own, words)
         hosts = hosts.reshape(len(sample) // gpus, gpus, words.shape[1])
+        self._own_host = measured // gpus
+        self._of_own_host = hosts[self._own_host] if measured in sample else real_words[-gpus:]
 
         self._first, self._step = hosts[0], hosts[1] - hosts[0]
         is_address = (words[:, :-1] & 0xFFFF == _AF_INET) & (words[:, 1:] == _LOOPBACK_WORD)
         self._address_words = np.flatnonzero(is_address.all(axis=0))
         self._step[:, self._address_words] = 0  # the family must stay, and the port may
         if len(hosts) > 2:
-            self._check_third_host(hosts, np.reshape(pids, (len(hosts), gpus, 1)))
+            self._check_third_host(
+                hosts, np.reshape([pids[r] for r in sample], (len(hosts), gpus, 1))
+            )
 
     def _check_third_host(self, hosts: Words, pids: npt.NDArray[np.int64]) -> None:
         """Raise NotExtrapolable if a small number does not grow by a fixed step."""
@@ -79,10 +89,11 @@ class Records:
         """Return the messages with the records of any ranks of the whole job."""
         host, gpu = np.divmod(ranks, self._gpus)
         words = self._first[gpu] + host.astype(np.uint32)[:, None] * self._step[gpu]
-        is_impersonated = host > 0
-        addresses = (FIRST_IMPERSONATED_ADDRESS + host[is_impersonated]).astype(np.uint32)
+        addresses = (FIRST_IMPERSONATED_ADDRESS + host).astype(np.uint32)
         for word in self._address_words:
-            words[is_impersonated, word + 1] = addresses.byteswap()
+            words[:, word + 1] = addresses.byteswap()
+        is_real = host == self._own_host
+        words[is_real] = self._of_own_host[gpu[is_real]]
         return self._frame(words)
 
     def for_sample(self, ranks: Ranks) -> bytes:

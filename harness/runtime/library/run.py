@@ -55,7 +55,10 @@ def run(spec: Spec, progress: Progress, watch: Watch = nullcontext) -> RunResult
         seen, finding = _observe(job, topology, progress, watch)
         result, times = build_result(spec, build.digest, seen, environment_warnings(spec, topology))
         if finding is not None and result.error is not None:
-            result.error = replace(result.error, next=f"{finding.text} {result.error.next}")
+            advice = [finding.text, result.error.next or ""]
+            if finding.culprit == "unknown" and not seen.has_gathered:
+                advice.insert(1, "Try --real bootstrap, in which all ranks form the ring.")
+            result.error = replace(result.error, next=" ".join(advice))
         if spec.out is not None:
             save_result(result, times, seen, spec.out)
         return result

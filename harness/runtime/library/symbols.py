@@ -1,6 +1,5 @@
 """Finds out from its symbols whether a file is a NCCL that can run on the stand-in."""
 
-import re
 import subprocess
 from pathlib import Path
 
@@ -10,12 +9,10 @@ from emucoll.harness.spec.text_files import is_file, is_folder
 
 USE_INSTEAD = (
     "Use build/lib/libnccl_static.a of a NCCL build, or that of the package libnccl-dev, which "
-    "`make nccl` fetches."
+    "the command `emucoll-fetch-nccl` downloads."
 )
 SCALABLE_INIT = "ncclCommInitRankScalable"
 _ARCHIVE_MAGIC, _THIN_ARCHIVE_MAGIC, _ELF_MAGIC = b"!<arch>\n", b"!<thin>\n", b"\x7fELF"
-_GPU_FUNCTION = re.compile(r"__cuda\w+|cuda[A-Z]\w+|cu[A-Z]\w+|nvml[A-Z]\w+")
-_MAX_NAMES_SHOWN = 20
 
 
 def is_archive(path: str) -> bool:
@@ -89,20 +86,6 @@ def check_is_nccl(path: str, defined: set[str], needed: set[str]) -> None:
             "conda-forge, and that needs a real GPU driver. The stand-in can only replace a "
             f"runtime that is imported. {USE_INSTEAD} You can still use this file with --root "
             "libnccl.",
-        )
-
-
-def check_imports(path: str, needed: set[str], standin: set[str]) -> None:
-    """Raise UsageError if the library imports GPU functions that the stand-in lacks."""
-    missing = sorted(name for name in needed - standin if _GPU_FUNCTION.fullmatch(name))
-    if missing:
-        more = len(missing) - _MAX_NAMES_SHOWN
-        names = ", ".join(missing[:_MAX_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
-        raise rejection(
-            path,
-            f"it imports functions that the stand-in for CUDA lacks: {names}. Add them to the C "
-            "files in harness/runtime/library/standin. For a call that does nothing without a GPU, "
-            "one line such as SUCCEEDS(name) is enough.",
         )
 
 

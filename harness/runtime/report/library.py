@@ -20,6 +20,8 @@ class LibraryReporter(RunReporter):
         return self.result.library
 
     def describe_ranks(self) -> str:
+        if self.spec.real_ranks:
+            return f"the real rank {self.spec.real_ranks[0]:,} among {self.spec.nranks:,}"
         if self.spec.real == "one":
             return f"one real rank among {self.spec.nranks:,}"
         return pluralize(self.spec.nranks, "real rank")

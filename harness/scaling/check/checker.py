@@ -6,6 +6,8 @@ retry adds to a count now and then. So if a gate on counts fails, its runs are r
 lowest value counts. The runs of time gates are repeated until their confidence intervals decide.
 """
 
+import math
+import time
 from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from operator import attrgetter
@@ -40,6 +42,7 @@ from emucoll.harness.scaling.check.failures import (
     judge_limits,
     judge_no_run_failed,
     nothing_compared,
+    out_of_time,
     reject_impossible_runs,
 )
 from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
@@ -108,6 +111,9 @@ class Checker:
         self._force = force
         self._progress = progress
         self._runs_made = 0
+        self._last_start_at = math.inf
+        self._unmade: list[RunRecord] = []
+        """The runs for which the deadline has left no time."""
         self.libraries = Libraries(spec.runs, side_by_side.trees)
         self.records = [
             RunRecord(run, name) for run, name in zip(spec.runs, name_runs(spec), strict=True)
@@ -164,6 +170,8 @@ class Checker:
             return [failed_build(failure)]
         if self._base is not None:
             self.libraries.prepare(self._base, self._progress)
+        if self._spec.last_start_s is not None:
+            self._last_start_at = time.monotonic() + self._spec.last_start_s
         simulated = [record for record in self.records if record.run.is_simulated]
         # Simulated values have no noise, so several runs may share the machine.
         batch_size = max(1, read_environment(LOOP).cores // len(self._side_by_side.trees))
@@ -171,17 +179,22 @@ class Checker:
             self.run_once(*simulated[start : start + batch_size])
         # Measured runs would disturb each other, so they are made one at a time.
         for record in list(self.records):
-            if not record.run.is_simulated and record in self.records:
-                self.run_once(record)
-                self._skip_if_not_impersonated(record)
-                self._skip_larger_if_stopped(record)
+            if record.run.is_simulated or record not in self.records:
+                continue
+            if self._is_out_of_time():
+                self.records.remove(record)
+                self._unmade.append(record)
+                continue
+            self.run_once(record)
+            self._skip_if_not_impersonated(record)
+            self._skip_larger_if_stopped(record)
         self._note_runs_of_target()
         self._skip_refused_sizes()
         reject_impossible_runs(self.records, self._side_by_side.trees[0])
         judged = [(gate, result) for gate in self._spec.gates for result in self._judge(gate)]
         # Judging has repeated some runs, and a repeat may have failed.
         results = [judge_no_run_failed(self.records), *(result for _, result in judged)]
-        results += judge_limits(self.records)
+        results += [out_of_time(self._unmade)] if self._unmade else judge_limits(self.records)
         try:
             results = self._with_gates_at_target(results)
         except KeyboardInterrupt:  # they take most of the time, and the other gates are complete
@@ -193,6 +206,9 @@ class Checker:
         if self.left_out and not has_compared and (lacks_runs or not judged):
             results.append(nothing_compared())
         return results
+
+    def _is_out_of_time(self) -> bool:
+        return time.monotonic() > self._last_start_at
 
     def _note_runs_of_target(self) -> None:
         """Keep how the runs ended that have the target's size by themselves."""
@@ -400,7 +416,7 @@ class Checker:
             if may_vary and result.verdict != "pass" and is_count(metric):
                 limit = max(limit, TIMING_REPEATS)
             due = [record for record in measured if len(record.candidate) < limit]
-            if has_failed or not due:
+            if has_failed or not due or self._is_out_of_time():
                 self._timing_dependent |= dict.fromkeys(left_out)
                 if result.verdict == "fail" and lines:
                     return blame_script_line(gate, result, counted_lines)

@@ -11,7 +11,7 @@ from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.check.workloads import CHECKS
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.project.spec import check_range
-from emucoll.harness.spec.options.option import COUNT, Option
+from emucoll.harness.spec.options.option import COUNT, TIME, Option
 from emucoll.harness.spec.workloads import workload_type
 
 WORKLOAD_OPTIONS = [
@@ -25,7 +25,10 @@ WORKLOAD_OPTIONS = [
     Option("--real-ranks LIST", "Run the script on exactly these ranks, as `emucoll run` does."),
     Option("-np, --nranks N,…", "Numbers of ranks for the script. Default: `300,512,4096`."),
     Option(
-        "--deadline T", "Time after which a run of the script fails. Default: `600s`.", rare=True
+        "--deadline T",
+        "Time after which a run of the script fails (default `600s`), or within which the check "
+        "of a library ends, not counting its builds (default `8min`).",
+        rare=True,
     ),
     Option("--formation MODULE:NAME", "Check this formation with the default gates."),
     Option("--allgather MODULE:NAME", "Check this AllGather with the default gates."),
@@ -40,10 +43,12 @@ WORKLOAD_OPTIONS = [
     Option("--build CMD", "Shell command that writes the library. Each revision runs it."),
 ]
 _CONFIGURED = {
-    **dict.fromkeys(("script_args", "until", "real_ranks", "nranks", "deadline"), "script"),
-    "build": "library",
+    **dict.fromkeys(("script_args", "until", "real_ranks", "nranks"), ("script",)),
+    "deadline": ("script", "library"),
+    "build": ("library",),
 }
-"""The options that name no code, each with the option whose code it configures."""
+"""The options that name no code, each with the options whose code it configures."""
+_LIBRARY_DEADLINE, _RUNS_SHARE_OF_DEADLINE = "8min", 1 / 3
 
 
 def _given_options(options: Mapping[str, object]) -> dict[str, Any]:
@@ -82,8 +87,8 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
     given = _given_options(options)
     max_np = given.pop("max_np", None)
     for key, needed in _CONFIGURED.items():
-        if key in given and needed not in given:
-            raise UsageError(f"{_flag_of(key)} applies only to --{needed}")
+        if key in given and given.keys().isdisjoint(needed):
+            raise UsageError(f"{_flag_of(key)} applies only to --{' and --'.join(needed)}")
     workload, named = workload_type(given), [key for key in given if key not in _CONFIGURED]
     if not all(map(workload.supports, named)):
         flags = " and ".join(f"--{key}" for key in named)
@@ -93,12 +98,18 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
             raise UsageError("--max-np applies only to --program, --formation and --allgather")
         max_np = COUNT.parse(str(max_np))
         check_range("--max-np", max_np, MIN_SIZE, DEFAULT_TARGET - 1)
+    last_start_s = None
+    if "library" in given:
+        # Each run has a deadline of its own, and the last one starts that long before the check's.
+        deadline_s = TIME.parse(str(given.get("deadline", _LIBRARY_DEADLINE)))
+        given["deadline"] = f"{deadline_s * _RUNS_SHARE_OF_DEADLINE:f}s"
+        last_start_s = deadline_s * (1 - _RUNS_SHARE_OF_DEADLINE)
     content = CHECKS[workload].default_check(given)
     name = " ".join(f"--{key} {given[key]}" for key in named)
     if max_np is not None:
         content["runs"] = [run for run in content["runs"] if run["np"] != DEFAULT_TARGET]
     try:
-        return replace(parse_check(name, content), max_np=max_np)
+        return replace(parse_check(name, content), max_np=max_np, last_start_s=last_start_s)
     except UsageError as error:  # the user has written no tables that the message could refer to
         text = re.sub(rf"^{re.escape(name)}: run \d+: ", "", str(error))
         raise UsageError(text, error_code=error.error_code) from None

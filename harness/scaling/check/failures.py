@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import USAGE
-from emucoll.harness.formatting import pluralize
+from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.records import RunRecord
@@ -118,6 +118,13 @@ def interrupted() -> GateResult:
     return _unfinished(
         INTERRUPTION_GATE, "profiles", 1, "It was interrupted before the gates at the target."
     )
+
+
+def out_of_time(unmade: Sequence[RunRecord]) -> GateResult:
+    """Return the result that keeps a check from passing if its deadline has left runs unmade."""
+    series = join_words(list(dict.fromkeys(record.series for record in unmade)))
+    note = f"The deadline left no time for runs of {series}. Give a longer --deadline."
+    return _unfinished(EMULATION_GATE, "all runs", len(unmade), note)
 
 
 def _unfinished(name: str, of: str, count: int, note: str) -> GateResult:

@@ -125,6 +125,8 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     """
     max_np: int | None = None
     """The most ranks that a profile simulates. None: with all gates, it runs the target."""
+    last_start_s: float | None = None
+    """The time from the end of the builds after which no run is started, if there is a limit."""
 
     @property
     def measures(self) -> bool:

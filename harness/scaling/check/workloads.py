@@ -22,6 +22,7 @@ _SIMULATED = {"world": "virtual", "cluster": DEFAULT_CLUSTER}
 _COUNTS = ["ranks.requests", "ranks.connections"]
 _UNEVEN = {"name": "uneven sizes", "np": uneven_sizes(ranks_per_host=8)}
 """These runs are a series of their own, since their remainders would spoil a fit."""
+_LAST_RANK = 4095
 
 
 def _with_detail(what: str, detail: str | None) -> str:
@@ -130,10 +131,13 @@ def _for_library(given: Mapping[str, str]) -> dict[str, Any]:
     counts = ["channels", "allgathers", "record_bytes", "gpu_calls", "device_bytes"]
     counts += ["chain", "root_descriptors", "warnings*"]
     bootstrap = {**given, "real": "bootstrap"}
+    one = {**given, "real": "one"}
     return {
         "runs": [
             {**given, "name": "all ranks", "np": 16},
-            {**given, "name": "at scale", "np": "1024..16384", "real": "one"},
+            {**one, "name": "at scale", "np": "1024..16384"},
+            # All ranks of the last host need the memory of the job's size, so it is smaller.
+            {**one, "name": "last rank", "np": _LAST_RANK + 1, "real-ranks": _LAST_RANK},
             {**bootstrap, "name": "bootstrap", "np": 1024},
             {**given, "name": "partial host", "np": 12, "ranks-per-host": "8,4"},
             {**bootstrap, "name": "uneven size", "np": 1000},
@@ -222,6 +226,8 @@ _LIBRARY = WorkloadCheck(
     # The evidence is only a log, which says less than the cause.
     explain=lambda error: _with_detail(error.what, error.cause or error.evidence),
     is_built=True,
+    has_slow_runs=True,
+    may_outgrow_machine=True,
 )
 CHECKS: dict[type[Workload], WorkloadCheck] = {
     FormationWorkload: _EMULATED,

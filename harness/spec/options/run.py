@@ -267,7 +267,8 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--real-ranks LIST",
             "Run the script on exactly these ranks, such as `0,5,1000-1003`. Rank 0 always runs. "
-            "By default, emucoll starts with two ranks, and adds more as collectives need them.",
+            "By default, emucoll starts with two ranks, and adds more as collectives need them. "
+            "With `--library` and `--real one`, this is the one rank that is real (default 1).",
             RANKS,
         ),
         Option(

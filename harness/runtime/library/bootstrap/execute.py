@@ -23,7 +23,7 @@ from emucoll.harness.runtime.library.environment import process_environment
 from emucoll.harness.runtime.library.events import ROOT, rank_name
 from emucoll.harness.runtime.library.processes import read_log
 from emucoll.harness.runtime.processes.helper import defer_signals
-from emucoll.harness.spec.faults import RankNeverStart
+from emucoll.harness.spec.faults import RankCrash, RankNeverStart
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.harness.spec.topology import Topology
@@ -154,17 +154,19 @@ class Runner:
         return process_environment(variables, folder, cuda_version, "lo", topology_fd)
 
     def _describe_ranks(self, job: Job) -> bytes:
-        """Return each rank's host and the time of its start, which is negative for never."""
+        """Return each rank's host, and the times of its start and its crash. Negative is never."""
         spec = self.spec
         sizes = HostMap(job.nranks, spec.ranks_per_host).sizes
-        starts = np.zeros(job.nranks, np.int64)
+        starts, crashes = np.zeros(job.nranks, np.int64), np.full(job.nranks, -1, np.int64)
         if not job.is_preliminary:
             if spec.start_skew is not None:
                 delays_s = [start_delay_s(spec.start_skew, r, spec.seed) for r in range(job.nranks)]
                 starts[:] = np.multiply(delays_s, protocol.NANOS_PER_S)
             starts[[fault.rank for fault in spec.faults(RankNeverStart)]] = -1
+            for crash in spec.faults(RankCrash):
+                crashes[crash.rank] = round(crash.at_s * protocol.NANOS_PER_S)
         hosts = np.repeat(np.arange(len(sizes), dtype=np.int64), sizes)
-        return np.column_stack([hosts, starts]).tobytes()
+        return np.column_stack([hosts, starts, crashes]).tobytes()
 
 
 def _memory_file() -> BinaryIO:

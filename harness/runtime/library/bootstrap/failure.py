@@ -2,20 +2,28 @@
 
 import signal
 
+import numpy as np
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import HARNESS, USAGE, WRONG
-from emucoll.harness.formatting import format_duration, format_size, pluralize, printable
+from emucoll.harness.formatting import (
+    as_sentence,
+    format_duration,
+    format_size,
+    pluralize,
+    printable,
+)
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.library import logs
-from emucoll.harness.runtime.library.bootstrap import resources
+from emucoll.harness.runtime.library.bootstrap import late_ranks, resources
 from emucoll.harness.runtime.library.bootstrap.execute import SPIN_S, Execution, Runner
-from emucoll.harness.runtime.library.bootstrap.protocol import NANOS_PER_S
+from emucoll.harness.runtime.library.bootstrap.protocol import NANOS_PER_S, State
 from emucoll.harness.runtime.library.bootstrap.sharing import Array
 from emucoll.harness.runtime.library.bootstrap.waits import Waits
 from emucoll.harness.runtime.library.events import ROOT
 from emucoll.harness.runtime.library.failure import SENT_FROM_OUTSIDE, result_name
+from emucoll.harness.runtime.library.placeholders import describe_missing
 
 _PHASE = "bootstrap"
 _MAX_FRAMES = 8
@@ -33,7 +41,12 @@ def explain(
     if (limit := _explain_limit(runner, execution, arrays)) is not None:
         return limit
     process = execution.ended.process
-    if execution.ended.outcome == "hang":
+    crashes = late_ranks.describe_crashes(execution)
+    if crashes and execution.ended.outcome in ("hang", "rank-crashed"):
+        process = int(np.argmax(execution.ranks["state"] == State.CRASHED))
+        error = late_ranks.explain_crashes(execution)
+        exit_code = HARNESS if error.code == ErrorCode.HANG else WRONG
+    elif execution.ended.outcome == "hang":
         waits = Waits(execution)
         origin, cause = waits.find_origin()
         process = -1 if origin is None else origin
@@ -41,6 +54,7 @@ def explain(
     else:
         error = _explain_record(execution) or _explain_stop(execution)
         exit_code = HARNESS if error.code == ErrorCode.HANG else WRONG
+        error = _mention_missing_ranks(execution, error)
     what = error.what
     if execution.job.is_preliminary:
         what = f"{what}, already in a preliminary run of {execution.job.nranks} ranks"
@@ -50,6 +64,19 @@ def explain(
     rank = process if 0 <= process < execution.job.nranks else None
     evidence = "\n".join(lines) or None
     return replace(error, what=what, evidence=evidence, rank=rank, phase=_PHASE), exit_code
+
+
+def _mention_missing_ranks(execution: Execution, error: RunError) -> RunError:
+    """Return the error with the crashed or late ranks that have preceded it."""
+    if crashes := late_ranks.describe_crashes(execution):
+        error = replace(error, what=f"{crashes}, and then {error.what}")
+        if error.code == ErrorCode.WRONG_DATA:
+            cause = "the library went on although a peer was gone, so it may have ignored an error"
+            return replace(error, cause=cause, next="Check the results of the calls in its stack.")
+    elif late := late_ranks.describe_late_ranks(execution):
+        advice = f"If the library has a deadline, that delay may have exceeded it. {error.next}"
+        return replace(error, evidence=as_sentence(late), next=advice)
+    return error
 
 
 def _blame_cluster(runner: Runner, execution: Execution, process: int, error: RunError) -> RunError:
@@ -126,7 +153,11 @@ def _explain_stop(execution: Execution) -> RunError:
     match ended.outcome:
         case "error":
             code = ErrorCode.LIBRARY_ERROR
-            what = f"{ended.what} returned {result_name(ended.code)} on {name}"
+            after = format_duration(execution.rows["now"][ended.process] / NANOS_PER_S)
+            what = (
+                f"{ended.what} returned {result_name(ended.code)} on {name}, after {after} of "
+                "simulated time"
+            )
             warnings = logs.read_warnings(execution.logs.get(name, ""))
             cause = _roots_warning(execution) or next(iter(warnings), None)
         case "exit":
@@ -153,6 +184,8 @@ def _explain_limit(
     match ended.outcome:
         case "unsupported":
             what = f"the library uses {ended.what}, which --real bootstrap cannot emulate"
+        case "missing-function":
+            what, advice = describe_missing(ended.what)
         case "not-stopped":
             what = "the ranks cannot be stopped, because they finish without calling bootstrapInit"
             advice = f"Keep bootstrapInit in another source file than its caller. {advice}"

@@ -105,14 +105,13 @@ def _link(archive: str, sources: list[Path], path: Path) -> None:
         *(str(source) for source in sources if source.suffix == ".c"),
         # As for a shared library, the stand-in comes before the archive's weak stubs.
         *("-Wl,--no-as-needed", str(standin), os.path.abspath(archive), *build.SYSTEM_LIBRARIES),
+        str(build.compile_placeholders(needed, path.parent, is_archive=True)),
     ]
-    failure = f"--library {archive}: it cannot be linked. Was it compiled for this CPU?"
-    try:
-        with build.new_file(path) as output:
-            build.run_compiler(command, output, failure)
-    except UsageError:
-        symbols.check_imports(archive, needed, symbols.read_symbols(standin, dynamic=True)[0])
-        raise
+    failure = (
+        f"--library {archive}: it cannot be linked. Does it have all host files, for this CPU?"
+    )
+    with build.new_file(path) as output:
+        build.run_compiler(command, output, failure)
     build.remove_old_libraries(path.parents[1])
 
 

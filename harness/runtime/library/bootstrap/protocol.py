@@ -95,12 +95,13 @@ class Allocation(_Event, frozen=True, kw_only=True, tag="allocation"):
 
 class Advance(_Event, frozen=True, kw_only=True, tag="progress"):
     """How many ranks have started and have formed their part of the ring, and about how many
-    messages they have sent.
+    messages and bytes they have sent.
     """
 
     started: int = 0
     formed: int = 0
     messages: int = 0
+    bytes: int = 0
 
 
 class Copies(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,11 +148,14 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
 
 Outcome: TypeAlias = Literal[
     "finished",
+    # A rank was made to crash, and no other waits any more.
+    "rank-crashed",
     # The library has failed.
     "hang", "error", "exit", "crash", "stack-overflow", "spin",
     "wrong-record", "missing-record", "sent-too-early", "outside-table",
     # The program has met one of its limits.
     "unsupported", "not-stopped", "not-shareable", "memory", "address-space", "open-files",
+    "missing-function",
     # The program has not reported anything.
     "deadline", "lost",
 ]  # fmt: skip
@@ -193,6 +197,9 @@ class State(IntEnum):
     SLEEPING = 2
     FINISHED = 3
     NOT_STARTED = 4
+    CRASHED = 5
+    FAILED = 6
+    """It has returned an error after another rank had crashed."""
 
 
 class Wait(IntEnum):
@@ -210,8 +217,8 @@ ROW = np.dtype(
         (name, np.int64)
         for name in (
             *("messages", "bytes", "connections", "chain", "peak_descriptors", "dropped_syns"),
-            *("cpu", "in_socket_calls", "formed_at", "bootstrapped_at", "finished_at", "now"),
-            *("state", "wait", "awaited"),
+            *("cpu", "in_socket_calls", "first_connect_at", "formed_at", "bootstrapped_at"),
+            *("finished_at", "now", "state", "wait", "awaited"),
         )
     ]
 )

@@ -1,18 +1,23 @@
 """Turns what the C program has reported into the result of a run."""
 
+from collections.abc import Iterator
+
 import numpy as np
 import numpy.typing as npt
 
+from emucoll.harness.formatting import format_duration
 from emucoll.harness.results import schema
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.library.bootstrap.execute import Execution, Runner
 from emucoll.harness.runtime.library.bootstrap.failure import explain
+from emucoll.harness.runtime.library.bootstrap.late_ranks import describe_late_ranks
 from emucoll.harness.runtime.library.bootstrap.protocol import NANOS_PER_S
 from emucoll.harness.runtime.library.bootstrap.sharing import Array
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.library.logs import distinct_warnings
 from emucoll.harness.runtime.library.result import RankTimes, logged_warnings, new_result
+from emucoll.harness.spec.faults import RankCrash
 from emucoll.harness.spec.run import NO_ALLGATHER
 from emucoll.net.base import LISTEN_BACKLOG
 from emucoll.wire.nccl import version_text
@@ -38,6 +43,7 @@ def finished_result(
     result.wrong = 0 if tables else None
     result.library = _describe_library(runner, execution, tables)
     result.warnings = [*logged_warnings(execution.logs), *_verification_warnings(execution, tables)]
+    result.warnings += _timing_warnings(runner, execution)
     store = execution.rows[-1:]
     result.work = schema.WorkByRole(
         ranks=_work(ranks),
@@ -59,6 +65,15 @@ def finished_result(
         events=int(execution.rows["messages"].sum()),
     )
     return result, _add_times(result, execution)
+
+
+def _timing_warnings(runner: Runner, execution: Execution) -> Iterator[RunWarning]:
+    if late := describe_late_ranks(execution):
+        yield RunWarning(code="late-ranks", text=f"The job was held up, because {late}.")
+    for crash in runner.spec.faults(RankCrash):
+        finished = format_duration(execution.ranks["finished_at"][crash.rank] / NANOS_PER_S)
+        text = f"--inject {crash} had no effect, because the rank had finished after {finished}."
+        yield RunWarning(code="fault-too-late", text=text)
 
 
 def _backlog(runner: Runner, *, is_store: bool) -> int:

@@ -127,14 +127,16 @@ def _execute(
             deadline_s = max(deadline_s, _DEADLINE_FACTOR * seconds)
     job = make_job(arrays, spec.nranks, roots)
     job = job._replace(stops_at_ring=stops_at_ring, is_preliminary=False)
-    return runner.execute(job, deadline_s, _ProgressBar(progress, spec.nranks, messages).show)
+    # The number of messages depends on the algorithm, but each rank must get all records.
+    expected_bytes = (sharing.bytes_per_peer + (spec.record_bytes or 0)) * spec.nranks**2
+    return runner.execute(job, deadline_s, _ProgressBar(progress, spec.nranks, expected_bytes).show)
 
 
 class _ProgressBar:
     """Shows the stage that the slowest ranks are in."""
 
-    def __init__(self, progress: Progress, nranks: int, messages: int | None) -> None:
-        self._progress, self._nranks, self._messages = progress, nranks, messages
+    def __init__(self, progress: Progress, nranks: int, expected_bytes: float) -> None:
+        self._progress, self._nranks, self._bytes = progress, nranks, max(1.0, expected_bytes)
         self._gathering_since: tuple[float, int] | None = None
 
     def show(self, advance: Advance) -> None:
@@ -143,10 +145,10 @@ class _ProgressBar:
                 detail = f"{ranks:,} of {self._nranks:,} ranks"
                 self._progress.step(stage, ranks / self._nranks, detail, None)
                 return
-        now, sent = time.monotonic(), advance.messages
+        now, sent = time.monotonic(), advance.bytes
         self._gathering_since = began, sent_before = self._gathering_since or (now, sent)
-        share = sent / self._messages if self._messages else 0.0
         left_s = None
-        if self._messages and sent > sent_before:
-            left_s = max(0, self._messages - sent) * (now - began) / (sent - sent_before)
-        self._progress.step("gathering", share, f"{sent:,} messages", left_s)
+        if sent_before < sent < self._bytes:
+            left_s = (self._bytes - sent) * (now - began) / (sent - sent_before)
+        share = min(0.99, sent / self._bytes)
+        self._progress.step("gathering", share, f"{advance.messages:,} messages", left_s)

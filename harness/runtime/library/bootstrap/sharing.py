@@ -71,6 +71,8 @@ class Sharing(NamedTuple):
     """The ranks' messages in the bootstrap, by the size of the run."""
     messages_of_records: int
     """Their messages in one more AllGather, in the largest of these runs."""
+    bytes_per_peer: float
+    """What a rank sends in the bootstrap for each further rank of the job."""
 
     def arrays_for(self, nranks: int, roots: int, record_bytes: int) -> tuple[Array, ...]:
         """Return the arrays of a job with these options."""
@@ -111,7 +113,9 @@ def find_sharing(runner: Runner, roots: int, record_bytes: int) -> Sharing:
     # The other arrays are left to the ordinary allocator, which can free them.
     kept = (a for a in arrays[1:] if a.mode != "private" or a.has_records or a.is_filled)
     of_records = int(private.ranks["messages"].sum()) - messages[_RANKS]
-    return Sharing((arrays[0], *kept), messages, of_records)
+    middle, large = (float(survey.ranks["bytes"].mean()) for survey in surveys[-2:])
+    bytes_per_peer = (large - middle) / (SURVEY_RANKS[-1] - SURVEY_RANKS[-2])
+    return Sharing((arrays[0], *kept), messages, of_records, bytes_per_peer)
 
 
 def find_wrong_record(execution: Execution, arrays: tuple[Array, ...]) -> Ended | None:

@@ -43,6 +43,12 @@ char *standin_plain_text(char *text) {
   return text;
 }
 
+/* The placeholder of a function that nobody defines calls this. See placeholders.py. */
+EXPORT void emucoll_report_missing(const char *function) {
+  standin_send("{\"event\":\"missing-function\",\"function\":\"%s\"}", function);
+  _exit(1);
+}
+
 void count_call(struct call_count *count) {
   if (__atomic_fetch_add(&count->calls, 1, __ATOMIC_RELAXED) > 0) return;
   /* The first call adds the function to the list. */

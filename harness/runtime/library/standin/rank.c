@@ -1,4 +1,4 @@
-/* One real rank, or the root: `emucoll-rank LIBRARY DEVICE`.
+/* One real rank, or the root: `emucoll-rank PLACEHOLDERS LIBRARY DEVICE`.
  *
  * It loads NCCL and calls its public API, as emucoll asks on the socket that is its stdin:
  *
@@ -152,16 +152,17 @@ static void set_up_signals(void) {
 }
 
 int main(int argc, char **argv) {
-  if (argc != 3) {
-    fprintf(stderr, "usage: emucoll-rank LIBRARY DEVICE\n");
+  if (argc != 4) {
+    fprintf(stderr, "usage: emucoll-rank PLACEHOLDERS LIBRARY DEVICE\n");
     return 2;
   }
   FILE *requests = fdopen(standin_open_channel(), "r");
   setvbuf(stdout, NULL, _IOLBF, 0); /* the log must be complete when the process is killed */
   set_up_signals();
-  cudaSetDevice(atoi(argv[2]));
+  cudaSetDevice(atoi(argv[3]));
 
-  if (!dlopen(argv[1], RTLD_NOW | RTLD_GLOBAL)) fail_to_load(dlerror());
+  for (int index = 1; index <= 2; index++)
+    if (!dlopen(argv[index], RTLD_NOW | RTLD_GLOBAL)) fail_to_load(dlerror());
   int version = 0, (*get_version)(int *) = nccl_function("ncclGetVersion");
   get_version(&version);
   standin_send("{\"event\":\"loaded\",\"version\":%d}", version);

@@ -149,6 +149,7 @@ EXPORT int cudaGetDeviceProperties(struct device_properties *properties, int dev
 }
 
 SUCCEEDS(cudaDeviceEnablePeerAccess)
+SUCCEEDS(cudaDeviceDisablePeerAccess)
 SUCCEEDS(cudaDeviceSetLimit)
 SUCCEEDS(cudaDeviceSynchronize)
 

@@ -66,10 +66,6 @@ def test_a_file_that_is_no_library(content: bytes | None, reason: str, tmp_path:
         ("int other(void) { return 0; }", "it is not NCCL"),
         ("void ncclGetUniqueId(void) {} void ncclCommInitRank(void) {}", "closed CUDA runtime"),
         ("void hipSetDevice(void); void ncclCommInitRank(void) { hipSetDevice(); }", "it is RCCL"),
-        (
-            LIKE_NCCL % {"imported": "cudaGraphLaunch"},
-            "the stand-in for CUDA lacks: cudaGraphLaunch",
-        ),
     ],
 )
 @pytest.mark.parametrize("is_archive", [False, True])

@@ -11,7 +11,7 @@ import pytest
 from emucoll.harness.runtime.library.records import NotExtrapolable, Records
 
 GPUS, MEASURED, SAMPLE = 4, 1, 12
-PIDS = [100 + 7 * rank + rank * rank for rank in range(SAMPLE)]
+PIDS = {rank: 100 + 7 * rank + rank * rank for rank in range(200)}
 RECORD = struct.Struct("<i i f i 8s 2s 2s 4s 3s")
 """Rank, next rank on the host, bandwidth, pid, host hash, a socket address, and an odd length."""
 
@@ -24,13 +24,13 @@ def record_of(rank: int) -> bytes:
         48.0,
         PIDS[rank],
         sha256(b"%d" % host).digest(),
-        *(b"\x02\x00", (40_000 + rank * rank).to_bytes(2), socket.inet_aton("127.0.0.1")),
+        *(b"\x02\x00", (20_000 + rank * rank).to_bytes(2), socket.inet_aton("127.0.0.1")),
         b"end",
     )
 
 
 def records(make: Callable[[int], bytes] = record_of) -> Records:
-    return Records([make(rank) for rank in range(SAMPLE)], GPUS, MEASURED, PIDS)
+    return Records({rank: make(rank) for rank in range(SAMPLE)}, GPUS, MEASURED, PIDS)
 
 
 def unframed(messages: bytes, size: int) -> list[bytes]:
@@ -52,6 +52,16 @@ def test_a_job_of_4000_ranks_from_three_hosts() -> None:
         assert len(set(per_host)) == 1000
         assert all(per_host[rank] == per_host[rank - rank % GPUS] for rank in range(4000))
     assert {address[0] for address in addresses} == {127}
+
+
+@pytest.mark.parametrize("measured", [9, 199])
+def test_only_the_measured_ranks_own_host_has_real_addresses(measured: int) -> None:
+    own_host = range(measured - measured % GPUS, measured - measured % GPUS + GPUS)
+    real = {rank: record_of(rank) for rank in (*range(SAMPLE), *own_host)}
+    messages = Records(real, GPUS, measured, PIDS).for_measured(np.arange(200))
+    for rank, record in enumerate(unframed(messages, RECORD.size)):
+        assert RECORD.unpack(record)[0] == rank
+        assert (record == record_of(rank)) == (rank in own_host)
 
 
 def test_the_other_real_ranks_get_the_real_records() -> None:

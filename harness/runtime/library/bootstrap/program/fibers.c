@@ -121,6 +121,7 @@ struct fiber *new_fiber(struct process *process, void *(*function)(void *), void
   if (fiber_count == fiber_capacity) end_unsupported("more than two further threads in each rank");
   struct fiber *fiber = &fibers[fiber_count];
   *fiber = (struct fiber){.number = fiber_count++, .process = process, .state = NOT_STARTED};
+  fiber->wakes_at = NEVER;
   fiber->function = function;
   fiber->argument = argument;
   fiber->thread_locals = __real_malloc(thread_local_bytes + 1);
@@ -261,48 +262,50 @@ static void run_next_event(void) {
 
 /* ---- Waiting ---- */
 
+static void end_timer(void *argument);
+
+static void start_timer(struct fiber *fiber) {
+  schedule(fiber->wakes_at, end_timer, fiber);
+  fiber->timer = newest_event;
+  fiber->timer_at = fiber->wakes_at;
+}
+
 static void end_timer(void *argument) {
   struct fiber *fiber = argument;
   if (fiber->timer != running_event) return;
   fiber->timer = 0;
-  fiber->now = later(fiber->now, event_time);
+  if (fiber->wakes_at == NEVER) return;
+  if (fiber->wakes_at > event_time) return start_timer(fiber);
+  fiber->wakes_at = NEVER;
   make_ready(fiber);
 }
 
-static void start_timer(nanos time) {
-  schedule(time, end_timer, self);
-  self->timer = newest_event;
-}
-
-void sleep_until(nanos time) {
-  start_timer(time);
-  suspend(SLEEPING);
-}
-
-bool wait_until(nanos deadline) {
-  if (deadline != NEVER) start_timer(deadline);
-  suspend(WAITING);
-  bool has_time_left = deadline == NEVER || self->timer;
-  self->timer = 0;
+/* Returns false if `time` has come. Most waits end early, so a timer that is still running from an
+ * earlier wait serves again. Otherwise a ring would leave an event behind for each message. */
+static bool suspend_until(enum state state, nanos time) {
+  if (self->now < time && time <= event_time) return false;
+  self->wakes_at = time;
+  if (time != NEVER && (!self->timer || time < self->timer_at)) start_timer(self);
+  suspend(state);
+  bool has_time_left = self->wakes_at == time;
+  self->wakes_at = NEVER;
   return has_time_left;
 }
 
-enum { MAX_IDLE_CALLS = 64, LAST_TRIES = 256, FRUITLESS_EVENTS_PER_FIBER = 100 };
-
-/* NCCL spins over several sockets with non-blocking calls. Once the first idle one comes round
- * again, the caller has tried all that it waits for. */
-void note_idle_call(const void *what) {
-  if (self->first_idle != what && ++self->idle_calls < MAX_IDLE_CALLS) {
-    if (!self->first_idle) self->first_idle = what;
-    return;
-  }
-  self->first_idle = NULL;
-  self->idle_calls = 0;
-  if (RARELY(self->extra_tries > 0))
-    self->extra_tries--;
-  else
-    suspend(WAITING);
+void sleep_until(nanos time) {
+  suspend_until(SLEEPING, time);
+  self->now = later(self->now, time);
 }
+
+bool wait_for_event_time(nanos time) { return suspend_until(WAITING, time); }
+
+bool wait_until(nanos deadline) {
+  if (wait_for_event_time(deadline)) return true;
+  self->now = later(self->now, deadline);
+  return false;
+}
+
+enum { LAST_TRIES = 256, FRUITLESS_EVENTS_PER_FIBER = 100 };
 
 /* ---- The scheduler ---- */
 

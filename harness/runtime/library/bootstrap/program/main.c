@@ -1,6 +1,7 @@
 /* The settings, and what ranks and roots call: `emucoll-bootstrap NAME=VALUE...`.
  *
- * stdin has two 64-bit numbers for each rank: its host, and when it starts (negative for never).
+ * stdin has three 64-bit numbers for each rank: its host, when it starts, and when it crashes. A
+ * negative time means never.
  * BOOTSTRAP_INIT and ALL_GATHER are the linker's names of two functions of the library. */
 #include "program.h"
 
@@ -9,6 +10,8 @@
 struct settings settings;
 struct process *processes;
 int64_t unfinished_ranks, started_ranks, formed_ranks;
+bool expects_crashes;
+static bool has_crashed_rank;
 
 /* ---- The library ---- */
 
@@ -27,6 +30,7 @@ static struct unique_id *ids;
 static nanos *start_times;
 
 static NORETURN void finish_rank(void) {
+  stop_if_crashed();
   self->process->finished_at = self->now;
   unfinished_ranks--;
   progress++;
@@ -40,7 +44,32 @@ void note_ring_formed(void) {
   if (settings.stops_at_ring) finish_rank();
 }
 
+/* Ends the calling fiber's rank as a process ends, so that its peers can notice. */
+static void end_process(enum state state) {
+  close_all_descriptors();
+  self->process->crashes_at = -1; /* stops its other threads */
+  self->state = state;
+  self->wakes_at = NEVER;
+  unfinished_ranks--;
+  progress++;
+}
+
+static void crash_rank(void *argument) {
+  struct process *process = argument;
+  if (process->fiber->state == FINISHED || process->fiber->state == FAILED) return;
+  self = process->fiber;
+  self->now = process->crashes_at;
+  has_crashed_rank = true;
+  end_process(CRASHED);
+}
+
 static void check_result(int result, const char *function) {
+  stop_if_crashed();
+  /* After a crash the question is which ranks notice it. An application exits on such an error. */
+  if (result && has_crashed_rank && is_rank(self->process)) {
+    end_process(FAILED);
+    for (;;) suspend(FAILED);
+  }
   if (result) end_run("error", "\"code\":%d,\"what\":\"%s\"", result, function);
 }
 
@@ -96,7 +125,8 @@ static void *run_root(void *id) {
   check_result(ncclGetUniqueId(id), "ncclGetUniqueId");
   if (++id_count == settings.roots)
     for (int64_t rank = 0; rank < settings.nranks; rank++)
-      if (start_times[rank] >= 0) make_ready(processes[rank].fiber);
+      if (start_times[rank] >= 0 && processes[rank].fiber->state == NOT_STARTED)
+        make_ready(processes[rank].fiber);
   return NULL;
 }
 
@@ -148,10 +178,15 @@ static void read_setting(const char *argument) {
 static void read_ranks(void) {
   processes = __real_calloc(settings.nranks + settings.roots + 1, sizeof *processes);
   start_times = __real_calloc(settings.nranks, sizeof *start_times);
-  for (int64_t rank = 0, numbers[2]; rank < settings.nranks; rank++) {
+  for (struct process *process = processes; process <= store_process(); process++)
+    process->crashes_at = NEVER;
+  for (int64_t rank = 0, numbers[3]; rank < settings.nranks; rank++) {
     if (fread(numbers, sizeof numbers, 1, stdin) != 1) abort();
     processes[rank].host = numbers[0];
     start_times[rank] = numbers[1];
+    if (numbers[2] < 0) continue;
+    expects_crashes = true;
+    schedule(processes[rank].crashes_at = numbers[2], crash_rank, &processes[rank]);
   }
 }
 
@@ -178,5 +213,6 @@ int main(int argc, char **argv) {
   start_ticking();
   if (settings.samples) start_sampling();
   run_fibers();
-  end_run(unfinished_ranks ? "hang" : "finished", "\"code\":0");
+  const char *outcome = has_crashed_rank ? "rank-crashed" : "finished";
+  end_run(unfinished_ranks ? "hang" : outcome, "\"code\":0");
 }

@@ -7,8 +7,10 @@
  *
  *   main.c       the settings, and what ranks and roots call
  *   fibers.c     stacks, the scheduler and the events of virtual time
+ *   spinning.c   how time passes while a fiber tries its sockets in a loop
  *   threads.c    sleeps, clocks, threads and locks, as fibers see them
- *   sockets.c    descriptors, listeners and the handshake
+ *   sockets.c    descriptors, addresses, listeners, and closing
+ *   connecting.c the handshake
  *   streams.c    sending, receiving and polling
  *   store.c      a TCPStore, for libraries that form their ring through one
  *   memory.c     the allocator
@@ -20,6 +22,7 @@
 #undef _FORTIFY_SOURCE
 #define _GNU_SOURCE
 #include <errno.h>
+#include <netinet/in.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -34,10 +37,17 @@
 
 typedef int64_t nanos;
 #define SECOND ((nanos)1000000000)
+#define MILLISECOND ((nanos)1000000)
 #define NEVER INT64_MAX
 
 static inline nanos later(nanos a, nanos b) { return a > b ? a : b; }
+static inline nanos earlier(nanos a, nanos b) { return a < b ? a : b; }
 static inline size_t smaller(size_t a, size_t b) { return a < b ? a : b; }
+
+static inline int fail(int error) {
+  errno = error;
+  return -1;
+}
 
 /* The wrappers apply to this program's own calls, too. These are libc's functions. */
 void *__real_malloc(size_t size);
@@ -64,27 +74,31 @@ struct settings {
 };
 extern struct settings settings;
 
-enum state { READY, WAITING, SLEEPING, FINISHED, NOT_STARTED };
+enum state { READY, WAITING, SLEEPING, FINISHED, NOT_STARTED, CRASHED, FAILED };
 enum wait { FOR_NOTHING, FOR_CONNECTION, FOR_DATA, FOR_ROOM, FOR_THREAD };
 
 /* A rank, a root or the store: what would be a process on a cluster. */
 struct process {
-  nanos wire_free_at;
+  nanos wire_free_at, crashes_at;
   int64_t messages, bytes;
   struct holding *holdings; /* one for each table */
   int32_t chain;            /* the longest chain of dependent messages that has led here */
   int32_t host;
   int32_t descriptors, peak_descriptors;
   int64_t connections, dropped_syns;
-  nanos formed_at, bootstrapped_at, finished_at;
+  nanos first_connect_at, formed_at, bootstrapped_at, finished_at;
   nanos cpu, in_socket_calls; /* counted only for roots */
   bool has_met_rank;
   struct fiber *fiber; /* its newest thread for a root, and its first for a rank */
+  /* The descriptors that a rank has had. They are listed only if some rank is to crash. */
+  int *opened;
+  int32_t opened_count;
 };
 
 /* The ranks come first, then the roots, and then the store. */
 extern struct process *processes;
 extern int64_t unfinished_ranks, started_ranks, formed_ranks;
+extern bool expects_crashes;
 
 static inline int64_t number_of(const struct process *process) { return process - processes; }
 static inline bool is_rank(const struct process *process) {
@@ -104,15 +118,19 @@ struct fiber {
   nanos now;
   struct process *process;
   char *thread_locals;
-  const void *first_idle; /* the first thing that it has tried in vain since its last success */
-  int32_t idle_calls;
+  /* A round of tries begins with `first_idle`, and ends when that is tried in vain again. `due` is
+   * the earliest known time at which one of the tries would succeed. */
+  const void *first_idle;
+  nanos round_began_at, due, last_success_at;
+  int32_t idle_calls, idle_rounds;
   int32_t number;
   uint8_t state, wait;
   bool is_measured; /* whether its CPU time passes as virtual time */
-  bool has_just_sent;
+  bool has_just_sent, has_read_clock;
   int32_t extra_tries;
   struct process *awaited;
   uint64_t timer; /* tells its current timer from those that are out of date */
+  nanos timer_at, wakes_at;
   struct fiber *next_ready, *joiner;
   void *(*function)(void *);
   void *argument;
@@ -136,9 +154,8 @@ void suspend(enum state state);
 void sleep_until(nanos time);
 /* Waits to be woken, and returns false if `deadline` comes first. It may return too early. */
 bool wait_until(nanos deadline);
-/* Notes that a non-blocking call on `what` has found nothing to do, and waits if the caller spins.
- */
-void note_idle_call(const void *what);
+/* The same, but the caller's clock stays where it is. */
+bool wait_for_event_time(nanos time);
 void add_measured_cpu(void);
 /* Leaves the CPU time since the last count out, because it was this program's own. */
 void restart_cpu_count(void);
@@ -157,20 +174,35 @@ static inline void wake(struct fiber *fiber) {
   fiber->first_idle = NULL;
 }
 
+/* A fiber must not run ahead beyond the crash of its rank. The event of the crash does the rest. */
+static inline void stop_if_crashed(void) {
+  while (RARELY(self->now > self->process->crashes_at)) suspend(SLEEPING);
+}
+
 /* Advances the calling fiber's clock past a call that can begin at `earliest` and takes `cost`. */
 static inline void spend(nanos earliest, nanos cost) {
   if (RARELY(self->is_measured)) {
     add_measured_cpu();
     self->process->in_socket_calls += cost;
   }
-  self->now = later(self->now, earliest) + cost;
+  self->last_success_at = self->now = later(self->now, earliest) + cost;
+  stop_if_crashed();
   self->first_idle = NULL;
-  self->idle_calls = 0;
+  self->idle_rounds = 0;
   self->has_just_sent = false;
   progress++;
 }
 
-/* ---- sockets.c and streams.c ---- */
+/* ---- spinning.c ---- */
+
+/* A non-blocking call succeeds, and takes that long, if it would succeed within a millisecond.
+ * Stepping through each of the short waits in a ring would be several times slower. */
+static inline bool is_due(nanos time) { return time <= self->now + MILLISECOND; }
+/* Notes that a call on `what` has found nothing to do, and would succeed at `due`, or NEVER if that
+ * is not known. If the caller is in a loop, this lets time pass. */
+void note_idle_call(const void *what, nanos due);
+
+/* ---- sockets.c, connecting.c and streams.c ---- */
 
 enum socket_kind { UNCONNECTED, LISTENER, CONNECTED, LOCAL };
 
@@ -183,10 +215,16 @@ struct socket {
   nanos latency;
   uint32_t unread, piece_offset;
   uint8_t kind;
-  bool is_nonblocking, is_reset;
-  uint16_t port;
-  /* When a full connection got room again, when the peer closed it, and when it was established. */
-  nanos room_at, closed_at, established_at, receive_timeout;
+  bool is_nonblocking, resets_at_close;
+  bool is_connecting; /* until a call of connect has returned the outcome */
+  uint16_t port, peer_port;
+  /* From when it can send: the end of the handshake, or when a full connection got room again. It
+   * is NEVER while the outcome of the handshake is open. */
+  nanos room_at;
+  /* When the end of the stream arrives, and when a reset does. They are zero if none is under way. */
+  nanos closed_at, reset_at;
+  nanos established_at, receive_timeout, send_timeout;
+  int32_t error; /* what a call returns, once, after the reset */
   int32_t references;
   struct listener *listener;
   struct socket *next; /* in an accept queue, or among the unused */
@@ -207,7 +245,21 @@ struct socket *take_connection(struct socket *listening);
 /* When a listener's next connection arrives, or NEVER if it has none. */
 nanos connection_time(const struct socket *listening);
 void close_socket(struct socket *socket);
+/* Closes the descriptors of the calling fiber's rank, as the kernel does when a process ends. */
+void close_all_descriptors(void);
+/* Lets a reset arrive at `time`, unless an earlier one does. */
+void reset_socket(struct socket *socket, nanos time, int error);
+int64_t host_at(const struct sockaddr_in *address);
+/* Returns the next of the ports that the kernel of a host chooses by itself. */
+int next_free_port(int64_t host);
+/* Returns the socket that listens at a port, or NULL. */
+struct socket *listener_at(int64_t host, int port);
+/* Queues the listener's end of a new connection, and returns it, or NULL if the queue is full. */
+struct socket *queue_connection(struct socket *listening, nanos established_at);
 
+/* Both return whether the call can go on. One that may wait does so until its timeout. */
+bool await_readable(struct socket *socket, bool may_wait);
+bool await_writable(struct socket *socket, bool may_wait);
 void discard_unread(struct socket *socket);
 /* Queues data for the peer, however full the connection is. */
 void transmit(struct socket *socket, const char *data, size_t size);

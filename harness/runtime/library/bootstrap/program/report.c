@@ -115,6 +115,7 @@ static void write_rows(void) {
         process->dropped_syns,
         process->cpu,
         process->in_socket_calls,
+        process->first_connect_at,
         process->formed_at,
         process->bootstrapped_at,
         process->finished_at,
@@ -154,6 +155,11 @@ void end_run(const char *outcome, const char *format, ...) {
 
 void end_unsupported(const char *what) { end_run("unsupported", "\"what\":\"%s\"", what); }
 
+/* The placeholder of a function that nobody defines calls this. See placeholders.py. */
+void emucoll_report_missing(const char *function) {
+  end_run("missing-function", "\"what\":\"%s\"", function);
+}
+
 /* ---- Signals ---- */
 
 static greg_t *registers_of(void *context) { return ((ucontext_t *)context)->uc_mcontext.gregs; }
@@ -177,17 +183,19 @@ static void tick(UNUSED int number, UNUSED siginfo_t *info, void *context) {
   interrupted_at = (void *)registers_of(context)[REG_RIP];
   if (has_overflowed(context)) end_run("stack-overflow", "\"code\":0");
   if (idle_ticks >= settings.spin_s * TICKS_PER_S) end_run("spin", "\"code\":0");
-  int64_t memory = rss_bytes(), messages = 0;
+  int64_t memory = rss_bytes(), messages = 0, bytes = 0;
   if (memory > settings.max_rss_bytes) end_run("memory", "\"code\":0");
   /* Some ranks stand for all, since adding up all of them would take too long. */
   int64_t stride = settings.nranks / 1024 + 1;
-  for (int64_t rank = 0; rank < settings.nranks; rank += stride)
+  for (int64_t rank = 0; rank < settings.nranks; rank += stride) {
     messages += processes[rank].messages * stride;
+    bytes += processes[rank].bytes * stride;
+  }
   char line[256];
   int length = snprintf(line, sizeof line,
                         "{\"event\":\"progress\",\"started\":%" PRId64 ",\"formed\":%" PRId64
-                        ",\"messages\":%" PRId64 "}\n",
-                        started_ranks, formed_ranks, messages);
+                        ",\"messages\":%" PRId64 ",\"bytes\":%" PRId64 "}\n",
+                        started_ranks, formed_ranks, messages, bytes);
   /* A survey's events are buffered, and this line could land in the middle of one. */
   if (!settings.surveys) __real_write(settings.events_fd, line, length);
   errno = saved_errno;

@@ -1,11 +1,7 @@
-/* Descriptors, listeners and the handshake. No socket here is one of the kernel's.
- *
- * The rules and costs are those of emucoll.sim.network: a connection takes a round trip, and a
- * listener whose queue is full drops the request, which is repeated at the times of Linux. */
+/* Descriptors, addresses, listeners, and closing. No socket here is one of the kernel's. */
 #include "program.h"
 
 #include <fcntl.h>
-#include <netinet/in.h>
 #include <stdarg.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
@@ -36,11 +32,6 @@ void set_up_sockets(void) {
   hosts = __real_calloc(host_count, sizeof *hosts);
 }
 
-static int fail(int error) {
-  errno = error;
-  return -1;
-}
-
 struct socket *socket_of(int fd) {
   unsigned index = fd - FIRST_VIRTUAL_FD;
   if (index < (unsigned)descriptor_count && descriptors[index]) return descriptors[index];
@@ -59,7 +50,12 @@ static int new_descriptor(struct socket *socket) {
   int index = unused_count ? unused_descriptors[--unused_count] : descriptor_count++;
   descriptors[index] = socket;
   socket->references++;
-  count_descriptor(self->process);
+  struct process *process = self->process;
+  count_descriptor(process);
+  if (expects_crashes && is_rank(process)) {
+    process->opened = __real_realloc(process->opened, (process->opened_count + 1) * sizeof index);
+    process->opened[process->opened_count++] = index;
+  }
   return FIRST_VIRTUAL_FD + index;
 }
 
@@ -119,19 +115,30 @@ int __wrap_dup2(int fd, int new_fd) {
   return new_fd;
 }
 
+static void close_descriptor(int index) {
+  struct socket *socket = descriptors[index];
+  descriptors[index] = NULL;
+  unused_descriptors[unused_count++] = index;
+  self->process->descriptors--;
+  release(socket);
+}
+
+void close_all_descriptors(void) {
+  for (int number = 0; number < self->process->opened_count; number++) {
+    int index = self->process->opened[number];
+    if (descriptors[index] && descriptors[index]->process == self->process) close_descriptor(index);
+  }
+}
+
 int __wrap_close(int fd) {
   if (!is_virtual(fd)) {
     int result = __real_close(fd);
     if (result == 0 && self && self->process->descriptors) self->process->descriptors--;
     return result;
   }
-  struct socket *socket = socket_of(fd);
-  if (!socket) return -1;
-  descriptors[fd - FIRST_VIRTUAL_FD] = NULL;
-  unused_descriptors[unused_count++] = fd - FIRST_VIRTUAL_FD;
-  self->process->descriptors--;
+  if (!socket_of(fd)) return -1;
   spend(0, 0);
-  release(socket);
+  close_descriptor(fd - FIRST_VIRTUAL_FD);
   return 0;
 }
 
@@ -162,16 +169,28 @@ int __wrap_fcntl(int fd, int command, long value) {
   return command == F_GETFL ? O_RDWR | (socket->is_nonblocking ? O_NONBLOCK : 0) : 0;
 }
 
-int __wrap_setsockopt(int fd, int level, int option, const struct timeval *value) {
+int __wrap_setsockopt(int fd, int level, int option, const void *value) {
   struct socket *socket = socket_of(fd);
-  if (socket && level == SOL_SOCKET && option == SO_RCVTIMEO)
-    socket->receive_timeout = value->tv_sec * SECOND + value->tv_usec * 1000;
-  return socket ? 0 : -1;
+  if (!socket || level != SOL_SOCKET) return socket ? 0 : -1;
+  const struct timeval *timeout = value;
+  const struct linger *linger = value;
+  if (option == SO_RCVTIMEO)
+    socket->receive_timeout = timeout->tv_sec * SECOND + timeout->tv_usec * 1000;
+  if (option == SO_SNDTIMEO)
+    socket->send_timeout = timeout->tv_sec * SECOND + timeout->tv_usec * 1000;
+  if (option == SO_LINGER) socket->resets_at_close = linger->l_onoff && !linger->l_linger;
+  return 0;
 }
 
-int __wrap_getsockopt(int fd, UNUSED int level, UNUSED int option, void *value, socklen_t *size) {
+int __wrap_getsockopt(int fd, int level, int option, void *value, socklen_t *size) {
+  struct socket *socket = socket_of(fd);
+  if (!socket) return -1;
   __real_memset(value, 0, *size);
-  return socket_of(fd) ? 0 : -1;
+  if (level == SOL_SOCKET && option == SO_ERROR && socket->reset_at <= self->now) {
+    memcpy(value, &socket->error, smaller(*size, sizeof socket->error));
+    socket->error = 0;
+  }
+  return 0;
 }
 
 /* ---- Addresses. Host h is 10.0.0.1 + h, and any other address means the caller's own host. ----
@@ -179,7 +198,7 @@ int __wrap_getsockopt(int fd, UNUSED int level, UNUSED int option, void *value, 
 
 enum { FIRST_ADDRESS = 0x0a000001, FIRST_FREE_PORT = 32768, LAST_FREE_PORT = 60999 };
 
-static int64_t host_at(const struct sockaddr_in *address) {
+int64_t host_at(const struct sockaddr_in *address) {
   uint32_t host = ntohl(address->sin_addr.s_addr) - FIRST_ADDRESS;
   return host < host_count ? (int64_t)host : self->process->host;
 }
@@ -190,13 +209,22 @@ static struct socket *bound_to(int64_t host, int port) {
   return NULL;
 }
 
+struct socket *listener_at(int64_t host, int port) {
+  struct socket *socket = bound_to(host, port);
+  return socket && socket->kind == LISTENER ? socket : NULL;
+}
+
+int next_free_port(int64_t host) {
+  return FIRST_FREE_PORT + hosts[host].last_port++ % (LAST_FREE_PORT - FIRST_FREE_PORT + 1);
+}
+
 static int bind_port(struct socket *socket, int port) {
   struct host_ports *ports = &hosts[socket->process->host];
   if (port ? !!bound_to(socket->process->host, port)
            : ports->count > LAST_FREE_PORT - FIRST_FREE_PORT)
     return fail(EADDRINUSE);
   while (!port || bound_to(socket->process->host, port))
-    port = FIRST_FREE_PORT + ports->last_port++ % (LAST_FREE_PORT - FIRST_FREE_PORT + 1);
+    port = next_free_port(socket->process->host);
   if (ports->count == ports->capacity) {
     ports->capacity = 2 * ports->capacity + 16;
     ports->bound = __real_realloc(ports->bound, ports->capacity * sizeof *ports->bound);
@@ -233,7 +261,7 @@ int __wrap_getsockname(int fd, void *address, socklen_t *size) {
 int __wrap_getpeername(int fd, void *address, socklen_t *size) {
   struct socket *socket = socket_of(fd);
   if (!socket || !socket->peer_process) return socket ? fail(ENOTCONN) : -1;
-  return write_address(socket->peer_process, FIRST_FREE_PORT, address, size);
+  return write_address(socket->peer_process, socket->peer_port, address, size);
 }
 
 /* ---- Listeners ---- */
@@ -279,6 +307,20 @@ static bool is_full(struct listener *listener) {
   return listener->queued + not_yet_accepted > listener->backlog;
 }
 
+struct socket *queue_connection(struct socket *listening, nanos established_at) {
+  struct listener *listener = listening->listener;
+  if (is_full(listener)) return NULL;
+  struct socket *socket = new_socket(listening->process, CONNECTED);
+  socket->port = listening->port;
+  socket->established_at = established_at;
+  *(listener->first ? &listener->last->next : &listener->first) = socket;
+  listener->last = socket;
+  listener->queued++;
+  if (socket->process == store_process()) schedule(established_at, store_accepts, listening);
+  wake(listening->reader);
+  return socket;
+}
+
 nanos connection_time(const struct socket *listening) {
   return listening->listener->first ? listening->listener->first->established_at : NEVER;
 }
@@ -287,9 +329,9 @@ struct socket *take_connection(struct socket *listening) {
   struct listener *listener = listening->listener;
   struct socket *socket = listener->first;
   if (!socket) return NULL;
+  spend(socket->established_at, settings.accept);
   listener->first = socket->next;
   listener->queued--;
-  spend(socket->established_at, settings.accept);
   if (listener->accept_count == listener->capacity) {
     listener->capacity = 2 * listener->capacity + 2;
     listener->accepts = __real_realloc(listener->accepts, listener->capacity * sizeof(nanos));
@@ -300,23 +342,15 @@ struct socket *take_connection(struct socket *listening) {
 }
 
 int __wrap_accept4(int fd, void *address, socklen_t *size, int flags) {
-  struct socket *listening = socket_of(fd), *socket;
+  struct socket *listening = socket_of(fd);
   if (!listening) return -1;
   if (listening->kind == LOCAL) end_unsupported("a connection that is not TCP over IPv4");
   if (listening->kind != LISTENER) return fail(EINVAL);
   if (!has_free_descriptor()) return fail(EMFILE);
-  while (!(socket = take_connection(listening))) {
-    listening->reader = self;
-    self->wait = FOR_CONNECTION;
-    self->awaited = NULL;
-    if (listening->is_nonblocking) {
-      note_idle_call(listening);
-      return fail(EAGAIN);
-    }
-    wait_until(NEVER);
-  }
+  if (!await_readable(listening, !listening->is_nonblocking)) return fail(EAGAIN);
+  struct socket *socket = take_connection(listening);
   socket->is_nonblocking = flags & SOCK_NONBLOCK;
-  if (address) write_address(socket->peer_process, FIRST_FREE_PORT, address, size);
+  if (address) write_address(socket->peer_process, socket->peer_port, address, size);
   return new_descriptor(socket);
 }
 
@@ -324,69 +358,29 @@ int __wrap_accept(int fd, void *address, socklen_t *size) {
   return __wrap_accept4(fd, address, size, 0);
 }
 
-/* ---- Connecting and closing ---- */
+/* ---- Closing ---- */
 
-static nanos latency_between(int64_t host, int64_t other) {
-  if (host == other) return settings.host_latency;
-  bool shares_rack = host / settings.hosts_per_rack == other / settings.hosts_per_rack;
-  return shares_rack ? settings.rack_latency : settings.latency;
+void reset_socket(struct socket *socket, nanos time, int error) {
+  if (socket->reset_at && socket->reset_at <= time) return;
+  bool has_ended_before = socket->closed_at && socket->closed_at < time;
+  socket->reset_at = time;
+  socket->error = has_ended_before ? EPIPE : error;
+  if (!has_ended_before) socket->closed_at = time;
+  if (socket->process == store_process()) schedule(time, store_reads, socket);
+  wake(socket->reader);
+  wake(socket->writer);
 }
 
-static void establish(struct socket *socket, struct socket *listening, nanos handshake) {
-  struct socket *other = new_socket(listening->process, CONNECTED);
-  socket->kind = CONNECTED;
-  socket->peer = other;
-  other->peer = socket;
-  socket->peer_process = other->process;
-  other->peer_process = socket->process;
-  socket->latency = other->latency = latency_between(socket->process->host, other->process->host);
-  other->established_at = self->now + 2 * handshake;
-  struct listener *listener = listening->listener;
-  *(listener->first ? &listener->last->next : &listener->first) = other;
-  listener->last = other;
-  listener->queued++;
-  self->process->connections++;
-  self->process->has_met_rank |= is_rank(other->process);
-  if (other->process == store_process()) schedule(other->established_at, store_accepts, listening);
-  wake(listening->reader);
-}
-
-/* Even a non-blocking connect returns only when it has succeeded or failed, which POSIX allows. */
-int __wrap_connect(int fd, const struct sockaddr_in *address) {
-  struct socket *socket = socket_of(fd);
-  if (!socket) return -1;
-  if (socket->kind == LOCAL) end_unsupported("a connection that is not TCP over IPv4");
-  if (socket->kind != UNCONNECTED) return fail(EISCONN);
-  if (address->sin_family != AF_INET) return fail(EAFNOSUPPORT);
-  int64_t host = host_at(address);
-  nanos handshake = settings.handshake_latency;
-  if (handshake < 0) handshake = latency_between(self->process->host, host);
-  spend(0, settings.connect);
-  nanos began = self->now;
-  self->wait = FOR_CONNECTION;
-  for (int retry = 0; retry <= settings.syn_retry_count; retry++) {
-    sleep_until(began + (retry ? settings.syn_retries[retry - 1] : 0) + handshake);
-    struct socket *listening = bound_to(host, ntohs(address->sin_port));
-    bool is_refused = !listening || listening->kind != LISTENER;
-    if (!is_refused && is_full(listening->listener)) {
-      listening->process->dropped_syns++;
-      progress++;
-      continue;
-    }
-    if (!is_refused) establish(socket, listening, handshake);
-    spend(0, handshake);
-    self->process->in_socket_calls += handshake; /* the way there */
-    return is_refused ? fail(ECONNREFUSED) : 0;
-  }
-  sleep_until(began + settings.syn_give_up);
-  return fail(ETIMEDOUT);
+/* When the peer learns of what the caller does to a socket now. */
+static nanos time_at_peer(const struct socket *socket) {
+  return later(self->now, self->process->wire_free_at) + socket->latency + 1;
 }
 
 /* Lets the peer read what is under way, and then the end of the stream. */
 static void end_stream(struct socket *socket) {
   struct socket *peer = socket->peer;
   if (!peer || peer->closed_at) return;
-  peer->closed_at = later(self->now, self->process->wire_free_at) + socket->latency + 1;
+  peer->closed_at = time_at_peer(socket);
   if (peer->process == store_process()) schedule(peer->closed_at, store_reads, peer);
   wake(peer->reader);
 }
@@ -397,22 +391,33 @@ int __wrap_shutdown(int fd, int how) {
   return socket ? 0 : -1;
 }
 
+/* Linux resets a connection that is closed with unread data, or that gets data afterwards. */
+static void disconnect_peer(struct socket *socket) {
+  struct socket *peer = socket->peer;
+  nanos arrival = data_time(socket);
+  if (socket->resets_at_close || arrival <= self->now) {
+    reset_socket(peer, time_at_peer(socket), ECONNRESET);
+  } else {
+    end_stream(socket);
+    if (arrival != NEVER) reset_socket(peer, later(arrival, peer->closed_at) + socket->latency, EPIPE);
+  }
+  /* A sender that waits for room goes on waiting until the reset arrives. */
+  if (socket->unread >= settings.window_bytes) peer->room_at = peer->reset_at;
+  peer->peer = NULL;
+}
+
 void close_socket(struct socket *socket) {
   if (socket->port) unbind(socket);
   if (socket->listener) {
     for (struct socket *queued = socket->listener->first, *next; queued; queued = next) {
       next = queued->next;
-      if (queued->peer) queued->peer->is_reset = true;
+      queued->resets_at_close = true;
       close_socket(queued);
     }
     __real_free(socket->listener->accepts);
     __real_free(socket->listener);
   }
-  end_stream(socket);
-  if (socket->peer) {
-    socket->peer->peer = NULL;
-    wake(socket->peer->writer);
-  }
+  if (socket->peer) disconnect_peer(socket);
   discard_unread(socket);
   /* Events may still name a socket of the store. */
   if (socket->process == store_process()) {

@@ -82,6 +82,12 @@ static inline void copy(char *to, const char *from, size_t size) {
     memcpy(to, from, size);
 }
 
+/* The peer has closed its end. It may have run ahead, so that the data was there by then. */
+static void answer_with_reset(struct socket *socket, nanos arrival) {
+  nanos answered_at = later(arrival + socket->latency, socket->closed_at);
+  reset_socket(socket, answered_at, ECONNRESET);
+}
+
 void transmit(struct socket *socket, const char *data, size_t size) {
   enum storage storage = size <= MAX_INLINE_BYTES ? INLINE : COPIED;
   if (is_in_table(data) && check_sent(data, size)) storage = IN_TABLE;
@@ -93,7 +99,7 @@ void transmit(struct socket *socket, const char *data, size_t size) {
   process->messages++;
   process->bytes += size;
   struct socket *to = socket->peer;
-  if (RARELY(!to)) return;
+  if (RARELY(!to)) return answer_with_reset(socket, process->wire_free_at + socket->latency);
 
   struct piece *piece = append_piece(to, footprint(size, storage));
   *piece = (struct piece){process->wire_free_at + socket->latency, size, storage, process->chain};
@@ -127,11 +133,6 @@ size_t take_bytes(struct socket *socket, char *data, size_t size) {
 
 /* ---- The library's calls ---- */
 
-static ssize_t fail(int error) {
-  errno = error;
-  return -1;
-}
-
 static struct socket *connection_of(int fd) {
   struct socket *socket = socket_of(fd);
   if (!socket || socket->kind == CONNECTED) return socket;
@@ -142,7 +143,8 @@ static struct socket *connection_of(int fd) {
 
 static void note_wait(struct socket *socket, enum wait wait) {
   *(wait == FOR_ROOM ? &socket->writer : &socket->reader) = self;
-  self->wait = wait;
+  bool awaits_connection = socket->kind == LISTENER || !socket->peer_process;
+  self->wait = awaits_connection ? FOR_CONNECTION : wait;
   self->awaited = socket->peer_process;
 }
 
@@ -151,41 +153,69 @@ static size_t room_of(const struct socket *socket) {
   return settings.window_bytes - smaller(unread, settings.window_bytes);
 }
 
-ssize_t __wrap_send(int fd, const char *data, size_t size, int flags) {
-  struct socket *socket = connection_of(fd);
-  if (RARELY(!socket)) return -1;
-  for (size_t sent = 0;;) {
-    /* Until the news of its peer's close has arrived, a sender does not notice it. */
-    if (RARELY(!socket->peer) && socket->closed_at <= self->now)
-      return fail(socket->is_reset ? ECONNRESET : EPIPE);
-    size_t part = smaller(size - sent, room_of(socket));
-    if (part) transmit(socket, data + sent, part);
-    if ((sent += part) == size) return sent;
-    note_wait(socket, FOR_ROOM);
-    if (flags & MSG_DONTWAIT || socket->is_nonblocking) {
-      if (sent) return sent;
-      note_idle_call(&socket->writer);
-      return fail(EAGAIN);
-    }
-    wait_until(NEVER);
-  }
+/* These return from when a call can go on, or NEVER if that is not known yet. */
+static inline nanos writable_time(const struct socket *socket) {
+  return room_of(socket) ? socket->room_at : NEVER;
 }
 
-/* Returns when a read has something to return, or NEVER if that is not known yet. */
-static nanos readable_time(const struct socket *socket) {
+static inline nanos readable_time(const struct socket *socket) {
+  if (socket->first_chunk) return first_piece(socket)->arrival;
   if (socket->kind == LISTENER) return connection_time(socket);
-  return socket->first_chunk || !socket->closed_at ? data_time(socket) : socket->closed_at;
+  return socket->closed_at ? socket->closed_at : NEVER;
 }
 
-static bool wait_until_readable(struct socket *socket) {
-  nanos deadline = socket->receive_timeout ? self->now + socket->receive_timeout : NEVER;
-  while (readable_time(socket) == NEVER) {
-    note_wait(socket, FOR_DATA);
+static inline nanos ready_time(const struct socket *socket, enum wait wait) {
+  return wait == FOR_ROOM ? writable_time(socket) : readable_time(socket);
+}
+
+static bool block(struct socket *socket, enum wait wait, nanos timeout) {
+  nanos deadline = timeout ? self->now + timeout : NEVER;
+  while (ready_time(socket, wait) == NEVER) {
+    note_wait(socket, wait);
     if (!wait_until(deadline)) return false;
   }
-  if (readable_time(socket) <= deadline) return true;
+  if (ready_time(socket, wait) <= deadline) return true;
   self->now = deadline;
   return false;
+}
+
+static inline bool try_once(struct socket *socket, enum wait wait) {
+  if (is_due(ready_time(socket, wait))) return true;
+  note_wait(socket, wait);
+  note_idle_call(wait == FOR_ROOM ? &socket->writer : &socket->reader, ready_time(socket, wait));
+  /* If the caller was suspended, this saves it a round of its loop. */
+  return is_due(ready_time(socket, wait));
+}
+
+bool await_writable(struct socket *socket, bool may_wait) {
+  return may_wait ? block(socket, FOR_ROOM, socket->send_timeout) : try_once(socket, FOR_ROOM);
+}
+
+bool await_readable(struct socket *socket, bool may_wait) {
+  return may_wait ? block(socket, FOR_DATA, socket->receive_timeout) : try_once(socket, FOR_DATA);
+}
+
+static int take_error(struct socket *socket) {
+  int error = socket->error ? socket->error : EPIPE;
+  socket->error = 0;
+  self->now = later(self->now, socket->reset_at);
+  return fail(error);
+}
+
+ssize_t __wrap_send(int fd, const char *data, size_t size, int flags) {
+  struct socket *socket = connection_of(fd);
+  if (RARELY(!socket || !size)) return socket ? 0 : -1;
+  bool may_wait = !(flags & MSG_DONTWAIT || socket->is_nonblocking);
+  size_t sent = 0;
+  do {
+    if (!await_writable(socket, may_wait)) return sent ? (ssize_t)sent : fail(EAGAIN);
+    if (RARELY(socket->reset_at) && socket->reset_at <= later(self->now, socket->room_at))
+      return sent ? (ssize_t)sent : take_error(socket);
+    size_t part = smaller(size - sent, room_of(socket));
+    transmit(socket, data + sent, part);
+    sent += part;
+  } while (sent < size && may_wait);
+  return sent;
 }
 
 ssize_t __wrap_recv(int fd, char *data, size_t size, int flags) {
@@ -193,23 +223,22 @@ ssize_t __wrap_recv(int fd, char *data, size_t size, int flags) {
   if (RARELY(!socket || !size)) return socket ? 0 : -1;
   if (RARELY(flags & (MSG_PEEK | MSG_OOB))) end_unsupported("recv with MSG_PEEK or MSG_OOB");
   bool may_wait = !(flags & MSG_DONTWAIT || socket->is_nonblocking);
-  if (may_wait && !wait_until_readable(socket)) return fail(EAGAIN);
   /* A caller that serves several sockets may have more to send. If it got data now only because its
    * peer has happened to run first, those sends would seem to depend on that data. */
-  bool comes_too_early = self->has_just_sent && !may_wait;
-  self->has_just_sent = false;
-  if (comes_too_early || !socket->first_chunk) {
-    if (RARELY(socket->closed_at) && !socket->first_chunk) {
-      self->now = later(self->now, socket->closed_at);
-      return socket->is_reset ? fail(ECONNRESET) : 0;
-    }
+  if (self->has_just_sent && !may_wait && !socket->closed_at) {
+    self->has_just_sent = false;
     note_wait(socket, FOR_DATA);
-    note_idle_call(socket);
+    note_idle_call(&socket->reader, readable_time(socket));
     return fail(EAGAIN);
+  }
+  if (!await_readable(socket, may_wait)) return fail(EAGAIN);
+  if (RARELY(!socket->first_chunk)) {
+    self->now = later(self->now, socket->closed_at);
+    return socket->error && socket->error != EPIPE ? take_error(socket) : 0;
   }
   spend(data_time(socket), settings.receive);
   size_t taken = take_bytes(socket, data, size);
-  while (may_wait && flags & MSG_WAITALL && taken < size && wait_until_readable(socket) &&
+  while (may_wait && flags & MSG_WAITALL && taken < size && await_readable(socket, true) &&
          socket->first_chunk) {
     spend(data_time(socket), 0);
     taken += take_bytes(socket, data + taken, size - taken);
@@ -254,42 +283,46 @@ ssize_t __wrap_writev(int fd, struct iovec *parts, int count) {
   return __wrap_sendmsg(fd, &(struct msghdr){.msg_iov = parts, .msg_iovlen = count}, 0);
 }
 
-/* Returns when the first of the awaited things happens, and marks those that happen until then. */
-static nanos mark_ready(struct pollfd *polled, nfds_t count, nanos until) {
+/* Returns when the first of the awaited things happens, and marks those that have happened. */
+static nanos mark_ready(struct pollfd *polled, nfds_t count) {
   nanos first = NEVER;
   for (struct pollfd *entry = polled; entry < polled + count; entry++) {
     entry->revents = 0;
     if (entry->fd < 0) continue;
     struct socket *socket = socket_of(entry->fd);
     if (!socket) end_unsupported("poll on a descriptor that is not an open socket");
-    nanos readable = entry->events & POLLIN ? readable_time(socket) : NEVER;
-    nanos writable = entry->events & POLLOUT && room_of(socket) ? socket->room_at : NEVER;
-    entry->revents = (readable <= until ? POLLIN : 0) | (writable <= until ? POLLOUT : 0);
+    nanos reset_at = socket->reset_at ? socket->reset_at : NEVER;
+    const struct {
+      short event;
+      nanos time;
+    } happenings[] = {
+        {entry->events & POLLIN, readable_time(socket)},
+        {entry->events & POLLOUT, writable_time(socket)},
+        {entry->events & POLLRDHUP, socket->closed_at ? socket->closed_at : NEVER},
+        {POLLHUP | (socket->error ? POLLERR : 0), reset_at},
+    };
+    for (size_t index = 0; index < sizeof happenings / sizeof *happenings; index++) {
+      if (happenings[index].event) first = earlier(first, happenings[index].time);
+      if (happenings[index].time <= self->now) entry->revents |= happenings[index].event;
+    }
     if (entry->events & POLLOUT) note_wait(socket, FOR_ROOM);
-    if (entry->events & POLLIN) note_wait(socket, FOR_DATA);
-    if (socket->kind == LISTENER) self->wait = FOR_CONNECTION;
-    first = readable < first ? readable : first;
-    first = writable < first ? writable : first;
+    if (entry->events != POLLOUT) note_wait(socket, FOR_DATA);
   }
   return first;
 }
 
 int __wrap_poll(struct pollfd *polled, nfds_t count, int timeout_ms) {
-  nanos deadline = timeout_ms < 0 ? NEVER : self->now + timeout_ms * (nanos)1000000;
-  /* A short timeout belongs to a loop. Following each of its rounds would take too many events. */
-  bool is_loop = count && timeout_ms >= 0 && timeout_ms < 1000;
-  nanos first;
+  nanos deadline = timeout_ms < 0 ? NEVER : self->now + timeout_ms * MILLISECOND;
   self->has_just_sent = false;
-  while ((first = mark_ready(polled, count, self->now)) == NEVER) {
-    if (is_loop) {
-      self->now = deadline;
-      note_idle_call(polled);
-      return 0;
-    }
-    if (!wait_until(deadline)) return 0;
+  nanos first = mark_ready(polled, count);
+  while (timeout_ms && (first == NEVER || first > deadline) && wait_until(deadline))
+    first = mark_ready(polled, count);
+  if (timeout_ms ? first > deadline : !is_due(first)) {
+    if (count) note_idle_call(polled, first);
+    return 0;
   }
-  self->now = later(self->now, first > deadline && !is_loop ? deadline : first);
-  mark_ready(polled, count, self->now);
+  self->now = later(self->now, first);
+  mark_ready(polled, count);
   int ready = 0;
   for (nfds_t index = 0; index < count; index++) ready += polled[index].revents != 0;
   return ready;

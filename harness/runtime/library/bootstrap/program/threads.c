@@ -41,6 +41,7 @@ int __real_clock_gettime(clockid_t clock, struct timespec *time);
 /* All clocks begin at zero. Each reading takes a little time, so that a loop can wait for one. */
 static nanos read_clock(void) {
   if (self->is_measured) add_measured_cpu();
+  self->has_read_clock = true;
   return self->now += 25;
 }
 
@@ -58,6 +59,13 @@ int __wrap_gettimeofday(struct timeval *time) {
   return 0;
 }
 
+time_t __wrap_time(time_t *result) {
+  struct timespec precise;
+  __wrap_clock_gettime(CLOCK_REALTIME, &precise);
+  if (result) *result = precise.tv_sec;
+  return precise.tv_sec;
+}
+
 /* std::chrono::steady_clock::now and system_clock::now, which return nanoseconds. */
 nanos __wrap__ZNSt6chrono3_V212steady_clock3nowEv(void) { return self ? read_clock() : 0; }
 nanos __wrap__ZNSt6chrono3_V212system_clock3nowEv(void) { return self ? read_clock() : 0; }
@@ -68,7 +76,7 @@ int pthread_create(pthread_t *thread, UNUSED const pthread_attr_t *attributes,
                    void *(*function)(void *), void *argument) {
   if (!self) end_unsupported("a thread that starts while the library is loaded");
   struct fiber *fiber = new_fiber(self->process, function, argument);
-  fiber->now = self->now;
+  fiber->last_success_at = fiber->now = self->now;
   if (!is_rank(self->process)) {
     fiber->is_measured = true;
     self->process->fiber = fiber;
