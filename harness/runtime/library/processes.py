@@ -7,6 +7,7 @@ import asyncio
 import os
 import signal
 import socket
+import struct
 import subprocess
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,6 +22,7 @@ from emucoll.memory_file import create_memory_file
 
 MAX_LOG_BYTES = 8 << 20
 """Of a longer log, the beginning and the end are kept."""
+_TURN_WAIT_S, _MAX_TURNS = 2, 64
 
 
 @dataclass
@@ -43,8 +45,11 @@ class RankProcesses:
         variables: dict[str, str],
         interface: str,
         on_event: Callable[[str, events.Event], None],
+        take_turns: bool = False,
     ) -> None:
-        """`variables` are those of `rank_variables`; ranks use the network `interface`."""
+        """`variables` are those of `rank_variables`; ranks use the network `interface`. With
+        `take_turns`, no more of them compute at a time than this process has cores.
+        """
         self._build, self._on_event = build, on_event
         self._loop = asyncio.get_running_loop()
         self._processes: dict[str, _Process] = {}
@@ -54,6 +59,9 @@ class RankProcesses:
         self._environment = process_environment(
             variables, build.folder, build.cuda_version, interface, self._topology
         )
+        self._turns = _create_turns() if take_turns else []
+        if self._turns:
+            self._environment["EMUCOLL_STANDIN_TURNS"] = ",".join(map(str, self._turns))
 
     def request(self, name: str, request: events.Request) -> None:
         """Act on a request for the process `name`. Its answer comes as an event."""
@@ -84,7 +92,8 @@ class RankProcesses:
             os.close(process.log)
         for path in self._shared_memory:
             Path(path).unlink(missing_ok=True)
-        os.close(self._topology)
+        for descriptor in (self._topology, *self._turns):
+            os.close(descriptor)
 
     def _start(self, name: str, start: events.Start) -> None:
         channel, childs_end = socket.socketpair()
@@ -97,7 +106,7 @@ class RankProcesses:
                     stdin=childs_end.fileno(),
                     stdout=log,
                     stderr=log,
-                    pass_fds=[self._topology],
+                    pass_fds=[self._topology, *self._turns],
                     env={**self._environment, **start.variables, "NCCL_HOSTID": start.host},
                 )
         except OSError as error:
@@ -131,6 +140,15 @@ class RankProcesses:
             else:
                 self._on_event(name, event)
         return True
+
+
+def _create_turns() -> list[int]:
+    """Return the descriptors through which ranks take and give turns. See `standin/turns.c`."""
+    taking, giving = socket.socketpair(type=socket.SOCK_DGRAM)
+    taking.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", _TURN_WAIT_S, 0))
+    for _ in range(min(len(os.sched_getaffinity(0)), _MAX_TURNS)):
+        giving.send(b"\0")
+    return [taking.detach(), giving.detach()]
 
 
 def read_log(log: int) -> str:

@@ -94,7 +94,13 @@ async def _supervise(job: Job) -> Observation:
         job.spec, lambda name, request: processes.request(name, request), job.ends_when_idle
     )
     processes: RankProcesses = RankProcesses(
-        job.build, job.topology_xml, job.variables, "lo", controller.on_event
+        job.build,
+        job.topology_xml,
+        job.variables,
+        "lo",
+        controller.on_event,
+        # With all ranks real, NCCL's timers would count the waits for a turn.
+        take_turns=job.spec.real == "one",
     )
     if job.spec.real == "one":
         # Imported only now: numpy starts threads, after which no namespace can be entered.

@@ -250,7 +250,7 @@ class Checker:
 
     def _skip_larger_if_stopped(self, record: RunRecord) -> None:
         """Drop the larger sizes of a run that has not finished, if each may take long to fail."""
-        if not record.run.rules.has_slow_runs or not record.has_stopped or record.refusal:
+        if not record.run.rules.may_outgrow_machine or not record.has_stopped or record.refusal:
             return
         nranks = record.run.spec.nranks
         larger = [other for other in self.records if other.run.spec.nranks > nranks]

@@ -47,11 +47,11 @@ class WorkloadCheck(NamedTuple):
     is_built: bool = False
     """Whether each revision builds the code. It is then an error if the base cannot run it."""
     has_slow_runs: bool = False
-    """Whether a run takes so long that the default sizes are few and large, and that the larger
-    ones are skipped after a failure.
-    """
+    """Whether a run takes so long that the default sizes are few and large."""
     may_outgrow_machine: bool = False
-    """Whether a deadline or a lost process on both sides is a limit of emucoll."""
+    """Whether a deadline or a lost process on both sides is a limit of emucoll. Larger sizes
+    are then skipped after a failure.
+    """
     warns_of_same_files: bool = False
     """Whether a warning says that both sides have loaded equal files."""
 
@@ -226,7 +226,6 @@ _LIBRARY = WorkloadCheck(
     # The evidence is only a log, which says less than the cause.
     explain=lambda error: _with_detail(error.what, error.cause or error.evidence),
     is_built=True,
-    has_slow_runs=True,
     may_outgrow_machine=True,
 )
 CHECKS: dict[type[Workload], WorkloadCheck] = {

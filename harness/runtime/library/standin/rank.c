@@ -100,6 +100,7 @@ static int enqueue(const char *function, int reduction_or_root) {
 static void call_nccl(const char *request) {
   double began_s = now_s();
   int first, second, ids_at, result;
+  standin_take_turn();
   if (sscanf(request, "init %d %d %n", &first, &second, &ids_at) == 2)
     result = init(first, second, request + ids_at);
   else if (sscanf(request, "split %d %d", &first, &second) == 2)
@@ -110,6 +111,7 @@ static void call_nccl(const char *request) {
     result = enqueue("ncclBroadcast", ROOT_RANK);
   else
     abort();
+  standin_end_turn();
   standin_send("{\"event\":\"returned\",\"result\":%d,\"seconds\":%.6f}", result,
                now_s() - began_s);
 }

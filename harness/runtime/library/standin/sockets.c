@@ -43,7 +43,9 @@ static void wait_if_idle(ssize_t result, int fd, short events) {
   if (++idle_calls > SPINS) {
     /* The sleep is limited, because NCCL may also be waiting for something that is no socket. */
     int timeout_ms = idle_calls < SPINS + SHORT_SLEEPS ? SHORT_SLEEP_MS : LONG_SLEEP_MS;
+    standin_end_turn();
     poll(awaited, awaited_count, timeout_ms);
+    if (is_main_thread()) standin_take_turn();
     errno = EAGAIN;
   }
 }

@@ -12,6 +12,7 @@
  *   memory.c                      the memory behind runtime and driver
  *   net_plugin.c                  NICs that connect and move nothing
  *   sockets.c, clock.c            counting and waiting on sockets; NCCL's own timers
+ *   turns.c                       how many ranks compute at a time
  *   host.c                        the emulated host, as emucoll describes it in the environment
  *   events.c                      what a process reports to emucoll
  *   glibc_compat.c                names that an older glibc lacks
@@ -120,6 +121,11 @@ EXPORT int standin_open_channel(void);
 void write_traffic(FILE *json);
 /* Whether the calling thread's last socket call found nothing to do. */
 EXPORT bool standin_waits_for_socket(void);
+
+/* ---- turns.c ---- */
+
+EXPORT void standin_take_turn(void);
+EXPORT void standin_end_turn(void);
 
 /* ---- memory.c ---- */
 
