@@ -46,6 +46,33 @@ def test_a_crash_with_all_ranks_real_is_the_librarys(emucoll: Commands, tmp_path
     assert error["code"] == "library-crashed" and "--real all -np 8" in error["next"]
 
 
+@pytest.mark.parametrize("rank", [0, 5, 199])
+def test_any_rank_can_be_the_real_one(emucoll: Commands, tmp_path: Path, rank: int) -> None:
+    command = "run", "--library", debian_nccl(), *ONE_REAL, "--real-ranks", rank, "--json"
+    result = emucoll(*command, "--groups", "tp=2,dp=100", "--out", tmp_path / "out").document
+    assert result["wrong"] == 0
+    [log] = (tmp_path / "out" / "nccl-logs").iterdir()
+    assert f"rank {rank} nRanks 200 nNodes 100 localRanks 2 localRank {rank % 2}" in log.read_text()
+
+
+def test_a_bug_of_the_last_ranks_shows_only_on_them(emucoll: Commands, tmp_path: Path) -> None:
+    env = planted(tmp_path, after="if (rank > 6 && rank == nranks - 1) abort();")
+    assert emucoll("run", "--library", debian_nccl(), *ONE_REAL, env=env).exit_code == 0
+    error = failed(emucoll, 1, *ONE_REAL, "--real-ranks", 199, env=env)
+    assert (error["rank"], error["code"]) == (199, "library-crashed")
+    assert "--real all -np 8" in error["next"]
+    assert "bootstrap" not in error["next"]
+
+
+def test_a_check_that_runs_out_of_time_does_not_pass(emucoll: Commands, tmp_path: Path) -> None:
+    top = tmp_path / "nccl"
+    commit(top, {source.name: source.read_text() for source in SOURCES.glob("*.c")})
+    command = "check", "--library", "small.a", "--build", BUILD_COMMAND, "--base", "HEAD"
+    ended = emucoll(*command, "--deadline", "3ms", "--json", cwd=top)
+    assert ended.exit_code == 4
+    assert any("left no time" in (gate["note"] or "") for gate in ended.document["gates"])
+
+
 @pytest.mark.full
 def test_a_crash_only_at_scale_stays_undecided(emucoll: Commands, tmp_path: Path) -> None:
     env = planted(tmp_path, before="if (nranks > 500) abort();")

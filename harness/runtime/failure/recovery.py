@@ -125,7 +125,7 @@ def blame_faults(error: RunError, exit_code: int, recovery: Recovery) -> tuple[R
     named = recovery.faults if len(recovery.faults) <= _MAX_FAULTS_NAMED else recovery.faults[-1:]
     error = replace(
         error,
-        what=f"after {join_words([fault.what for fault in named])}, {error.what}",
+        what=f"after {', and then '.join(fault.what for fault in named)}, {error.what}",
         cause=" ".join(filter(None, [describe_struck(recovery.faults), error.cause])),
     )
     if not recovery.shared_globals:

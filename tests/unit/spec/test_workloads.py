@@ -42,6 +42,7 @@ VALUES = {
     "allgather": "ring",
     "plan_revision": "1",
     "real": "all",
+    "invariant": "examples.election:agree",
     "real_ranks": "3",
     **dict.fromkeys(("script_args", "until"), "main"),
     "groups": "tp=8,dp=2",
