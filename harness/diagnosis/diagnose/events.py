@@ -85,6 +85,8 @@ class Event(msgspec.Struct, gc=False, kw_only=True):
     pid: int | None = None
     bus: str = ""
     """The PCI address of the GPU, by which the kernel's messages name it."""
+    gpu_index: int | None = None
+    """The number of the GPU among those that the process can see."""
     time_s: float | None = None
     """When it happened, as `clock` counts it. For WAITS it is when the wait began."""
     waited_s: float = 0.0

@@ -36,6 +36,10 @@ class Evidence:
         """The first lines that report an error which is no event, or one that was survived."""
         self.failure_notice: SourceLine | None = None
         """A launcher's statement that the job has failed."""
+        self.step_termination: SourceLine | None = None
+        """srun's statement that it ends the remaining tasks."""
+        self.ranks_of_only_host = 0
+        """The job's size, if its launcher says that it has one host, and a rank for each GPU."""
         self.finish_notice: SourceLine | None = None
         """The program's statement that its training has ended."""
         self.last_step: SourceLine | None = None
@@ -189,7 +193,7 @@ class Evidence:
             if event.pid is not None and event.rank is not None:
                 processes[event.pid].add((short_host(event.host), event.rank))
         for event in self.events:
-            if event.rank is not None or (event.pid is None and not event.bus):
+            if event.rank is not None or not (event.pid or event.bus or event.gpu_index):
                 continue
             host = short_host(event.host)
             candidates = processes.get(event.pid or -1, ())

@@ -111,6 +111,10 @@ class Job:
         if rank is None and event.bus:
             rank = self.inits.rank_of_bus(event.host, event.bus)
             event.is_confirmed = False  # the message may be from an earlier job on this GPU
+        # GPU 0 tells nothing: a process may see only its own GPU, or use the first by mistake.
+        if event.pid is None and 0 < (event.gpu_index or 0) < self.evidence.ranks_of_only_host:
+            rank = event.gpu_index
+            event.is_confirmed = False  # a rank can allocate on any GPU of its host
         return rank
 
     def _doubt_ranks_that_may_be_initializing(self, findings: list[Finding]) -> list[Finding]:

@@ -221,6 +221,8 @@ class Initializations:
         others_start = _start_quotes(one for one in members.values() if one.process not in known)
         if finding.kind is Kind.LATE:
             own = _start_quotes(one for one in members.values() if one.process in known)
+        elif finding.kind is Kind.FAILED:
+            own = [_warning_quote(process) for process in suspects[:MAX_LINES]]
         else:
             own = [Quote(process, process.last_line) for process in suspects[:MAX_LINES]]
         return [*own[: MAX_LINES - 1], *others_start[:1]]
@@ -354,6 +356,8 @@ class Initializations:
         truncated = {rank for rank in processes if processes[rank].source in self._truncated}
         pending = [rank for rank in stuck.ranks if rank not in truncated]
         is_done_anywhere = communicator.is_done_anywhere
+        if is_done_anywhere:  # a rank that has gone on has only lost its line Init COMPLETE
+            pending = [rank for rank in pending if not _has_gone_on(communicator.members[rank])]
         ranks = self._global_ranks(communicator, pending)
         if is_done_anywhere and all(rank in in_collective for rank in ranks):
             return None
@@ -398,6 +402,23 @@ class Initializations:
 
 def _wait_event(what: str, process: Process, rank: int | None) -> Event:
     return Event(kind=EventKind.WAITS, what=what, rank=rank, host=process.host, pid=process.pid)
+
+
+def _has_gone_on(member: Member) -> bool:
+    """Return whether the process has completed a later initialization on the same GPU."""
+    return member.process is not None and any(
+        other.done
+        and other.cuda_dev == member.cuda_dev
+        and other.start_position > member.start_position
+        for other in member.process.members
+    )
+
+
+def _warning_quote(process: Process) -> Quote:
+    """Return the warning that explains a failure. The last line is often about the cleanup."""
+    if (warn := most_relevant_warning(process.warnings)) is None:
+        return Quote(process, process.last_line)
+    return Quote(process, warn.line, f"NCCL {warn.level} {warn.text}")
 
 
 def _call_quote(process: Process) -> Quote:

@@ -17,7 +17,7 @@ from emucoll.harness.diagnosis.diagnose.history import describe_doubts, describe
 from emucoll.harness.diagnosis.diagnose.job import Job
 from emucoll.harness.diagnosis.diagnose.loader import JobFiles
 from emucoll.harness.diagnosis.diagnose.report import format_place
-from emucoll.harness.diagnosis.diagnose.rules.stops import first_stop
+from emucoll.harness.diagnosis.diagnose.rules.stops import describe_stop_after_failure, first_stop
 from emucoll.harness.diagnosis.diagnose.rules.wording import UNKNOWN_PHASE
 from emucoll.harness.diagnosis.diagnose.schema import DiagnoseResult, Outcome
 from emucoll.harness.diagnosis.diagnose.states import build_timeline, find_victims, list_states
@@ -112,7 +112,8 @@ def _add_history(result: DiagnoseResult, job: Job) -> None:
         additions += describe_doubts(evidence)
         stop = first_stop(evidence)
         if stop and stop.line and result.culprits[0].kind != Kind.STOPPED.code:
-            history.append(f"In the end, {stop.what} ({format_place(stop.line)}).")
+            ending = describe_stop_after_failure(stop, evidence)
+            history.append(f"In the end, {ending} ({format_place(stop.line)}).")
     if additions:
         result.summary = " ".join((as_sentence(result.summary or ""), *additions))
     result.evidence += history

@@ -257,7 +257,8 @@ class LogReader:
             else:
                 self._last_warning_index = len(self._records)
                 text = header.text.strip()
-                self._records.append(Warn(writer.origin, header.where, text, header.level))
+                warn = Warn(writer.origin, header.where, text, header.level, line=self._line_number)
+                self._records.append(warn)
 
     def _read_without_header(self, line: str, may_be_nccl: bool) -> None:
         """Read a line that has no complete header: a version, an Init line that lost its beginning,

@@ -128,6 +128,8 @@ class Warn(msgspec.Struct, frozen=True, gc=False):
     level: Literal["WARN", "ATTN", "DIAG", "FATAL"] = "WARN"
     more: int = 0
     """The number of further warnings of the same source that were only counted."""
+    line: int = 0
+    """The number of its line in the log."""
 
 
 class ProcessSeen(msgspec.Struct, frozen=True, gc=False):

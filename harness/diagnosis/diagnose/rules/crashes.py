@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from emucoll.harness.diagnosis.diagnose.events import Event, EventKind
 from emucoll.harness.diagnosis.diagnose.evidence import Evidence, short_host
 from emucoll.harness.diagnosis.diagnose.findings import Finding, Kind
-from emucoll.harness.diagnosis.diagnose.rules.stops import describe_signal, first_stop
+from emucoll.harness.diagnosis.diagnose.rules.stops import describe_signal, first_stop, is_cleanup
 from emucoll.harness.diagnosis.diagnose.rules.wording import (
     describe_writers,
     earliest,
@@ -97,8 +97,12 @@ def _blame_first(failures: list[Event], evidence: Evidence) -> Iterator[Finding]
     is_after_timeout = timeout is not None and all(map(timeout.precedes, first))
     is_proven = any(event.is_confirmed and event.rank is not None for event in first)
     may_be_victim = first[0].recognized is None and _SOUNDS_LIKE_WAIT.search(first[0].what)
-    is_in_doubt = bool(rivals or is_after_timeout or may_be_victim)
+    # The process that crashed of a signal need not be the one that printed the exception.
+    crashed = [event for event in first if event.exit_code and first[0].work]
+    is_in_doubt = bool(rivals or is_after_timeout or may_be_victim or crashed)
     yield from _widen(finding._replace(certain=is_proven and not is_in_doubt), first, evidence)
+    if crashed:
+        yield remark(f"The launcher reports for {describe_writers(crashed)}: {crashed[0].what}")
     for events in others[:2]:
         order = "at about the same time" if events in rivals else "later"
         text = f"{describe_writers(events)} also failed {order} ({events[0].what})"
@@ -305,7 +309,8 @@ def _unexplained_exits(evidence: Evidence) -> list[Event]:
         # After a timeout every rank exits, with or without a message.
         exits = [event for event in exits if _may_precede_timeout(event, timeout, evidence)]
     # srun reports the exits of torchrun's agents, which only repeat those of their ranks.
-    if ranks_of(evidence.events) or evidence.of_kind(EventKind.LOST_PEER) or stop:
+    is_stopped = stop is not None and not is_cleanup(stop, evidence)
+    if ranks_of(evidence.events) or evidence.of_kind(EventKind.LOST_PEER) or is_stopped:
         exits = [event for event in exits if event.rank is not None]
     return exits
 

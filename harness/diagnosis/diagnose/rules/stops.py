@@ -23,6 +23,39 @@ def first_stop(evidence: Evidence) -> Event | None:
     return min(stops, key=_position_in_table, default=None)
 
 
+def is_cleanup(stop: Event, evidence: Evidence) -> bool:
+    """Return whether srun itself has cancelled the step because a task had failed, as it does with
+    --kill-on-bad-exit. Slurm reports that in the same words as a user's scancel.
+    """
+    if not _may_end_only_step(stop, evidence):
+        return False
+    if (notice := evidence.step_termination) is None:
+        return _any_stop_says("DUE TO TASK FAILURE", evidence)
+    # srun also ends the step if its first task has failed of a signal from outside.
+    lines = (other.line for other in evidence.of_kind(EventKind.STOPPED) if other.line)
+    return all(line.file != notice.file or (line.line or 0) > (notice.line or 0) for line in lines)
+
+
+def describe_stop_after_failure(stop: Event, evidence: Evidence) -> str:
+    """Return how a job was ended in which something else had gone wrong before."""
+    if is_cleanup(stop, evidence):
+        return "srun ended the remaining tasks, because one had failed"
+    if _may_end_only_step(stop, evidence) and _any_stop_says("*** STEP ", evidence):
+        return "Slurm cancelled the step, which a failed task or a user can cause"
+    return stop.what
+
+
+def _may_end_only_step(stop: Event, evidence: Evidence) -> bool:
+    has_no_reason = stop.has_signature("cancelled") and not stop.is_from_terminal
+    return has_no_reason and not _any_stop_says("*** JOB ", evidence)
+
+
+def _any_stop_says(words: str, evidence: Evidence) -> bool:
+    return any(
+        stop.line and words in stop.line.text for stop in evidence.of_kind(EventKind.STOPPED)
+    )
+
+
 def find_interruption(evidence: Evidence) -> Iterator[Finding]:
     """Report Ctrl-C or a closed terminal that precedes every error. Ranks that shut down at
     different moments raise all kinds of errors, and time out.
@@ -50,7 +83,8 @@ def find_stop(evidence: Evidence) -> Iterator[Finding]:
         finding = _about_whole_job(stop)
         # Slurm also cancels a step because one of its tasks has failed.
         may_be_cleanup = finding.signature == "cancelled" and not stop.is_from_terminal
-        if not (may_be_cleanup and any(event.precedes(stop) for event in lost)):
+        follows_loss = may_be_cleanup and any(event.precedes(stop) for event in lost)
+        if not (follows_loss or is_cleanup(stop, evidence)):
             yield finding
     # A launcher that has seen a process fail signals the others itself.
     elif exits and not any(event.exit_code for event in evidence.of_kind(*_TROUBLES)):

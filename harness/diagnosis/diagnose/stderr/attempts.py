@@ -16,7 +16,8 @@ from emucoll.harness.diagnosis.diagnose.stderr.progress import Progress, Step
 
 START_WORDS = (
     *("restart", "omp_num_threads", "cmd = ", "accelerate launch", "global_rank", "ray in"),
-    *("nohup: ", "gpu available", "api server version", "# nthread"),
+    *("nohup: ", "gpu available", "api server version", "# nthread", "num_local_procs"),
+    "test starting",
 )
 """Every line that `_START` matches has one of these, in lower case."""
 _START = re.compile(
@@ -24,7 +25,8 @@ _START = re.compile(
     r"|(?P<torchrun>Setting OMP_NUM_THREADS environment)|runner\.py:\d+:main\] cmd = "
     r"|were not passed to `accelerate launch`|Initializing distributed: GLOBAL_RANK: 0,"
     r"|Started a local Ray instance|^nohup: ignoring input|^GPU available: |vLLM API server version"
-    r"|^# nThread \d+ nGpus"  # nccl-tests
+    r"|^# Collective test starting: (?P<test>\S+)|^# nThread (?P<test_options>\d+ nGpus.*)"
+    r"|nnodes=(?P<hosts>\d+), num_local_procs=\d+, node_rank=(?P<host_number>\d+)"  # DeepSpeed
 )
 _MIN_PAUSE_S = 5.0
 """How long after an exit a step must be, since the surviving ranks may still log their last."""
@@ -80,6 +82,10 @@ class Attempts:
         self._last_report_line = 0
         self._causes: set[str] = set()
         """The causes of the current attempt's exceptions."""
+        self._test_name = self._current_test = ""
+        """The program of nccl-tests that was named last, and the running one with its options."""
+        self.failed_tests: set[str] = set()
+        """The tests of the current attempt after whose failure another one began."""
 
     @property
     def has_failed(self) -> bool:
@@ -132,20 +138,40 @@ class Attempts:
 
     def _note_start(self, message: Message, start: re.Match[str]) -> None:
         self._progress.note_start(is_torchrun=bool(start["torchrun"]))
-        key = message.writer.task, message.writer.host, re.sub(r"\d", "", start[0])
+        if start["test"]:
+            self._test_name = start["test"]
+            return
+        if start["test_options"] and not self._repeats_failed_test(start["test_options"]):
+            return
+        # Each host of a DeepSpeed job prints the line once, with its own number.
+        words = start[0] if start["host_number"] else re.sub(r"\d", "", start[0])
+        key = message.writer.task, message.writer.host, words
         is_repeated, failure, time_s = key in self._seen_starts, self._failure, message.time_s
         # All hosts of one attempt run the same command, so none is the first with such a line.
         is_other_command = not is_repeated and all(key[2] != seen[2] for seen in self._seen_starts)
         self._seen_starts.add(key)
-        if failure is None:
+        may_be_late_host = start["hosts"] not in (None, "1") and not is_repeated
+        if start["test_options"]:
+            self._restart(Restart(message.number, time_s))
+        elif failure is None or may_be_late_host:
             return
-        if start["restart"]:
+        elif start["restart"]:
             self._restart(Restart(message.number, time_s))
         elif time_s is not None and failure.time_s is not None:
             if time_s >= int(failure.time_s) and (is_repeated or failure.is_fatal):
                 self._restart(Restart(message.number, time_s))
         elif is_repeated or (is_other_command and failure.ends_launcher):
             self._restart(Restart(message.number, time_s, may_be_other_host=True))
+
+    def _repeats_failed_test(self, options: str) -> bool:
+        """Note that a program of nccl-tests begins, and return whether it is the only one that has
+        failed so far. A script that goes on to a different test does not make up for a failure.
+        """
+        if self._failure is not None:
+            self.failed_tests.add(self._current_test)
+        self._current_test, self._failure = f"{self._test_name} {options}", None
+        self._last_exits.clear()
+        return self.failed_tests == {self._current_test}
 
     def note_step(self, step: Step) -> None:
         """Begin an attempt if two steps follow a failure, and cannot have been buffered."""
@@ -223,6 +249,7 @@ class Attempts:
         self._last_exits.clear()
         self._reported_ranks.clear()
         self._causes.clear()
+        self.failed_tests.clear()
 
 
 def line_number(event: Event) -> int:

@@ -12,6 +12,7 @@ from emucoll.harness.diagnosis.diagnose.clock import find_time
 from emucoll.harness.diagnosis.diagnose.events import Event, EventKind, Work
 from emucoll.harness.diagnosis.diagnose.stderr.attempts import line_number
 from emucoll.harness.diagnosis.diagnose.stderr.file_events import FileEvents
+from emucoll.harness.diagnosis.diagnose.stderr.interleaved import TracebackGroup, first_exception
 from emucoll.harness.diagnosis.diagnose.stderr.messages import (
     MAX_QUOTED_CHARACTERS,
     Message,
@@ -24,6 +25,8 @@ from emucoll.harness.diagnosis.signatures import MAX_SEARCHED_CHARACTERS, Recogn
 
 CONTINUATION_LINES = 8
 """How many lines after an error may still belong to it, such as NCCL's `Last error:`."""
+_MAX_LINES_BETWEEN_FRAMES = 32
+"""How many lines of source code and messages may separate the frames of interleaved tracebacks."""
 _LINES_OF_A_RUNNING_JOB = 200
 """How many lines of any kind after the last error suggest that the job went on."""
 _MIN_SURVIVAL_S = 5.0
@@ -53,8 +56,12 @@ _ANY_EXCEPTION = re.compile(
     r"(?!Message:|Arguments:)(?:[A-Za-z_]\w*\.)*[A-Z]\w*[a-z]\w*(?<!Warning)(?:: .*)?$"
 )
 """Matches an exception of any name, which is recognized only at the end of a traceback."""
-_INTERLEAVED_NAMES = re.compile(r"^([\w.]{1,100}?(?:Error|Exception|Interrupt))\1+[: ]*")
-"""Matches the name of an exception that several processes printed at the same moment."""
+_LIBRARY_FILE = re.compile(
+    r"(?:site|dist)-packages|/lib(?:64)?/python\d|/bin/[\w-]+$|/torchinductor_|\.(?:pyx|pxi)$"
+)
+"""Matches installed packages and their commands, the standard library, and generated code."""
+_GPU_INDEX = re.compile(r"\bGPU (?P<index>\d{1,2})(?:;| has a total capac)")
+"""Matches how PyTorch names the GPU whose memory is full."""
 _LOGGER_PREFIX = re.compile(r"^(?:ERROR|CRITICAL) [\d-]+ [\d:]+ \[?[\w./]+:\d+\] ?")
 """Matches what vLLM's logger puts in front of each line of a traceback."""
 _CHAINED = ("During handling of the above", "The above exception was", "Original Traceback")
@@ -99,7 +106,11 @@ class _Traceback:
     may_be_handled: bool
     has_frames: bool = False
     follows_log_message: bool = False
+    follows_error: bool = False
     call_site: str = ""
+    """The last frame outside PyTorch."""
+    own_frame: str = ""
+    """The last frame outside all libraries."""
     rank: int | None = None
     """The rank that it is of, if another rank prints it."""
     operation: str = ""
@@ -123,8 +134,11 @@ class ErrorReader:
         """The writers whose last line was NCCL's `Last error:`."""
         self._chained: dict[Writer, Event] = {}
         """The exceptions during whose handling a further one is being printed."""
-        self._last_doubtful: tuple[int, Event] | None = None
-        """The last known error whose traceback does not begin at the top of the stack."""
+        self._last_doubtful: list[Event] = []
+        """The last run of known errors whose tracebacks do not begin at the top of the stack."""
+        self._groups: dict[Writer, TracebackGroup] = {}
+        """The latest tracebacks of each writer that may be several processes."""
+        self.interleaved_groups: set[TracebackGroup] = set()
         self._ignored_at = -1
         """The line that announced an exception which Python ignores."""
         self._logged_error_at = -1
@@ -137,7 +151,9 @@ class ErrorReader:
     def read_traceback_line(self, message: Message) -> bool:
         """Follow the frames of a traceback, and return whether the message was such a line."""
         text, writer = message.text.strip(), message.writer
-        if frame := _FRAME.search(text):
+        frame = _FRAME.search(text)
+        self._add_to_group(message, frame)
+        if frame:
             traceback = self._tracebacks.setdefault(writer, _Traceback(may_be_handled=False))
             _note_frame(traceback, frame)
         elif text.startswith(_CHAINED):
@@ -154,6 +170,8 @@ class ErrorReader:
             self._tracebacks[writer] = _Traceback(
                 is_logged, bool(quoted), follows_log_message, rank=rank
             )
+            last_error_line, _ = self._last_errors.get(writer, (-1, None))
+            self._tracebacks[writer].follows_error = message.number == last_error_line + 1
             self._tracebacks[writer].logged_s = self._progress.time_of_previous_line()
         elif "ray::" in text and (task := _RAY_TASK.search(text)):
             traceback = self._tracebacks.setdefault(writer, _Traceback(may_be_handled=False))
@@ -169,6 +187,26 @@ class ErrorReader:
             return writer in self._tracebacks and _is_source_code(message.text)
         self.wants_lines_until = message.number + CONTINUATION_LINES
         return True
+
+    def _add_to_group(self, message: Message, frame: re.Match[str] | None) -> None:
+        """Keep a line in or near a traceback, unless its label names a single process."""
+        writer = message.writer
+        if (writer.rank, writer.local_rank, writer.pid) != (None, None, None):
+            return
+        group = self._groups.get(writer)
+        if group is None or message.number > group.last_line + _MAX_LINES_BETWEEN_FRAMES:
+            self._groups.pop(writer, None)
+            if "Traceback (most" not in message.text:
+                return
+            group = self._groups[writer] = TracebackGroup(message.number)
+        group.add_line(message.text)
+        if group.is_interleaved:
+            self.interleaved_groups.add(group)
+        group.chained += any(words in message.text for words in _CHAINED)
+        if frame or "Error" in message.text or "Traceback" in message.text:
+            group.last_line = message.number
+        if frame and frame["function"] in _OUTERMOST_FUNCTIONS:
+            group.outermost_frames[frame[0]] += 1
 
     def finish(self, last_line: int) -> list[Event]:
         """Judge the errors by how the file goes on after them. Return those that the job has
@@ -199,15 +237,20 @@ class ErrorReader:
             )
         # People paste only the end of a log, so a known error there is taken as fatal although its
         # traceback lacks the outermost frames.
-        if self._last_doubtful and last_line - self._last_doubtful[0] <= CONTINUATION_LINES:
-            number, event = self._last_doubtful
-            event.may_be_handled = bool(progress.steps) and progress.steps[-1].line > number
+        doubtful = self._last_doubtful
+        if doubtful and last_line - line_number(doubtful[-1]) <= CONTINUATION_LINES:
+            last_step_line = progress.steps[-1].line if progress.steps else 0
+            for event in doubtful:
+                if event.cause_key == doubtful[-1].cause_key:
+                    event.may_be_handled = last_step_line > line_number(event)
         return survived
 
     def end_traceback(self, writer: Writer) -> None:
         """Note that another reader has taken the exception at the end of a traceback."""
         self._tracebacks.pop(writer, None)
         self._chained.pop(writer, None)
+        if group := self._groups.get(writer):
+            group.awaits_exception = False
 
     def read(self, message: Message, is_quoted: bool) -> bool:
         """Record the error that a message reports, and return whether it is one. `is_quoted` says
@@ -257,7 +300,7 @@ class ErrorReader:
 
     def _read_exception(self, message: Message, exception: re.Match[str], is_quoted: bool) -> bool:
         """Record the last line of a traceback, or a line that looks like one."""
-        writer, text = message.writer, _INTERLEAVED_NAMES.sub(r"\1: ", exception[0])
+        writer, text = message.writer, first_exception(exception[0])
         traceback = self._tracebacks.pop(writer, None)
         repeats = _RAY_REPEATS.search(text)
         text = text[: repeats.start()] if repeats else text
@@ -268,6 +311,8 @@ class ErrorReader:
             if known.signature.role == "harmless":
                 return True
             _classify(event, known)
+        if event.has_signature("gpu-memory") and (gpu := _GPU_INDEX.search(text)):
+            event.gpu_index = int(gpu["index"])
         prefix = message.text.strip()[: exception.start()]
         event.is_confirmed = message.is_uncaught or is_quoted or bool(_FATAL.search(prefix + text))
         if not event.is_confirmed:
@@ -289,12 +334,16 @@ class ErrorReader:
             if event.kind is EventKind.TIMED_OUT and traceback.operation and not event.missing:
                 event.what = f"{traceback.operation} at {traceback.call_site}"
             elif known is None:
-                event.advice = f"Look at {traceback.call_site} and at the rest of the traceback."
+                place = traceback.own_frame or traceback.call_site
+                event.advice = f"Look at {place} and at the rest of the traceback."
         if event.may_be_handled and known is not None and not prefix:
-            self._last_doubtful = message.number, event
+            # A process that catches an error again and again prints something else in between.
+            if not (traceback and traceback.follows_error):
+                self._last_doubtful.clear()
+            self._last_doubtful.append(event)
         if (earlier := self._chained.pop(writer, None)) is not None:
             event = _join_chain(earlier, event)
-        self._add(message, event, is_new=event is not earlier)
+        self._add(message._replace(text=prefix + text), event, is_new=event is not earlier)
         if _announces_traceback(event):
             self._chained[writer] = event
         return True
@@ -362,6 +411,8 @@ class ErrorReader:
                 task=None if is_about_job else message.writer.task
             )
             self._unproven.pop(id(self._events.add(writer, event)), None)
+        if group := self._groups.get(message.writer):
+            group.add_error(event, message.text)
         self._last_errors[message.writer] = message.number, event
         self._last_writer = message.writer
         self.wants_lines_until = message.number + CONTINUATION_LINES
@@ -381,6 +432,8 @@ def _note_frame(traceback: _Traceback, frame: re.Match[str]) -> None:
     file = frame["file"]
     if "/torch/" not in file and not file.startswith("<"):
         traceback.call_site, traceback.operation = f"{file}:{frame['line']}", ""
+        if not _LIBRARY_FILE.search(file):
+            traceback.own_frame = traceback.call_site
     elif file.endswith("distributed_c10d.py") and not traceback.operation:
         traceback.operation = frame["function"]
 

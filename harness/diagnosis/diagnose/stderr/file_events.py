@@ -4,9 +4,9 @@ import re
 from collections import defaultdict
 
 from emucoll.harness.diagnosis.diagnose.events import Event, EventKind
-from emucoll.harness.diagnosis.diagnose.evidence import MAX_UNEXPLAINED
+from emucoll.harness.diagnosis.diagnose.evidence import MAX_UNEXPLAINED, short_host
 from emucoll.harness.diagnosis.diagnose.schema import SourceLine
-from emucoll.harness.diagnosis.diagnose.stderr.attempts import Attempts
+from emucoll.harness.diagnosis.diagnose.stderr.attempts import Attempts, line_number
 from emucoll.harness.diagnosis.diagnose.stderr.messages import Writer
 
 USUAL_RANKS_PER_HOST = 8
@@ -92,6 +92,26 @@ class FileEvents:
                     writer = writer._replace(rank=default.rank, local_rank=default.local_rank)
                 self._assign_rank(event, writer)
         return [event for _, event in self._entries]
+
+    def assign_hosts(self, start: int) -> None:
+        """Give the errors from line `start` on the hosts that the reports of exits imply: all ranks
+        of a task of srun share a host, and so do a rank and its host's lower local ranks.
+        """
+        entries = [entry for entry in self._entries if line_number(entry[1]) >= start]
+        by_task: defaultdict[int | None, dict[str, str]] = defaultdict(dict)
+        by_rank: defaultdict[int | None, dict[str, str]] = defaultdict(dict)
+        for writer, ended in entries:
+            if ended.exit_code is None or not ended.host:
+                continue
+            if writer.task is not None:
+                by_task[writer.task][short_host(ended.host)] = ended.host
+            if ended.rank is not None and writer.local_rank is not None:
+                for rank in range(ended.rank - writer.local_rank, ended.rank + 1):
+                    by_rank[rank][short_host(ended.host)] = ended.host
+        for writer, event in entries:
+            hosts = by_task.get(writer.task, {}) | by_rank.get(event.rank, {})
+            if len(hosts) == 1 and event.exit_code is None and not event.is_hearsay:
+                event.host = event.host or min(hosts.values())
 
     def _assign_rank(self, event: Event, writer: Writer) -> None:
         labels = (

@@ -1,5 +1,5 @@
-"""Reads how processes ended, from the reports of torchrun, srun, mpirun, mp.spawn, DeepSpeed,
-Lightning and the shell.
+"""Reads how processes ended, from the reports of torchrun, srun, mpirun, jsrun, mp.spawn,
+DeepSpeed, Lightning and the shell.
 """
 
 import re
@@ -43,6 +43,8 @@ _EXITS = [
         rf"(?:{_SIGNAL_NAME}|Exited with exit code {_CODE})",
         r"noticed that process rank (?P<tasks>\d{1,7}) with PID \d+ on node (?P<host>\S+) exited on"
         r"(?: signal (?P<signal>\d\d?))?",
+        # jsrun. Signal 12 is how LSF announces the time limit to all ranks.
+        r"first noticed rank (?P<tasks>\d{1,7})\) terminated with signal (?!12)(?P<signal>\d\d?)",
         r"Process name: \[(?:\[\d+,\d+\]|[^,\]]+),(?P<tasks>\d{1,7})\]",
         r"process (?P<local_rank>\d{1,3}) terminated with "
         rf"(?:signal (?P<signal_symbol>SIG[A-Z]+)|exit code {_CODE})",
@@ -74,6 +76,7 @@ _FAILURE_NOTICE = re.compile(
     r"^\s*(?:[\w./-]+ FAILED\s*$|[\w.]*(?:ChildFailedError|CalledProcessError)\b)"
     r"|ProcessRaisedException|Primary job +terminated normally|Root Cause \(first"
     r"|^Error executing job with overrides|BAD TERMINATION"
+    r"| pid \d+: Test failure"  # nccl-tests
 )
 _SPAWNED_ERROR = re.compile(r"-- Process (?P<local_rank>\d{1,3}) terminated with the following")
 _CRASH_ADVICE = (
@@ -142,6 +145,8 @@ class LauncherReader:
         """The events of torchrun's lines `failed (exitcode: …)` by process id."""
         self.notices: list[SourceLine] = []
         """The lines which say that the job has failed."""
+        self.step_termination: SourceLine | None = None
+        """The last line in which srun says that it ends a step, because a task has failed."""
         self._last_message: SourceLine | None = None
         """The ranks' last output before the current failure."""
         self._ended_pids: dict[int, int] = {}
@@ -162,6 +167,8 @@ class LauncherReader:
             self._ended_pids[int(sent["pid"] or sent["any_pid"])] = message.number
             if sent["pid"]:
                 self._signalled_pids.add(int(sent["pid"]))
+        elif "srun: Terminating " in text:
+            self.step_termination = message.line
         elif "will restart worker group" in text:
             pass  # `Attempts` has read it
         elif _FAILURE_NOTICE.search(text):

@@ -18,6 +18,10 @@ _ANSI_ESCAPES = re.compile(r"\x1b\[[0-9;]*[mKA]")
 """Matches colours, and the cursor movements of progress bars."""
 _GLUED_MESSAGE = re.compile(r"(?<![\s:])(?=\[rank\d{1,7}\]:|\[E ProcessGroupNCCL)")
 """Matches where a rank began to write in the middle of another line, such as a progress bar."""
+_GLUED_TO_EXCEPTION = re.compile(
+    r"(\[rank\d{1,7}\]: [\w.]*(?:Error|Exception): .*?)(?=\[rank\d+\]: )"
+)
+"""Matches a rank's exception if another rank's follows it. A blank may stand between them."""
 _SLURM_MESSAGE = re.compile(r"(?:slurmstepd[\w.-]{0,80}:|srun:|\[[\d-]{10}T[\d:.]{8,15}\]) error: ")
 _LABEL = re.compile(
     r" ?\[rank ?(?P<rank>\d{1,7})\]:"  # PyTorch; torchrun's --tee too, if the role is `rank`
@@ -92,7 +96,7 @@ def split_line(file: str, number: int, line: str) -> Iterator[Message]:
     if "\x1b" in line:
         line = _ANSI_ESCAPES.sub("", line)
     line = normalize_text(line)
-    for part in _GLUED_MESSAGE.split(line) if _may_be_glued(line) else (line,):
+    for part in _split_glued(line) if _may_be_glued(line) else (line,):
         if not part:
             continue
         message = _parse_labels(file, number, part)
@@ -101,6 +105,11 @@ def split_line(file: str, number: int, line: str) -> Iterator[Message]:
             yield _parse_labels(file, number, part[: slurm.start() - len(message.text)])
             message = _parse_labels(file, number, message.text[slurm.start() :])
         yield message
+
+
+def _split_glued(line: str) -> list[str]:
+    broken = _GLUED_TO_EXCEPTION.sub("\\1\0", line)
+    return [part for piece in broken.split("\0") for part in _GLUED_MESSAGE.split(piece)]
 
 
 def _may_be_glued(line: str) -> bool:

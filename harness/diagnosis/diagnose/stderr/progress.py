@@ -25,6 +25,9 @@ _FINISH_WORDS = (
     *("training t", "bounds values", "succeeded"),
 )
 _EVALUATION = re.compile(r"eval|valid|\btest|predict")
+_TRACKER = re.compile(r"\b(?:wandb|swanlab|comet info): ")
+"""Matches the lines of experiment trackers, which repeat the last metrics when a program exits."""
+_FINAL_METRIC = re.compile(r"\b(?:final|best)(?:\b|_)")
 _DEEPSPEED_SIZE = re.compile(r"launch\.py.* dist_world_size=(?P<size>\d{1,7})")
 _FRAMEWORK_FINISHED = re.compile(
     r"\[after training is done\]|'train_runtime':|`trainer\.fit` stopped: `max_"
@@ -109,6 +112,8 @@ class Progress:
             return None
         if not any(map(lowered.__contains__, _STEP_WORDS)) or 'file "' in lowered:
             return None
+        if _TRACKER.search(lowered):
+            return None
         self.last_mentions.append(number)
         if not (wants_step or self.finish):
             self._unparsed.append((number, line))
@@ -118,7 +123,8 @@ class Progress:
         # A progress bar is closed after the statement, with the step that it had reached.
         is_new = step is not None and not (last and step.repeats(last))
         is_training = "%|" not in line or (step is not None and step.is_short_of_total)
-        if is_new and is_training and not _EVALUATION.search(lowered):
+        is_summary = step is not None and not step.counters and _FINAL_METRIC.search(lowered)
+        if is_new and is_training and not (is_summary or _EVALUATION.search(lowered)):
             self.finish, self.has_exited_well = None, False
         return step
 

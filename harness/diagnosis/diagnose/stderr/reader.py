@@ -11,6 +11,7 @@ from emucoll.harness.diagnosis.diagnose.stderr.attempts import START_WORDS, Atte
 from emucoll.harness.diagnosis.diagnose.stderr.errors import KERNEL_MESSAGE, ErrorReader
 from emucoll.harness.diagnosis.diagnose.stderr.exits import explain_exits
 from emucoll.harness.diagnosis.diagnose.stderr.file_events import FileEvents
+from emucoll.harness.diagnosis.diagnose.stderr.interleaved import recount_errors
 from emucoll.harness.diagnosis.diagnose.stderr.launchers import LauncherReader
 from emucoll.harness.diagnosis.diagnose.stderr.messages import (
     MAX_QUOTED_CHARACTERS,
@@ -61,6 +62,7 @@ _JOB_SIZE = re.compile(
     r"|GLOBAL_RANK: \d+, MEMBER: \d+/(?P<members>\d{1,7})",  # Lightning
     re.IGNORECASE,
 )
+_DEEPSPEED_HOSTS = re.compile(r"nnodes=(?P<hosts>\d{1,7}), num_local_procs=(?P<ranks>\d{1,3})")
 _PYTORCH_MESSAGE = re.compile(
     r"\[(?:c10d|Gloo)\] |torch[./]distributed[\w./]*:|ProcessGroup\w+\.cpp:"
 )
@@ -114,6 +116,9 @@ class StderrReader:
             self._events.learn(message.writer)
             if "world" in lowered or "peer ranks" in lowered or "member: " in lowered:
                 self._note_size(message.text)
+            if "nnodes=" in line and (layout := _DEEPSPEED_HOSTS.search(line)):
+                is_one_host = layout["hosts"] == "1"
+                self._evidence.ranks_of_only_host = int(layout["ranks"]) if is_one_host else 0
             is_start = any(map(lowered.__contains__, START_WORDS))
             is_start = is_start and self._attempts.read_start(message)
             is_understood = self._read_message(message) or message.writer.rank is not None
@@ -134,10 +139,14 @@ class StderrReader:
             if event.line and event.line.line == self._last_line and event.recognized is None:
                 event.is_confirmed = event.is_confirmed and event.exit_code is not None
         evidence = self._evidence
+        events = recount_errors(events, self._errors.interleaved_groups)
         events, start = self._keep_last_attempt(events)
         notices = [line for line in self._launcher.notices if (line.line or 0) >= start]
         explain_exits(events, has_failed=bool(notices))
+        self._events.assign_hosts(start)
         evidence.events += events
+        if (termination := self._launcher.step_termination) and (termination.line or 0) >= start:
+            evidence.step_termination = termination
         evidence.ended_processes += self._launcher.count_processes_from(start)
         if notices:
             evidence.failure_notice = evidence.failure_notice or notices[0]
@@ -154,7 +163,9 @@ class StderrReader:
         """
         evidence, finish = self._evidence, self._progress.finish
         has_finished = finish is not None and (finish.line or 0) >= start
-        if has_finished:
+        if self._attempts.failed_tests:  # only a later, different test has finished
+            has_finished = False
+        elif has_finished:
             evidence.finish_notice, self.kind = finish, "pytorch-log"
         elif (steps := self._progress.steps) and steps[-1].line >= start:
             evidence.last_step = SourceLine(

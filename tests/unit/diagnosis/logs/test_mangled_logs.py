@@ -216,7 +216,7 @@ def test_a_field_that_nobody_knows() -> None:
 )
 def test_levels_of_warnings(line: str, level: str, where: str | None, tid: int) -> None:
     *_, warn = records(line)
-    assert warn == Warn(Origin("", "ab7", 61, tid), where, "a stranger", level)  # type: ignore[arg-type]
+    assert warn == Warn(Origin("", "ab7", 61, tid), where, "a stranger", level, line=1)  # type: ignore[arg-type]
 
 
 def test_the_number_of_kept_warnings_is_bounded() -> None:

@@ -174,7 +174,7 @@ def test_versions(line: str, version: str) -> None:
 @pytest.mark.parametrize("where", ["bootstrap.cc:88", "bootstrap.cc:88 (bootstrapRoot)"])
 def test_warn_with_and_without_date(prefix: str, where: str) -> None:
     record = one(f"{prefix}n1:11:12 [0] {where} NCCL WARN no route\n")
-    assert record == Warn(Origin("", "n1", 11, 12), "bootstrap.cc:88", "no route")
+    assert record == Warn(Origin("", "n1", 11, 12), "bootstrap.cc:88", "no route", line=1)
 
 
 @pytest.mark.parametrize(
