@@ -8,7 +8,7 @@
 #                      DEBIAN_MIRROR=URL on other systems than Debian)
 #   make test          the quick tests: every module, sockets against virtual time, and every command
 #   make test-ci       the tests that CI adds: 98,304 ranks, planted bottlenecks, the real NCCL and PyTorch, several hosts
-#   make test-all      every test, and `make lint`
+#   make test-all      every test in 8 parts, and `make lint`. PART=3 runs only that part
 #   make test-scale    the slower tests that need nothing but this checkout
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P
 #   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root
@@ -26,6 +26,8 @@
 PYTHON ?= python3
 SCALE ?= $(EMUCOLL_SCALE)
 PYTEST_ARGS ?=
+PARTS := 8
+PART ?= $(shell seq $(PARTS))
 BASE ?=
 BENCH_ARGS ?=
 export EMUCOLL_CACHE ?= $(HOME)/.cache/emucoll
@@ -83,7 +85,12 @@ test-ci: $(VENV)/.compiled $(VENV)/.installed-ray
 	$(call run_tests,tests,ci and not full)
 
 test-all: lint $(VENV)/.compiled $(VENV)/.installed-ray
-	$(call run_tests,tests,ci or not ci)
+	@failed=; for part in $(PART); do $(MAKE) --no-print-directory test-part-$$part || failed="$$failed $$part"; done; \
+	test -z "$$failed" || { echo "These parts have failed:$$failed" >&2; exit 1; }
+
+test-part-%: $(VENV)/.compiled $(VENV)/.installed-ray
+	@echo "Part $* of $(PARTS)"
+	$(call run_tests,tests -rfEs --part $*/$(PARTS),ci or not ci)
 
 test-scale: $(VENV)/.compiled
 	$(call run_tests,$(SELF_CONTAINED_TESTS),$(SLOW_TIERS))

@@ -6,6 +6,7 @@ Nothing here starts anything.
 import gc
 import os
 import signal
+import zlib
 from collections.abc import Generator
 from pathlib import Path
 
@@ -41,6 +42,20 @@ SLOW_TIER_TIMEOUT_S = 600
 """Ends a test that hangs. On a slow machine, and beside three others, some need several minutes."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", metavar="K/N", help="Run only the K-th of N parts of the tests.")
+
+
+def _keep_part(config: pytest.Config, items: list[pytest.Item], part: str) -> None:
+    """A test's name decides its part, so that slow files are spread and a new test moves none."""
+    number, _, count = part.partition("/")
+    if not (number.isdigit() and count.isdigit() and 1 <= int(number) <= int(count)):
+        raise pytest.UsageError(f"there is no part {number} of {count}")
+    kept = {i for i in items if zlib.crc32(i.nodeid.encode()) % int(count) == int(number) - 1}
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Modules and collected tests stay to the end, so the garbage collector need not search them,
@@ -56,7 +71,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Refuse a test without a tier that `make test` would not find, or would run beside others."""
     for item in items:
         has_tier = item.get_closest_marker("ci") or item.get_closest_marker("full")
@@ -65,6 +80,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             raise pytest.UsageError(f"{item.nodeid} needs the marker `ci` or `full`")
         if has_tier and item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(SLOW_TIER_TIMEOUT_S))
+    if part := config.getoption("part"):
+        _keep_part(config, items, part)
     # The longest tests start first, or all other processes would wait for them at the end.
     items.sort(key=lambda item: not item.nodeid.startswith(LONGEST_TESTS))
 

@@ -267,7 +267,7 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--real-ranks LIST",
             "Run the script on exactly these ranks, such as `0,5,1000-1003`. Rank 0 always runs. "
-            "By default, emucoll starts with two ranks, and adds more as collectives need them. "
+            "By default, emucoll starts with three ranks, and adds more as collectives need them. "
             "With `--library` and `--real one`, this is the one rank that is real (default 1).",
             RANKS,
         ),
@@ -413,9 +413,9 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--start-skew DIST",
             "Start the ranks at different times. `uniform:5s` spreads the starts over 5 seconds. "
-            "`normal:2s:500ms` gives a mean and a standard deviation. `ranks:7=20s,9=1s` delays "
-            "only ranks 7 and 9. By default, all ranks start together, unless the cluster file "
-            "sets a skew.",
+            "`normal:2s:500ms` gives a mean and a standard deviation. `ranks:0-7=20s,9=1s` delays "
+            "only ranks 0 to 7 and rank 9. By default, all ranks start together, unless the "
+            "cluster file sets a skew.",
             START_SKEW,
         ),
         Option(
