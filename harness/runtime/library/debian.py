@@ -24,7 +24,13 @@ KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 _VARIABLES = """environment variables:
   DEBIAN_SUITE    trixie, which has NCCL 2.22.3, or sid for a newer release [trixie]
   DEBIAN_MIRROR   the URL of a mirror [on Debian, the one that apt uses]
-  EMUCOLL_CACHE   where the archive is kept [~/.cache/emucoll]"""
+  EMUCOLL_CACHE   where the archive is kept [$XDG_CACHE_HOME/emucoll, or ~/.cache/emucoll]"""
+
+
+def cache_folder() -> Path:
+    """Return the folder in which downloads are kept."""
+    users_cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache")
+    return Path(os.environ.get("EMUCOLL_CACHE") or users_cache / "emucoll").expanduser().absolute()
 
 
 def fetch(suite: str = DEFAULT_SUITE) -> Path:
@@ -33,8 +39,7 @@ def fetch(suite: str = DEFAULT_SUITE) -> Path:
     """
     if not re.fullmatch(r"[a-z][a-z-]*", suite):
         raise UsageError(f"DEBIAN_SUITE is {suite!r}: expected a name such as trixie or sid")
-    cache = Path(os.environ.get("EMUCOLL_CACHE") or "~/.cache/emucoll").expanduser().absolute()
-    archive = cache / "debian" / suite / ARCHIVE
+    archive = cache_folder() / "debian" / suite / ARCHIVE
     if archive.is_file():
         return archive
     if not (shutil.which("apt-get") and shutil.which("dpkg-deb") and KEYRING.is_file()):

@@ -83,7 +83,8 @@ int __wrap_connect(int fd, const struct sockaddr_in *address) {
   if (address->sin_family != AF_INET) return fail(EAFNOSUPPORT);
   if (is_new) begin_attempt(socket, address);
   if (is_new && socket->is_nonblocking) return fail(EINPROGRESS);
-  if (!await_writable(socket, !socket->is_nonblocking)) return fail(is_new ? EINPROGRESS : EALREADY);
+  if (!await_writable(socket, !socket->is_nonblocking))
+    return fail(is_new ? EINPROGRESS : EALREADY);
   spend(socket->room_at, 0);
   socket->is_connecting = false;
   if (socket->peer_process) return 0;

@@ -221,7 +221,7 @@ struct socket {
   /* From when it can send: the end of the handshake, or when a full connection got room again. It
    * is NEVER while the outcome of the handshake is open. */
   nanos room_at;
-  /* When the end of the stream arrives, and when a reset does. They are zero if none is under way. */
+  /* When the end of the stream arrives, and when a reset does. Zero means that none is due. */
   nanos closed_at, reset_at;
   nanos established_at, receive_timeout, send_timeout;
   int32_t error; /* what a call returns, once, after the reset */

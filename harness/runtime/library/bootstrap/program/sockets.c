@@ -399,7 +399,8 @@ static void disconnect_peer(struct socket *socket) {
     reset_socket(peer, time_at_peer(socket), ECONNRESET);
   } else {
     end_stream(socket);
-    if (arrival != NEVER) reset_socket(peer, later(arrival, peer->closed_at) + socket->latency, EPIPE);
+    if (arrival != NEVER)
+      reset_socket(peer, later(arrival, peer->closed_at) + socket->latency, EPIPE);
   }
   /* A sender that waits for room goes on waiting until the reset arrives. */
   if (socket->unread >= settings.window_bytes) peer->room_at = peer->reset_at;
