@@ -36,15 +36,17 @@ _MAX_CHARACTERS = 200
 """The most characters of one number with its unit."""
 _LARGEST_LIKELY_COUNT = 10_000_000
 """The largest plausible number of ranks. Above it `128,256,512` is a list, and not 128 million."""
+_ROUND_UNIT, _MAX_ODD_FACTOR = 512, 15
+"""A round size of a job is a multiple of the first, and a power of two times at most the second."""
 
 # Lengths are limited because the exact value of 1e999999999 would not fit into memory.
 _NUMBER = r"(?:(?:\d{1,3}(?:[,_']\d{3})+|\d{1,40})(?:\.\d{0,40})?|\.\d{1,40})(?:e[+-]?\d{1,3})?"
 _QUANTITY = re.compile(
     rf"(?P<sign>[+-]?)(?P<number>{_NUMBER})\s*(?P<unit>[a-zµμ]*)\s*", re.ASCII | re.IGNORECASE
 )
-_NUMBER_WITH_COMMAS = re.compile(r"(?<![\d.])[1-9]\d{0,2}(?:,\d{3})+(?![\d=])", re.ASCII)
+_NUMBER_WITH_COMMAS = re.compile(r"(?<![\d.])[1-9]\d{0,2}(?:,\d{3})+(?![\d=]|-\d+=)", re.ASCII)
 """A number with commas between thousands, such as `98,304`. It does not match `8192,304`, nor the
-`7=20,100=5` of ranks and their values.
+`7=20,100=5` or `7=20,100-107=5` of ranks and their values.
 """
 _DIGITS = re.compile(r"\d{1,40}", re.ASCII)
 _DOTTED_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+", re.ASCII)
@@ -172,6 +174,32 @@ def _join_if_one_number(match: re.Match[str]) -> str:
     return match[0].replace(",", "") if ",0" in match[0] else match[0]
 
 
+def _join_round_numbers(text: str, expects_large: bool) -> str:
+    """Return a list without the commas of round numbers such as 98,304, which is 3 × 2¹⁵. Hardly
+    any two items of a list look like that by chance.
+
+    In `16,384` the parts are round as well. That stays a list, unless the option `expects_large`
+    numbers and no further items continue the list.
+    """
+
+    def join(match: re.Match[str]) -> str:
+        parts = match[0].split(",")
+        joined = int("".join(parts)) if len(match[0]) <= _MAX_CHARACTERS else 1
+        if joined % _ROUND_UNIT or not _is_round(joined):
+            return match[0]
+        may_be_list = all(_is_round(int(part)) for part in parts)
+        if may_be_list and (not expects_large or _is_within_sorted_list(text, len(parts))):
+            return match[0]
+        return str(joined)
+
+    return _NUMBER_WITH_COMMAS.sub(join, normalize_text(text))
+
+
+def _is_round(number: int) -> bool:
+    power_of_two = number & -number  # the largest that divides it
+    return number <= _MAX_ODD_FACTOR * power_of_two
+
+
 def expand_series(part: str, parse: Callable[[str], int] = parse_count) -> list[str]:
     """Return the numbers of a doubling series: `128..1024` is 128, 256, 512 and 1024. The last
     number always belongs to it. Any other part of a list is returned alone. Raises UsageError.
@@ -189,14 +217,20 @@ def expand_series(part: str, parse: Callable[[str], int] = parse_count) -> list[
     return [*(str(number) for number in doubled if number < last), str(last)]
 
 
-def parse_counts(text: str) -> tuple[int, ...]:
+def split_numbers(text: str, expects_large: bool = False) -> list[str]:
+    """Split a list of counts or sizes, in which `98,304` is one number. With `expects_large`, so is
+    `16,384`.
+    """
+    return split_list(_join_round_numbers(text, expects_large))
+
+
+def parse_counts(text: str, expects_large: bool = False) -> tuple[int, ...]:
     """Return the whole numbers of a list such as `8192,98304` or `128..2048`, in their order.
-    Raises UsageError.
+    `expects_large` is as for `split_numbers`. Raises UsageError.
     """
     try:
-        counts = tuple(
-            parse_count(number) for part in split_list(text) for number in expand_series(part)
-        )
+        parts = split_numbers(text, expects_large)
+        counts = tuple(parse_count(number) for part in parts for number in expand_series(part))
     except UsageError as error:
         raise UsageError(
             f"{quoted(text)}: expected whole numbers, as in 16384,98304: {error}"
@@ -285,10 +319,16 @@ def remark_on_thousands(text: str) -> str | None:
     return f"{text.strip()} is read as {joined}."
 
 
-def remark_on_numbers(text: str) -> str | None:
+def remark_on_numbers(text: str, expects_large: bool = False) -> str | None:
     """Return a warning that says how an ambiguous list of numbers was understood: about its commas,
     or else about its first ambiguous number. Return None if nothing is ambiguous.
     """
+    joined = _join_round_numbers(text, expects_large)
+    if joined != normalize_text(text):
+        return (
+            f"{text.strip()} is read as {', '.join(split_list(joined))}. If a comma separates two "
+            "numbers, put a space after it."
+        )
     parts = split_list(text.replace("..", ", "))  # both ends of a series count as numbers
     part_remarks = filter(None, map(remark_on_number, parts))
     return remark_on_list(text) or next(part_remarks, None)

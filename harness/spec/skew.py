@@ -4,7 +4,11 @@ slow hosts.
 This module has data only. `emucoll.harness.spec.start_times` samples the times.
 """
 
+from collections.abc import Iterator
+
 import msgspec
+
+from emucoll.harness.spec.numbers import MAX_RANKS_PER_RANGE
 
 
 class UniformSkew(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="uniform"):
@@ -77,4 +81,18 @@ def format_skew(skew: StartSkew) -> str:
         case NormalSkew(mean_s=mean_s, deviation_s=deviation_s):
             return f"normal:{mean_s:g}s:{deviation_s:g}s"
         case LateRanks(late_s=late_s):
-            return "ranks:" + ",".join(f"{rank}={late:g}s" for rank, late in late_s.items())
+            return "ranks:" + ",".join(_format_delays(late_s))
+
+
+def _format_delays(late_s: dict[int, float]) -> Iterator[str]:
+    """Yield `9=1s` for a rank, and `0-7=20s` for consecutive ranks that are equally late."""
+    ranges: list[range] = []
+    for rank, delay_s in late_s.items():
+        last = ranges[-1] if ranges else range(0)
+        if 0 < len(last) < MAX_RANKS_PER_RANGE and (rank, delay_s) == (last.stop, late_s[last[0]]):
+            ranges[-1] = range(last.start, rank + 1)
+        else:
+            ranges.append(range(rank, rank + 1))
+    for ranks in ranges:
+        name = str(ranks[0]) if len(ranks) == 1 else f"{ranks[0]}-{ranks[-1]}"
+        yield f"{name}={late_s[ranks[0]]:g}s"

@@ -12,12 +12,15 @@ from functools import lru_cache
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.numbers import (
+    MAX_RANKS_LISTED,
     MULTIPLES,
     expand_series,
     explain_dotted_thousands,
     parse_quantities,
+    parse_ranks,
     reject_duplicates,
     split_list,
+    split_numbers,
     strip_thousands_commas,
 )
 from emucoll.harness.spec.skew import LateRanks, NormalSkew, StartSkew, UniformSkew
@@ -70,7 +73,7 @@ _BYTES_PER_UNIT = {
 _BITS = re.compile(r"[KMGT]i?b")
 """A unit of bits, such as `Gb` for a gigabit, in contrast to `GB`."""
 _LARGEST_SIZE = 2**63 - 1
-_LATE_RANK = re.compile(r"(?P<rank>\d{1,10})=(?P<time>.+)", re.ASCII)
+_LATE_RANK = re.compile(r"(?P<ranks>\d{1,10}(?:\s*-\s*\d{1,10})?)=(?P<time>.+)", re.ASCII)
 
 
 @lru_cache(maxsize=1024)  # a cluster's profile has fifty times, and is read for every run
@@ -130,7 +133,7 @@ def parse_hop_delay(text: str) -> tuple[float, float | None]:
 
 def parse_start_skew(text: str) -> StartSkew:
     """Return the skew that `uniform:5s`, `normal:2s:500ms` (mean, standard deviation) or
-    `ranks:7=20s,9=1s` describes. Raises UsageError.
+    `ranks:0-7=20s,9=1s` describes. Raises UsageError.
     """
     kind, _, rest = strip_thousands_commas(text).strip().partition(":")
     values = [part.strip() for part in rest.split(":")]
@@ -139,17 +142,23 @@ def parse_start_skew(text: str) -> StartSkew:
     if kind == "normal" and len(values) == 2:
         mean, deviation = values
         return NormalSkew(mean_s=parse_time(mean), deviation_s=parse_time(deviation))
-    # The only form left is `ranks:`, in which every part must be RANK=TIME.
+    # The only form left is `ranks:`, in which every part must be RANK=TIME or FIRST-LAST=TIME.
     parts = [part.strip() for part in rest.split(",")]
     matches = [match for part in parts if (match := _LATE_RANK.fullmatch(part)) is not None]
     if kind != "ranks" or len(matches) < len(parts):
         raise UsageError(
             f"{quoted(text)}: expected uniform:T, normal:MEAN:DEVIATION or ranks:RANK=T,…, as in "
-            "uniform:5s, normal:2s:500ms or ranks:7=20s,9=1s"
+            "uniform:5s, normal:2s:500ms or ranks:0-7=20s,9=1s"
         )
-    late_s = {int(match["rank"]): parse_time(match["time"]) for match in matches}
-    if len(late_s) < len(matches):
-        raise UsageError(f"{quoted(text)}: a rank is named twice")
+    late_s: dict[int, float] = {}
+    for match in matches:
+        is_range = "-" in match["ranks"]
+        ranks = parse_ranks(match["ranks"]) if is_range else [int(match["ranks"])]
+        if not late_s.keys().isdisjoint(ranks):
+            raise UsageError(f"{quoted(text)}: a rank is named twice")
+        late_s |= dict.fromkeys(ranks, parse_time(match["time"]))
+        if len(late_s) > MAX_RANKS_LISTED:
+            raise UsageError(f"{quoted(text)}: expected at most {MAX_RANKS_LISTED} ranks")
     return LateRanks(late_s=late_s)
 
 
@@ -188,7 +197,7 @@ def parse_size(text: str) -> int:
 def parse_sizes(text: str) -> tuple[int, ...]:
     """Return the sizes in a list such as `28,64KiB`, in their order. Raises UsageError."""
     sizes = tuple(
-        parse_size(size) for part in split_list(text) for size in expand_series(part, parse_size)
+        parse_size(size) for part in split_numbers(text) for size in expand_series(part, parse_size)
     )
     reject_duplicates(text, sizes)
     return sizes

@@ -13,7 +13,7 @@ from emucoll.harness.spec.layouts import parse_grouping
 from emucoll.harness.spec.options.keywords import parse_keywords
 from emucoll.harness.spec.options.option import (
     COUNT,
-    COUNTS,
+    JOB_SIZES,
     NAMES,
     SIZE,
     TIME,
@@ -31,7 +31,7 @@ PROJECT_OPTIONS: OptionGroups = {
         Option(
             "-np, --nranks N,…",
             "Numbers of ranks, such as `8192,98304`. The largest supported number is 33,554,432.",
-            COUNTS,
+            JOB_SIZES,
             dest="n",
             required=True,
         ),

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeAlias
 
 import click
@@ -52,6 +52,12 @@ class ParsedType(click.ParamType):  # type: ignore[type-arg]
 
 COUNT = ParsedType("number", numbers.parse_count, numbers.remark_on_number)
 COUNTS = ParsedType("numbers", numbers.parse_counts, numbers.remark_on_numbers)
+JOB_SIZES = ParsedType(
+    "numbers",
+    partial(numbers.parse_counts, expects_large=True),
+    partial(numbers.remark_on_numbers, expects_large=True),
+)
+"""The ranks of jobs that are only calculated, and so are usually thousands."""
 NUMBER = ParsedType("number", numbers.parse_number, numbers.remark_on_number)
 SHARE = ParsedType("share", numbers.parse_share)
 RANKS = ParsedType("ranks", numbers.parse_ranks, numbers.remark_on_list)

@@ -90,11 +90,31 @@ def test_lists_and_shares() -> None:
 
 
 def test_a_list_with_a_comma_that_may_part_thousands_stays_one_and_is_remarked_on() -> None:
-    assert parse_counts("98,304") == (98, 304)
+    assert parse_counts("24,200") == (24, 200)
     assert remark_on_list("98,304") == (
         "98,304 is read as 2 numbers, 98 and 304. If you meant 98304, leave the comma out."
     )
     assert "98 and 304" in (remark_on_list("8192,98,304") or "")
+
+
+@pytest.mark.parametrize(
+    ("text", "to_run", "to_project"),
+    [
+        ("98,304", (98_304,), (98_304,)),
+        ("8192,65,536", (8192, 65_536), (8192, 65_536)),
+        ("4,194,304", (4_194_304,), (4_194_304,)),
+        ("16,384", (16, 384), (16_384,)),
+        ("8,192,98304", (8, 192, 98_304), (8, 192, 98_304)),
+        ("16, 384", (16, 384), (16, 384)),
+        ("64,512", (64, 512), (64, 512)),
+        ("96,256", (96, 256), (96, 256)),
+    ],
+)
+def test_a_round_number_with_commas_is_one_number(
+    text: str, to_run: tuple[int, ...], to_project: tuple[int, ...]
+) -> None:
+    assert parse_counts(text) == to_run
+    assert parse_counts(text, expects_large=True) == to_project
 
 
 def test_no_number_of_a_list_begins_with_a_zero() -> None:
@@ -112,7 +132,7 @@ def test_a_sorted_list_needs_no_remark(text: str) -> None:
     assert remark_on_numbers(text) is None
 
 
-@pytest.mark.parametrize("text", ["4,194,304", "512,16,384", "8,192, 16,384", "131072,65,536"])
+@pytest.mark.parametrize("text", ["4,500,300", "512,16,384", "8,192, 16,384", "131072,12,500"])
 def test_thousands_in_a_list_keep_their_remark(text: str) -> None:
     assert "leave the comma out" in (remark_on_numbers(text) or "")
 

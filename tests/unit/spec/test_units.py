@@ -6,12 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.errors import UsageError
+from emucoll.harness.spec.skew import LateRanks, format_skew
 from emucoll.harness.spec.suggestions import suggest_name, unknown_name_error
 from emucoll.harness.spec.units import (
     SIZE_UNITS,
     TIME_UNITS,
     parse_bandwidth,
     parse_size,
+    parse_start_skew,
     parse_time,
     parse_time_or_auto,
 )
@@ -215,3 +217,12 @@ def test_invalid_values_are_usage_errors(
 ) -> None:
     with pytest.raises(UsageError, match=re.escape(message)):
         parse(text)
+
+
+def test_a_range_of_ranks_can_start_late() -> None:
+    skew = parse_start_skew("ranks:0-2=90,100-101=1s,9=1s")
+    assert skew == LateRanks(late_s={0: 90, 1: 90, 2: 90, 100: 1, 101: 1, 9: 1})
+    assert format_skew(skew) == "ranks:0-2=90s,100-101=1s,9=1s"
+    for text, why in (("ranks:0-7=1s,7=2s", "named twice"), ("ranks:7-0=1s", "not a range")):
+        with pytest.raises(UsageError, match=why):
+            parse_start_skew(text)
