@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.formation.nccl import UNSTAGGERED_RANKS_2_22, NcclMultiRoot, NcclRoot
+from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.growth import growth_factor
 from emucoll.harness.results.schema import RunWarning
@@ -39,6 +40,7 @@ from emucoll.harness.spec.layouts import scalable_layout
 from emucoll.harness.spec.profiles.clusters import MAX_SIMULATED_RANKS, Cluster
 from emucoll.harness.spec.profiles.loader import with_change
 from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.skew import LateRanks
 from emucoll.harness.spec.units import format_time
 from emucoll.hosts import HostMap, host_sizes
 from emucoll.net.base import LISTEN_BACKLOG
@@ -83,6 +85,8 @@ class _Limit(NamedTuple):
     setting: str
     size: _Size
     remedy: str = ""
+    cause: str = ""
+    """The late start that reaches the limit, if the job's size does not."""
 
 
 def find_failures(
@@ -106,6 +110,7 @@ def find_failures(
         Failure(
             what=limit.what,
             from_n=limit.size.n,
+            cause=limit.cause,
             setting=limit.setting,
             remedy=limit.remedy,
             plan=spec.names[0],
@@ -144,11 +149,11 @@ class _Job:
     ) -> None:
         self._spec, self._cluster, self._make_task = spec, cluster, make_task
         self._by_size, self._largest = by_size, max(by_size)
-        self._longest_s = {n: times.longest_s for n, times in by_size.items()}
-        """The longest time in each phase by size, to which searches add."""
         self._ranks_left = searched_ranks
         self._limits, self._costs = cluster.limits, cluster.costs()
         self._resolved = resolve(make_task(self._largest).spec)
+        self._longest_s = {n: self._due_to_size(n, times) for n, times in by_size.items()}
+        """The longest time in each phase by size, to which searches add."""
         self._layout = scalable_layout(spec.groups)
         self._unit = 1 if self._layout is None else self._layout.min_nranks
         self._queue = min(LISTEN_BACKLOG, self._costs.somaxconn) + 1
@@ -164,6 +169,21 @@ class _Job:
             if kind.descriptors > self._largest * self._resolved.plan.held_descriptors
         }
         """The kinds of groups for which a rank holds more descriptors than for NCCL's."""
+
+    def _due_to_size(self, n: int, times: Times) -> Mapping[str, float]:
+        """Return the longest time in each phase, without the store's waits for late ranks. Those
+        differ between sizes by chance, which would pass for growth.
+        """
+        if self._resolved.spec.start_skew is None or "store" not in self._resolved.servers:
+            return times.longest_s
+        task = self._make_task(n)
+        punctual = task._replace(spec=msgspec.structs.replace(task.spec, start_skew=None))
+        longest_s = dict(times.longest_s)
+        for phase, seconds in simulate_all_ranks(punctual).longest_s.items():
+            if is_store_call(phase) and phase in longest_s:
+                # A skew can also shorten a wait, since it spreads the load on the store.
+                longest_s[phase] = min(longest_s[phase], seconds)
+        return longest_s
 
     def descriptors(self) -> Iterator[_Limit]:
         """Yield the limits of open files. A root has none: it holds one connection at a time."""
@@ -209,12 +229,48 @@ class _Job:
         if "store" not in self._resolved.servers:
             return
         sizes = [*self._store_waits_of_all_ranks(), *self._store_waits_of_groups()]
-        if sizes:
-            size, timeout = min(sizes)
-            key, timeout_s = "limits.store_timeout", self._seconds_of(timeout)
-            setting = f"{timeout.setting} ({self._describe(key, f'{timeout_s:g} s')})"
-            what = "a call to the store times out"
-            yield _Limit(key, format_time(timeout_s), what, setting, size)
+        timeout = store_timeout_of(self._resolved, "bootstrap.create_store")
+        late_n = self._size_with_too_late_start(self._seconds_of(timeout))
+        if late_n is not None and all(size.n > late_n for size, _ in sizes):
+            basis = f"In a simulation of {late_n:,} ranks, the job starts if no rank is late."
+            size = _Size(late_n, True, basis)
+            cause = self._describe_late_start(late_n, self._seconds_of(timeout), in_store=True)
+        elif sizes:
+            (size, timeout), cause = min(sizes), ""
+        else:
+            return
+        key, timeout_s = "limits.store_timeout", self._seconds_of(timeout)
+        setting = f"{timeout.setting} ({self._describe(key, f'{timeout_s:g} s')})"
+        what = "a call to the store times out"
+        yield _Limit(key, format_time(timeout_s), what, setting, size, cause=cause)
+
+    def _size_with_too_late_start(self, timeout_s: float) -> int | None:
+        """Return the first requested size at which the store times out only for late ranks."""
+
+        def times_out(longest_s: Mapping[str, float]) -> bool:
+            return any(s > timeout_s for phase, s in longest_s.items() if is_store_call(phase))
+
+        for n in sorted(self._spec.n):
+            if times_out(self._by_size[n].longest_s) and not times_out(self._longest_s[n]):
+                return n
+        return None
+
+    def _describe_late_start(self, n: int, timeout_s: float, in_store: bool) -> str:
+        """Return a clause that names the ranks for which others wait longer than `timeout_s`."""
+        run = resolve(self._make_task(n).spec)
+        if not isinstance(skew := run.spec.start_skew, LateRanks):
+            last_s = self._by_size[n].longest_s.get(START_SKEW, 0.0)
+            return f"the last rank starts {last_s:,.4g} s late"
+        late_s = skew.late_s
+        if in_store and run.plan.front is not None:
+            # Under torchrun, the store's clients wait only for the ranks that publish unique ids.
+            leaders = run.plan.front.leaders(n, run.nroots)
+            late_s = {rank: late_s[rank] for rank in leaders if rank in late_s} or late_s
+        last_s = max(late_s.values())
+        too_late = {rank: s for rank, s in late_s.items() if s >= min(timeout_s, last_s)}
+        verb = "starts" if len(too_late) == 1 else "start"
+        bound = "up to " if len(set(too_late.values())) > 1 else ""
+        return f"{format_ranks(too_late)} {verb} {bound}{last_s:,g} s late"
 
     def _seconds_of(self, timeout: StoreTimeout) -> float:
         return self._limits.store_timeout_s or timeout.default_s
@@ -226,7 +282,7 @@ class _Job:
         if (found := self._search(is_store_call, timeout_s)) is not None:
             return [(found, timeout)]
         waits = (
-            {n: times.longest_s.get(phase, 0.0) for n, times in self._by_size.items()}
+            {n: self._longest_s[n].get(phase, 0.0) for n in self._by_size}
             for phase in filter(is_store_call, self._longest_s[self._largest])
         )
         sizes = [self._extrapolate(wait_s, timeout_s) for wait_s in waits]
@@ -334,8 +390,14 @@ class _Job:
             "of the host that starts last. This applies to the backend `static`, and not to `c10d`."
         )
         setting = f"torchrun --rdzv-conf timeout=… ({self._describe(key, f'{timeout_s:g} s')})"
-        size = _Size(self._round_up(n), False, basis)
-        yield _Limit(key, format_time(timeout_s), "torchrun's rendezvous times out", setting, size)
+        size, cause = _Size(self._round_up(n), False, basis), ""
+        for requested in sorted(self._spec.n):
+            if self._longest_s[requested].get(START_SKEW, 0.0) >= timeout_s:
+                size = _Size(requested, False, "The rendezvous waits for the last host.")
+                cause = self._describe_late_start(requested, timeout_s, in_store=False)
+                break
+        what = "torchrun's rendezvous times out"
+        yield _Limit(key, format_time(timeout_s), what, setting, size, cause=cause)
 
     def overflow(self) -> Iterator[_Limit]:
         """Yield the limit of NCCL's bidirectional ring, which no setting moves."""
@@ -413,7 +475,7 @@ class _Job:
             if n > min(self._ranks_left, self._largest) or has_listed_groups:
                 return False
             self._ranks_left -= n
-            self._longest_s[n] = simulate_all_ranks(self._make_task(n)).longest_s
+            self._longest_s[n] = self._due_to_size(n, simulate_all_ranks(self._make_task(n)))
         return True
 
     def _search(self, is_limited: Callable[[str], bool], limit_s: float) -> _Size | None:

@@ -183,7 +183,11 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
     what: str
     """What fails."""
     from_n: int
-    """The smallest number of ranks at which the job fails."""
+    """The smallest number of ranks at which the job fails. With a `cause`, it is the smallest of
+    the requested sizes that fails.
+    """
+    cause: str = ""
+    """Which ranks start too late, if the job fails for that reason and not for its size."""
     setting: str
     """The setting that determines this size, with its current value."""
     remedy: str = ""

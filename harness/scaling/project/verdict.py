@@ -157,7 +157,11 @@ def _describe_advice(advice: Advice, plan: ProjectedPlan) -> str:
 
 
 def describe_failure(failure: Failure) -> str:
-    """Say from which size the job fails and how to avoid that. An estimated size is rounded."""
+    """Say why or from which size the job fails, and how to avoid that. An estimated size is
+    rounded.
+    """
+    if failure.cause:
+        return f"Because {failure.cause}, {failure.what}. {describe_remedy(failure)}"
     size = f"{failure.from_n:,}"
     if not failure.exact:
         size = f"about {float(f'{failure.from_n:.3g}'):,.0f}"
