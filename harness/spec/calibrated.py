@@ -67,7 +67,7 @@ def _add_steps(plan: Plan, init_s: Mapping[str, float], kind: InitKind) -> Plan:
             for step in plan.steps
             if isinstance(step, MeasuredWork) and step.phase == f"{timer}.local"
         )
-        earlier = ("bootstrap", *TIMERS[: TIMERS.index(timer) + 1])
+        earlier = TIMERS[: TIMERS.index(timer) + 1]
         ends = (end for end, step in enumerate(steps, 1) if step.phase.split(".")[0] in earlier)
         steps.insert(max(ends, default=0), _constant_step(timer, key, init_s[key] - in_plan_s))
     return replace(plan, steps=tuple(steps))

@@ -25,6 +25,7 @@ from emucoll.plans.releases import nccl_release_of, nearest_nccl_plan
 
 _CONSTANT = "constant per rank"
 _BESIDE_THE_PLAN = {
+    "bootstrap": "check-ins and ring, which grow with n",
     "topo": "exchange within a host",
     "allgathers": "AllGathers, which grow with n",
     "connections": "tables, which grow with n",

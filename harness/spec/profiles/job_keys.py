@@ -16,7 +16,7 @@ from emucoll.harness.spec.units import parse_start_skew
 InitKind: TypeAlias = Literal["first_init", "later_init", "split_init"]
 """The first communicator of a process, a later one with a unique id of its own, or a split."""
 INIT_KINDS: tuple[InitKind, ...] = ("first_init", "later_init", "split_init")
-TIMERS = ("kernels", "alloc", "topo", "graphs", "allgathers", "connections", "rest")
+TIMERS = ("bootstrap", "kernels", "alloc", "topo", "graphs", "allgathers", "connections", "rest")
 """NCCL's timers under which a cluster may add time to a plan, in the order in which they end."""
 SKEW, SKEW_FACTOR = "start.skew", "start.skew_factor"
 VERSION, CHANNELS, LOGGED_RANKS = "nccl.version", "nccl.channels", "nccl.logged_ranks"
@@ -25,12 +25,16 @@ VERSION, CHANNELS, LOGGED_RANKS = "nccl.version", "nccl.channels", "nccl.logged_
 def timer_keys(given: Mapping[str, object], kind: InitKind) -> dict[str, str]:
     """Return, by timer, the key of `given` that a communicator of this kind pays. A split falls
     back on later communicators, and those on the first, but a process loads its kernels only once.
+    Only the same kind has the same bootstrap: the first one also starts threads, and a split has no
+    root.
     """
     keys: dict[str, str] = {}
     for fallback in INIT_KINDS[: INIT_KINDS.index(kind) + 1]:
         keys |= {timer: key for timer in TIMERS if (key := f"{fallback}.{timer}") in given}
     if kind != "first_init" and keys.get("kernels") == "first_init.kernels":
         del keys["kernels"]
+    if f"{kind}.bootstrap" not in given:
+        keys.pop("bootstrap", None)
     return keys
 
 

@@ -6,38 +6,39 @@ until the simulation has the same shortest time.
 """
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import cache
 from statistics import median
 
 from scipy.optimize import brentq
 
 from emucoll.harness.formatting import format_seconds
-from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.simulation.times import DEADLINE_S, make_setting
-from emucoll.harness.runtime.state_machine import Interruption
 from emucoll.harness.scaling.calibrate.logs.findings import Findings, describe_ranks
 from emucoll.harness.scaling.calibrate.logs.job import HOW_TO_LOG, LoggedInit
-from emucoll.harness.scaling.calibrate.logs.skew import arrivals_s
-from emucoll.harness.spec.profiles.clusters import Cluster, sequential_hosts
-from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.spec.run import Spec
-from emucoll.harness.spec.skew import LateRanks
+from emucoll.harness.scaling.calibrate.logs.simulation import BETWEEN, WITHIN, SimulatedInit
+from emucoll.harness.scaling.calibrate.logs.skew import bootstrap_seconds
+from emucoll.harness.spec.profiles.clusters import Cluster
 
-BETWEEN, WITHIN = "latency.between_hosts", "latency.within_host"
 MAX_HOP_S = 1e-3
 """A ring that takes longer for each rank has waited for CPUs or for lost packets."""
 _MIN_LATENCY_S = 1e-6
 _TOLERANCE = 0.005
+_HARMLESS_EXCESS, _MAX_EXCESS = 1.1, 1.5
+"""The factors by which a fitted latency may always, and at most, make the whole bootstrap longer
+than it was. Between them, it must come nearer to the logs than the base does.
+"""
 
 
-def add_latency(findings: Findings, init: LoggedInit, plan: str | None, base: Cluster) -> None:
-    """Add the latencies that the ring of `init` resolves. All other costs are those of `base`."""
+def add_latency(
+    findings: Findings, init: LoggedInit, plan: str | None, base: Cluster
+) -> dict[str, float]:
+    """Add the latencies that the ring of `init` resolves, and return them by their keys. All other
+    costs are those of `base`.
+    """
     lines = init.communicator.bootstrap_timings()
     rings_s = [line.parts["ring"] for line in lines.values() if line.parts.get("ring")]
     if (why := _why_unresolved(init, plan, rings_s)) is not None:
         findings.give_up("latency", why)
-        return
+        return {}
     assert plan is not None
     ring = _Ring(init, plan, base, logged_s=min(rings_s))
     ranks = describe_ranks(lines, init.nranks)
@@ -49,7 +50,15 @@ def add_latency(findings: Findings, init: LoggedInit, plan: str | None, base: Cl
     if not fits[0]:
         why = f"No latency explains the ring's time of {format_seconds(ring.logged_s)}"
         findings.give_up("latency", f"{why}, given the CPU costs of {base.profile.name}.")
-        return
+        return {}
+    if ring.overshoots(fits[0]):
+        findings.give_up(
+            "latency",
+            f"A latency that explains the ring's time of {format_seconds(ring.logged_s)} would "
+            "make the whole bootstrap much longer than it was. The ranks must have waited for "
+            "something else.",
+        )
+        return {}
     for key, latency_s in fits[0].items():
         findings.add(key, latency_s, "s", how, spread=[fit[key] for fit in fits if key in fit])
     if BETWEEN not in fits[0]:
@@ -57,6 +66,7 @@ def add_latency(findings: Findings, init: LoggedInit, plan: str | None, base: Cl
     elif WITHIN not in fits[0]:
         why = f"The logs show only the total time of the ring, which was used to fit {BETWEEN}."
         findings.give_up(WITHIN, why)
+    return fits[0]
 
 
 def _why_unresolved(init: LoggedInit, plan: str | None, rings_s: list[float]) -> str | None:
@@ -87,22 +97,20 @@ class _Ring:
 
     def __init__(self, init: LoggedInit, plan: str, base: Cluster, logged_s: float) -> None:
         self.logged_s, self._init, self._base = logged_s, init, base
-        arrivals = arrivals_s(init)
-        resolved = resolve(
-            Spec(
-                nranks=init.nranks,
-                plan=plan,
-                ranks_per_host=init.ranks_per_host,
-                start_skew=LateRanks(late_s=arrivals) if arrivals else None,
-                deadline_s=DEADLINE_S,
-                handshake_s=DEADLINE_S,
-                world="virtual",
-            )
-        )
-        # The arrivals are those at NCCL's bootstrap, after the framework's start-up.
-        bootstrap = replace(resolved.plan, front=None, steps=resolved.plan.gathers[:1])
-        self._resolved = replace(resolved, plan=bootstrap)
-        self._setting = make_setting(base, sequential_hosts(init.nranks, init.ranks_per_host))
+        self._simulation = SimulatedInit(init, plan, base, only_bootstrap=True)
+
+    def overshoots(self, latencies: dict[str, float]) -> bool:
+        """Return whether the latencies make the whole bootstrap too long. One that is too short
+        does no harm, since the remainder is added to its timer.
+        """
+        logged_s = min(bootstrap_seconds(self._init).values(), default=0.0)
+        fitted_s = self._simulation.shortest_s(latencies)["bootstrap"]
+        if not logged_s or fitted_s <= _HARMLESS_EXCESS * logged_s:
+            return False
+        base_s = self._simulation.shortest_s({})["bootstrap"]
+        if fitted_s <= base_s:
+            return False
+        return fitted_s / logged_s > min(_MAX_EXCESS, logged_s / base_s)
 
     def fit(self, end: str) -> dict[str, float]:
         """Return the latencies that have to change, by their keys, if a write and a read cost the
@@ -147,15 +155,5 @@ class _Ring:
 
     def _shortest_s(self, latencies: dict[str, float], write_s: float, read_s: float) -> float:
         """Return the shortest time that a simulated rank spends in the ring."""
-        costs = self._setting.costs
-        costs = replace(
-            costs,
-            latency_s=latencies.get(BETWEEN, costs.latency_s),
-            intra_host_latency_s=latencies.get(WITHIN, costs.intra_host_latency_s),
-            send_s=write_s,
-            recv_s=read_s,
-        )
-        run = VirtualRun(self._resolved, replace(self._setting, costs=costs))
-        if isinstance(run.run().trouble, Interruption):
-            raise KeyboardInterrupt
-        return min(run.trace.wall[run.trace.phase(self._resolved.plan.steps[0].phase)])
+        changes = latencies | {"cpu.write": write_s, "cpu.read": read_s}
+        return self._simulation.shortest_s(changes)[self._simulation.ring_phase]

@@ -25,7 +25,7 @@ from emucoll.harness.scaling.calibrate.schema import (
 )
 from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.plan_file import is_plan_file, load_plan
-from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts
+from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
 from emucoll.harness.spec.profiles.job_keys import CHANNELS, LOGGED_RANKS, SKEW, VERSION
 from emucoll.harness.spec.run import MAX_CHANNELS
 from emucoll.plans.releases import nccl_release_of, nearest_nccl_plan
@@ -63,9 +63,8 @@ def calibrate_from_logs(
         warnings += _hidden_skew_warnings(clearest)
     else:
         findings.give_up(SKEW, "The logs have no timings of a process's first communicator.")
-    add_latency(findings, largest, plan, base)
-    setting = base.setting(sequential_hosts(1, 1))
-    add_timers(findings, job.inits, load_plan(plan or _PLAN_WITHOUT_RELEASE), setting)
+    latencies = add_latency(findings, largest, plan, base)
+    add_timers(findings, job.inits, plan or _PLAN_WITHOUT_RELEASE, base, latencies)
     text = f"{base_name}, calibrated with the logs of a job of {largest.nranks:,} ranks"
     save_file(render_cluster_file(findings, extends, text).encode(), spec.file)
     return CalibrateResult(

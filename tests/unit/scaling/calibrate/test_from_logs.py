@@ -2,6 +2,7 @@
 simulated jobs.
 """
 
+import re
 import shutil
 import tomllib
 from collections.abc import Sequence
@@ -15,6 +16,8 @@ from emucoll.errors import UsageError
 from emucoll.harness.report.text import render_full
 from emucoll.harness.scaling.calibrate.logs.report import build_report
 from emucoll.harness.scaling.calibrate.schema import CalibrateResult
+from emucoll.harness.scaling.project.projection import project
+from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.skew import LateRanks, NormalSkew, UniformSkew
 from emucoll.harness.spec.units import parse_start_skew
@@ -114,6 +117,31 @@ def test_a_known_latency_comes_back(tmp_path: Path, between_s: float) -> None:
     logs = write_logs(tmp_path / "logs", EVEN, between_s)
     values = in_file(calibrate(logs, tmp_path / "mine.toml"))
     assert values["latency.between_hosts"] == pytest.approx(between_s, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("n", "bootstrap_s", "ring_s", "allgathers_s"),
+    [
+        pytest.param(2, 1.1e-3, 40e-6, 0.01, id="a fast ring after slow check-ins"),
+        pytest.param(8, 2.0e-3, 200e-6, 0.03, id="the same on two hosts"),
+        pytest.param(4, 3.4e-3, 3.2e-3, 0.01, id="a slow ring after fast check-ins"),
+    ],
+)
+def test_a_calibration_reproduces_the_phases_of_its_own_logs(
+    tmp_path: Path, n: int, bootstrap_s: float, ring_s: float, allgathers_s: float
+) -> None:
+    logs = write_logs(tmp_path / "logs", [0.0] * n)
+    check_in = "create 0.000020, send 0.000100, recv 0.000050"
+    timings = f"total {bootstrap_s:.6f} ({check_in}, ring {ring_s:.6f}"
+    for log in logs.iterdir():
+        text = re.sub(r"total \S+ \(create .* ring [\d.]+", timings, log.read_text())
+        log.write_text(text.replace("allgathers 0.00", f"allgathers {allgathers_s}"))
+    calibrate(logs, tmp_path / "mine.toml")
+    spec = ProjectSpec(plan=("nccl-2.27.7",), n=(n,), cluster=str(tmp_path / "mine.toml"), draws=0)
+    (projected,) = project(spec, detailed=False).plans
+    seconds = {phase.name: phase.seconds for phase in projected.phases}
+    assert seconds["bootstrap"] == pytest.approx(bootstrap_s, rel=0.1)
+    assert seconds["allgathers"] == pytest.approx(allgathers_s, rel=0.1)
 
 
 def test_a_slow_rank_gives_a_range_and_the_others_wait_for_it(tmp_path: Path) -> None:
