@@ -9,7 +9,13 @@ from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable
 from emucoll.harness.report.live.board import Board, posting_to
 from emucoll.harness.report.live.server import LiveServer
-from emucoll.harness.results.storage import REPORT_FILE, RESULT_FILE, check_file_writable, save_file
+from emucoll.harness.results.storage import (
+    REPORT_FILE,
+    RESULT_FILE,
+    check_file_writable,
+    latest_directory,
+    save_file,
+)
 from emucoll.harness.scaling.history.store import state_folder
 
 LAST_REPORT_FILE = "live-report.html"
@@ -34,7 +40,7 @@ def live_page(
         with posting_to(board), ExitStack() as stack:
             folder = stack.enter_context(tempfile.TemporaryDirectory()) if out is None else out
             yield folder
-            report = _make_report(folder, is_temporary=out is None, note=note)
+            report = _make_report(latest_directory(folder), is_temporary=out is None, note=note)
     finally:
         server.end(report)  # an open page turns into the report, if there is one
 

@@ -58,6 +58,7 @@ def profile(invocation: Invocation, **options: Any) -> Output:
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.cli.html_report.build import write_report
     from emucoll.harness.results.saving import is_saved, try_save
+    from emucoll.harness.results.storage import latest_directory
     from emucoll.harness.scaling.profile.report import build_report
     from emucoll.harness.scaling.profile.run import profile as run_profile
 
@@ -71,7 +72,7 @@ def profile(invocation: Invocation, **options: Any) -> Output:
             return Output(result, "", failed.exit_code)
         if options["out"] is not None:
             with contextlib.suppress(UsageError):
-                write_report(options["out"])
+                write_report(latest_directory(options["out"]))
         # The failure is on stderr already, which a terminal shows together with stdout.
         report = replace(build_report(result), explains_error=sys.stdout.isatty())
         return Output(result, report, failed.exit_code)

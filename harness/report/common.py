@@ -5,6 +5,7 @@ the environment and the counted work.
 import shlex
 from collections.abc import Mapping
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import (
     as_sentence,
     format_gib,
@@ -14,6 +15,7 @@ from emucoll.harness.report.model import Notes, Table
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document, Library
+from emucoll.harness.results.storage import latest_directory
 from emucoll.harness.results.work import Work
 
 COMMAND_PATTERN = r"[a-z][\w-]* [\w ./=:,…-]+"
@@ -35,6 +37,8 @@ def describe_saving(result: Document, out: str | None, page_file: str | None = N
     if out is None:
         then = " and an HTML report" if page_file else ", for `emucoll report DIR`"
         return f"Add --out DIR to save the result{then}."
+    if result.error is not None and result.error.code == ErrorCode.INTERRUPTED:
+        out = latest_directory(out)
     if not is_saved(result):
         return f"The result could not be saved completely in {out}."
     if page_file is not None:

@@ -6,25 +6,36 @@ import fcntl
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.schema import Document, RunError, RunWarning
-from emucoll.harness.results.storage import check_writable
+from emucoll.harness.results.storage import check_writable, latest_directory, settle_directory
+from emucoll.harness.spec.options.remarks import remark
+
+EARLIER_RESULT_KEPT = "earlier-result-kept"
+"""The code of the warning that a command has not replaced the result in its folder."""
+_shared_directory: ContextVar[object] = ContextVar("shared_directory", default=None)
+"""The folder that is locked for several runs."""
 
 
 @contextmanager
-def lock_directory(directory: str | os.PathLike[str] | None) -> Iterator[None]:
+def lock_directory(
+    directory: str | os.PathLike[str] | None, for_several_runs: bool = False
+) -> Iterator[None]:
     """Lock a folder of results while the `with` block runs, so that no other command writes to it;
     do nothing if `directory` is None. The lock is the kernel's (flock), so it ends with this
-    process and leaves no file.
+    process and leaves no file. With `for_several_runs`, the runs within the block share the lock.
+
+    If the block is interrupted or saves no result, the folder keeps its earlier result.
 
     Raises UsageError if another command has locked the folder, or if it cannot be written to.
     """
     if directory == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
     with ExitStack() as stack:
-        if directory is not None:
+        if directory is not None and directory != _shared_directory.get():
             check_writable(directory)
             descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
             stack.callback(os.close, descriptor)
@@ -37,7 +48,26 @@ def lock_directory(directory: str | os.PathLike[str] | None) -> Iterator[None]:
                 ) from None
             except OSError:  # some network file systems cannot lock folders
                 pass
+            stack.enter_context(_keeping_earlier_result(os.fspath(directory)))
+            if for_several_runs:
+                stack.callback(_shared_directory.reset, _shared_directory.set(directory))
         yield
+
+
+@contextmanager
+def _keeping_earlier_result(directory: str) -> Iterator[None]:
+    was_interrupted = False
+    try:
+        yield
+    except KeyboardInterrupt:
+        was_interrupted = True
+        raise
+    finally:
+        if settle_directory(directory, was_interrupted):
+            text = f"{directory} keeps its earlier result, because the new one is incomplete."
+            if (latest := latest_directory(directory)) != directory:
+                text += f" The new files were moved to {latest}."
+            remark(text, EARLIER_RESULT_KEPT)
 
 
 NOT_SAVED = "not-saved"

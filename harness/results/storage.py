@@ -9,12 +9,16 @@ each role.
 A file appears whole or not at all: it is written under a temporary name and then renamed.
 result.json is written last, so wherever it exists, the other files belong to it. Errors of the file
 system become a UsageError with the reason.
+
+An earlier result survives until the new one is complete: `prepare_directory` only sets it aside,
+and `settle_directory` then drops it or brings it back.
 """
 
 import contextlib
 import errno
 import io
 import os
+import signal
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -23,7 +27,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.exit_codes import INTERRUPT_SIGNALS
 from emucoll.harness.results.codec import from_json, to_json
 from emucoll.harness.results.schema import Document, RunResult
 
@@ -33,6 +38,10 @@ RUN_FOLDER = "largest-run"
 """A folder in a profile's directory. It holds a run of the profile's largest size, in the form that
 `emucoll run --out` writes.
 """
+INTERRUPTED_FOLDER = "interrupted"
+"""A folder with what an interrupted command had saved, if its directory keeps an earlier result."""
+_EARLIER_FOLDER = ".earlier-result"
+"""A folder that holds the earlier result while a command is making a new one."""
 RECORDING_FILE = "recording.npz"
 SAMPLES_FILE = "samples.json"
 PIDS_FILE = "pids.json"
@@ -123,17 +132,98 @@ def check_writable(directory: str | os.PathLike[str]) -> None:
 
 
 def prepare_directory(directory: str | os.PathLike[str]) -> None:
-    """Check that `directory` is writable, and remove the files that an earlier run left there, so
-    that they cannot be taken for those of the run that begins now. Raises UsageError.
+    """Check that `directory` is writable, and clear it of an earlier run's files, so that they
+    cannot be taken for those of the run that begins now. A complete result is only set aside, until
+    `lock_directory` ends. Raises UsageError.
     """
     check_writable(directory)
-    for name in (*_DATA_FILES, *_REPORT_FILES):
-        _remove_quietly(Path(directory) / name)
-    logs = Path(directory, LOGS_FOLDER)
-    for log in (*logs.glob("rank-[0-9]*.log"), Path(directory, ROOT_LOG_FILE)):
-        _remove_quietly(log)
+    path = Path(directory)
+    # The folder exists already after the first of several runs, or after a command was killed.
+    if not (path / _EARLIER_FOLDER).is_dir() and _has_complete_result(path):
+        _move_result(path, path / _EARLIER_FOLDER)
+    remove_result(path)
+    remove_result(path / INTERRUPTED_FOLDER)
+    _remove_if_empty(path / INTERRUPTED_FOLDER)
+
+
+def settle_directory(directory: str | os.PathLike[str], was_interrupted: bool = False) -> bool:
+    """Drop the result that `prepare_directory` has set aside if there is a complete new one, and
+    else bring it back. Return whether it was brought back. Raises UsageError.
+    """
+    path = Path(directory)
+    earlier = path / _EARLIER_FOLDER
+    if not earlier.is_dir():
+        return False
+    is_restored = was_interrupted or not _has_complete_result(path)
+    if is_restored:
+        _remove_quietly(path / PIDS_FILE)  # these processes have ended
+        _move_result(path, path / INTERRUPTED_FOLDER)
+        _move_result(earlier, path)
+    remove_result(earlier)
+    _remove_if_empty(earlier)
+    return is_restored
+
+
+def latest_directory(directory: str) -> str:
+    """Return the folder with the files of the command that has last written to `directory`."""
+    interrupted = Path(directory, INTERRUPTED_FOLDER)
+    return str(interrupted) if _result_files(interrupted) else directory
+
+
+def remove_result(directory: str | os.PathLike[str]) -> None:
+    """Remove the files of a result. Those of the user stay."""
+    path = Path(directory)
+    for file in _result_files(path):
+        _remove_quietly(file)
+    for folder in (Path(RUN_FOLDER, LOGS_FOLDER), RUN_FOLDER, LOGS_FOLDER):
+        _remove_if_empty(path / folder)
+
+
+def _result_files(directory: Path) -> list[Path]:
+    """Return the existing files of the result in `directory`, beginning with result.json."""
+    files = []
+    for folder in (directory, directory / RUN_FOLDER):
+        files += [folder / name for name in (*_DATA_FILES, *_REPORT_FILES, ROOT_LOG_FILE)]
+        files += (folder / LOGS_FOLDER).glob("rank-[0-9]*.log")
+    return [file for file in files if os.path.islink(file) or os.path.isfile(file)]
+
+
+class _ErrorOnly(msgspec.Struct):
+    """What tells whether any command's result.json is complete. The rest is skipped unread."""
+
+    error: dict[str, Any] | None = None
+
+
+def _has_complete_result(directory: Path) -> bool:
+    """Return whether a command has come to its end there. A failure is a result, too."""
+    file = directory / RESULT_FILE
+    try:
+        _check_regular_file(file)
+        error = msgspec.json.decode(file.read_bytes(), type=_ErrorOnly).error
+    except (OSError, msgspec.DecodeError):
+        return False
+    return error is None or error.get("code") != ErrorCode.INTERRUPTED
+
+
+def _move_result(source: Path, target: Path) -> None:
+    """Move the files of a result, which Ctrl-C cannot split between the folders. Raises
+    UsageError.
+    """
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPT_SIGNALS)
+    try:
+        with _as_usage_error(f"cannot move the result in {_quoted(source)}"):
+            for file in reversed(_result_files(source)):  # result.json arrives last
+                moved = target / file.relative_to(source)
+                moved.parent.mkdir(parents=True, exist_ok=True)
+                file.replace(moved)
+        remove_result(source)  # its empty folders
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+
+def _remove_if_empty(folder: Path) -> None:
     with contextlib.suppress(OSError):  # there is none, or it has files of the user's
-        logs.rmdir()
+        folder.rmdir()
 
 
 def save(
@@ -162,13 +252,16 @@ def save(
 def save_with_chart(
     result: Document, html: str, directory: str | os.PathLike[str], name: str = ETT_CHART_FILE
 ) -> None:
-    """Write result.json, and the `html` of its chart as `name`, to `directory`. Files of an earlier
-    result are removed. Raises UsageError.
+    """Write result.json, and the `html` of its chart as `name`, to `directory`. They replace the
+    files of an earlier result. Raises UsageError.
     """
     prepare_directory(directory)
-    with _as_usage_error(f"cannot write results to {_quoted(directory)}"):
-        _write_atomically(Path(directory) / name, html.encode(errors="backslashreplace"))
-        _write_atomically(Path(directory) / RESULT_FILE, to_json(result))
+    try:
+        with _as_usage_error(f"cannot write results to {_quoted(directory)}"):
+            _write_atomically(Path(directory) / name, html.encode(errors="backslashreplace"))
+            _write_atomically(Path(directory) / RESULT_FILE, to_json(result))
+    finally:
+        settle_directory(directory)
 
 
 def check_file_writable(file: str, flag: str = "--out") -> None:

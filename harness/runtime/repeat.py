@@ -4,7 +4,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.codec import to_json
-from emucoll.harness.results.saving import try_save
+from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import Repeat, RunResult
 from emucoll.harness.results.storage import RESULT_FILE, save_file
 from emucoll.harness.runtime.run import run
@@ -38,6 +38,12 @@ def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> 
     """
     if repeat + warmup == 1:
         return run(spec, progress)
+    # An earlier result in the folder has to outlast all of the runs, not only the first.
+    with lock_directory(spec.out, for_several_runs=True):
+        return _run_all(spec, repeat, warmup, progress)
+
+
+def _run_all(spec: Spec, repeat: int, warmup: int, progress: Progress) -> RunResult:
     repeats = []
     progress.expects_more_runs = True
     for number in range(1 - warmup, repeat + 1):  # the warm-up runs have the numbers up to 0

@@ -15,6 +15,7 @@ from emucoll.harness import api
 from emucoll.harness.runtime.tcp.controller import Controller
 from tests.cli.command import Commands, Running, send
 from tests.cli.test_faults import GATHERING, LONG_ALLGATHER, LONG_FORMATION, forming, gathering
+from tests.repositories import write
 
 SOON_S = 4.0
 """Less than the time after which a process that does not stop is killed."""
@@ -139,3 +140,40 @@ def test_interrupted_when_a_run_is_over_what_it_is_part_of_ends(
     monkeypatch.setattr(Controller, "_supervise", interrupted)
     with pytest.raises(KeyboardInterrupt):
         api.run(api.Spec(nranks=2))
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    files = (path for path in folder.rglob("*") if path.is_file())
+    return {str(path.relative_to(folder)): path.read_bytes() for path in files}
+
+
+@pytest.mark.parametrize(
+    ("line", "signalled_call"),
+    [
+        ("run -np 2 --world virtual --cluster ethernet-64", 1),
+        ("run -np 2 --world virtual --cluster ethernet-64 --repeat 3", 2),
+        pytest.param("profile --target 4096", 1, marks=pytest.mark.ci),
+    ],
+)
+def test_an_earlier_result_outlasts_an_interrupted_command(
+    emucoll: Commands, tmp_path: Path, line: str, signalled_call: int
+) -> None:
+    (tmp_path / "mine.py").write_text(
+        "import ctypes, os, signal\n"
+        "def main(store, rank, world_size):\n"
+        "    if rank == 0:\n"
+        "        with open('calls', 'a') as file:\n"
+        "            file.write('x')\n"
+        f"        if os.path.getsize('calls') == {signalled_call}:\n"
+        "            ctypes.CDLL(None).kill(os.getpid(), signal.SIGINT)\n"
+        "    for _ in range(2000):\n"
+        "        store.add('count', 1)\n"
+    )
+    names = ("result.json", "report.html", "target.svg", "largest-run/result.json", "notes.txt")
+    write(tmp_path / "out", dict.fromkeys(names, '{"ok": true}'))
+    earlier = contents(tmp_path / "out")
+    ended = emucoll(*line.split(), "--program", "mine:main", "--out", "out", cwd=tmp_path)
+    assert ended.exit_code == 130, ended.err
+    assert "keeps its earlier result" in ended.err
+    now = contents(tmp_path / "out")
+    assert {name: now[name] for name in now if not name.startswith("interrupted/")} == earlier

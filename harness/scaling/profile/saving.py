@@ -16,11 +16,10 @@ from emucoll.harness.scaling.profile.schema import ProfileResult
 @contextlib.contextmanager
 def keep_result(result: ProfileResult, out: str | None) -> Iterator[None]:
     """Give `result` the error that ends the block, if any, and then write it to the directory
-    `out`. An earlier profile there is removed first. Raises UsageError.
+    `out`. An earlier result there is set aside first. Raises UsageError.
     """
     if out is not None:
-        for directory in (out, os.path.join(out, RUN_FOLDER)):
-            prepare_directory(directory)
+        prepare_directory(out)
     try:
         yield
     except KeyboardInterrupt:

@@ -17,7 +17,7 @@ from emucoll.harness.results.metrics import Metric, extract_metrics, is_common_m
 from emucoll.harness.results.program_lines import depends_on_timing
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
-from emucoll.harness.results.storage import prepare_directory, save
+from emucoll.harness.results.storage import remove_result, save
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.run import run
 from emucoll.harness.scaling.sweep.growth import fit_metric
@@ -77,7 +77,6 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
             )
         to_repeat = real_libraries.review_stored(list_points(spec), library)
         notices = inputs.check_stored(list_points(spec))
-        prepare_directory(spec.out)
         spec, revision_notices = _with_stored_revision(spec, library)
         notices += revision_notices
         # A point is one run of the sweep. It is in the library once its result is saved.
@@ -164,17 +163,17 @@ def _run_all(
             result = _run_point(point, library)
             inputs.add_script_files(point.spec, result)
         if (change := inputs.describe_change(point.spec)) is not None:
-            prepare_directory(library.folder(point.id))
+            remove_result(library.folder(point.id))
             raise UsageError(
                 f"the sweep stopped because {change} since it started\nUndo the change and "
                 "continue with --resume, or start again with another --out.",
                 error_code=ErrorCode.INPUT_CHANGED,
             )
         if result.exit_code == INTERRUPTED:
-            prepare_directory(library.folder(point.id))  # removes the run's incomplete files
+            remove_result(library.folder(point.id))
             raise _interruption(library)
         if (change := real_libraries.describe_change(result)) is not None:
-            prepare_directory(library.folder(point.id))
+            remove_result(library.folder(point.id))
             raise UsageError(
                 f"the sweep stopped because a run used {change}\nWait for the build to finish, and "
                 "start again with another --out."
@@ -201,7 +200,7 @@ def _run_point(point: Point, library: RunLibrary) -> RunResult:
             raise  # a host that cannot take part would fail every run
         # The run left no result, so save one that records the error.
         failure = failure_from_exception(error, spec)
-        prepare_directory(folder)
+        remove_result(folder)
         save(failure, ranks={}, directory=folder)
         return failure
 

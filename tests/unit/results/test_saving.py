@@ -7,6 +7,7 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.results.saving import is_saved, lock_directory, try_save
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.storage import prepare_directory
 
 
 def test_a_second_writer_is_refused_until_the_first_has_ended(tmp_path: Path) -> None:
@@ -31,3 +32,36 @@ def test_a_failed_save_gives_a_warning() -> None:
     assert not result.ok
     assert result.error is not None
     assert result.error.what == "No space left on device"
+
+
+@pytest.mark.parametrize(
+    ("new_result", "expected"),
+    [
+        (None, {"result.json": "{}", "report.html": "old"}),
+        ('{"error": {"code": "hang"}}', {"result.json": '{"error": {"code": "hang"}}'}),
+        (
+            '{"error": {"code": "interrupted"}}',
+            {
+                "result.json": "{}",
+                "report.html": "old",
+                "interrupted/result.json": '{"error": {"code": "interrupted"}}',
+            },
+        ),
+    ],
+)
+@pytest.mark.parametrize("was_killed_before", [False, True])
+def test_only_a_complete_result_replaces_an_earlier_one(
+    tmp_path: Path, new_result: str | None, expected: dict[str, str], was_killed_before: bool
+) -> None:
+    (tmp_path / "result.json").write_text("{}")
+    (tmp_path / "report.html").write_text("old")
+    if was_killed_before:
+        prepare_directory(tmp_path)
+    with lock_directory(tmp_path):
+        prepare_directory(tmp_path)
+        assert not (tmp_path / "result.json").exists()  # scripts wait for this file
+        if new_result is not None:
+            (tmp_path / "result.json").write_text(new_result)
+    files = (path for path in tmp_path.rglob("*") if path.is_file())
+    assert {str(path.relative_to(tmp_path)): path.read_text() for path in files} == expected
+    assert not list(tmp_path.glob(".*"))
