@@ -1,5 +1,7 @@
 """`emucoll compare`: compares runs with other runs, or with logs of real jobs."""
 
+from pathlib import Path
+
 import click
 
 from emucoll.errors import UsageError
@@ -71,7 +73,11 @@ def compare(
     from emucoll.harness.results.storage import check_file_writable, save_file
     from emucoll.harness.scaling.check.compare_revisions import are_revisions, run_revisions
     from emucoll.harness.scaling.check.loader import read_runs
-    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree, is_revision
+    from emucoll.harness.scaling.check.worktrees import (
+        advise_on_missing_revision,
+        importing_from_working_tree,
+        is_revision,
+    )
     from emucoll.harness.scaling.compare.logs import compare_logs
     from emucoll.harness.scaling.compare.operands import LogOperands, Pair, classify_operands
     from emucoll.harness.scaling.compare.report import build_report
@@ -109,7 +115,8 @@ def compare(
             save_file(inputs.difference_svg.encode(errors="backslashreplace"), flame_graph)
     elif runs is not None:  # --runs without two revisions is an error; find out which
         if unknown := [name for name in operands if not is_revision(name)]:
-            raise UsageError(f"this repository has no revision {unknown[0]!r}")
+            advice = advise_on_missing_revision(Path.cwd(), unknown[0])
+            raise UsageError(f"this repository has no revision {unknown[0]!r}\n{advice}")
         raise UsageError(
             "--runs needs exactly two revisions, and no file or directory may have the same name "
             "as one of them"

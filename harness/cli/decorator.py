@@ -16,6 +16,7 @@ from click.core import ParameterSource
 from emucoll import compiling
 from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedCommand
+from emucoll.harness.cli.mistakes import advise, names_script
 from emucoll.harness.cli.output import finish, write_stderr
 from emucoll.harness.exit_codes import OK
 from emucoll.harness.report.failure import render_failure
@@ -25,7 +26,6 @@ from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.schema import Document, RunFailed, RunResult
 from emucoll.harness.spec.options.option import Option, OptionGroups, SpecType
-from emucoll.harness.spec.script import ARGUMENTS_HINT
 
 QUIET = Option("--quiet", "Do not show progress on stderr.")
 VERBOSE = Option(
@@ -112,23 +112,22 @@ class Command(DocumentedCommand):
     document: type[Document]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Give the words after `--` to the script, if there is one."""
+        """Give the words after `--` to the script, if there is one, and add advice to errors."""
         own = own_arguments(args)
         takes_arguments = any(param.name == "script_args" for param in self.params)
-        if not (takes_arguments and any(word.partition("=")[0] == "--script" for word in own)):
-            return super().parse_args(ctx, args)
-        arguments = (f"--script-args={word}" for word in args[len(own) + 1 :])
+        if takes_arguments and names_script(own):
+            args = [*own, *(f"--script-args={word}" for word in args[len(own) + 1 :])]
         try:
-            return super().parse_args(ctx, [*own, *arguments])
+            return super().parse_args(ctx, list(args))  # click empties the list that it gets
         except click.UsageError as error:
+            if (advice := advise(self, own, error)) is None:
+                raise
             if isinstance(error, click.NoSuchOption):
                 name = error.option_name
                 raise click.NoSuchOption(
-                    name, f"No such option: {name}. {ARGUMENTS_HINT}", ctx=ctx
+                    name, f"No such option: {name}. {advice}", ctx=ctx
                 ) from None
-            if isinstance(error, click.BadParameter):
-                raise
-            raise click.UsageError(f"{error.message.rstrip('.')}. {ARGUMENTS_HINT}", ctx) from None
+            raise click.UsageError(f"{error.format_message().rstrip('.')}. {advice}", ctx) from None
 
 
 def is_on_command_line(name: str) -> bool:

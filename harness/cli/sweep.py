@@ -1,5 +1,6 @@
 """`emucoll sweep`: runs many combinations, and saves each run."""
 
+import os
 from typing import Any
 
 import click
@@ -69,7 +70,7 @@ def sweep(
         specs = make_specs(options, repeat or 1)
     else:
         # The file says what is run. The command line may still choose hosts, repeats and the seed.
-        _reject_run_options()
+        _reject_run_options(file)
         specs, repeat, file_seed = read_sweep_file(file, repeat)
         hosts = launch.pop_launch(options)
         specs = [on_hosts(run_spec, hosts) for run_spec in specs]
@@ -92,11 +93,17 @@ def sweep(
     return Output(result, build_report(result), exit_code)
 
 
-def _reject_run_options() -> None:
+def _reject_run_options(file: str) -> None:
     """Raise UsageError if the command line has an option that belongs into the sweep's file."""
+    advice = "Put it into the file instead."
+    if not os.path.exists(file):
+        advice = (
+            f"{file!r} is taken for one, but does not exist. If it belongs to a value, write that "
+            "without spaces, as in 8,16 or 2min."
+        )
+    elif file.endswith(".py"):
+        advice = f"To run a torchrun script, write `--script {file}`."
     allowed_beside_file = ("out", "seed", *launch.OPTIONS)
     for option in RUN_OPTIONS_BY_KEY.values():
         if is_on_command_line(option.name) and option.key not in allowed_beside_file:
-            raise UsageError(
-                f"{option.flag} cannot be combined with a sweep file. Put it into the file instead."
-            )
+            raise UsageError(f"{option.flag} cannot be combined with a sweep file. {advice}")

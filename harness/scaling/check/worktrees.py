@@ -341,6 +341,21 @@ def importing_from_working_tree() -> Iterator[None]:
         yield
 
 
+def advise_on_missing_revision(folder: Path, revision: str) -> str:
+    """Say what to do about a revision that the repository in `folder` does not know."""
+    # A clone has a local branch only for what was checked out, and in CI often none.
+    with suppress(UsageError):
+        for remote in git(folder, "remote").splitlines():
+            with suppress(UsageError):
+                name = f"{remote}/{revision}"
+                git(folder, "rev-parse", "--verify", f"refs/remotes/{name}^{{commit}}")
+                return f"Did you mean {name!r}? This clone has no local branch for it."
+    return (
+        "Check its spelling. A shallow clone may lack it, so fetch it first. With "
+        "actions/checkout, set `fetch-depth: 0`."
+    )
+
+
 def is_revision(name: str) -> bool:
     """Return whether git knows this name as a commit of the repository here."""
     try:
@@ -377,10 +392,8 @@ def temporary_worktree(here: Tree, revision: str) -> Iterator[Tree]:
     try:
         commit = git(here.folder, "rev-parse", "--verify", f"{revision}^{{commit}}")
     except UsageError as error:
-        raise UsageError(
-            f"there is no revision {revision!r} here\n{error}\nCheck its spelling. A shallow "
-            "clone may lack it, so fetch it first. With actions/checkout, set `fetch-depth: 0`."
-        ) from None
+        advice = advise_on_missing_revision(here.folder, revision)
+        raise UsageError(f"there is no revision {revision!r} here\n{error}\n{advice}") from None
     _remove_stale_worktrees(here)
     # By the process id in the name, a later check can tell that the folder was left behind.
     with tempfile.TemporaryDirectory(prefix=f"emucoll-{os.getpid()}-") as parent:
