@@ -150,3 +150,19 @@ def test_the_run_of_the_target_ends_with_a_killed_profile(emucoll: Commands) -> 
         send(running.process.pid, signal.SIGKILL)
         running.process.wait()
         running.nothing_left(within_s=10)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [("--max-np", 16), pytest.param(("--max-np", 16, "-np", "4..32"), marks=pytest.mark.ci)],
+)
+def test_no_job_is_larger_than_max_np(
+    emucoll: Commands, tmp_path: Path, flags: tuple[object, ...]
+) -> None:
+    (tmp_path / "mine.py").write_text(
+        "def main(store, rank, world_size):\n"
+        "    store.add('ready', 1)\n"
+        "    open(f'size-{world_size}', 'w').close()\n"
+    )
+    emucoll("profile", "--program", "mine:main", *flags, "--target", 4096, cwd=tmp_path)
+    assert max(int(file.name.removeprefix("size-")) for file in tmp_path.glob("size-*")) == 16

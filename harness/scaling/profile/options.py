@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from emucoll.errors import UsageError
+from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, STEPS, ProfileSpec, has_own_lines
 from emucoll.harness.spec.groups import check_groups
 from emucoll.harness.spec.launch import pop_launch
@@ -217,6 +218,8 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
         if is_alone and (is_own_formation or has_own_lines(allgather)):
             usual = _SIZES_OF_OWN_CODE
         fields["n"] = _default_sizes(usual, unit, target)
+    if (max_np := fields.get("max_np")) is not None:
+        fields["n"] = _limit_sizes(fields["n"], max_np, unit, fields.get("chooses_sizes", False))
     defaults: dict[str, Any] = {"repeat": workload.profile_repeats}
     # A run with a framework's groups takes many times as long as one without.
     if grouping and workload.supports("groups"):
@@ -233,6 +236,26 @@ def _default_target(grouping: Grouping, layout: Layout | None) -> int:
     if isinstance(grouping, Layout) and grouping.is_open:
         return max(2, DEFAULT_TARGET // layout.min_nranks) * layout.min_nranks
     return layout.ranks_per_replica * layout.sizes[layout.growing]
+
+
+def _limit_sizes(
+    sizes: Sequence[int], max_np: int, unit: int, are_default: bool
+) -> tuple[int, ...]:
+    """Return the sizes up to `max_np`. Smaller ones are added to default sizes if too few remain
+    for a fit. Raises UsageError if not even two remain.
+    """
+    kept = [n for n in sizes if n <= max_np]
+    if len(kept) == len(sizes):
+        return tuple(sizes)
+    smaller = min(sizes) // 2
+    while are_default and len(kept) < MIN_POINTS and smaller >= max(2, unit):
+        if smaller <= max_np:
+            kept.insert(0, smaller)
+        smaller //= 2
+    if len(kept) < 2:
+        advice = "Raise it." if are_default else "Raise it, or give smaller sizes to -np."
+        raise UsageError(f"--max-np {max_np} leaves fewer than two sizes to run. {advice}")
+    return tuple(kept)
 
 
 def _default_sizes(usual: Sequence[int], unit: int, target: int) -> tuple[int, ...]:
