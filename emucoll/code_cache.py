@@ -25,6 +25,10 @@ SUFFIX = ".machine"
 WARNING_CODE = "untrusted-cache"
 """The code of the warning that `describe_ignored_files` returns."""
 _DIGEST_BYTES = hashlib.sha256().digest_size
+_KEPT_S = 30 * 86_400
+"""A file that nobody has used for so long is removed. Its name cannot show that it is obsolete,
+because other checkouts and other kinds of CPU share the folder.
+"""
 _MAX_LINKS = 40
 """The most symbolic links on the way to a folder, as in Linux."""
 
@@ -75,13 +79,20 @@ def read(folders: Sequence[Folder], name: str) -> bytes | None:
             with open(descriptor, "rb", closefd=False) as file:
                 digest, content = file.read(_DIGEST_BYTES), file.read()
             if digest == _digest(name, content):
+                _note_use(descriptor)
                 return content
     return None
 
 
+def _note_use(descriptor: int) -> None:
+    """Keep a file from being removed as unused. Many file systems record no time of access."""
+    with suppress(OSError):  # it is root's, or the file system is read-only
+        os.utime(descriptor)
+
+
 def write(folders: Sequence[Folder], name: str, content: bytes) -> None:
     """Write a file to each of the folders that is trusted and writable. It appears complete or not
-    at all, since other processes may read it meanwhile.
+    at all, since other processes may read it meanwhile. Files that are long unused are removed.
     """
     for folder in folders:
         with suppress(OSError), _new_file(folder) as (parent, temporary, descriptor):
@@ -89,6 +100,17 @@ def write(folders: Sequence[Folder], name: str, content: bytes) -> None:
                 file.write(_digest(name, content) + content)
             os.fchmod(descriptor, 0o644)  # all users who may read the source may use it
             os.replace(temporary, name, src_dir_fd=parent, dst_dir_fd=parent)
+            # The time is the file system's, whose clock may differ from this host's.
+            _remove_unused_files(folder, parent, now=os.fstat(descriptor).st_mtime)
+
+
+def _remove_unused_files(folder: Folder, parent: int, now: float) -> None:
+    """Remove the long unused files of a folder that is open as the descriptor `parent`."""
+    for path in _files_in(folder):
+        with suppress(OSError):  # another process may be doing the same
+            used_at = os.stat(path.name, dir_fd=parent, follow_symlinks=False).st_mtime
+            if now - used_at > _KEPT_S:
+                os.unlink(path.name, dir_fd=parent)
 
 
 def can_write(folders: Sequence[Folder]) -> bool:

@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -28,7 +29,7 @@ import llvmlite
 import numpy as np
 import numpy.typing as npt
 
-from emucoll import code_cache, compiling, libc
+from emucoll import code_cache, compiling
 from emucoll.errors import HarnessError
 from emucoll.loop_forms import compiled_form
 
@@ -46,6 +47,11 @@ OUTPUT_MARK = b"\0machine code\0"
 
 _CPU_FIELDS = ("cpu\t", "model", "flags", "Features", "features", "CPU part", "isa")
 """The lines of /proc/cpuinfo that decide which code a CPU can run, on all architectures."""
+
+_COMPILING_MODULES = ("libc.py", "compiler.py", "loop_forms.py", "machine_code.py")
+"""The files that decide the code of every loop: by their constants, the compiler's options, the
+choice of functions, and the calling convention.
+"""
 
 _loaded: dict[tuple[Loop, Kinds], Callable[..., int]] = {}
 """The loaded functions, as ctypes calls them."""
@@ -173,17 +179,26 @@ def _cache_folders(function: Loop) -> list[code_cache.Folder]:
 
 @cache
 def _file_name(function: Loop, kinds: Kinds) -> str:
-    """Return the name of the cached file. It depends on the source, the kinds of arrays and the
-    CPU.
+    """Return the name of the cached file. It depends on the source, the kinds of arrays, the
+    compilers and the CPU.
     """
     target = f"{llvmlite.__version__} {_describe_cpu()}"
-    cache_key = hashlib.sha256(repr((target, kinds)).encode())
+    cache_key = hashlib.sha256(repr((target, kinds)).encode() + _numba_version_file())
     sources = dict.fromkeys(map(_source_of, called_functions(function)))
-    # `libc` has constants, and the compiler's file sets its options and the calling convention.
-    for file in (*sources, Path(libc.__file__), Path(__file__).with_name("compiler.py")):
+    for file in (*sources, *map(Path(__file__).with_name, _COMPILING_MODULES)):
         cache_key.update(file.read_bytes())
     stem = f"{_source_of(function).stem}.{function.__name__}"
     return f"{stem}.{cache_key.hexdigest()[:16]}{code_cache.SUFFIX}"
+
+
+def _numba_version_file() -> bytes:
+    """Return the file that has numba's version, or nothing if there is none. Importing numba, or
+    even `importlib.metadata`, would slow down every process that loads a loop.
+    """
+    with suppress(OSError, ValueError):
+        if (found := find_spec("numba")) is not None and found.origin is not None:
+            return Path(found.origin).with_name("_version.py").read_bytes()
+    return b""
 
 
 @cache

@@ -3,6 +3,7 @@
 import grp
 import os
 import pwd
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -139,3 +140,15 @@ def test_a_users_private_group_may_write_the_folders(
     monkeypatch.chdir(tmp_path)
     with acting_as(users[0].pw_uid):
         assert code_cache.can_write([Folder(Path(), Path("cache"))])
+
+
+def test_files_that_nobody_has_used_for_a_month_are_removed(folders: list[Folder]) -> None:
+    cache = folders[0].start / folders[0].rest
+    for name in ("obsolete.machine", "recent.machine", "module.pyc"):
+        (cache / name).touch()
+    for file in cache.iterdir():
+        used_at = time.time() - 86_400 * (20 if file.name == "recent.machine" else 40)
+        os.utime(file, (used_at, used_at))
+    assert code_cache.read(folders, NAME) == CODE  # old, but still in use
+    code_cache.write(folders, "new.machine", CODE)
+    assert set(os.listdir(cache)) == {NAME, "new.machine", "recent.machine", "module.pyc"}

@@ -1,6 +1,7 @@
 """Machine code that is kept, and run without numba."""
 
 import importlib
+import inspect
 import os
 import subprocess
 import sys
@@ -11,7 +12,7 @@ import numpy as np
 import psutil
 import pytest
 
-from emucoll import compiling
+from emucoll import compiling, machine_code
 from emucoll.errors import HarnessError
 from emucoll.machine_code import compile_once
 from emucoll.plans.local import RING_CHECK_NESTED, Extent
@@ -144,3 +145,24 @@ def test_arrays_of_another_kind_are_refused() -> None:
     for wrong in (ring[0].astype(np.int64), wide[::2], wide.reshape(2, 4)):
         with pytest.raises(TypeError, match="compiled for arrays of"):
             bind((wrong, ring[1]))
+
+
+@pytest.mark.parametrize("changed", ["_version.py", "loop_forms.py", "machine_code.py"])
+def test_code_is_not_reused_after_a_change_of_what_has_compiled_it(
+    changed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`_version.py` has numba's version."""
+    ring = RING_CHECK_NESTED.data(Extent(4, 8, 1))
+    compile_once(RING_CHECK_NESTED.code, ring)
+
+    def is_found_by_a_new_process() -> bool:
+        monkeypatch.setattr(machine_code, "_loaded", {})
+        monkeypatch.setattr(machine_code, "_file_name", inspect.unwrap(machine_code._file_name))
+        return machine_code.is_compiled(RING_CHECK_NESTED.code, ring)
+
+    assert is_found_by_a_new_process()
+    read_bytes = Path.read_bytes
+    monkeypatch.setattr(
+        Path, "read_bytes", lambda path: read_bytes(path) + b"#" * (path.name == changed)
+    )
+    assert not is_found_by_a_new_process()
