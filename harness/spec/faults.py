@@ -51,6 +51,13 @@ _OPERATIONS = (
 )
 """The calls of a program before which a fault can strike."""
 
+_OUTAGE_SYNONYMS = {
+    "restart|reboot|relaunch|respawn|recover|rejoin": "crash@{when},back=1s",
+    "hang|freeze|stall|stop|suspend|sleep": "pause@{when},back=10s",
+    "kill|die|dead|exit|fail": "crash@{when}",
+}
+"""Other words for what happens to a rank or the store. No similarity of spelling finds these."""
+
 _Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0)]
 HostRange: TypeAlias = tuple[int, int]
 """The first and the last host on one side of a link."""
@@ -640,12 +647,25 @@ def parse_injection(typed: str) -> Injection:
 
     # No kind matches. The text is cut, since finding the nearest example is slow for a long one.
     typed = typed[:_MAX_COMPARED_CHARACTERS]
+    suggestion = _outage_by_synonym(text[:_MAX_COMPARED_CHARACTERS]) or _nearest_example(typed)
     over_tcp = ", ".join(kind.form for kind in KINDS if "loopback" in kind.worlds)
     virtual_only = ", ".join(kind.form for kind in KINDS if "loopback" not in kind.worlds)
     raise UsageError(
-        f"--inject {quoted(typed)}: did you mean {_nearest_example(typed)!r}? The faults are "
+        f"--inject {quoted(typed)}: did you mean {suggestion!r}? The faults are "
         f"{over_tcp}. Virtual time also has {virtual_only}."
     )
+
+
+def _outage_by_synonym(text: str) -> str | None:
+    """Return `rank=0:crash@1s,back=1s` for `rank=0:restart@1s`; None without such a synonym."""
+    for words, template in _OUTAGE_SYNONYMS.items():
+        pattern = rf"(?P<target>{_RANK}|store):(?:{words})(?:@(?P<when>[^,]+))?{_BACK}"
+        if match := re.fullmatch(pattern, text, re.ASCII):
+            outage = template.format(when=match["when"] or "5s")
+            if match["back_s"]:
+                outage = f"{outage.partition(',')[0]},back={match['back_s']}"
+            return f"{match['target']}:{outage}"
+    return None
 
 
 def _nearest_example(text: str) -> str:
