@@ -283,8 +283,8 @@ def fuzz(
     cannot be searched, for example because it fails without any fault, `search` is None as well.
     Raises UsageError if an option is wrong.
     """
-    from emucoll.harness.resilience.ft.search import options as declared
-    from emucoll.harness.resilience.ft.search.search import search
+    from emucoll.harness.resilience.ft.program_search import options as declared
+    from emucoll.harness.resilience.ft.program_search.search import search
     from emucoll.harness.spec.options.keywords import parse_keywords
 
     groups = {"Options": [*declared.PROGRAM_OPTIONS, *declared.SEED_OPTIONS]}

@@ -61,7 +61,7 @@ class Emucoll:
         from emucoll.harness import api
         from emucoll.harness.report.failure import render_failure
         from emucoll.harness.report.text import render_full
-        from emucoll.harness.resilience.ft.search.report import build_search_report
+        from emucoll.harness.resilience.ft.program_search.report import build_search_report
 
         result = api.fuzz(program, np, None, **options)
         if result.search is None:

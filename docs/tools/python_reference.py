@@ -22,6 +22,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "emucoll.api:specs": "",
         "emucoll.api:run": "",
         "emucoll.api:sweep": "",
+        "emucoll.api:fuzz": "",
         "emucoll.api:law": "",
         "emucoll.api:profile": "",
         "emucoll.api:project": "",

@@ -13,12 +13,12 @@ from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, resto
 from emucoll.harness.exit_codes import OK, WRONG
 from emucoll.harness.resilience.ft.coordination.schema import CoordinationResult
 from emucoll.harness.resilience.ft.coordination.spec import CoordinationSpec, parse_managers
-from emucoll.harness.resilience.ft.schema import FtResult, FuzzResult
-from emucoll.harness.resilience.ft.search.options import (
+from emucoll.harness.resilience.ft.program_search.options import (
     PROGRAM_OPTIONS,
     SEED_OPTIONS,
     make_search_spec,
 )
+from emucoll.harness.resilience.ft.schema import FtResult, FuzzResult
 from emucoll.harness.resilience.ft.spec import FtSpec, parse_fault
 from emucoll.harness.spec.options.option import (
     BANDWIDTH,
@@ -327,14 +327,14 @@ def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) ->
     For a guide, see docs/guides/test-your-recovery-code.md.
     """
     for_program = {option.name: options.pop(option.name) for option in PROGRAM_OPTIONS}
-    has_program = for_program["program"] is not None
+    has_program = is_on_command_line("program")
     for option in _FUZZED_POLICY_OPTIONS if has_program else PROGRAM_OPTIONS:
         if is_on_command_line(option.name):
             problem = "does not apply to" if has_program else "needs"
             raise UsageError(f"{option.flag} {problem} --program")
     if has_program:
-        from emucoll.harness.resilience.ft.search.report import build_search_report
-        from emucoll.harness.resilience.ft.search.search import search
+        from emucoll.harness.resilience.ft.program_search.report import build_search_report
+        from emucoll.harness.resilience.ft.program_search.search import search
 
         spec = make_search_spec({**for_program, "seeds": seeds, "first_seed": first_seed})
         result, exit_code = search(spec, invocation.progress)

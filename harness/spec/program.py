@@ -36,6 +36,7 @@ class ProgramWorkload(Workload):
     )
     forms_ring = False
     makes_own_calls = True
+    survives_faults = True
     profile_sizes = (8, 16, 32, 64, 128)
     _refusals = dict.fromkeys(
         _REPLACED_FIELDS, "The ranks run only the program, without a ring, a root or an AllGather."

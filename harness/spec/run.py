@@ -17,7 +17,6 @@ from emucoll.errors import UsageError
 from emucoll.harness.spec.faults import (
     Fault,
     Injection,
-    Outage,
     RankFault,
     as_kind,
 )
@@ -432,11 +431,6 @@ def _check_faults(spec: Spec) -> None:
     workers = spec.workers or spec.nranks  # the harness chooses at most one worker per rank
     counts = {"rank": spec.nranks, "host": spec.host_map.count, "worker": workers}
     for injection in spec.inject:
-        if isinstance(injection, Outage) and spec.program is None:
-            raise UsageError(
-                f"--inject {injection} needs --program, since emucoll's own algorithms do not "
-                "recover. For fault-tolerant training, use `emucoll ft run`."
-            )
         injection.check(spec.world, counts)
     faults_by_rank: dict[int, list[RankFault]] = {}
     for fault in spec.faults(RankFault):

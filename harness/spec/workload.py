@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal, NamedTuple, TypeAlias
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.spec.faults import Outage
 from emucoll.harness.spec.run import Spec
 from emucoll.loading import is_path
 from emucoll.plans.steps import Plan
@@ -65,6 +66,8 @@ class Workload(ABC):
     """Whether the user's code calls the store and the network itself. It then chooses its own
     timeouts, ports and backlogs, and may send its requests in batches.
     """
+    survives_faults: ClassVar[bool] = False
+    """Whether a run may finish although a rank has crashed or paused."""
     limit_codes: ClassVar[tuple[ErrorCode, ...]] = ()
     """The errors with which a limit of emucoll ends a run of code that may well be correct."""
     why_not_traced: ClassVar[str | None] = None
@@ -120,6 +123,11 @@ class Workload(ABC):
 
     def check(self) -> None:
         """Raise UsageError if the workload cannot be loaded, or cannot run as the spec says."""
+        if not self.survives_faults and (outages := self.spec.faults(Outage)):
+            raise UsageError(
+                f"--inject {outages[0]} needs --program, since emucoll's own algorithms do not "
+                "recover. For fault-tolerant training, use `emucoll ft run`."
+            )
         self.load_plan()
 
     @abstractmethod

@@ -72,7 +72,8 @@ def test_a_crash_hangs_a_barrier_whose_idle_polls_are_no_points(emucoll: Command
 def test_restarts_that_repeat_a_long_job_are_no_hang(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text("import time\ndef main(store, rank, n): time.sleep(6)\n")
     options = "--faults", "restart", "--back", "1s", "--deadline", "10s", "--seeds", 12
-    ended = emucoll("ft", "fuzz", "--program", "slow:main", "-np", 2, *options, "--json")
+    command = "ft", "fuzz", "--program", "slow:main", "-np", 2
+    ended = emucoll(*command, *options, "--json", cwd=tmp_path)
     assert ended.exit_code == 0
     assert ended.document["search"]["pairs"] > 0
 

@@ -8,7 +8,7 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 from msgspec.structs import astuple
 
-from emucoll.harness.resilience.ft.search.spec import SearchSpec
+from emucoll.harness.resilience.ft.search_spec import SearchSpec
 from emucoll.harness.resilience.ft.spec import FtSpec
 from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.schema import Document, RunError

@@ -48,7 +48,7 @@ _CONFIGURED = {
     "build": ("library",),
 }
 """The options that name no code, each with the options whose code it configures."""
-_LIBRARY_DEADLINE, _RUNS_SHARE_OF_DEADLINE = "8min", 1 / 3
+_RUNS_SHARE_OF_DEADLINE = 1 / 3
 
 
 def _given_options(options: Mapping[str, object]) -> dict[str, Any]:
@@ -99,9 +99,9 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
         max_np = COUNT.parse(str(max_np))
         check_range("--max-np", max_np, MIN_SIZE, DEFAULT_TARGET - 1)
     last_start_s = None
-    if "library" in given:
+    if (deadline := CHECKS[workload].deadline) is not None:
         # Each run has a deadline of its own, and the last one starts that long before the check's.
-        deadline_s = TIME.parse(str(given.get("deadline", _LIBRARY_DEADLINE)))
+        deadline_s = TIME.parse(str(given.get("deadline", deadline)))
         given["deadline"] = f"{deadline_s * _RUNS_SHARE_OF_DEADLINE:f}s"
         last_start_s = deadline_s * (1 - _RUNS_SHARE_OF_DEADLINE)
     content = CHECKS[workload].default_check(given)

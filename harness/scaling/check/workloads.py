@@ -52,6 +52,8 @@ class WorkloadCheck(NamedTuple):
     """Whether a deadline or a lost process on both sides is a limit of emucoll. Larger sizes
     are then skipped after a failure.
     """
+    deadline: str | None = None
+    """The default of `--deadline`, if that limits the whole default check instead of each run."""
     warns_of_same_files: bool = False
     """Whether a warning says that both sides have loaded equal files."""
 
@@ -226,6 +228,7 @@ _LIBRARY = WorkloadCheck(
     # The evidence is only a log, which says less than the cause.
     explain=lambda error: _with_detail(error.what, error.cause or error.evidence),
     is_built=True,
+    deadline="8min",
     may_outgrow_machine=True,
 )
 CHECKS: dict[type[Workload], WorkloadCheck] = {

@@ -319,7 +319,7 @@ def check_profile(spec: ProfileSpec) -> None:
     refuse_options_of_other_workloads(spec)
     if spec.save_plan is not None:
         raise UsageError("--save-plan needs --library", error_code=ErrorCode.UNSUPPORTED_OPTION)
-    survivable = STOPPING_FAULTS if spec.program is not None else ()
+    survivable = STOPPING_FAULTS if spec.workload.survives_faults else ()
     fatal = (
         fault for fault in spec.inject if not (fault.is_slowdown or isinstance(fault, survivable))
     )

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from emucoll.errors import UsageError
-from emucoll.harness.resilience.ft.search.spec import SearchSpec, parse_fault_kinds
+from emucoll.harness.resilience.ft.search_spec import SearchSpec, parse_fault_kinds
 from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.options.option import COUNT, START_SKEW, TIME, TIMES, Option, ParsedType
 

@@ -15,9 +15,9 @@ from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE, WRONG
 from emucoll.harness.formatting import as_sentence, format_duration, pluralize
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.resilience.ft.program_search.trial import Outcome, Point, Trial, run_trial
 from emucoll.harness.resilience.ft.schema import FuzzResult, ProgramSearch, Violation
-from emucoll.harness.resilience.ft.search.spec import SearchSpec, check_search, format_command
-from emucoll.harness.resilience.ft.search.trial import Outcome, Point, Trial, run_trial
+from emucoll.harness.resilience.ft.search_spec import SearchSpec, check_search, format_command
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import RunError, RunFailed, RunWarning
