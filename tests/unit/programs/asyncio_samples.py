@@ -367,7 +367,8 @@ async def outlives_a_crash(rank, world_size):
         await asyncio.start_server(tick, HOST, PORT)
         return
     reader, _writer = await connect(HOST, PORT)
-    with pytest.raises(ConnectionResetError):  # noqa: PT012
+    # Linux resets the connection of a killed process only if that has left data unread.
+    with pytest.raises(asyncio.IncompleteReadError):  # noqa: PT012
         while True:
             ticks.append(await reader.readexactly(1))
     assert len(ticks) == 2
