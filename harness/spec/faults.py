@@ -105,7 +105,8 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="target"):
                 raise UsageError(f"--inject {self}: there is no {noun} {number}, {expected}")
         if world == "loopback" and "loopback" not in self.worlds:
             raise UsageError(
-                f"--inject {self}: this fault needs --world virtual, which has hosts and links"
+                f"--inject {self}: this fault needs --world virtual, which has hosts and links. "
+                "With --library, --real bootstrap runs in virtual time."
             )
 
     def describe(self) -> str:

@@ -87,10 +87,15 @@ def test_sockets_and_clocks_behave_as_on_linux(run: Runs, tmp_path: Path) -> Non
 def test_a_deadline_expires_only_for_a_dead_peer(run: Runs, nranks: int) -> None:
     assert run("deadline log-steps", nranks).document["wrong"] == 0
     error = run("deadline log-steps", nranks, "--inject", "rank=5:never-start").error
-    assert error["cause"] == "the deadline has expired"
-    assert "Rank 5 had still not connected" in error["evidence"]
+    assert "the deadline has expired" in error["cause"]
+    assert f"rank 5 never started, and {nranks - 1:,} of {nranks - 1:,} other" in error["what"]
     # The deadline is 60 s, and is noticed at most a sixteenth late.
-    assert re.search(r"after 6[0-3](\.\d)? s", error["what"])
+    assert re.search(r"first to notice, after 6[0-3](\.\d)? s", error["evidence"])
+
+
+def test_a_deadline_that_cannot_be_followed_gets_no_verdict(run: Runs) -> None:
+    assert "loop-not-followed" in run("deadline rare-clock", 64).warnings
+    assert run("deadline rare-clock", 64, "--inject", "rank=5:never-start").exit_code == 4
 
 
 @pytest.mark.parametrize("real", ["all", "bootstrap"])

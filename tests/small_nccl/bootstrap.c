@@ -34,7 +34,7 @@ struct state {
 };
 
 static __thread int own_rank;
-static __thread bool has_deadline;
+static __thread bool has_deadline, has_rare_clock;
 
 void probeSockets(void);
 /* Nobody defines these, as with a new function of CUDA, or an archive without the device files. */
@@ -70,6 +70,8 @@ static double now_s(void) {
 
 /* With "deadline", a wait spins as NCCL's do, and gives up after DEADLINE_S. */
 static bool may_go_on(double began_s) {
+  static __thread unsigned tries;
+  if (errno == EAGAIN && has_rare_clock && ++tries % 1024) return true;
   return errno == EAGAIN && (now_s() - began_s < DEADLINE_S || !warn("the deadline has expired"));
 }
 
@@ -292,6 +294,7 @@ int bootstrapInit(const address *root, int nranks, int rank, struct state **made
   struct state *state = *made = calloc(1, sizeof *state);
   address own, next;
   has_deadline = has("deadline");
+  has_rare_clock = has("rare-clock");
   *state = (struct state){.rank = own_rank = rank, nranks, listen_at(&own)};
   TRY(!(has("store") ? ask_store(state, own, &next) : ask_root(root, state, own, &next)));
   /* The previous rank's connection comes first, because no rank has any other address yet. */

@@ -181,7 +181,7 @@ class Checker:
         for record in list(self.records):
             if record.run.is_simulated or record not in self.records:
                 continue
-            if self._is_out_of_time():
+            if self._runs_made and self._is_out_of_time():
                 self.records.remove(record)
                 self._unmade.append(record)
                 continue

@@ -102,7 +102,7 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
     if (deadline := CHECKS[workload].deadline) is not None:
         # Each run has a deadline of its own, and the last one starts that long before the check's.
         deadline_s = TIME.parse(str(given.get("deadline", deadline)))
-        given["deadline"] = f"{deadline_s * _RUNS_SHARE_OF_DEADLINE:f}s"
+        given["deadline"] = f"{deadline_s * _RUNS_SHARE_OF_DEADLINE:g}s"
         last_start_s = deadline_s * (1 - _RUNS_SHARE_OF_DEADLINE)
     content = CHECKS[workload].default_check(given)
     name = " ".join(f"--{key} {given[key]}" for key in named)

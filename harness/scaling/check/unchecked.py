@@ -13,6 +13,8 @@ from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY
 
 def describe_unchecked(spec: CheckSpec, gates: Sequence[GateResult]) -> Iterator[str]:
     """Yield a sentence for each thing that none of the judged `gates` can have seen."""
+    if not spec.runs:
+        return
     judged = [gate for gate in gates if gate.nranks is not None]  # emucoll's own have no size
     metrics, kinds = {gate.metric for gate in judged}, {gate.kind for gate in judged}
     has_few_large_sizes = spec.has_default_gates and spec.runs[0].rules.has_slow_runs
@@ -49,4 +51,7 @@ def _target_command(spec: CheckSpec, largest: int) -> str:
     words = list(next(run.words for run in spec.runs if run.spec.nranks == largest))
     size_flag = RUN_OPTIONS_BY_KEY["nranks"].flag
     words[words.index(size_flag) + 1] = str(DEFAULT_TARGET)
+    if spec.last_start_s is not None:  # the run's share of the check's deadline would be too short
+        position = words.index("--deadline")
+        del words[position : position + 2]
     return shlex.join(["emucoll", "run", *words])

@@ -77,8 +77,8 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
     elif _has_met_limit(result):
         code = ErrorCode.UNDECIDED
         advice = (
-            "Stop the script earlier with --until, or use fewer ranks. `emucoll run --script` "
-            "shows the whole error."
+            "Give a longer --deadline. For a script, you can also use --until or fewer ranks. "
+            "`emucoll run` shows the whole error."
         )
     elif _has_compared_nothing(result):
         code = ErrorCode.NOTHING_TO_COMPARE
@@ -125,7 +125,7 @@ def _describe_outcome(result: CheckResult) -> str:
         else:
             sentences.append(f"{subject} {'was' if noisy == 1 else 'were'} too noisy to decide.")
     if _has_met_limit(result):
-        sentences.append("emucoll could not finish the script, so it cannot judge all runs.")
+        sentences.append("emucoll could not finish some runs, so it cannot judge them.")
     if _has_compared_nothing(result):
         sentences.append("Nothing could be compared with the base.")
     if was_interrupted(result):

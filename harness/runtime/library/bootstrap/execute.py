@@ -164,7 +164,7 @@ class Runner:
                 starts[:] = np.multiply(delays_s, protocol.NANOS_PER_S)
             starts[[fault.rank for fault in spec.faults(RankNeverStart)]] = -1
             for crash in spec.faults(RankCrash):
-                crashes[crash.rank] = round(crash.at_s * protocol.NANOS_PER_S)
+                crashes[crash.rank] = min(crash.at_s * protocol.NANOS_PER_S, 2**62)
         hosts = np.repeat(np.arange(len(sizes), dtype=np.int64), sizes)
         return np.column_stack([hosts, starts, crashes]).tobytes()
 

@@ -2,11 +2,10 @@
 
 import signal
 
-import numpy as np
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.exit_codes import HARNESS, USAGE, WRONG
+from emucoll.harness.exit_codes import HARNESS, UNDECIDED, USAGE, WRONG
 from emucoll.harness.formatting import (
     as_sentence,
     format_duration,
@@ -18,7 +17,7 @@ from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.library import logs
 from emucoll.harness.runtime.library.bootstrap import late_ranks, resources
 from emucoll.harness.runtime.library.bootstrap.execute import SPIN_S, Execution, Runner
-from emucoll.harness.runtime.library.bootstrap.protocol import NANOS_PER_S, State
+from emucoll.harness.runtime.library.bootstrap.protocol import NANOS_PER_S
 from emucoll.harness.runtime.library.bootstrap.sharing import Array
 from emucoll.harness.runtime.library.bootstrap.waits import Waits
 from emucoll.harness.runtime.library.events import ROOT
@@ -41,10 +40,9 @@ def explain(
     if (limit := _explain_limit(runner, execution, arrays)) is not None:
         return limit
     process = execution.ended.process
-    crashes = late_ranks.describe_crashes(execution)
-    if crashes and execution.ended.outcome in ("hang", "rank-crashed"):
-        process = int(np.argmax(execution.ranks["state"] == State.CRASHED))
-        error = late_ranks.explain_crashes(execution)
+    if execution.ended.outcome in ("hang", "rank-crashed") and late_ranks.has_lost_ranks(execution):
+        error = late_ranks.explain_lost_ranks(execution)
+        process = error.rank or 0
         exit_code = HARNESS if error.code == ErrorCode.HANG else WRONG
     elif execution.ended.outcome == "hang":
         waits = Waits(execution)
@@ -55,6 +53,11 @@ def explain(
         error = _explain_record(execution) or _explain_stop(execution)
         exit_code = HARNESS if error.code == ErrorCode.HANG else WRONG
         error = _mention_missing_ranks(execution, error)
+    if execution.ended.outcome == "hang" and execution.ended.has_unfollowed_loop and error.waiting:
+        error = replace(
+            error, code=ErrorCode.UNDECIDED, cause=late_ranks.UNFOLLOWED_LOOP, next=None
+        )
+        exit_code = UNDECIDED
     what = error.what
     if execution.job.is_preliminary:
         what = f"{what}, already in a preliminary run of {execution.job.nranks} ranks"
@@ -72,7 +75,11 @@ def _mention_missing_ranks(execution: Execution, error: RunError) -> RunError:
         error = replace(error, what=f"{crashes}, and then {error.what}")
         if error.code == ErrorCode.WRONG_DATA:
             cause = "the library went on although a peer was gone, so it may have ignored an error"
-            return replace(error, cause=cause, next="Check the results of the calls in its stack.")
+            return replace(
+                error,
+                cause=cause,
+                next="Check that the bootstrap returns the error of each AllGather.",
+            )
     elif late := late_ranks.describe_late_ranks(execution):
         advice = f"If the library has a deadline, that delay may have exceeded it. {error.next}"
         return replace(error, evidence=as_sentence(late), next=advice)

@@ -16,6 +16,11 @@ from emucoll.harness.runtime.library.bootstrap.waits import Waits
 
 _MIN_DELAY_S = 1.0
 _MAX_LATE_RANKS = 16
+UNFOLLOWED_LOOP = (
+    "A loop of the library waits in a way that emucoll cannot follow, so a deadline in it would "
+    "not have expired. It reads the clock only in some rounds, sleeps for less than 1 ms, or has "
+    "too many rounds for this number of ranks."
+)
 
 
 def _duration(nanos: int) -> str:
@@ -49,12 +54,19 @@ def describe_crashes(execution: Execution) -> str | None:
     return f"{name_numbers('rank', crashed.tolist())} crashed after {when}"
 
 
-def explain_crashes(execution: Execution) -> RunError:
-    """Return whether and when the other ranks noticed a crash."""
+def has_lost_ranks(execution: Execution) -> bool:
+    """Return whether a rank has crashed, or has noticed that another one never started."""
+    return bool(np.isin(execution.ranks["state"], (State.CRASHED, State.FAILED)).any())
+
+
+def explain_lost_ranks(execution: Execution) -> RunError:
+    """Return whether and when the other ranks noticed that some had crashed or never started."""
     crashed, failed = _ranks_in(execution, State.CRASHED), _ranks_in(execution, State.FAILED)
     finished, waits = _ranks_in(execution, State.FINISHED), Waits(execution)
-    now, others = execution.ranks["now"], execution.job.nranks - len(crashed)
-    crashed_at, lines, cause = int(now[crashed].min()), [], None
+    now, others = execution.ranks["now"], execution.job.nranks - len(crashed) - len(waits.absent)
+    crashed_at, lines, cause = 0 if waits.absent else int(now[crashed].min()), [], None
+    absent = f"{name_numbers('rank', waits.absent)} never started" if waits.absent else None
+    losses = ", ".join(filter(None, [absent, describe_crashes(execution)]))
     verdict = "no other rank noticed it"
     if len(failed):
         first, last = int(failed[now[failed].argmin()]), int(now[failed].max())
@@ -77,7 +89,8 @@ def explain_crashes(execution: Execution) -> RunError:
         lines += waits.describe_groups()
     return RunError(
         code=code,
-        what=f"{describe_crashes(execution)}, and {verdict}",
+        what=f"{losses}, and {verdict}",
+        rank=min([*waits.absent, *crashed.tolist()]),
         evidence="\n".join(lines) or None,
         cause=cause,
         next=advice,

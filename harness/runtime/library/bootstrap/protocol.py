@@ -181,6 +181,8 @@ class Ended(_Event, frozen=True, kw_only=True, tag="ended"):
     size: int = 0
     rss_bytes: int = 0
     cpu_s: float = 0.0
+    has_unfollowed_loop: bool = False
+    """Whether some loop may have had a deadline that could not expire. See `program/spinning.c`."""
     tables: list[Copies] = []
     stacks: list[Stack] = []
     places: list[Place] = []
@@ -199,7 +201,7 @@ class State(IntEnum):
     NOT_STARTED = 4
     CRASHED = 5
     FAILED = 6
-    """It has returned an error after another rank had crashed."""
+    """It has returned an error while another rank was missing."""
 
 
 class Wait(IntEnum):

@@ -11,7 +11,10 @@ from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.library.bootstrap.execute import Execution, Runner
 from emucoll.harness.runtime.library.bootstrap.failure import explain
-from emucoll.harness.runtime.library.bootstrap.late_ranks import describe_late_ranks
+from emucoll.harness.runtime.library.bootstrap.late_ranks import (
+    UNFOLLOWED_LOOP,
+    describe_late_ranks,
+)
 from emucoll.harness.runtime.library.bootstrap.protocol import NANOS_PER_S
 from emucoll.harness.runtime.library.bootstrap.sharing import Array
 from emucoll.harness.runtime.library.environment import users_variables
@@ -70,6 +73,8 @@ def finished_result(
 def _timing_warnings(runner: Runner, execution: Execution) -> Iterator[RunWarning]:
     if late := describe_late_ranks(execution):
         yield RunWarning(code="late-ranks", text=f"The job was held up, because {late}.")
+    if execution.ended.has_unfollowed_loop:
+        yield RunWarning(code="loop-not-followed", text=UNFOLLOWED_LOOP)
     for crash in runner.spec.faults(RankCrash):
         finished = format_duration(execution.ranks["finished_at"][crash.rank] / NANOS_PER_S)
         text = f"--inject {crash} had no effect, because the rank had finished after {finished}."

@@ -17,18 +17,31 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
+#include <time.h>
 #include <unistd.h>
 
 /* ---- Waiting ---- */
 
 enum { MAX_AWAITED = 8, SPINS = 8, SHORT_SLEEPS = 32, SHORT_SLEEP_MS = 1, LONG_SLEEP_MS = 20 };
+enum { OWN_WAIT_US = 500 };
 
 /* The sockets that this thread has tried since its last success. It may wait for any of them. */
 static __thread struct pollfd awaited[MAX_AWAITED];
 static __thread int awaited_count;
 static __thread long idle_calls;
+static __thread int64_t last_idle_call_us;
 
 bool standin_waits_for_socket(void) { return idle_calls > 0; }
+
+static int64_t now_us(void) {
+  struct timespec time;
+  clock_gettime(CLOCK_MONOTONIC_RAW, &time);
+  return time.tv_sec * 1000000 + time.tv_nsec / 1000;
+}
+
+/* A library that sleeps between its tries may count them, and further sleep would delay its
+ * deadline. */
+static bool has_waited_itself(void) { return now_us() - last_idle_call_us >= OWN_WAIT_US; }
 
 static void wait_if_idle(ssize_t result, int fd, short events) {
   if (result >= 0 || errno != EAGAIN) {
@@ -44,10 +57,11 @@ static void wait_if_idle(ssize_t result, int fd, short events) {
     /* The sleep is limited, because NCCL may also be waiting for something that is no socket. */
     int timeout_ms = idle_calls < SPINS + SHORT_SLEEPS ? SHORT_SLEEP_MS : LONG_SLEEP_MS;
     standin_end_turn();
-    poll(awaited, awaited_count, timeout_ms);
+    if (!has_waited_itself()) poll(awaited, awaited_count, timeout_ms);
     if (is_main_thread()) standin_take_turn();
-    errno = EAGAIN;
   }
+  if (idle_calls >= SPINS) last_idle_call_us = now_us();
+  errno = EAGAIN;
 }
 
 /* ---- Counting ---- */

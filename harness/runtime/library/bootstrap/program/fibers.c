@@ -293,6 +293,7 @@ static bool suspend_until(enum state state, nanos time) {
 }
 
 void sleep_until(nanos time) {
+  self->slept_in_round += later(0, time - self->now);
   suspend_until(SLEEPING, time);
   self->now = later(self->now, time);
 }
@@ -301,6 +302,7 @@ bool wait_for_event_time(nanos time) { return suspend_until(WAITING, time); }
 
 bool wait_until(nanos deadline) {
   if (wait_for_event_time(deadline)) return true;
+  self->slept_in_round += later(0, deadline - self->now);
   self->now = later(self->now, deadline);
   return false;
 }

@@ -10,8 +10,8 @@
 struct settings settings;
 struct process *processes;
 int64_t unfinished_ranks, started_ranks, formed_ranks;
-bool expects_crashes;
-static bool has_crashed_rank;
+bool expects_exits;
+static bool lacks_rank; /* because it has crashed, or never starts */
 
 /* ---- The library ---- */
 
@@ -59,14 +59,14 @@ static void crash_rank(void *argument) {
   if (process->fiber->state == FINISHED || process->fiber->state == FAILED) return;
   self = process->fiber;
   self->now = process->crashes_at;
-  has_crashed_rank = true;
+  lacks_rank = true;
   end_process(CRASHED);
 }
 
 static void check_result(int result, const char *function) {
   stop_if_crashed();
-  /* After a crash the question is which ranks notice it. An application exits on such an error. */
-  if (result && has_crashed_rank && is_rank(self->process)) {
+  /* The question is then which ranks notice it. An application exits on such an error. */
+  if (result && lacks_rank && is_rank(self->process)) {
     end_process(FAILED);
     for (;;) suspend(FAILED);
   }
@@ -105,6 +105,7 @@ static void *run_rank(UNUSED void *argument) {
   if (start_times[rank]) sleep_until(start_times[rank]);
   while (device < rank && processes[rank - device - 1].host == self->process->host) device++;
   cudaSetDevice(device);
+  if (rank == 0) self->extra_tries = TRIES_TO_FIND_CLOCK;
   started_ranks++;
   spend(1, 0);
   void *communicator;
@@ -184,8 +185,9 @@ static void read_ranks(void) {
     if (fread(numbers, sizeof numbers, 1, stdin) != 1) abort();
     processes[rank].host = numbers[0];
     start_times[rank] = numbers[1];
+    if (numbers[1] < 0) expects_exits = lacks_rank = true;
     if (numbers[2] < 0) continue;
-    expects_crashes = true;
+    expects_exits = true;
     schedule(processes[rank].crashes_at = numbers[2], crash_rank, &processes[rank]);
   }
 }
@@ -213,6 +215,6 @@ int main(int argc, char **argv) {
   start_ticking();
   if (settings.samples) start_sampling();
   run_fibers();
-  const char *outcome = has_crashed_rank ? "rank-crashed" : "finished";
+  const char *outcome = lacks_rank ? "rank-crashed" : "finished";
   end_run(unfinished_ranks ? "hang" : outcome, "\"code\":0");
 }

@@ -90,7 +90,7 @@ struct process {
   nanos cpu, in_socket_calls; /* counted only for roots */
   bool has_met_rank;
   struct fiber *fiber; /* its newest thread for a root, and its first for a rank */
-  /* The descriptors that a rank has had. They are listed only if some rank is to crash. */
+  /* The descriptors that a rank has had. They are listed only if ranks may exit. */
   int *opened;
   int32_t opened_count;
 };
@@ -98,7 +98,7 @@ struct process {
 /* The ranks come first, then the roots, and then the store. */
 extern struct process *processes;
 extern int64_t unfinished_ranks, started_ranks, formed_ranks;
-extern bool expects_crashes;
+extern bool expects_exits;
 
 static inline int64_t number_of(const struct process *process) { return process - processes; }
 static inline bool is_rank(const struct process *process) {
@@ -121,12 +121,12 @@ struct fiber {
   /* A round of tries begins with `first_idle`, and ends when that is tried in vain again. `due` is
    * the earliest known time at which one of the tries would succeed. */
   const void *first_idle;
-  nanos round_began_at, due, last_success_at;
+  nanos slept_in_round, due, last_success_at;
   int32_t idle_calls, idle_rounds;
   int32_t number;
   uint8_t state, wait;
   bool is_measured; /* whether its CPU time passes as virtual time */
-  bool has_just_sent, has_read_clock;
+  bool has_just_sent, has_read_clock, has_spun_without_clock;
   int32_t extra_tries;
   struct process *awaited;
   uint64_t timer; /* tells its current timer from those that are out of date */
@@ -189,11 +189,16 @@ static inline void spend(nanos earliest, nanos cost) {
   stop_if_crashed();
   self->first_idle = NULL;
   self->idle_rounds = 0;
-  self->has_just_sent = false;
+  self->has_just_sent = self->has_read_clock = self->has_spun_without_clock = false;
   progress++;
 }
 
 /* ---- spinning.c ---- */
+
+/* One rank really spins so often at first, which shows a loop that reads the clock only rarely. */
+enum { TRIES_TO_FIND_CLOCK = 1 << 17 };
+/* Whether some loop may have kept time in a way that could not be followed. */
+extern bool has_unfollowed_loop;
 
 /* A non-blocking call succeeds, and takes that long, if it would succeed within a millisecond.
  * Stepping through each of the short waits in a ring would be several times slower. */

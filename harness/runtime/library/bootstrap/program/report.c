@@ -142,6 +142,7 @@ void end_run(const char *outcome, const char *format, ...) {
   va_end(arguments);
   fprintf(events, ",\"rss_bytes\":%" PRId64, rss_bytes());
   fprintf(events, ",\"cpu_s\":%.6f", (double)clock() / CLOCKS_PER_SEC);
+  fprintf(events, ",\"has_unfollowed_loop\":%s", has_unfollowed_loop ? "true" : "false");
   write_samples(events);
   if (processes) write_rows();
   if (strcmp(outcome, "finished") == 0)

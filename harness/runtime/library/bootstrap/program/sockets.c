@@ -52,7 +52,7 @@ static int new_descriptor(struct socket *socket) {
   socket->references++;
   struct process *process = self->process;
   count_descriptor(process);
-  if (expects_crashes && is_rank(process)) {
+  if (expects_exits && is_rank(process)) {
     process->opened = __real_realloc(process->opened, (process->opened_count + 1) * sizeof index);
     process->opened[process->opened_count++] = index;
   }
