@@ -1,5 +1,6 @@
 """Computes a collective's result from the real contributions and the model of the absent ones."""
 
+import functools
 from collections.abc import Iterator
 
 import numpy as np
@@ -10,6 +11,8 @@ from emucoll.harness.runtime.script.fit.terms import Integers
 from emucoll.harness.runtime.script.messages import Reply
 
 _IDEMPOTENT = {"min": np.minimum, "max": np.maximum, "band": np.bitwise_and, "bor": np.bitwise_or}
+_OF_TWO = {**_IDEMPOTENT, "bxor": np.bitwise_xor, "product": np.multiply}
+"""Combines two partial results. Those of any other reduction are added."""
 
 
 class Tensors:
@@ -43,8 +46,10 @@ class Tensors:
     def reduced(self, operation: str) -> Array:
         """Return the sum, or another reduction, of the contributions."""
         with np.errstate(all="ignore"):  # overflows are as silent as on a GPU
-            partial = [_reduce(operation, rows, counts) for rows, counts in self._distinct()]
-            result = _reduce(operation, np.array(partial), np.ones(len(partial), dtype=np.int64))
+            # One at a time: each may be as long as a model's gradients, and what is allocated here
+            # shows in the rank's peak memory.
+            partials = (_reduce(operation, rows, counts) for rows, counts in self._distinct())
+            result: Array = functools.reduce(_OF_TWO.get(operation, np.add), partials)
         if operation != "avg":
             return result
         count = len(self._members)
