@@ -29,6 +29,10 @@ def describe_storage(script: ScriptResult, nranks: int) -> list[str]:
             f"At {mapping.full_location}, the job maps {format_bytes(mapping.mapped_bytes)} of "
             "files. What it reads of them is not seen, and takes no time here."
         )
+    if texts and len(script.real_ranks) < nranks:
+        texts.append(
+            f"These totals are estimated from {pluralize(len(script.real_ranks), 'rank')}."
+        )
     return texts
 
 
