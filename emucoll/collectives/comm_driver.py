@@ -1,9 +1,9 @@
 """Runs an AllGather that is written as a coroutine over connections, and verifies every byte.
 
 A message is the bare records of its blocks, in the table's order. The receiver knows from its
-script which blocks these are. A send only queues its set of blocks: the bytes are read from the
-table, one chunk at a time, as the connection takes them. So no send waits for its receiver, and a
-rank holds at most one chunk for each peer. This module must not know which network it runs on.
+message list which blocks these are. A send only queues its set of blocks: the bytes are read from
+the table, one chunk at a time, as the connection takes them. So no send waits for its receiver, and
+a rank holds at most one chunk for each peer. This module must not know which network it runs on.
 """
 
 import asyncio
@@ -33,8 +33,8 @@ class NetworkComm(Comm):
         table: RecordTable,
         wrong: WrongBlocks,
     ) -> None:
-        """`operations` are the rank's part of the script, and `channels` lead to all peers in it.
-        `table` has the records of all ranks. Blocks that differ from it are added to `wrong`.
+        """`operations` are the rank's part of the message list, and `channels` lead to all peers in
+        it. `table` has the records of all ranks. Blocks that differ from it are added to `wrong`.
         """
         super().__init__(rank.rank, table.n, allgather.ranks_per_host)
         self._rank, self._function = rank, allgather.function
@@ -65,7 +65,7 @@ class NetworkComm(Comm):
         if peer is not None:
             operation = Operation(True, peer, blocks)
             # Messages have no header, so the receiver would misread a send that deviates from the
-            # script.
+            # message list.
             if (expected := next(self._script, None)) != operation:
                 raise self._deviation(str(operation), expected)
             self._queue(peer, blocks)

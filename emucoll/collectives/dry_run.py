@@ -1,8 +1,8 @@
 """The dry run of an AllGather that is written as a coroutine: all ranks run it in this process,
 without a network and without time, and their messages carry ranges of blocks.
 
-It yields the AllGather's script, or finds its mistake before any process is started: a block that
-is sent too early or never arrives, a deadlock, a message that is never received, an exception.
+It yields the AllGather's message list, or finds its mistake before any process is started: a block
+that is sent too early or never arrives, a deadlock, a message that is never received, an exception.
 """
 
 import gc
@@ -125,7 +125,8 @@ class DryRun:
         self.script = Script(nranks)
         self.sent = 0
         """The number of messages so far."""
-        # Lists grow faster than the script's arrays, so they collect the arguments of its `extend`.
+        # Python lists grow faster than the message list's arrays, so they collect the arguments of
+        # its `extend`.
         self.new_messages: list[int] = []
         self.new_bounds: list[int] = []
         self.new_order: list[int] = []
@@ -137,8 +138,8 @@ class DryRun:
         self._warnings: list[warnings.WarningMessage] = []
 
     def run(self) -> Script:
-        """Run all ranks to their end, and return the script. Raises AlgorithmError for a mistake,
-        and TooManyMessages.
+        """Run all ranks to their end, and return the message list. Raises AlgorithmError for a
+        mistake, and TooManyMessages.
         """
         was_collecting = gc.isenabled()
         gc.disable()  # the collector would scan all ranks' objects again and again
@@ -175,7 +176,7 @@ class DryRun:
         self._extend_script()
 
     def _extend_script(self) -> None:
-        """Move the new operations into the script. Raises TooManyMessages."""
+        """Move the new operations into the message list. Raises TooManyMessages."""
         self.script.extend(self.new_messages, self.new_bounds, self.new_order)
         del self.new_messages[:], self.new_bounds[:], self.new_order[:]
         # The limit allows two ranges for each message, and a range has two bounds.

@@ -1,9 +1,9 @@
-"""The script of an AllGather that is written as a coroutine: every message that its ranks sent in
-the dry run.
+"""The message list of an AllGather that is written as a coroutine: every message that its ranks
+sent in the dry run.
 
-A receive names its sender, and messages between two ranks keep their order, so the script is the
-same however fast ranks and network are. The harness uses it to find each rank's peers. A receiver
-uses it to know which blocks arrive next, so messages need no header. This module is pure.
+A receive names its sender, and messages between two ranks keep their order, so the message list is
+the same however fast ranks and network are. The harness uses it to find each rank's peers. A
+receiver uses it to know which blocks arrive next, so messages need no header. This module is pure.
 """
 
 import struct
