@@ -68,7 +68,7 @@ PROFILE_OPTIONS: OptionGroups = {
             "--budget T",
             "Time that the profile should take at most. With more time, it reaches larger sizes "
             "and repeats more runs. For your own program, formation or AllGather, it is the CPU "
-            "time for the run of the target. The sizes of -np are always run. Default: 300s, or "
+            "time for the run of the target. It never leaves out a size of -np. Default: 300s, or "
             "60s for a plan. With -np, there is no default.",
             TIME,
             dest="budget_s",
@@ -76,8 +76,8 @@ PROFILE_OPTIONS: OptionGroups = {
         ),
         Option(
             "--max-np N",
-            "Simulate or run your own code with at most N ranks. The answer comes sooner, but "
-            "misses what only the target would show.",
+            "Simulate or run your own code with at most N ranks, even if -np has larger sizes. The "
+            "answer comes sooner, but misses what only the target would show.",
             COUNT,
             default=None,
         ),
