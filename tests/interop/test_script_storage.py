@@ -210,8 +210,12 @@ def test_the_folders_of_a_real_jobs_ranks_are_protected(tmp_path: Path) -> None:
     scripts = Scripts(tmp_path)
     body = """
         import sys
+        if rank:  # so rank 0 has overwritten its file before the others look at theirs
+            dist.barrier()
         os.makedirs(own := f"{sys.argv[1]}/rank{rank}", exist_ok=True)
-        torch.save(rank, f"{own}/model.pt")
+        torch.save(os.getpid(), f"{own}/model.pt")
+        if not rank:
+            dist.barrier()
     """
     (real := scripts.folder / "real" / "rank0").mkdir(parents=True)
     (real / "model.pt").write_text("trained")

@@ -59,8 +59,11 @@ def _long_waits(
                 by_size[run.n].append(run.waits[stack].seconds)
         location = own_location(describe_caller(stack))
         at_target = fit_growth(by_size, noise, target).estimate(target)
-        if not at_target.is_supported and stack == waits[0][0]:
-            at_target = _time_of_single_rank(costs, runs[-1].n, wait.seconds) or at_target
+        alone = _time_of_single_rank(costs, runs[-1].n, wait.seconds)
+        if alone is not None and stack == waits[0][0]:
+            is_more_certain = alone.low > wait.timeout_s >= at_target.low
+            if is_more_certain or not at_target.is_supported:
+                at_target = alone
         is_near = at_target.is_supported and TIME_ERROR * at_target.value > wait.timeout_s
         if is_near and location not in reported:
             reported.add(location)
