@@ -107,10 +107,17 @@ def read_listing(folder: str) -> list[Family]:
     return [family for family in families if family.names]
 
 
-def is_overwritten(folder: str, family: Family) -> bool:
-    """Return whether something else than emucoll has changed a family's files."""
-    now = fingerprint_of(os.path.join(folder, family.first_name))
-    return now is not None and now != family.fingerprints.get(min(family.names))
+def is_overwritten(folder: str, family: Family, began_at: float) -> bool:
+    """Return whether something else than emucoll has changed a family's files before this run."""
+    path = os.path.join(folder, family.first_name)
+    if fingerprint_of(path) in (None, family.fingerprints.get(min(family.names))):
+        return False
+    try:
+        status = os.stat(path)
+    except OSError:
+        return False
+    # A rank may be saving over it. The kernel empties a file before it updates the file's time.
+    return status.st_size > 0 and status.st_ctime < began_at
 
 
 def write_listing(folder: str, families: list[Family]) -> None:

@@ -78,7 +78,10 @@ class WrittenFiles:
                 newer = next((f for f in own if names & set(f.names.values())), None)
                 if newer is not None:
                     families += self._overwrite(folder, earlier, newer)
-                elif not (is_overwritten(folder, earlier) or self._has_moved(folder, earlier)):
+                elif not (
+                    is_overwritten(folder, earlier, self._began_at)
+                    or self._has_moved(folder, earlier)
+                ):
                     families.append(earlier)
         existing = [
             family

@@ -178,14 +178,6 @@ class _FittedFamily:
         return _rebuild(sample, next(model.pickles(np.array([rank]))))
 
 
-def _is_old(path: str) -> bool:
-    """Return whether a file is missing, or has not been written during this run."""
-    try:
-        return os.path.getctime(path) < LINK.job.began_at
-    except OSError:
-        return True
-
-
 class _Folder(NamedTuple):
     version: tuple[int, int, int]
     families: list[Family]
@@ -214,8 +206,7 @@ class _AbsentFiles:
             except DamagedListing as error:
                 families, self._damage = [], str(error)
             for family in [f for f in families if f.run != LINK.job.began_at]:
-                # Another rank may be saving over it just now.
-                if is_overwritten(path, family) and _is_old(os.path.join(path, family.first_name)):
+                if is_overwritten(path, family, LINK.job.began_at):
                     families.remove(family)
                     self._damage = (
                         f"{os.path.join(path, family.first_name)} has changed since emucoll wrote "
@@ -237,7 +228,8 @@ class _AbsentFiles:
                 for rank, fingerprint in family.fingerprints.items():
                     path = os.path.join(folder, family.names.get(rank, ""))
                     # The script may be in the middle of saving over it.
-                    if _is_old(path) and fingerprint_of(path) != fingerprint:
+                    is_old = not os.path.exists(path) or os.path.getctime(path) < LINK.job.began_at
+                    if is_old and fingerprint_of(path) != fingerprint:
                         return f"{path} is missing, or has changed since emucoll wrote it."
         return self._damage
 
