@@ -131,7 +131,7 @@ class RankLoop(asyncio.BaseEventLoop):
 
     @property
     def has_work(self) -> bool:
-        """Whether anything is left that could call the program."""
+        """True if something is pending that could still run code of the program."""
         return bool(self.tasks or self.resources or self._ready or self._scheduled)
 
     def select(self, timeout: float | None) -> tuple[()]:

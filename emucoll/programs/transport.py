@@ -64,7 +64,7 @@ class Socket:
 
     @property
     def resets_at_close(self) -> bool:
-        """Whether SO_LINGER is on, with a time of zero."""
+        """True if closing resets the connection, because SO_LINGER is on with a time of zero."""
         linger = self._options.get((socket.SOL_SOCKET, socket.SO_LINGER))
         # The option is a `struct linger`: two 4-byte integers, the switch and the time.
         return isinstance(linger, bytes) and any(linger[:4]) and not any(linger[4:])

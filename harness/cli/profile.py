@@ -94,5 +94,6 @@ def profile(invocation: Invocation, **options: Any) -> Output:
             try_save(result, lambda: write_report(out))
     restore_out(result, options["out"])
     # A failure here is either that the measurements allow no verdict, or that a file is not saved.
-    exit_code = OK if result.ok else UNDECIDED if is_saved(result) else USAGE
+    failure_code = UNDECIDED if is_saved(result) else USAGE
+    exit_code = OK if result.ok else failure_code
     return Output(result, build_report(result), exit_code)

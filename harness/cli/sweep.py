@@ -86,7 +86,9 @@ def sweep(
             lambda detail, share, left_s: progress.step("sweep", share, detail, left_s),
         )
         add_remarks(result)  # warnings about the options, which are saved with the result
-        exit_code = OK if result.ok else UNDECIDED if is_undecided(result.points) else WRONG
+        exit_code = OK
+        if not result.ok:
+            exit_code = UNDECIDED if is_undecided(result.points) else WRONG
         is_saved = try_save_with_chart(result, out, SWEEP_CHART_FILE)
         if not is_saved and exit_code == OK:  # a failed run matters more than an unwritable --out
             exit_code = USAGE

@@ -248,7 +248,7 @@ class SimulatedCluster:
 
     @property
     def is_store_up(self) -> bool:
-        """Whether the run has a store, and that has not crashed."""
+        """True if the run has a store that has not crashed."""
         return self._store_task is not None
 
     def crash_store(self) -> None:

@@ -20,7 +20,7 @@ _REPEATED_NAME = re.compile(r"([\w.]{1,100}?(?:Error|Exception|Interrupt))(?:[: 
 _REPEATED_MESSAGE = re.compile(r"(.{3,}?)[: ]*\1")
 _NAME_AND_MESSAGE = re.compile(r"((?:[A-Z][a-z]+)?(?:Error|Exception))\b[: ]*(.{0,60})")
 _NUMBER = re.compile(r"0x[\da-f]+|\d+")
-"""Matches what differs between the messages of ranks that fail alike."""
+"""Matches what differs between the messages of ranks that fail in the same way."""
 
 
 def first_exception(text: str) -> str:
@@ -88,8 +88,8 @@ class TracebackGroup:
         if not counts:
             return {}
         best = max(counts, key=lambda message: (counts[message], len(message)))
-        alike = (error for error in self._errors if error.message == best)
-        model, best_name, _ = min(alike, key=lambda error: error.event.work is None)
+        matching = (error for error in self._errors if error.message == best)
+        model, best_name, _ = min(matching, key=lambda error: error.event.work is None)
         # A process may log its error before it raises it, but it leaves the top of its stack once.
         uncaught = max(self.outermost_frames.values(), default=0)
         count = min(counts[best], uncaught or self.headers - self.chained)
