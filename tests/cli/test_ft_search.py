@@ -170,8 +170,9 @@ def test_pauses(emucoll):
 def test_the_pytest_fixture_fails_with_a_command_that_replays(tmp_path: Path) -> None:
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests" / "test_mine.py").write_text(PYTEST_FILE)
+    # Where CI is set, pytest's short summary would repeat the whole message.
     done = subprocess.run(
-        [sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True
+        [sys.executable, "-m", "pytest", "-rN"], cwd=tmp_path, capture_output=True, text=True
     )
     assert "1 failed, 1 passed" in done.stdout
     [command] = [line for line in done.stdout.splitlines() if "emucoll run -np" in line]
