@@ -30,7 +30,7 @@ PARTS := 8
 PART ?= $(shell seq $(PARTS))
 BASE ?=
 BENCH_ARGS ?=
-export EMUCOLL_CACHE ?= $(HOME)/.cache/emucoll
+export EMUCOLL_CACHE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/emucoll
 
 VENV := .venv
 BUILD := build/bench

@@ -90,12 +90,3 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def repository() -> Path:
     """The checkout's top folder."""
     return Path(__file__).resolve().parent.parent
-
-
-@pytest.fixture(scope="session")
-def cache_folder() -> Path:
-    """The one folder for wheels and big downloads, kept between runs."""
-    named = os.environ.get("EMUCOLL_CACHE")
-    folder = Path(named) if named else Path.home() / ".cache" / "emucoll"
-    folder.mkdir(parents=True, exist_ok=True)
-    return folder

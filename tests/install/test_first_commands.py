@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from emucoll.harness.runtime.library.debian import cache_folder
 from tests.documented import follow, is_current
 from tests.installed import CHECKOUT, Installed, build_wheel, copy_sources, new_environment
 
@@ -47,9 +48,9 @@ MORE_COMMANDS = (
 
 
 @pytest.fixture
-def environment(tmp_path: Path, cache_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """pip has the Makefile's cache, and commands keep a history, as those of users do."""
-    monkeypatch.setenv("PIP_CACHE_DIR", str(cache_folder / "pip"))
+    monkeypatch.setenv("PIP_CACHE_DIR", str(cache_folder() / "pip"))
     monkeypatch.setenv("EMUCOLL_STATE", str(tmp_path / "state"))
     monkeypatch.delenv("EMUCOLL_HISTORY")
 
