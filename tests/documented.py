@@ -47,8 +47,10 @@ _NUMBER = re.compile(
     r"\b[0-9a-f]{7,64}\b|[-+]?\d[\d.,]*(?:e[-+]?\d+)?(?:\s+(?:[mµn]?s|[KMG]iB|[kMG]B)\b)?"
 )
 _MACHINE = re.compile(r"^# emucoll \d.*\n(?:#   .*\n)*", re.M)
-_FIRST_USE = re.compile(r"\A(?:(?:(?:compiling|linking) .*the stand-in|Compiling code for).*\n)+")
-"""What a first command prints on a machine, while the cache of compiled code is still empty."""
+_FIRST_USE = re.compile(
+    r"\A(?:(?:(?:compiling|linking) .*the stand-in|Compiling code for|Unpacking libnccl).*\n)+"
+)
+"""What a first command prints on a machine, while the caches are still empty."""
 _STAGES = re.compile(r"(\|stage\|waits for\|then\|\n.*\n)(?:\|.*\n)*")
 
 
