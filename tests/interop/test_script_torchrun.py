@@ -79,14 +79,16 @@ PAIRS = {
 """A script with a gap, and what makes it broken and correct."""
 
 
-def passes_under_torchrun(folder: Path, script: str, unused_port: int) -> bool:
+def run_under_torchrun(
+    folder: Path, script: str, unused_port: int
+) -> subprocess.CompletedProcess[str]:
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     options = ("--nproc-per-node", NRANKS, "--master-addr", "127.0.0.1", "--master-port", port)
     command = [sys.executable, "-m", "torch.distributed.run", *map(str, options), script]
     variables = {"GLOO_SOCKET_IFNAME": "lo", "TMPDIR": str(folder), "UNUSED_PORT": str(unused_port)}
     environment = os.environ | torch_environment() | variables
-    return subprocess.run(command, cwd=folder, env=environment, capture_output=True).returncode == 0
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +115,8 @@ def test_the_outcome_is_that_of_torchrun(name: str, is_broken: bool, tmp_path: P
     with socket.socket() as unused:  # it holds the port, and refuses connections
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-        assert passes_under_torchrun(scripts.folder, script, port) != is_broken
+        real = run_under_torchrun(scripts.folder, script, port)
+    assert (real.returncode != 0) == is_broken, real.stderr
     environment = torch_environment() | {"UNUSED_PORT": str(port)}
     ended = scripts.command("run", "-np", NRANKS, "--script", script, env=environment)
     assert ended.exit_code == is_broken, ended.document["error"]
