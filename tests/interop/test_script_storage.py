@@ -112,6 +112,7 @@ def test_loading_all_shards_counts_their_memory_without_needing_it(tmp_path: Pat
 @pytest.mark.full
 def test_a_late_rank_does_not_resume_from_the_future(tmp_path: Path) -> None:
     body = """
+        dist.barrier(dist.new_subgroups(8)[0])  # no earlier rank has answered for its host
         first = int(open("latest").read())
         assert sorted(os.listdir("saved")) == [str(first)] == ["3"]
         dist.barrier()
@@ -124,8 +125,45 @@ def test_a_late_rank_does_not_resume_from_the_future(tmp_path: Path) -> None:
     (scripts.folder / "latest").write_text("3")
     document = scripts.run(body).document
     assert document["error"] is None
-    assert any(rank["why"].endswith("train.py:9") for rank in document["script"]["ranks"])
+    assert any(rank["why"].endswith("train.py:10") for rank in document["script"]["ranks"])
     assert "script-repeated" not in {warning["code"] for warning in document["warnings"]}
+
+
+REPEATED = """
+    import contextlib, pathlib
+    latest, first = pathlib.Path("latest"), 0
+    with contextlib.suppress(FileNotFoundError): first = int(latest.read_text())
+    dist.barrier()
+    if rank == 0: latest.write_text(str(first + 1)); os.mkdir("saved"); open("config", "w").close()
+    dist.barrier()
+    open("config").close()  # a late rank fails here, so the script runs again
+    dist.barrier()
+    rank or os.remove("config")
+    dist.all_reduce(torch.ones(1, device="cuda"))
+    assert int(latest.read_text()) == first + 1 and os.listdir("saved") == []
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("before", "after"), [(None, "1"), ("3", "4")])
+def test_a_repeated_script_does_not_resume_from_its_first_run(
+    before: str | None, after: str, tmp_path: Path
+) -> None:
+    scripts = Scripts(tmp_path)
+    if before:
+        (scripts.folder / "latest").write_text(before)
+    ended = scripts.run(REPEATED)
+    assert ended.exit_code == 0 and "script-repeated" in ended.warnings
+    assert (scripts.folder / "latest").read_text() == after
+
+
+@pytest.mark.full
+def test_a_repeated_script_does_not_pass_on_a_file_that_it_has_overwritten(tmp_path: Path) -> None:
+    scripts = Scripts(tmp_path)
+    (scripts.folder / "latest").write_text("3".ljust(100_000))
+    ended = scripts.run(REPEATED)
+    assert ended.exit_code == 2
+    assert "latest, which its first run has overwritten" in ended.document["error"]["what"]
 
 
 def run_real_job(scripts: Scripts, n: int, *arguments: object) -> Counter[str]:

@@ -1,6 +1,5 @@
 """Matches the real ranks' collectives and messages, and answers them for the whole group."""
 
-import itertools
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -95,7 +94,8 @@ class Collectives:
         self._from_any_source: dict[int, Call] = {}
         self._received: dict[tuple[object, ...], int] = defaultdict(int)
         self._kept_bytes = 0
-        self._answers = itertools.count(1)
+        self._passed: dict[int, int] = defaultdict(int)
+        """The largest `answered_at` that each rank has been sent."""
         self._arrivals = Arrivals(roster.recording)
 
     def receive(self, rank: int, call: Call) -> None:
@@ -122,13 +122,13 @@ class Collectives:
 
     def _join(self, rank: int, call: Call) -> None:
         operation = self._find(rank, call)
-        if call.guards_files:
-            self._start_samples_early(call)
         if call.is_repeated:
             call.payload = operation.calls[rank].payload
         else:
             self._admit(operation, rank, call)
         operation.calls[rank] = call
+        if call.op == "barrier":
+            self._start_samples_early(operation)
         self._arrivals.meet(rank, call, operation.meeting, operation.verdict, operation.is_answered)
         if operation.nccl_error is not None:
             self._open.pop(operation, None)
@@ -140,12 +140,14 @@ class Collectives:
             self._open[operation] = None
             self._review(operation)
 
-    def _start_samples_early(self, call: Call) -> None:
+    def _start_samples_early(self, operation: Operation) -> None:
         """Start the ranks that the first answer will probably need. After this barrier, they might
-        find files that they must not find.
+        find files that they must not find. Until all real ranks have reached it, the files that
+        have to be hidden from them are not known.
         """
         real = list(self._recording.ranks)
-        if len(real) < FEWEST_SAMPLES:
+        call = next((call for call in operation.calls.values() if call.guards_files), None)
+        if call and len(real) < FEWEST_SAMPLES and not self.missing_ranks(operation):
             everyone = Population(self._shape, np.arange(self._recording.nranks))
             why = f"started before the barrier at {describe_caller(call.stack)['location']}"
             self._roster.add(everyone.unlike(real, FEWEST_SAMPLES - len(real)), why)
@@ -344,7 +346,7 @@ class Collectives:
                 verdict = Verdict(trust, _derived(rank, trust))
         operation.verdict.trust, operation.verdict.reason = verdict.trust, verdict.reason
         operation.model, operation.is_answered = model, True
-        operation.answered_at = next(self._answers)
+        operation.answered_at = 1 + max(self._passed[rank] for rank in operation.calls)
         del self._open[operation]
         for rank, call in operation.calls.items():
             self._reply(operation, rank, call)
@@ -366,6 +368,7 @@ class Collectives:
             return
         reply = Reply(call.serial, operation.verdict.trust, model=operation.model)
         reply.is_skipped, reply.answered_at = operation.is_skipped, operation.answered_at
+        self._passed[rank] = max(self._passed[rank], operation.answered_at)
         if call.op not in ("gather", "reduce", "send") or call.peer == rank:
             reply.known = {
                 source: _share(sent, call, operation.members, rank)

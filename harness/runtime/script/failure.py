@@ -66,7 +66,10 @@ def _inexact_events(recording: Recording, ranks: Iterable[int]) -> list[Event]:
 def _advise_settling_run(recording: Recording, inexact: list[Event]) -> str:
     """Name a run in which the answers are exact, if possible at the same size."""
     if not recording.has_absent_ranks:
-        return "To stop before this place, use --until."
+        return (
+            "If the script loads a checkpoint, save that with --real all, too. To stop before this "
+            "place, use --until."
+        )
     if recording.nranks <= MAX_REAL_RANKS:
         return "To settle this, let every rank run, with --real all."
     needed = {0}

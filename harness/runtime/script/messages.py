@@ -161,6 +161,14 @@ class NewFile(NamedTuple):
     """That of a small file which was replaced."""
 
 
+class Leftover(NamedTuple):
+    """The first change that an earlier attempt to run the script has made to a path."""
+
+    change: NewFile
+    ctime_ns: int
+    """It has another ctime once the current attempt has written it."""
+
+
 @dataclass(kw_only=True)
 class Request:
     """A call of the script that involves other ranks."""
@@ -299,7 +307,9 @@ class Reply:
     is_skipped: bool = False
     """True if a contributor has sent no payload, because its tensors are too large."""
     answered_at: int = 0
-    """The place of this collective or message in the order in which all were first answered."""
+    """The Lamport time of this collective or message. Unlike the order of the answers, it is about
+    the same for a late rank's own group as for the other groups at that line.
+    """
     should_stop: bool = False
     """True if `--until` has stopped a rank that this call waits for."""
 

@@ -65,7 +65,8 @@ class Roster:
         """Start a rank. It runs the script from its beginning."""
         process = self._server.fork(rank, tuple(self._imports))
         with suppress(ConnectionError):  # its death is noticed elsewhere
-            process.link.send(self.recording.new_files if self._has_replied else [])
+            later_files = self.recording.new_files if self._has_replied else []
+            process.link.send((later_files, self.recording.leftovers))
         self.recording.ranks[rank], self.waiting[rank] = RankRecording(why, self._has_replied), {}
         self._on_start(rank)
 

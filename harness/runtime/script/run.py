@@ -23,13 +23,13 @@ from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
 from emucoll.harness.runtime.script.coordinator import Coordinator
 from emucoll.harness.runtime.script.failure import RankFailed, ScriptStopped
 from emucoll.harness.runtime.script.fit.population import JobShape
-from emucoll.harness.runtime.script.messages import Job, Writing
+from emucoll.harness.runtime.script.messages import Job, Leftover, Writing
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import Recording
 from emucoll.harness.runtime.script.result import build_result
 from emucoll.harness.runtime.script.roster import MAX_CHOSEN_RANKS, first_ranks, host_mates
 from emucoll.harness.runtime.script.until_search import require_file, require_function
-from emucoll.harness.runtime.script.written_files import WrittenFiles
+from emucoll.harness.runtime.script.written_files import WrittenFiles, find_leftovers
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.script import installed_torch, parse_until, script_file
@@ -73,19 +73,21 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
         require_function(until.function, spec.script, source)
     numbers, began_at = _numbers_in(source, spec.script_args), time.monotonic()
     job = _make_job(spec, locates_memory)
-    outcome = _attempt(spec, job, first_ranks(spec), numbers, progress)
+    outcome = _attempt(spec, job, first_ranks(spec), numbers, {}, progress)
     for attempt in range(2, _MAX_ATTEMPTS + 1):
         used_s, earlier = time.monotonic() - began_at, outcome
         ranks = _ranks_for_another_attempt(spec, earlier)
         if not ranks or 2 * used_s > spec.deadline_s:
             break
         assert isinstance(earlier.stopped, RankFailed)
+        listed = ",".join(map(str, sorted(ranks)))
         progress.note(
             f"Rank {earlier.stopped.rank} may have failed because of the ranks that emucoll chose, "
-            f"so the script runs again with {len(ranks)} ranks from the start."
+            f"so the script runs again with ranks {listed} from the start."
         )
         shorter = replace(spec, deadline_s=spec.deadline_s - used_s)
-        outcome = _attempt(shorter, job, ranks, numbers, progress)
+        leftovers = find_leftovers(earlier.recording)
+        outcome = _attempt(shorter, job, ranks, numbers, leftovers, progress)
         outcome.recording.attempts = attempt
         if outcome.stopped is None:
             break
@@ -117,9 +119,14 @@ def _make_job(spec: Spec, locates_memory: bool) -> Job:
 
 
 def _attempt(
-    spec: Spec, job: Job, ranks: dict[int, str], numbers: tuple[int, ...], progress: Progress
+    spec: Spec,
+    job: Job,
+    ranks: dict[int, str],
+    numbers: tuple[int, ...],
+    leftovers: dict[str, Leftover],
+    progress: Progress,
 ) -> Outcome:
-    recording = Recording(spec.nranks, installed_torch())
+    recording = Recording(spec.nranks, installed_torch(), leftovers=leftovers)
     shape = JobShape(spec.nranks, job.ranks_per_host, numbers)
     files, server = WrittenFiles(recording, shape, job.began_at), ForkServer(job)
     try:

@@ -20,7 +20,7 @@ from emucoll.harness.runtime.script.listing import (
     without_numbers,
     write_listing,
 )
-from emucoll.harness.runtime.script.messages import NewFile
+from emucoll.harness.runtime.script.messages import Leftover, NewFile
 from emucoll.harness.runtime.script.recording import Recording
 
 
@@ -124,6 +124,16 @@ class WrittenFiles:
             others=[rank for rank in samples.present if rank not in samples.paths],
         )
         return _with_fingerprint(folder, family)
+
+
+def find_leftovers(recording: Recording) -> dict[str, Leftover]:
+    """Return what an attempt and those before it have left on the disk."""
+    changes = [*(left.change for left in recording.leftovers.values()), *recording.new_files]
+    leftovers = {}
+    for change in reversed(changes):
+        with suppress(OSError):
+            leftovers[change.path] = Leftover(change, os.lstat(change.path).st_ctime_ns)
+    return leftovers
 
 
 def _with_fingerprint(folder: str, family: Family) -> Family:

@@ -238,6 +238,7 @@ def _make_folder(original: Any, path: str, *arguments: Any, **options: Any) -> N
     except FileExistsError:
         if not is_hidden:
             raise
+        os.utime(path)  # so that the other ranks no longer take it for an earlier attempt's
     FILES.note_written(written)
 
 

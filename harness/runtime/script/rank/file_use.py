@@ -90,6 +90,8 @@ class _Files:
             if os.path.isfile(path) and os.path.getsize(path) <= _MAX_KEPT_BYTES:
                 with open(path, "rb") as file:
                     content = file.read()
+        if leftover := LATER.leftover(path):
+            content = leftover.former_content
         written = NewFile(path, occurrence, is_created, LATER.passed, content)
         if is_checkpoint_file(path) and not is_folder:
             LINK.send(Writing([written]))

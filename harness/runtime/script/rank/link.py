@@ -68,7 +68,8 @@ class Link:
     def connect(self, rank: int, descriptor: int) -> None:
         """Make this process the given rank."""
         self.rank, self._pid, self._connection = rank, os.getpid(), Connection(descriptor)
-        LATER.expect(self._connection.recv())
+        later_files, LATER.leftovers = self._connection.recv()
+        LATER.expect(later_files)
 
     @property
     def is_rank(self) -> bool:
