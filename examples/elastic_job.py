@@ -22,6 +22,8 @@ from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 from torch.distributed.launcher import api as torchrun
 
 STEPS, STEP_S = 3, 5.0
+PEERS_NOTICE_S = 1.5
+"""A worker's error reaches its own agent first. The other workers fail when it has exited."""
 COLLECTIVE_TIMEOUT = timedelta(seconds=10)
 LAUNCH_OPTIONS: dict[str, Any] = {
     "nproc_per_node": 1,
@@ -79,6 +81,8 @@ class Worker(threading.Thread):
             if self.peers.add(f"arrived/{step}", 1) == self.size:
                 self.peers.set(f"outcome/{step}", "done")
             if self.peers.get(f"outcome/{step}") != b"done":
+                if step in self.failing_steps:
+                    time.sleep(PEERS_NOTICE_S)
                 return WorkerState.FAILED
             self.checkpoint.compare_set("step", str(step), str(step + 1))
         return WorkerState.SUCCEEDED

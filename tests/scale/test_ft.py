@@ -37,6 +37,7 @@ def survivors(history: History, spec: FtSpec) -> set[int]:
     return set(history.digests)
 
 
+@pytest.mark.alone  # beside other tests, healthy replicas miss their heartbeats
 def test_a_replica_is_killed_every_20_seconds(tmp_path: Path) -> None:
     """Nine times in three minutes, each another one, and each returns; nothing is left behind."""
     kills = [
