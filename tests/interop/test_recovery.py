@@ -108,9 +108,11 @@ def wait_until(condition: Callable[[], bool]) -> None:
 @pytest.mark.full
 def test_real_agents_fail_in_the_same_way(torch_path, tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text(WORKER)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    with ExitStack() as stack:
+    with socket.socket() as holder, ExitStack() as stack:
+        # The agent can listen on this port, but no connection of another test can take it.
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        port = holder.getsockname()[1]
 
         def start(node: int, name: str) -> Any:
             return stack.enter_context(real_agent(node, port, tmp_path / name, torch_path))

@@ -3,7 +3,6 @@
 import json
 import math
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -46,9 +45,7 @@ def run_python(folder: Path, *arguments: object, **variables: str) -> None:
 
 def run_torchrun(folder: Path, nranks: int, layout: str) -> list[dict]:
     """Return each rank's trace. The checkpoint is in the folder `real`."""
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        port = unused.getsockname()[1]
-    options = ("--nproc-per-node", nranks, "--master-addr", "127.0.0.1", "--master-port", port)
+    options = ("--standalone", "--nproc-per-node", nranks, "--local-addr", "127.0.0.1")
     arguments = (*options, SCRIPT, "real", *LAYOUTS[layout])
     variables = {"TORCH_FR_BUFFER_SIZE": "100", "TMPDIR": str(folder)}
     run_python(folder, "-m", "torch.distributed.run", *arguments, **variables)

@@ -82,9 +82,7 @@ PAIRS = {
 def run_under_torchrun(
     folder: Path, script: str, unused_port: int
 ) -> subprocess.CompletedProcess[str]:
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        port = unused.getsockname()[1]
-    options = ("--nproc-per-node", NRANKS, "--master-addr", "127.0.0.1", "--master-port", port)
+    options = ("--standalone", "--nproc-per-node", NRANKS, "--local-addr", "127.0.0.1")
     command = [sys.executable, "-m", "torch.distributed.run", *map(str, options), script]
     variables = {"GLOO_SOCKET_IFNAME": "lo", "TMPDIR": str(folder), "UNUSED_PORT": str(unused_port)}
     environment = os.environ | torch_environment() | variables
