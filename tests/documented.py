@@ -48,7 +48,7 @@ _NUMBER = re.compile(
 )
 _MACHINE = re.compile(r"^# emucoll \d.*\n(?:#   .*\n)*", re.M)
 _FIRST_USE = re.compile(
-    r"\A(?:(?:(?:compiling|linking) .*the stand-in|Compiling code for|Unpacking libnccl).*\n)+"
+    r"\A(?:(?:compiling the stand-in|linking |Compiling code for|Unpacking libnccl).*\n)+"
 )
 """What a first command prints on a machine, while the caches are still empty."""
 _STAGES = re.compile(r"(\|stage\|waits for\|then\|\n.*\n)(?:\|.*\n)*")
