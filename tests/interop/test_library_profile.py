@@ -89,7 +89,7 @@ def test_a_planted_loop_is_named(tmp_path: Path) -> None:
     loop = "for (volatile long step = 0; step < n * n * n / 4; step++) {}"
     library = nccl_with(loop, tmp_path)
     result = api.profile(np="128,256,512,768,1024", target=8192, library=library, repeat=2)
-    assert result.verdict is not None, result.error
+    assert result.verdict is not None, result.error and result.error.evidence
     assert (result.verdict.function, result.verdict.law) == ("planted", "n³")
 
 

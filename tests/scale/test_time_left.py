@@ -43,7 +43,8 @@ class Recorded(Silent):
 
 
 JOBS: dict[str, tuple[dict[str, Any], int]] = {
-    "ring": ({"np": 6144, "allgather": "ring", "steps": 256}, 3),
+    # The last quarter of a formation takes half a second, so a single run's ratio is very noisy.
+    "ring": ({"np": 6144, "allgather": "ring", "steps": 256}, 7),
     # With records of 28 bytes this one ends within a second, and no shorter time is estimated.
     "pipelined": ({"np": 6144, "allgather": "ring-pipelined", "record_bytes": 512}, 5),
     "root": ({"np": 6144, "formation": "nccl-root", "allgather": "ring-bidir", "steps": 32}, 5),
