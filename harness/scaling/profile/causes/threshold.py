@@ -13,7 +13,7 @@ from emucoll.sim.causes.trail import Line
 
 _MIN_SHARE = 0.05
 """The share of a job's time from which on the samples show a line clearly."""
-_STEPS = (1.125, 1.25, 1.5, 2.0, 3.0, 4.0)
+_STEPS = (1.125, 1.25, 1.5, 2.0, 3.0, 4.0, 6.0, 8.0)
 """The sizes above the threshold, as multiples of the last size below it. Most thresholds are
 powers of two, and the sizes just above them are the quickest to simulate.
 """
