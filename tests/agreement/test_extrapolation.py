@@ -45,7 +45,7 @@ def test_an_extrapolation_agrees_with_the_simulation_of_the_same_size() -> None:
     assert sizes_to_extrapolate_from(large) == (96, 192, 384, 768)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_allgather_with_too_many_messages_is_marked_as_extrapolated() -> None:
     result = project(np=[64, 16_384], allgather=ALTERNATING, cluster=CLUSTER, draws=0, advice=False)
     assert [plan.extrapolated_from for plan in result.plans] == [[], [128, 256, 512, 1024]]

@@ -69,6 +69,7 @@ def found(first: int) -> FtSpec:
     raise AssertionError("no random faults have found it")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "name",
     [

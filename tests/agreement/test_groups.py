@@ -29,6 +29,7 @@ def check_groups(result: RunResult, init: str, members: int) -> None:
     assert {f"groups.{group.kind}" for group in result.groups} <= names
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("init", "what"),
     [

@@ -180,6 +180,7 @@ def test_a_plan_corrupted_in_its_last_allgather() -> None:
     assert (wrong.rank, wrong.peer, wrong.phase) == (4, 3, "allgathers.topology")
 
 
+@pytest.mark.ci
 def test_local_work_is_charged_where_it_is_too_much() -> None:
     """Each rank's time is one rank's loops, whatever the others do."""
     result = emucoll_run(

@@ -99,7 +99,7 @@ def test_new_sections_add_only_comments_to_a_pipe() -> None:
     assert all(word in "".join(added) for word in ("A=1", "timeout=300", "kernels"))
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_next_step_of_project_is_a_working_command_of_ett(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -127,6 +127,7 @@ def test_size_layout_and_cluster_are_enough() -> None:
     assert "4 replicas (from --groups). One restarts" in answer["assumes"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("nofile", "first"), [(32, "FAILS"), (1000, "verdict")])
 def test_ett_says_first_that_a_job_does_not_start(nofile: int, first: str) -> None:
     result = asked(*JOB[:4], "--cluster", f"h100-roce-16k+nofile={nofile}")

@@ -158,6 +158,7 @@ def test_a_gate_that_the_baseline_lacks_is_refused(
     assert "The check file has changed" in told.error["evidence"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("against", ["revision", pytest.param("baseline", marks=pytest.mark.full)])
 def test_a_kind_of_work_that_the_base_lacks_fails_the_gate(
     check: Checking, repository: Path, against: str
@@ -284,6 +285,7 @@ def fails_second_time(folder: Path) -> str:
     return f"        rank.rank or open({str(folder / 'has-run')!r}, 'x').close()\n"
 
 
+@pytest.mark.ci
 def test_a_base_that_fails_in_a_later_repeat_is_rejected(
     check: Checking, repository: Path, tmp_path: Path
 ) -> None:

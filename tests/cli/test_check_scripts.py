@@ -119,6 +119,7 @@ def reads(nbytes: int, is_local: bool = False, by_all: bool = True) -> Side:
     return side
 
 
+@pytest.mark.ci
 def test_reading_on_all_ranks_fails_at_its_line_unless_the_file_is_local(check: Check) -> None:
     by_one = reads(10**8, by_all=False)
     ((metric, gate),) = not_passed(check(by_one, reads(10**8))).items()

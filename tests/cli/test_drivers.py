@@ -107,7 +107,7 @@ def run(
     return run
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_short_run_does_not_wait_for_the_compiler(
     run: Callable[..., Ended], tmp_path: Path
 ) -> None:

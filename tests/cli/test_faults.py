@@ -181,7 +181,7 @@ def test_a_missing_rank_is_named_when_the_root_waits_for_all(emucoll: Commands) 
     assert len(error["waiting"]) == 11
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_stopped_root_is_named_at_the_deadline(emucoll: Commands) -> None:
     """It stands still while the ranks check in: the kernel takes what they say. Meanwhile nothing
     moves, and a line of progress comes each five seconds all the same.

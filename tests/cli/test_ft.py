@@ -138,6 +138,7 @@ def test_a_comparison_prints_the_sentences_of_its_json() -> None:
     assert all(bound["because"] in text for bound in result["musts"])
 
 
+@pytest.mark.ci
 def test_each_value_of_a_list_is_simulated() -> None:
     job = (
         *("--replicas", "4,8", "--spares", "0,1", "--ranks-per-replica", 2, "--steps", 14),
@@ -177,6 +178,7 @@ def test_costs_of_one_choice_are_refused_rather_than_ignored(flag: str) -> None:
     assert f"{flag} 0 applies only when several choices" in refused.err
 
 
+@pytest.mark.ci
 def test_a_returning_replica_initializes_by_a_plan() -> None:
     """And takes longer for it, by as much as `emucoll project` says."""
     job = (

@@ -37,7 +37,7 @@ def test_only_the_reproducing_command_is_piped_without_a_hash() -> None:
     assert any(line.startswith("# FAILED   A check failed in 2 of 2 jobs") for line in lines[-2:])
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(("name", "seeds"), [("loops", 1000), ("sleeps", 1)])
 def test_a_policy_that_does_not_return_ends_the_fuzzing(
     emucoll: Commands, name: str, seeds: int

@@ -104,6 +104,7 @@ def test_invalid_options_are_refused(words: str, why: str) -> None:
     assert why in ended.error["what"]
 
 
+@pytest.mark.ci
 def test_a_projection_names_the_dominant_kind_and_the_laws() -> None:
     words = "--plan pytorch-2.15 -np 256 --groups tp=2,dp=128 --group-barrier on --draws 0 --json"
     words += " --no-advice"

@@ -101,6 +101,7 @@ def test_a_users_own_package_has_no_modules_of_emucolls(installed: Installed) ->
     assert installed("python", "-c", program) == "none\n"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["folder", "folder without __init__", "copy", "path", "hook"])
 def test_a_users_own_harness_is_not_hidden(installed: Installed, tmp_path: Path, how: str) -> None:
     """It is in the working directory, or installed as a copy, or as an editable project."""

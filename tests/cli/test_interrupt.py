@@ -122,6 +122,7 @@ def test_doctor_interrupted(emucoll: Commands) -> None:
     assert (ended.exit_code, ended.document["schema"]) == (130, "emucoll.doctor/1")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("heard", [True, False])
 def test_interrupted_when_a_run_is_over_what_it_is_part_of_ends(
     monkeypatch: pytest.MonkeyPatch, heard: bool

@@ -39,7 +39,7 @@ def get(url: str) -> tuple[int, bytes]:
         return answer.status, answer.read()
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")
 def test_the_live_page_shows_the_run_and_becomes_its_report(
     emucoll: Commands, state: Path, tmp_path: Path
@@ -87,6 +87,7 @@ def test_loopback_a_token_and_a_port_that_is_taken(emucoll: Commands) -> None:
             assert running.end().exit_code == 130
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("command", "server"),
     [
@@ -158,6 +159,7 @@ def test_the_slowest_are_the_late_ranks_and_not_their_neighbours(
         assert running.end().exit_code == 130
 
 
+@pytest.mark.ci
 def test_a_late_start_is_the_slowest_in_virtual_time() -> None:
     spec = Spec(
         nranks=2048,

@@ -83,6 +83,7 @@ def test_a_profile_names_its_lines(with_toy: Callable[..., Ended], top: Path) ->
         assert "code is at start.cost:2" in shown and "code is at start.cost:1" not in shown
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("costs", "verdict"), [(LINEAR, "pass"), (QUADRATIC, "fail")], ids=["same", "worse"]
 )

@@ -35,6 +35,7 @@ def test_an_output_folder_that_cannot_be(emucoll: Commands, tmp_path: Path, plac
     assert file.read_text() == "in the way"
 
 
+@pytest.mark.ci
 def test_an_output_folder_that_goes_away_costs_no_result(emucoll: Commands, tmp_path: Path) -> None:
     out = tmp_path / "kept"
     flags = ("-np", 16, "--formation", "nccl-root", "--out", out)
@@ -89,6 +90,7 @@ def test_a_full_disk_is_reported(emucoll: Commands) -> None:
     assert neither.exit_code == 2
 
 
+@pytest.mark.ci
 def test_pids_of_every_process_are_published(emucoll: Commands, tmp_path: Path) -> None:
     out = tmp_path / "kept"
     with emucoll.start("run", "-np", 6, "--workers", 3, "--out", out, "--json") as running:

@@ -60,6 +60,7 @@ def test_the_schedule_of_the_manual_as_shown(emucoll: Commands, tmp_path: Path) 
     assert (ended.exit_code, ended.document["wrong"]) == (1, 1)
 
 
+@pytest.mark.ci
 def test_the_formation_of_the_guide_on_a_store_that_holds_keys(emucoll: Commands) -> None:
     """Every bring-up has names of its own; and a window lets its ranks in by turns."""
     flags = ("--formation", "examples.backward:Backward", "--restarts", 2, "--workers", 2)

@@ -93,12 +93,14 @@ def has(pid: int, file: Path) -> bool:
     return any(os.path.realpath(each) == str(file) for each in folder.iterdir())
 
 
+@pytest.mark.ci
 def test_where_there_are_threads_a_run_starts_an_interpreter(emucoll: Commands) -> None:
     """A fork would not take them along."""
     with emucoll.start("run", "-np", 4, "--json", env={"OPENBLAS_NUM_THREADS": "2"}) as running:
         assert running.end().document["ok"]
 
 
+@pytest.mark.ci
 def test_a_sweep_goes_on_when_what_forks_its_runs_was_killed(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -123,6 +125,7 @@ def is_interpreter(process: psutil.Process) -> bool:
         return False
 
 
+@pytest.mark.ci
 def test_a_command_that_was_started_with_sigchld_ignored(emucoll: Commands) -> None:
     """As some supervisors do it: who has ended is then told to nobody."""
 

@@ -53,6 +53,7 @@ def test_output_and_page_name_the_stagger_and_its_line(emucoll: Commands, tmp_pa
     assert "bootstrap.delay" in (CHECKOUT / file).read_text().splitlines()[int(line) - 1]
 
 
+@pytest.mark.ci
 def test_virtual_time_alone_answers_where_sizes_are_too_few(emucoll: Commands) -> None:
     flags = ("--plan", "nccl-2.22.3", "-np", "8,16", "--target", 256, "--repeat", 1, "--steps", 2)
     document = emucoll("profile", *flags, "--no-sample", "--json").document
@@ -72,7 +73,7 @@ def test_process_groups_are_run_and_projected(emucoll: Commands, tmp_path: Path)
     assert [phase for phase in measured if phase.startswith("groups")] == ["groups"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_users_loop_is_charged_at_its_measured_time(emucoll: Commands, tmp_path: Path) -> None:
     """Each of its iterations is a thousand of what a cluster charges."""
     (tmp_path / "own.py").write_text(
@@ -113,6 +114,7 @@ def test_what_does_not_fit_is_refused_before_anything_is_lost(tmp_path: Path) ->
     assert (tmp_path / "result.json").is_file()
 
 
+@pytest.mark.ci
 def test_what_was_measured_is_told_when_virtual_time_fails(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -129,6 +131,7 @@ def test_what_was_measured_is_told_when_virtual_time_fails(
     assert (tmp_path / "kept" / "report.html").is_file()
 
 
+@pytest.mark.ci
 def test_virtual_time_answers_when_a_run_failed(emucoll: Commands, tmp_path: Path) -> None:
     fails_where("job.nranks == 24 and isinstance(rank.clock, TcpClock)", tmp_path)
     flags = ("--formation", "fails:Fails", "-np", "4,8,12,16,24", "--target", 512, "--repeat", 1)
@@ -148,6 +151,7 @@ def test_virtual_time_answers_when_a_run_failed(emucoll: Commands, tmp_path: Pat
     assert (tmp_path / "kept" / "report.html").is_file()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("n", [24, pytest.param(512, marks=pytest.mark.full)])
 def test_an_interrupted_profile_reports_its_measurements(
     emucoll: Commands, tmp_path: Path, n: int
@@ -209,6 +213,7 @@ def test_what_cannot_be_profiled_is_refused(
     assert says in refused.error["what"]
 
 
+@pytest.mark.ci
 def test_a_run_that_fails_is_told_and_kept(emucoll: Commands, tmp_path: Path) -> None:
     """And nothing of an earlier one in its place."""
     fails_where("isinstance(rank.clock, TcpClock)", tmp_path)

@@ -26,6 +26,7 @@ def warnings_of(document: dict[str, Any]) -> dict[str, str]:
     return {warning["code"]: warning["text"] for warning in document["warnings"]}
 
 
+@pytest.mark.ci
 def test_a_program_with_real_sockets_is_answered_from_sockets_alone(emucoll: Commands) -> None:
     ended = emucoll("profile", *program("real_socket"), *TINY, "--target", 98_304, cwd=CHECKOUT)
     assert ended.exit_code == 0, ended.err
@@ -90,11 +91,11 @@ def test_a_formation_with_a_thread_is_answered_from_sockets_alone(
     assert verdict["location"].startswith("threaded.py:")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("name", "entity"),
-    [("pairs", "rank"), pytest.param("leader", "rank 0", marks=pytest.mark.full)],
+    [("pairs", "rank"), ("leader", "rank 0")],
 )
 def test_samples_find_the_line_that_computes(
     emucoll: Commands, tmp_path: Path, name: str, entity: str
@@ -130,7 +131,7 @@ def test_a_job_that_would_fail_says_so_first(emucoll: Commands, name: str, exit_
     assert shown.index("A job of 24,576 ranks would fail at") < shown.index("the bottleneck is")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_ctrl_c_leaves_the_answer_of_the_small_sizes(emucoll: Commands) -> None:
     options = ("--program", f"{AT_SCALE}:stagger", "--json")
     with emucoll.start("profile", *options, cwd=CHECKOUT) as running:
@@ -152,9 +153,10 @@ def test_the_run_of_the_target_ends_with_a_killed_profile(emucoll: Commands) -> 
         running.nothing_left(within_s=10)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "flags",
-    [("--max-np", 16), pytest.param(("--max-np", 16, "-np", "4..32"), marks=pytest.mark.ci)],
+    [("--max-np", 16), ("--max-np", 16, "-np", "4..32")],
 )
 def test_no_job_is_larger_than_max_np(
     emucoll: Commands, tmp_path: Path, flags: tuple[object, ...]

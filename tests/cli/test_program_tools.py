@@ -65,6 +65,7 @@ def test_a_comparison_names_the_lines_that_differ() -> None:
     assert_no_word_of_rings(render_full(comparison_report(result)))
 
 
+@pytest.mark.ci
 def test_counts_that_depend_on_timing_are_not_compared_as_exact() -> None:
     spec = api.spec(np=4, program=startups.polls, charge_cpu=True, **VIRTUAL)
     result = api.compare(api.run(spec), api.run(api.spec(np=4, program=startups.polls, **VIRTUAL)))
@@ -152,6 +153,7 @@ def test_check_names_the_line_in_an_imported_module(emucoll: Commands, tmp_path:
     assert failed["exact"]["location"] == failed["law"]["location"] == "steps.py:6"
 
 
+@pytest.mark.ci
 def test_doctor_examines_virtual_time(emucoll: Commands) -> None:
     flags = ("--program", "tests.planted.startups:neighbour", "--world", "virtual", "--json")
     document = emucoll("doctor", "-np", 98_304, "--cluster", "h100-roce-98k", *flags).document

@@ -115,6 +115,7 @@ def test_an_error_in_an_allgather_reaches_everybody(emucoll: Commands, tmp_path:
     assert any(word in ended.error["evidence"] for word in ("closed", "connection was lost"))
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs unshare -n")
 def test_ports_that_run_out_are_told_before_the_run(tmp_path: Path) -> None:
     """nccl #1882: EADDRINUSE at 2,048 ranks. In a network namespace of 200 ports, over IPv6, where
@@ -137,7 +138,7 @@ def test_ports_that_run_out_are_told_before_the_run(tmp_path: Path) -> None:
     assert "most that fits" in done.stdout
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_dropped_connection_is_retried_until_the_deadline(emucoll: Commands) -> None:
     """nccl #1618: a connect error was not retried, and 1,024 ranks hung. A root that goes away
     before anybody has come is tried again, until the deadline says who waits for what.

@@ -159,6 +159,7 @@ def test_one_and_two_ranks_and_records_of_no_bytes(
     assert (document["wrong"], gather["transfers"]) == (0, n * (n - 1))
 
 
+@pytest.mark.ci
 @needs_ipv6
 @pytest.mark.parametrize(
     ("formation", "n"),

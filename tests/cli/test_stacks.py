@@ -66,6 +66,7 @@ def test_tasks_of_a_rank_are_followed(emucoll: Commands, world: tuple[object, ..
     assert {place["call"] for place in error["stacks"]["places"]} == {"Listener.accept"}
 
 
+@pytest.mark.ci
 def test_a_running_command_answers_and_goes_on(emucoll: Commands) -> None:
     with emucoll.start(*WRONG_PARENT) as running:
         pid = running.process.pid
@@ -80,6 +81,7 @@ def test_a_running_command_answers_and_goes_on(emucoll: Commands) -> None:
     assert (ended.exit_code, ended.document["schema"]) == (2, "emucoll.stacks/1")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("world", [(), VIRTUAL], ids=["loopback", "virtual"])
 def test_a_rank_that_blocks_its_worker(emucoll: Commands, world: tuple[object, ...]) -> None:
     def is_named() -> bool:

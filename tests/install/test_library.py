@@ -61,6 +61,7 @@ def install_for_user(top: Path) -> Installed:
     return installed
 
 
+@pytest.mark.full
 def test_all_modes_run_without_privileges(top: Path) -> None:
     installed = install_for_user(top)
     archive, home = shutil.copy(debian_nccl(), top), installed.folder

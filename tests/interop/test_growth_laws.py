@@ -108,6 +108,7 @@ def models(python: Path, many: list[Series], options: dict[str, str]) -> list[Mo
     ]
 
 
+@pytest.mark.full
 def test_growth_is_right_at_least_as_often_as_with_extra_p(python: Path) -> None:
     """This is the first sample of the study `growth`."""
     compare_with_extra_p(python, seed=1)

@@ -176,9 +176,8 @@ def record_every_rank(monkeypatch: pytest.MonkeyPatch) -> dict[Client, int]:
     return ranks
 
 
-@pytest.mark.parametrize(
-    "sizes", [{"ep": 2}, pytest.param({"tp": 2, "cp": 2, "ep": 4}, marks=pytest.mark.full)], ids=str
-)
+@pytest.mark.full
+@pytest.mark.parametrize("sizes", [{"ep": 2}, {"tp": 2, "cp": 2, "ep": 4}], ids=str)
 def test_store_requests_equal_those_of_real_gloo(
     sizes: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -62,6 +62,7 @@ def test_ended_while_the_ring_forms(
     assert "while the ring was forming" in ended.error["what"] + ended.error["evidence"]
 
 
+@pytest.mark.full
 def test_what_a_scanner_says_does_not_matter(emucoll: Commands, root: tuple[object, ...]) -> None:
     """It may not stay silent, though: a real root waits for such a peer for ever."""
     flags = ("-np", 48, *root, *SLOW, "--workers", 1, "--handshake-timeout", "1s")

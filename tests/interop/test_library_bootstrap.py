@@ -111,8 +111,9 @@ def test_one_way_rings_and_the_stagger_of_2_22(emucoll: Commands, tmp_path: Path
     assert emucoll("report", tmp_path / "out").exit_code == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("suite", SUITES)
-@pytest.mark.parametrize("nranks", [8192, pytest.param(98304, marks=pytest.mark.full)])
+@pytest.mark.parametrize("nranks", [8192, 98304])
 def test_forming_the_ring(emucoll: Commands, suite: str, nranks: int) -> None:
     result = run(emucoll, "-np", nranks, "--allgather", "none", suite=suite).document
     # A rank connects to the root and to its neighbour, and the root connects to each rank.

@@ -198,16 +198,17 @@ def test_profile_names_the_roots_function_and_the_pattern_of_messages(
     assert "scanCheckIns" in (tmp_path / "out" / "report.html").read_text()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("change", "metric"),
     [
         ("root-warns", "library.warnings: the root has something to say"),
-        pytest.param("", None, marks=pytest.mark.full),
-        pytest.param("root-scans", "root.cpu_s", marks=pytest.mark.full),
-        pytest.param("root-leaks", "library.root_descriptors", marks=pytest.mark.full),
-        pytest.param("root-sleeps", "formation_s", marks=pytest.mark.full),
-        pytest.param("one-way", "library.chain", marks=pytest.mark.full),
-        pytest.param("powers-of-two", "failed", marks=pytest.mark.full),
+        ("", None),
+        ("root-scans", "root.cpu_s"),
+        ("root-leaks", "library.root_descriptors"),
+        ("root-sleeps", "formation_s"),
+        ("one-way", "library.chain"),
+        ("powers-of-two", "failed"),
     ],
 )
 def test_the_example_of_a_check_file(

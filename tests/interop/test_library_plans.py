@@ -53,6 +53,7 @@ def test_a_plan_does_what_its_release_does(
         assert exchange.record_bytes == library.largest_direct_bytes
 
 
+@pytest.mark.full
 def test_the_tables_have_a_copy_to_the_gpu_for_each_channel_and_rank() -> None:
     """That count is what `connections.tables` charges for."""
     sizes = (64, 1024)

@@ -158,6 +158,7 @@ def test_one_real_rank_splits_within_its_host(
     assert re.search(r"Split comm \S+ rank 1 nranks 2 .*COMPLETE", log_of(tmp_path / "out", 1))
 
 
+@pytest.mark.full
 def test_the_users_variables_reach_the_library(emucoll: Commands) -> None:
     variables = {"NCCL_MAX_NCHANNELS": "3", "NCCL_DEBUG": "WARN", "NCCL_SOCKET_IFNAME": "eth9"}
     result = run(emucoll, "-np", 4, "--ranks-per-host", 2, **variables)

@@ -62,6 +62,7 @@ def served(ui: Path, trace: Path) -> Iterator[str]:
             thread.join()
 
 
+@pytest.mark.full
 def test_a_trace_opens_in_perfettos_ui(tmp_path: Path) -> None:
     try:
         ui = fetch_perfetto_ui()

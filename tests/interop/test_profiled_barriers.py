@@ -28,6 +28,7 @@ def profile_barrier(module: str, folder: Path, target: int, tmp_path: Path) -> d
     return ended.document
 
 
+@pytest.mark.full
 def test_the_old_barrier_is_quadratic_at_its_own_line(tmp_path: Path) -> None:
     try:
         source = fetch_old_barrier()

@@ -69,6 +69,7 @@ def errors_of(ranks: list[dict[str, Any]]) -> list[str]:
     return [rank["error"] for rank in ranks if "error" in rank]
 
 
+@pytest.mark.full
 def test_only_members_call_where_the_real_job_does_not_hang(tmp_path: Path) -> None:
     layouts = ["megatron-0.19:tp=2", "megatron-0.19:tp=2,pp=2", "torchtitan-0.4:tp=2,pp=2"]
     names = list(layouts)
@@ -92,6 +93,7 @@ def test_only_members_call_where_the_real_job_does_not_hang(tmp_path: Path) -> N
         assert any(warning.code == "group-names-differ" for warning in forced.warnings) != advised
 
 
+@pytest.mark.full
 def test_changes_to_the_groups_remove_what_they_promise() -> None:
     megatron, torchtitan = "megatron-0.19:tp=2,pp=2", "torchtitan-0.4:tp=2,pp=2"
     results = run_jobs(
@@ -136,6 +138,7 @@ print(dist.distributed_c10d._get_default_store().timeout.total_seconds())
 """
 
 
+@pytest.mark.full
 def test_the_named_timeouts_are_those_of_the_store_and_the_rendezvous() -> None:
     assert run_python("-c", _WAIT_FOR_KEY, prefix=private_network()).stdout.split()[-1] == "77.0"
     # The second host never comes.

@@ -60,6 +60,7 @@ def diagnose_job(script: str, *options: str, env: dict[str, str], folder: Path) 
     return diagnose([str(folder / "job.log")])
 
 
+@pytest.mark.full
 def test_a_job_that_is_restarted_and_catches_an_error_is_healthy(
     torch_path: dict[str, str], tmp_path: Path
 ) -> None:
@@ -73,6 +74,7 @@ def test_a_job_that_is_restarted_and_catches_an_error_is_healthy(
     assert "Rank 1: ValueError" in restart and "out of memory" in survived
 
 
+@pytest.mark.full
 def test_ranks_that_fail_before_they_have_a_label_fail_alike(
     torch_path: dict[str, str], tmp_path: Path
 ) -> None:

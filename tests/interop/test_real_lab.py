@@ -42,6 +42,7 @@ def test_the_stores_port_is_held_on_every_address_but_open_to_a_server() -> None
         socket.create_server(("127.0.0.1", port)).close()
 
 
+@pytest.mark.full
 def test_a_healthy_job_has_no_culprit(torch_path: dict[str, str], tmp_path: Path) -> None:
     assert run_lab("torchrun-healthy", 1, torch_path, tmp_path) == {"all": "right"}
     logs = (tmp_path / "jobs" / "torchrun-healthy-1").glob("*stderr.log")

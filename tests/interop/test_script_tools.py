@@ -42,7 +42,8 @@ def gates_by_metric(ended: Ended) -> dict[str, dict[str, Any]]:
     return {gate["metric"]: gate for gate in ended.document["gates"]}
 
 
-@pytest.mark.parametrize("how", ["on the path", pytest.param("editable", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("how", ["on the path", "editable"])
 def test_each_side_runs_its_own_script_and_modules(tmp_path: Path, how: str) -> None:
     scripts = Scripts(tmp_path)
     top = scripts.folder
@@ -74,6 +75,7 @@ def test_each_side_runs_its_own_script_and_modules(tmp_path: Path, how: str) -> 
     assert "same-code" not in ended.warnings
 
 
+@pytest.mark.full
 def test_sweep_does_not_resume_after_an_edit_of_an_imported_module(tmp_path: Path) -> None:
     scripts = Scripts(tmp_path)
     files = {"train.py": TRAIN, "mine/setup.py": SETUP.format(floats=7)}

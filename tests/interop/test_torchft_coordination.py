@@ -86,6 +86,7 @@ def test_a_view_is_as_large_as_calculated(release: str) -> None:
     assert size == pytest.approx(view_bytes(3, 50, has_handles), abs=2)
 
 
+@pytest.mark.full
 def test_a_view_that_is_too_large_for_managers(emucoll: Commands) -> None:
     """Only a manager's log reports it. Its ranks get no error."""
     sizes = ("--replicas", 16, "--ranks-per-replica", 2900, "--rounds", 1)

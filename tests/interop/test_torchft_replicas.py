@@ -18,7 +18,6 @@ import pytest
 
 from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
 from emucoll.harness.runtime.external.torchft import Lighthouse
-from tests.cases import in_full_tier
 from tests.cli.command import Commands
 from tests.interop.fetch import TORCHFT, FetchError, fetch_importable_torchft, fetch_torchft
 
@@ -134,9 +133,10 @@ def differing(kept: Sequence[Kept]) -> set[int]:
     return {step for step in steps(kept) if sum(step == each[0] for each in states) > 1}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("what", "collective_timeout_s"),
-    [("kill", 2.0), ("pause", 2.0), *in_full_tier(("kill", 10.0), ("pause", 10.0))],
+    [("kill", 2.0), ("pause", 2.0), ("kill", 10.0), ("pause", 10.0)],
 )
 def test_a_lost_replica_costs_the_same(
     emucoll: Commands, python_path: str, what: str, collective_timeout_s: float

@@ -269,7 +269,8 @@ def test_training(torchft: str) -> None:
         assert 3 <= played.issued[-1].epoch <= 5
 
 
-@pytest.mark.parametrize("count", [AT_A_TIME, *in_full_tier(100)])
+@pytest.mark.full
+@pytest.mark.parametrize("count", [AT_A_TIME, 100])
 def test_random_scripts_give_the_views_of_the_real_lighthouse(torchft: str, count: int) -> None:
     first = 1000 * (TORCHFT.index(Path(torchft).name))
     found = compare(torchft, {str(seed): drawn(seed) for seed in range(first, first + count)})

@@ -4,7 +4,6 @@ import pytest
 
 from emucoll.harness.scaling.project.projection import project
 from tests.agreement.advice import check_advice, parse_project
-from tests.cases import in_full_tier
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 JOBS = {
@@ -37,7 +36,8 @@ JOBS = {
 """The options of a job, by words of the advice that it provokes."""
 
 
-@pytest.mark.parametrize("expected", ["accept queue", *in_full_tier("upgrade", "barrier")])
+@pytest.mark.full
+@pytest.mark.parametrize("expected", ["accept queue", "upgrade", "barrier"])
 def test_advice_keeps_its_promise(expected: str) -> None:
     """The study `advice` runs all jobs. tests/agreement/test_advice.py has smaller ones."""
     check_advice(f"-np 4096 {JOBS[expected]}", expected)

@@ -12,7 +12,6 @@ import pytest
 
 import tests.planted
 from emucoll.harness.scaling.profile import known_bottlenecks as causes
-from tests.cases import in_full_tier
 from tests.cli.command import Commands
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
@@ -104,7 +103,8 @@ def test_a_planted_bottleneck_is_named_first_at_4096_ranks(name: str, tmp_path: 
     assert_is_named_first(PLANTED_CASES[name]._replace(sizes=SMALL, target=4096), tmp_path)
 
 
-@pytest.mark.parametrize("name", ["slow-root", *in_full_tier("small-backlog", "scanning-store")])
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["slow-root", "small-backlog", "scanning-store"])
 def test_a_planted_bottleneck_is_named_first(name: str, tmp_path: Path) -> None:
     assert_is_named_first(PLANTED_CASES[name], tmp_path)
 

@@ -214,6 +214,7 @@ def test_a_plan_stops_each_allgather_after_its_first_steps(plan: str, plan_ranks
     assert ("allgathers.ring_check" in charged) is (plan_ranks == PLAN_RANKS)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("plan", "nranks", "steps"),
     [

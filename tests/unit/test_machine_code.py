@@ -65,6 +65,7 @@ def test_what_is_torn_or_changed_is_compiled_anew(source: Path) -> None:
     assert called(7) == TOTAL - 7
 
 
+@pytest.mark.ci
 def test_it_is_kept_for_the_user_where_the_sources_folder_is_closed(source: Path) -> None:
     (source.parent / "__pycache__").write_text("a file, so that no folder can be there")
     assert called(7) == TOTAL + 7

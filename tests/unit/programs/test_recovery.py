@@ -217,7 +217,7 @@ def test_a_checkout_is_shared_despite_its_logger_but_reset_by_a_restart(
     assert sorted(sys.modules["a_checkout"].USERS) == [0, 1, 2]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_profile_names_the_line_of_the_recovery_and_not_of_the_start_up() -> None:
     program = samples.recovers_after_a_slow_start
     result = api.profile(program=program, inject="rank=1:crash@wait,back=1s", max_np=256)

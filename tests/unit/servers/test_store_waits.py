@@ -157,6 +157,7 @@ def test_disconnect_costs_what_the_client_waited_for() -> None:
     assert state.stuck_waits() == [(b"hot", 1_000), (b"x", 1_000)]
 
 
+@pytest.mark.ci
 def test_100_000_waiters_for_one_key() -> None:
     woken: list[int] = []
     state: StoreState[int] = StoreState(lambda client, _reply: woken.append(client))

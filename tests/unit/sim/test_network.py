@@ -195,6 +195,7 @@ def test_of_4096_on_a_short_backlog_most_give_up() -> None:
     assert times == let_in | {math.inf: 4096 - 129 * len(let_in)}
 
 
+@pytest.mark.ci
 def test_a_backlog_for_all_makes_nobody_ask_again() -> None:
     assert set(storm(backlog=65_535, peers=4096)) == {0.0}
 

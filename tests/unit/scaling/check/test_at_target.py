@@ -29,6 +29,7 @@ def gates_of(base: str, candidate: str, **sizes: int) -> dict[str, GateResult]:
     return {gate.metric: gate for gate in judge_profiles(profiles, "all")}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "metric"),
     [
@@ -45,6 +46,7 @@ def test_regression_fails_with_its_line(name: str, metric: str) -> None:
     assert "98,304 ranks" in str(gate.note)
 
 
+@pytest.mark.ci
 def test_failed_time_gate_names_the_sleeper_and_not_those_that_wait() -> None:
     failed = GateResult(
         name="time", kind="projection", verdict="fail", metric="total_s", of="start-up",
@@ -54,12 +56,14 @@ def test_failed_time_gate_names_the_sleeper_and_not_those_that_wait() -> None:
     assert "time.sleep(2)" in source_at(blame_cause(failed, profiles).location)
 
 
+@pytest.mark.ci
 def test_improvement_and_unchanged_bottleneck_pass() -> None:
     for candidate in (HEALTHY, "hidden_loop"):
         gates = gates_of("hidden_loop", candidate, max_size=MIN_SIZE)
         assert {gate.verdict for gate in gates.values()} == {"pass"}
 
 
+@pytest.mark.ci
 def test_a_projection_from_very_small_sizes_passes_nothing() -> None:
     gates = gates_of(HEALTHY, HEALTHY)
     assert (gates[WAITING].verdict, gates[COMPUTATION].verdict) == ("inconclusive", "inconclusive")

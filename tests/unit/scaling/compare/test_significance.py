@@ -53,6 +53,7 @@ def test_equal_samples_are_rarely_reported_as_different() -> None:
         assert sum(result in ("worse", "better") for result in results) <= 0.05 * len(results)
 
 
+@pytest.mark.ci
 def test_a_ratio_that_matters_is_found() -> None:
     rng = np.random.default_rng(3)
     results = [

@@ -54,6 +54,7 @@ def test_the_figures_are_those_of_an_ordinary_run() -> None:
     assert "limits" not in summary_of(result)
 
 
+@pytest.mark.ci
 def test_a_cost_that_only_the_target_has_is_the_bottleneck() -> None:
     result = profiled("slow_above")
     assert result.verdict is not None and blames(result, "slow_above")
@@ -108,14 +109,15 @@ def test_the_wait_for_a_task_that_has_failed_is_no_time_of_the_job() -> None:
     assert target_run_of(result).reached_s == pytest.approx(5, rel=0.05)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "target", "fails", "is_near"),
     [
         ("timeout", 98_304, True, False),
         pytest.param("timeout", 384, False, True, marks=pytest.mark.full),
         pytest.param("timeout", 192, False, False, marks=pytest.mark.full),
-        pytest.param("caught_timeout", 98_304, False, False, marks=pytest.mark.ci),
-        pytest.param("short_waits", 98_304, False, False, marks=pytest.mark.ci),
+        ("caught_timeout", 98_304, False, False),
+        ("short_waits", 98_304, False, False),
         pytest.param("growing_timeout", 98_304, False, False, marks=pytest.mark.full),
     ],
 )
@@ -175,7 +177,7 @@ def test_a_lack_of_memory_is_no_failure_of_the_job(
     assert "of memory" in summary_of(result) and result.findings
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_size_with_a_partial_host_is_reported_and_fails_nothing() -> None:
     result = small_profile(program=f"{PLANTED}:needs_whole_hosts", max_size=128)
     assert [(each.n, each.outcome) for each in result.other_runs] == [

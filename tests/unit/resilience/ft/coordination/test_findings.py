@@ -50,6 +50,7 @@ def test_the_smallest_size_that_breaks_is_the_first() -> None:
     assert "after 7.3 s" in found.text
 
 
+@pytest.mark.ci
 def test_the_size_at_which_a_view_is_too_large_is_calculated() -> None:
     assert find_breaking_point([point(12, 64)], has_handles=False) is None
     found = find_breaking_point([point(12, 64)], has_handles=True)
