@@ -47,7 +47,8 @@ def test_a_grid_of_groups(init: str, what: str) -> None:
     shapes = [(group.kind, group.count, group.size) for group in result.groups]
     assert shapes == [("tp", 15, 2), ("pp", 10, 3), ("dp", 6, 5)]
     check_groups(result, init, 30)
-    kept = 3 if "--formation" in what else 5 if "2.27.7" in what else 4
+    kept_by_plan = 5 if "2.27.7" in what else 4
+    kept = 3 if "--formation" in what else kept_by_plan
     assert result.descriptors.held_per_rank == 4 * kept
 
 

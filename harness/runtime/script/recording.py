@@ -125,7 +125,7 @@ class Recording:
 
     @property
     def has_absent_ranks(self) -> bool:
-        """Whether some ranks do not run."""
+        """True if fewer ranks have run as real processes than the job has."""
         return len(self.ranks) < self.nranks
 
     def ranks_like(self, rank: int) -> float:
