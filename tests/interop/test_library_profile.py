@@ -30,6 +30,14 @@ int ncclCommInitRank(void **comm, int nranks, struct id id, int rank) {
   return next(comm, nranks, id, rank);
 }
 """
+CUBIC_LOOP = """
+  unsigned long product = 3;
+  for (long left = n * n * n / 4; left > 0; left--) {
+    product *= product;
+    __asm__ volatile("" : "+r"(product));
+  }
+"""
+"""It stays in registers. A counter in memory runs twice as fast in some processes as in others."""
 
 
 def nccl_with(statement: str, folder: Path) -> Path:
@@ -86,8 +94,7 @@ def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(
 @pytest.mark.alone
 @needs_perf
 def test_a_planted_loop_is_named(tmp_path: Path) -> None:
-    loop = "for (volatile long step = 0; step < n * n * n / 4; step++) {}"
-    library = nccl_with(loop, tmp_path)
+    library = nccl_with(CUBIC_LOOP, tmp_path)
     result = api.profile(np="128,256,512,768,1024", target=8192, library=library, repeat=2)
     assert result.verdict is not None, result.error and result.error.evidence
     assert (result.verdict.function, result.verdict.law) == ("planted", "n³")

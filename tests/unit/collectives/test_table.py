@@ -88,11 +88,11 @@ def test_a_table_larger_than_a_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @given(st.data())
 def test_a_limited_table_holds_what_its_ranks_can_meet(data: st.DataObject) -> None:
-    n = data.draw(st.integers(2, 30), "n")
-    first = data.draw(st.integers(0, n - 1), "first")
-    ranks = range(first, data.draw(st.integers(first + 1, n), "stop"))
-    below = data.draw(st.integers(0, n - 1), "below")
-    above = data.draw(st.integers(0, n - 1), "above")
+    n = data.draw(st.integers(2, 30), label="n")
+    first = data.draw(st.integers(0, n - 1), label="first")
+    ranks = range(first, data.draw(st.integers(first + 1, n), label="stop"))
+    below = data.draw(st.integers(0, n - 1), label="below")
+    above = data.draw(st.integers(0, n - 1), label="above")
     table = RecordTable.derived(n, 7, 5, 0, ranks, (below, above))
     expected = records(n, 7)
     for rank in ranks:
@@ -105,16 +105,16 @@ def test_a_limited_table_holds_what_its_ranks_can_meet(data: st.DataObject) -> N
 
 @given(st.data())
 def test_matches_and_differences_are_those_of_a_naive_comparison(data: st.DataObject) -> None:
-    n = data.draw(st.integers(1, 12), "n")
-    size = data.draw(st.integers(1, 9), "record_bytes")
+    n = data.draw(st.integers(1, 12), label="n")
+    size = data.draw(st.integers(1, 9), label="record_bytes")
     table = RecordTable.derived(n, size, 5, 0, range(n), (n - 1, 0))
-    block = data.draw(st.integers(0, n - 1), "block")
-    offset = data.draw(st.integers(0, 3 * n * size), "bytes into the stream")
-    length = data.draw(st.integers(0, 2 * n * size), "bytes")
+    block = data.draw(st.integers(0, n - 1), label="block")
+    offset = data.draw(st.integers(0, 3 * n * size), label="bytes into the stream")
+    length = data.draw(st.integers(0, 2 * n * size), label="bytes")
     expected = records(n, size)
     stream = b"".join(expected[(block - step) % n] for step in range(6 * n))
     came = bytearray(stream[offset : offset + length])
-    for at in data.draw(st.lists(st.integers(0, max(0, length - 1)), max_size=4), "flips"):
+    for at in data.draw(st.lists(st.integers(0, max(0, length - 1)), max_size=4), label="flips"):
         if length:
             came[at] ^= data.draw(st.integers(1, 255))
     wrong = [
@@ -123,7 +123,7 @@ def test_matches_and_differences_are_those_of_a_naive_comparison(data: st.DataOb
         if came[at] != stream[offset + at]
     ]
     position = table.stream(block) + offset
-    kind = data.draw(st.sampled_from([bytes, bytearray, memoryview]), "kind")
+    kind = data.draw(st.sampled_from([bytes, bytearray, memoryview]), label="kind")
     assert table.matches(position, kind(came)) is not bool(wrong)
     told = list(table.differences(position, kind(came)))
     assert set(told) == set(wrong)
