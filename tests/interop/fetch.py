@@ -48,8 +48,9 @@ def fetch_torch() -> Path:
 
     def install(target: Path) -> None:
         _run(sys.executable, *_INSTALL, f"torch=={TORCH}", "--target", target)
-        # Compiled here, where no test has a deadline.
-        command = [sys.executable, "-c", "import torch.distributed"]
+        # Compiled here, where no test has a deadline, and not by all ranks of a job at once.
+        modules = "torch._dynamo, torch.distributed.checkpoint, torch.distributed.fsdp"
+        command = [sys.executable, "-c", f"import {modules}"]
         subprocess.run(command, env={**os.environ, "PYTHONPATH": str(target)}, check=False)
 
     make_once(folder, install)
