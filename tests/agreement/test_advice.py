@@ -44,6 +44,7 @@ def test_advice_keeps_its_promise(options: str, expected: str) -> None:
     check_advice(options, expected)
 
 
+@pytest.mark.ci
 def test_early_ranks_begin_their_groups_without_the_late_ones() -> None:
     """If all began together, the projection would be 2 % too long, and so would miss savings."""
     options = f"--plan nccl-2.28.9 -np 64 {CLUSTER} --groups tp=8,dp=* --group-init new"

@@ -26,6 +26,7 @@ async def alternating(comm: Comm) -> None:
         latest = await comm.sendrecv(second if step % 2 else first, latest)
 
 
+@pytest.mark.ci
 def test_an_extrapolation_agrees_with_the_simulation_of_the_same_size() -> None:
     spec = parse_project_spec({"np": 512, "allgather": ALTERNATING, "cluster": CLUSTER})
     task = make_task(spec.names[0], 512, spec, find_cluster(CLUSTER, 512))

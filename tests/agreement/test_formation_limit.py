@@ -9,6 +9,7 @@ import pytest
 from benchmarks.pairs import emucoll, figures_of
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(shutil.which("cc") is None, reason="it needs a C compiler")
 def test_the_c_program_has_the_same_traffic(repository: Path, tmp_path: Path) -> None:
     program, source = tmp_path / "formation_limit", repository / "benchmarks/formation_limit.c"

@@ -64,7 +64,7 @@ def simulate(spec: FtSpec) -> FtResult:
     return result
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_work_is_steps_times_step_time() -> None:
     """This is the first sample of the study `ft-accounting`."""
     assert_times_add_up(first=0)

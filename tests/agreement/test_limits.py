@@ -89,6 +89,7 @@ def test_the_command_of_a_failure_has_a_skew_that_fits_its_size() -> None:
     confirm(first, "ulimit -n")
 
 
+@pytest.mark.ci
 def test_project_answers_where_an_old_release_gives_up() -> None:
     changes = "+somaxconn=1+release=5.15+syn_retries=1"
     (failure,) = project_on(CLUSTER + changes, "nccl-2.22.3", 32).fails
@@ -98,6 +99,7 @@ def test_project_answers_where_an_old_release_gives_up() -> None:
     assert error is not None and "tcp_syn_retries" in (error.next or "")
 
 
+@pytest.mark.ci
 def test_a_layout_fails_from_a_multiple_of_its_unit() -> None:
     groups = parse_grouping("tp=12,dp=*")
     result = project_on(f"{CLUSTER}+nofile=62", "pytorch-2.13", 24, groups=groups)
@@ -134,6 +136,7 @@ def test_an_overloaded_root_is_estimated_from_small_sizes() -> None:
     assert not run_command(failure.command, failure.from_n * 3 // 2).ok
 
 
+@pytest.mark.ci
 def test_the_command_of_a_later_failure_lifts_the_earlier_limit() -> None:
     result = project_on(f"{CLUSTER}+nofile=12+store_timeout=2ms", "pytorch-2.13", 96)
     assert [failure.key for failure in result.fails[:2]] == [

@@ -154,6 +154,7 @@ def test_played_allgathers_of_groups_take_as_long_and_say_that_nothing_was_verif
     assert [each.wrong for each in played.groups] == [None, None]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("n", [4, pytest.param(128, marks=pytest.mark.full)])
 def test_both_barriers_of_the_published_benchmark(n: int, tmp_path: Path) -> None:
     file = tmp_path / "pairs.json"

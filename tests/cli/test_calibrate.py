@@ -110,6 +110,7 @@ def names(pid: int) -> bytes:
         return b""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "process", [b"emucoll.harness.scaling.calibrate.connection_cost", b"worker 0"]
 )

@@ -342,6 +342,7 @@ def test_a_mistake_in_the_file(
     assert markdown.read_text().startswith("❔ **UNCLEAR**: The change was not checked.")
 
 
+@pytest.mark.ci
 def test_what_cannot_be_had(check: Checking, tmp_path: Path) -> None:
     for flags, what in (
         (("--base", "nowhere"), "there is no revision 'nowhere' here"),

@@ -70,6 +70,7 @@ def test_a_library_that_is_not_each_sides_own_is_refused(
     assert says in refused.error["what"]
 
 
+@pytest.mark.ci
 def test_ctrl_c_ends_the_build_with_its_children(emucoll: Commands, top: Path) -> None:
     """`timeout` moves to a process group of its own. `end` fails if any process is left."""
     script = "timeout 300 sh -c 'touch started; sleep 300' & sleep 300"

@@ -212,6 +212,7 @@ def test_line_of_until_must_be_the_same_code(check: Check, tmp_path: Path) -> No
     assert "other code" in check(stops, stops, *DEFAULT, "--until", "2").error["what"]
 
 
+@pytest.mark.ci
 def test_baseline_and_growth_name_the_line(check: Check, tmp_path: Path) -> None:
     gates = 'exact = "script.collective_bytes"\n[[gates]]\nlaw = "script.collective_bytes"'
     write(tmp_path, {"check.toml": FILE.format(gate=f'{gates}\nat-most = "log n"')})
@@ -243,6 +244,7 @@ def test_gate_that_cannot_work_is_refused(
     assert cause in ended.error["what"]
 
 
+@pytest.mark.ci
 def test_python_checks_a_script_without_a_file(
     check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

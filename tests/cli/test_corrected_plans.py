@@ -41,6 +41,7 @@ def test_a_new_sweep_has_the_corrected_plan(emucoll: Commands, stored: Path) -> 
     assert "corrected-plan" in compared.warnings
 
 
+@pytest.mark.ci
 def test_a_stored_baseline_is_checked_with_its_own_plan(emucoll: Commands, stored: Path) -> None:
     ended = emucoll("check", "checks/plans.toml", "--json", cwd=stored)
     assert ended.document["verdict"] == "pass"

@@ -315,6 +315,7 @@ def test_a_seed_gives_the_same_again_and_a_size_does_not_hang_on_others() -> Non
     assert other.low != alone.points[0].low
 
 
+@pytest.mark.ci
 def test_warnings() -> None:
     result = asked("--profile", "h100-98k", "-n", "1024,98304")
     texts = {each.code: each.text for each in result.warnings}
@@ -369,6 +370,7 @@ def test_it_comes_back_from_json_as_it_was() -> None:
     assert decode(to_json(result), EttResult) == result
 
 
+@pytest.mark.ci
 def test_sizes_of_all_kinds_are_numbers() -> None:
     always = ("--restart", "1h", "--detection", "5s", "--monte-carlo", 10)
     for rate in (0, 1e-9, 1e9):

@@ -81,6 +81,7 @@ def test_history_shows_the_runs_that_were_kept(emucoll: Commands) -> None:
     assert (done.returncode, '"emucoll.history/1"' in done.stdout) == (0, True)
 
 
+@pytest.mark.ci
 def test_stacks_shows_the_ranks_of_a_running_command(emucoll: Commands) -> None:
     with emucoll.start("run", "-np", 4, "--inject", "rank=3:never-start") as running:
         running.published_pids()
@@ -89,6 +90,7 @@ def test_stacks_shows_the_ranks_of_a_running_command(emucoll: Commands) -> None:
         assert running.end().exit_code == 130
 
 
+@pytest.mark.ci
 def test_attach_gives_up_on_a_controller_that_does_not_answer() -> None:
     """tests/cluster has the hosts that are needed to attach to a real one."""
     with socket.socket() as not_listening:

@@ -90,6 +90,7 @@ def test_four_external_ranks_join_1020_emulated_ones(emucoll: Commands, tmp_path
         assert f"RANK={rank} WORLD_SIZE=1024" in ended.err
 
 
+@pytest.mark.ci
 def test_a_worker_all_of_whose_ranks_are_external(emucoll: Commands, tmp_path: Path) -> None:
     out = tmp_path / "out"
     flags = ("--formation", "nccl-root", "--external-ranks", "2-3", "--out", out, "--workers", 2)
@@ -105,6 +106,7 @@ def test_a_worker_all_of_whose_ranks_are_external(emucoll: Commands, tmp_path: P
     assert np.isnan(totals).tolist() == [False, False, True, True]
 
 
+@pytest.mark.ci
 def test_a_record_that_changes_on_its_way_is_found(emucoll: Commands, tmp_path: Path) -> None:
     """What rank 3 sends nobody knows before, but it must be the same everywhere: rank 4 passes it
     on flipped, to a rank of the same worker, or to one of another.
@@ -146,6 +148,7 @@ def test_an_external_rank_with_a_wrong_magic_is_named(emucoll: Commands, tmp_pat
     assert "strangers-dropped" in ended.warnings
 
 
+@pytest.mark.ci
 def test_a_rank_taken_twice(emucoll: Commands, tmp_path: Path) -> None:
     """Rank 2 runs here; an external program says that it is rank 2, before it or after it."""
     out = tmp_path / "out"

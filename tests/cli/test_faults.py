@@ -118,6 +118,7 @@ def test_a_server_killed_before_its_report_ends_the_run(emucoll: Commands) -> No
     assert "while the run was shutting down" in ended.error["evidence"]
 
 
+@pytest.mark.ci
 def test_killed_while_the_processes_start(emucoll: Commands) -> None:
     flags = ("--workers", 2, "--start-skew", "ranks:7=10s", "--json")
     with emucoll.start("run", "-np", 8, *flags) as running:
@@ -216,6 +217,7 @@ def test_a_deadline_that_passes_at_once(emucoll: Commands) -> None:
 # -- the controller
 
 
+@pytest.mark.ci
 def test_a_killed_controller_takes_its_processes_along(emucoll: Commands) -> None:
     with emucoll.start("run", *LONG_FORMATION) as running:
         running.until(lambda: forming(running))

@@ -119,6 +119,7 @@ def test_ctrl_c_ends_every_process(emucoll: Commands) -> None:
         assert running.end().exit_code == 130
 
 
+@pytest.mark.ci
 def test_a_closed_terminal_leaves_no_checkpoint(emucoll: Commands, tmp_path: Path) -> None:
     with emucoll.start("ft", "run", *SMALL, "--steps", 10_000, "--checkpoint-every", 1) as running:
         running.until(lambda: any(tmp_path.glob("*/tmp/*/checkpoint.npz")))
@@ -178,7 +179,7 @@ def test_costs_of_one_choice_are_refused_rather_than_ignored(flag: str) -> None:
     assert f"{flag} 0 applies only when several choices" in refused.err
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_returning_replica_initializes_by_a_plan() -> None:
     """And takes longer for it, by as much as `emucoll project` says."""
     job = (

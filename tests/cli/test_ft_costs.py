@@ -85,6 +85,7 @@ def test_a_stall_of_zero_is_not_assumed_silently() -> None:
     assert f"{given.document['points'][0]['ett']:.4f}" in in_process(*isolated).warnings["no-stall"]
 
 
+@pytest.mark.ci
 def test_a_host_that_is_cut_off_in_both_directions_is_one_failure(tmp_path: Path) -> None:
     cut = [f"--inject=replica=1:{what}@5.5s,back=10s" for what in ("deaf", "mute")]
     job = (*VIRTUAL, "--replicas", 4, "--steps", 20, "--step-time", "1s", *cut)

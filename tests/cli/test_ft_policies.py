@@ -72,6 +72,7 @@ def test_ctrl_c_is_no_verdict(emucoll: Commands, command: tuple[object, ...]) ->
     assert "interrupted" in ended.error["what"]
 
 
+@pytest.mark.ci
 def test_what_a_policy_prints_stays_out_of_the_result(emucoll: Commands) -> None:
     fuzzed = emucoll("ft", "fuzz", "--seeds", 26, "--steps", 2, *policy("prints"), "--json")
     assert fuzzed.document["schedules"] == 26

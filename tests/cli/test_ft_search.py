@@ -31,6 +31,7 @@ def assert_replays(emucoll: Commands, violation: dict) -> None:
     assert replayed.document["recovery"] == violation["recovery"]
 
 
+@pytest.mark.ci
 def test_a_race_is_found_and_its_command_replays_it(emucoll: Commands) -> None:
     ended = search(emucoll, "examples.election:racy", *AGREE, "--faults", "pause", "--back", "1s")
     assert ended.exit_code == 1
@@ -41,14 +42,14 @@ def test_a_race_is_found_and_its_command_replays_it(emucoll: Commands) -> None:
     assert_replays(emucoll, violation)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_correct_version_survives_pairs_and_triples(emucoll: Commands) -> None:
     ended = search(emucoll, "examples.election:elect", *AGREE, "--seeds", 60)
     counts = [ended.document["search"][name] for name in ("singles", "pairs", "triples")]
     assert (ended.exit_code, counts) == (0, [6 * 5, 40, 20])
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_restart_breaks_a_barrier_that_counts(emucoll: Commands) -> None:
     options = ("--faults", "restart,pause", "--back", "1s")
     ended = search(emucoll, f"{SAMPLES}:barrier_by_counter", *options)
@@ -57,7 +58,7 @@ def test_a_restart_breaks_a_barrier_that_counts(emucoll: Commands) -> None:
     assert_replays(emucoll, violation)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_crash_hangs_a_barrier_whose_idle_polls_are_no_points(emucoll: Commands) -> None:
     ended = search(emucoll, f"{SAMPLES}:polls_for_all", "--faults", "crash", "--deadline", "20s")
     [violation] = ended.document["violations"]

@@ -92,6 +92,7 @@ def test_commands_are_scored(emucoll: Commands) -> None:
     } == outcomes
 
 
+@pytest.mark.ci
 def test_kept_jobs_are_scored_again_without_their_answers(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -144,6 +145,7 @@ def test_invalid_lab_options_are_refused(words: str, cause: str, tmp_path: Path)
     assert ended.exit_code == 2 and cause in ended.error["what"]
 
 
+@pytest.mark.ci
 def test_real_jobs_without_pytorch_are_refused(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('no PyTorch here')\n")
     paths = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))

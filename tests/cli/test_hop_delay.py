@@ -108,6 +108,7 @@ def test_the_estimate_knows_hosts_and_their_barrier() -> None:
         assert estimate["low_s"] == 3 + 3 * gather_s + 3
 
 
+@pytest.mark.ci
 def test_a_deadline_that_cannot_be_met_is_said_before(emucoll: Commands) -> None:
     flags = ("-np", 8, "--allgather", "ring", "--hop-delay", "1s", "--deadline", "2s", "--json")
     said = "The run is expected to take at least 17 s, but --deadline is 2 s."

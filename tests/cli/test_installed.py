@@ -66,6 +66,7 @@ def installed(
     return installed
 
 
+@pytest.mark.full
 def test_users_tests_find_the_users_own_modules(installed: Installed) -> None:
     assert "1 passed" in installed("python", "-m", "pytest", "-q", "-p", "no:cacheprovider")
 

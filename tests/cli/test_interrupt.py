@@ -70,6 +70,7 @@ def test_a_signal_ends_a_run_soon_in_every_stage(
     assert "Traceback" not in ended.err
 
 
+@pytest.mark.ci
 def test_interrupted_as_soon_as_the_processes_are_known(emucoll: Commands) -> None:
     with emucoll.start("run", *LONG_FORMATION) as running:
         running.published_pids()
@@ -114,6 +115,7 @@ def test_one_that_comes_during_an_import_waits_for_its_end(
     assert "Traceback" not in ended.err
 
 
+@pytest.mark.ci
 def test_doctor_interrupted(emucoll: Commands) -> None:
     with emucoll.start("doctor", "-np", 64, "--json") as running:
         running.until(lambda: importing(running))

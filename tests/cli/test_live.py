@@ -71,6 +71,7 @@ def test_the_live_page_shows_the_run_and_becomes_its_report(
         assert all(each.startswith(url) for each in page.requests)
 
 
+@pytest.mark.ci
 def test_loopback_a_token_and_a_port_that_is_taken(emucoll: Commands) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,

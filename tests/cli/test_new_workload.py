@@ -64,6 +64,7 @@ def test_doctor_examines_it(with_toy: Callable[..., Ended]) -> None:
     assert b"The costs can be read." in with_toy("doctor", "-np", 1000, *TOY).out
 
 
+@pytest.mark.ci
 def test_a_sweep_finds_its_growth(with_toy: Callable[..., Ended], top: Path) -> None:
     write(top, {"start.cost": "2 n^2\n"})
     laws = with_toy("sweep", "-np", "8..128", *TOY, "--json").document["laws"]
@@ -83,7 +84,7 @@ def test_a_profile_names_its_lines(with_toy: Callable[..., Ended], top: Path) ->
         assert "code is at start.cost:2" in shown and "code is at start.cost:1" not in shown
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("costs", "verdict"), [(LINEAR, "pass"), (QUADRATIC, "fail")], ids=["same", "worse"]
 )

@@ -48,6 +48,7 @@ def test_phases_of_ones_own_are_in_the_bootstrap(emucoll: Commands, tmp_path: Pa
     assert sum(own) == pytest.approx(document["mean_total_s"])
 
 
+@pytest.mark.ci
 def test_the_schedule_of_the_manual_as_shown(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "my_schedules.py").write_text(file_in("topics/algorithms.md", "bare_ring.py"))
     flags = ("--allgather", "my_schedules:RING_BARE", "--record-bytes", 120, "--workers", 2)
@@ -60,7 +61,7 @@ def test_the_schedule_of_the_manual_as_shown(emucoll: Commands, tmp_path: Path) 
     assert (ended.exit_code, ended.document["wrong"]) == (1, 1)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_formation_of_the_guide_on_a_store_that_holds_keys(emucoll: Commands) -> None:
     """Every bring-up has names of its own; and a window lets its ranks in by turns."""
     flags = ("--formation", "examples.backward:Backward", "--restarts", 2, "--workers", 2)

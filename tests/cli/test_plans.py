@@ -141,7 +141,7 @@ def test_mistakes_in_ones_own(
     assert why in refusal("run", "-np", 4, "--plan", f"mistaken:{name}")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "exit_code", "why"),
     [

@@ -66,6 +66,7 @@ def test_a_file_that_a_users_module_never_closes_is_written(
     assert set(written) == {"buffered"}
 
 
+@pytest.mark.ci
 def test_they_are_known_by_name_and_hold_nothing_of_the_commands(
     emucoll: Commands, tmp_path: Path
 ) -> None:

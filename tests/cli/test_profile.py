@@ -61,7 +61,7 @@ def test_virtual_time_alone_answers_where_sizes_are_too_few(emucoll: Commands) -
     assert "too-few-sizes" in [each["code"] for each in document["warnings"]]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_process_groups_are_run_and_projected(emucoll: Commands, tmp_path: Path) -> None:
     job = ("--plan", "pytorch-2.15", "--groups", "megatron-0.19:tp=2,pp=2", "--target", 32)
     ended = emucoll("profile", *job, "-np", "4,8", "--repeat", 1, "--no-sample", "--out", tmp_path)
@@ -114,7 +114,7 @@ def test_what_does_not_fit_is_refused_before_anything_is_lost(tmp_path: Path) ->
     assert (tmp_path / "result.json").is_file()
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_what_was_measured_is_told_when_virtual_time_fails(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -151,8 +151,8 @@ def test_virtual_time_answers_when_a_run_failed(emucoll: Commands, tmp_path: Pat
     assert (tmp_path / "kept" / "report.html").is_file()
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("n", [24, pytest.param(512, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("n", [24, 512])
 def test_an_interrupted_profile_reports_its_measurements(
     emucoll: Commands, tmp_path: Path, n: int
 ) -> None:

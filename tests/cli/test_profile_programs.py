@@ -153,7 +153,7 @@ def test_the_run_of_the_target_ends_with_a_killed_profile(emucoll: Commands) -> 
         running.nothing_left(within_s=10)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     "flags",
     [("--max-np", 16), ("--max-np", 16, "-np", "4..32")],

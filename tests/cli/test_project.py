@@ -61,6 +61,7 @@ def test_the_json_is_printed_and_saved(tmp_path: Path) -> None:
     assert "GPUs, NICs and drivers is missing from the phases topo and connections" in picture
 
 
+@pytest.mark.ci
 def test_what_is_left_out_depends_on_the_plan(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(OWN_PLAN)
     flags = ("--plan", "mine:PLAN,pytorch", "-np", 8, "--cluster", "ethernet-64", "--draws", 0)

@@ -115,6 +115,7 @@ def test_what_is_no_series(text: str) -> None:
         parse_counts(text)
 
 
+@pytest.mark.ci
 def test_a_best_choice_below_its_own_bound_is_pointed_out(emucoll: Commands) -> None:
     job = ("--replicas", 3, "--ranks-per-replica", 1, "--steps", 4, "--step-time", "8s")
     pause = ("--inject", "replica=1:pause@10s,back=3s", "--heartbeat-timeout", "1s,2s")

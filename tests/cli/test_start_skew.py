@@ -49,6 +49,7 @@ def test_the_late_rank_is_named_at_the_deadline(emucoll: Commands) -> None:
     assert "--start-skew delays it" in ended.error["cause"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("skew", ["uniform:300ms", "normal:200ms:50ms"])
 def test_distributions(emucoll: Commands, skew: str) -> None:
     document = emucoll("run", "-np", 64, "--start-skew", skew, "--workers", 2, "--json").document

@@ -95,7 +95,7 @@ def scan_tcpstore(running: Running, scanner: Scanner) -> None:
     [
         pytest.param("close", marks=pytest.mark.full),
         "rubbish",
-        "silence",
+        pytest.param("silence", marks=pytest.mark.full),
     ],
 )
 @pytest.mark.parametrize(

@@ -69,6 +69,7 @@ def test_formations_and_plans_share_a_table_before_that_of_programs(tmp_path: Pa
     assert any(line.startswith("# OK ") for line in lines)
 
 
+@pytest.mark.ci
 def test_more_sizes(emucoll: Commands, tmp_path: Path) -> None:
     """A result is of what its command names, and says what else is kept."""
     flags = "--allgather", "ring", "--out", tmp_path / "kept", "--resume", "--json"
@@ -266,6 +267,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", str(disk)], check=True)
 
 
+@pytest.mark.ci
 def test_a_full_disk_leaves_whole_runs(emucoll: Commands, small_disk: Path) -> None:
     """Nothing half-written counts, and there is a way to go on."""
     simulated = "--world", "virtual", "--cluster", "ethernet-64"

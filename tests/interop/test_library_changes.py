@@ -98,6 +98,7 @@ def test_a_deadline_that_cannot_be_followed_gets_no_verdict(run: Runs) -> None:
     assert run("deadline rare-clock", 64, "--inject", "rank=5:never-start").exit_code == 4
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("real", ["all", "bootstrap"])
 def test_what_nobody_defines_is_an_error_only_if_it_is_called(run: Runs, real: str) -> None:
     assert run("reads-table", 2, real=real).exit_code == 0

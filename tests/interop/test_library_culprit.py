@@ -46,6 +46,7 @@ def test_a_crash_with_all_ranks_real_is_the_librarys(emucoll: Commands, tmp_path
     assert error["code"] == "library-crashed" and "--real all -np 8" in error["next"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("rank", [0, 5, 199])
 def test_any_rank_can_be_the_real_one(emucoll: Commands, tmp_path: Path, rank: int) -> None:
     command = "run", "--library", debian_nccl(), *ONE_REAL, "--real-ranks", rank, "--json"
@@ -113,6 +114,7 @@ def test_a_library_that_ignores_the_impersonator(emucoll: Commands, tmp_path: Pa
     assert "without an AllGather" in failed(emucoll, 2, *ONE_REAL, env=env)["cause"]
 
 
+@pytest.mark.full
 def test_a_library_that_needs_a_store(emucoll: Commands, tmp_path: Path) -> None:
     command = "run", "--library", build_small_nccl(tmp_path), *ONE_REAL, "--json"
     assert "TCPStore" in error_of(emucoll(*command, env={"SMALL_NCCL": "store"}), 2)["cause"]

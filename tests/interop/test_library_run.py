@@ -77,6 +77,7 @@ def test_sixteen_real_ranks(emucoll: Commands, tmp_path: Path) -> None:
     assert diagnosis["verdict"] in ("healthy", "late")  # on shared cores a rank may start late
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("suite", SUITES)
 def test_one_real_rank_among_8192(emucoll: Commands, suite: str, tmp_path: Path) -> None:
     result = run(emucoll, "-np", 8192, "--out", tmp_path / "out", suite=suite)
@@ -211,6 +212,7 @@ def test_without_nvls_and_on_unequal_hosts(emucoll: Commands, tmp_path: Path) ->
     assert " nNodes 2 localRanks 3 " in log and " 0 nvls channels" in log
 
 
+@pytest.mark.full
 def test_the_terminals_summary_says_what_is_left_out(emucoll: Commands) -> None:
     flags = ("-np", 128, "--ranks-per-host", 1, "--library", debian_nccl())
     text = " ".join(emucoll.on_terminal("run", *flags).out.decode().split())

@@ -33,6 +33,7 @@ def test_five_hangs_and_a_healthy_job(torch_path: dict[str, str], tmp_path: Path
         assert diagnose([str(tmp_path / "healthy" / form)]).verdict in ("healthy", "late")
 
 
+@pytest.mark.full
 def test_the_analyzer_reads_the_labs_dumps(torch_path: dict[str, str], tmp_path: Path) -> None:
     words = "lab --seeds 3 --seed 6 -np 64 --sets whole,healthy --detector torch --json"
     document = Commands(tmp_path)(*words.split(), env=torch_path).document

@@ -19,6 +19,7 @@ def test_start_up_code_sees_a_gpu(tmp_path: Path) -> None:
     assert document["script"]["peak_gpu_bytes"] == 6 << 20
 
 
+@pytest.mark.full
 def test_the_operators_of_cuda_compute_what_those_of_the_cpu_do(tmp_path: Path) -> None:
     options = ("--script", Path(__file__).with_name("cuda_operators_script.py"), "--real-ranks", 9)
     assert Scripts(tmp_path).command("run", "-np", 16, *options).document["error"] is None

@@ -26,7 +26,7 @@ def _project(scripts: Scripts, body: str, *options: object) -> tuple[int, dict[s
     return ended.exit_code, ended.document
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_device_mesh_takes_as_long_as_its_grid(tmp_path: Path) -> None:
     _, result = _project(Scripts(tmp_path), MESH, "-np", 256, "--draws", 0, "--", 8)
     options = {"plan": "pytorch-2.13", "groups": "tp=8,dp=32"}
@@ -58,7 +58,7 @@ def test_advice_and_interval_of_several_sizes(tmp_path: Path) -> None:
     assert advice["command"].endswith("-- 'a b'")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_failing_script_gives_its_own_error(tmp_path: Path) -> None:
     exit_code, result = _project(Scripts(tmp_path), "raise ValueError('no data')", "-np", 64)
     assert exit_code == 1

@@ -59,6 +59,7 @@ def test_the_files_of_all_ranks_are_counted_by_line(tmp_path: Path) -> None:
     assert len(list(scripts.folder.glob("log-*"))) == len(document["script"]["real_ranks"])
 
 
+@pytest.mark.full
 def test_a_checkpoint_loads_in_a_later_run_with_another_mesh(tmp_path: Path) -> None:
     scripts = Scripts(tmp_path)
     for n, arguments in ((256, ("save", 1)), (48, ("load", 2))):
@@ -288,6 +289,7 @@ def test_a_full_disk_is_not_the_fault_of_the_script(tmp_path: Path, write: str) 
     assert "the disk is full" in ended.error["what"]
 
 
+@pytest.mark.full
 def test_the_time_of_a_step_is_told_from_that_of_the_start(tmp_path: Path) -> None:
     body = """
         import time

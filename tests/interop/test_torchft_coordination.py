@@ -38,6 +38,7 @@ def torchft(requirement: str) -> str:
         pytest.skip(str(error))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("release", TORCHFT)
 def test_a_size(emucoll: Commands, release: str) -> None:
     """Some replicas have real managers, some have ours: there is one view for all."""

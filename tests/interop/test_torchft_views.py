@@ -249,6 +249,7 @@ def drawn(seed: int) -> Script:
     return Script(script, at_s + 0.5, limits)
 
 
+@pytest.mark.full
 def test_scenarios(torchft: str) -> None:
     scripts = {name: script for name, (script, _) in SCENARIOS.items()}
     compare(torchft, scripts, {name: views for name, (_, views) in SCENARIOS.items()})

@@ -75,7 +75,7 @@ def measured_verdict(seed: int) -> Finding | None:
         return profile(spec_of(seed, repeat=2)).verdict
 
 
-@pytest.mark.parametrize("seed", [*range(8), *in_full_tier(*range(8, 20))])
+@pytest.mark.parametrize("seed", [*range(3), *in_full_tier(*range(3, 20))])
 def test_simulations_name_the_worst_bottleneck(seed: int) -> None:
     verdict = simulated_verdict(seed)
     assert is_right(drawn(seed), verdict), (drawn(seed), verdict)

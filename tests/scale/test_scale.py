@@ -153,6 +153,7 @@ def test_ranks_form_their_ring_through_the_real_root_of_nccl(libnccl: Path, nran
     check_memory(result, nranks)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("nranks", "steps"), [(FEW, 16), pytest.param(FULL, 32, marks=NEEDS_THE_MACHINE)]
 )
@@ -285,7 +286,8 @@ def test_charged_work_grows_as_n_squared(loop: str, n: int) -> None:
     assert least(off, 0.15) <= 0.15
 
 
-@pytest.mark.parametrize("nranks", [1024, *in_full_tier(4096)])
+@pytest.mark.full
+@pytest.mark.parametrize("nranks", [1024, 4096])
 def test_pytorch_fetches_every_id_from_one_store(nranks: int) -> None:
     """Each of n ranks gets the echo of PING, the total of ADD, WAIT's byte, and 128 bytes with
     their length for each of n / 128 roots.
@@ -323,9 +325,10 @@ def test_groups_make_the_expected_connections_and_requests(
         assert group.wrong == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("formation", "nranks"),
-    [("nccl-root", 1024), *in_full_tier(*((name, 4096) for name in FORMATIONS))],
+    [("nccl-root", 1024), *((name, 4096) for name in FORMATIONS)],
 )
 def test_three_restarts_in_a_row(formation: str, nranks: int) -> None:
     result = run("-np", nranks, "--formation", formation, "--restarts", 3)

@@ -54,7 +54,7 @@ def kept(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*.machine")}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_what_is_torn_or_changed_is_compiled_anew(source: Path) -> None:
     assert called(7) == TOTAL + 7
     for path, whole in kept(source.parent).items():

@@ -70,14 +70,16 @@ def operands(test: ast.expr) -> Iterator[ast.expr]:
             yield test
 
 
-def field_of(node: ast.AST) -> tuple[str, str] | None:
-    """Return the owner and the name of `owner.name`, `owner["name"]` or `owner.get("name")`."""
+def field_of(node: ast.AST, fields: set[str]) -> tuple[str, str] | None:
+    """Return the owner and the name of `owner.name`, `owner["name"]` or `owner.get("name")`,
+    if the name is one of `fields`.
+    """
     match node:
         case (
             ast.Attribute(owner, name)
             | ast.Subscript(owner, ast.Constant(str(name)))
             | ast.Call(ast.Attribute(owner, "get"), [ast.Constant(str(name))])
-        ):
+        ) if name in fields:
             return ast.unparse(owner), name
     return None
 
@@ -86,12 +88,12 @@ def questions(function: ast.AST, fields: set[str]) -> set[str]:
     """Return the expressions with which a function asks for the kind."""
     nodes = list(ast.walk(function))
     tests = {test for node in nodes for test in conditions(node)}
-    read = {field_of(node) for node in nodes if node not in tests}
-    read |= {field_of(node.value) for node in nodes if isinstance(node, ast.NamedExpr)}
+    read = {field_of(node, fields) for node in nodes if node not in tests}
+    read |= {field_of(node.value, fields) for node in nodes if isinstance(node, ast.NamedExpr)}
     found = set()
     for node in nodes:
-        field = field_of(node)
-        if node in tests and field is not None and field[1] in fields:
+        field = field_of(node, fields)
+        if node in tests and field is not None:
             if SPECS.search(field[0]) or field not in read:
                 found.add(ast.unparse(node))
         elif isinstance(node, ast.Name) and node.id in CLASSES:

@@ -118,6 +118,7 @@ def _not_for_numba(array: Any, rank: int) -> int:
     return len({"no": such}["no"])  # type: ignore[name-defined]  # noqa: F821
 
 
+@pytest.mark.ci
 def test_code_that_cannot_be_compiled_is_a_usage_error() -> None:
     work = LocalWork("mine", "", lambda _: 1, lambda _: (np.zeros(1),), _not_for_numba)
     with pytest.raises(UsageError, match="local work mine: numba cannot compile it"):

@@ -42,6 +42,7 @@ def test_a_program_sees_what_it_sees_in_real_asyncio(program) -> None:
     assert_ok(run(program, np=1, **VIRTUAL))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "options",
     [

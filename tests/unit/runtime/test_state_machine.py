@@ -301,6 +301,7 @@ ANY_EVENT: st.SearchStrategy[Event] = st.one_of(
 )
 
 
+@pytest.mark.ci
 @given(
     st.sampled_from(RUNNING),
     st.lists(ANY_EVENT, max_size=40),

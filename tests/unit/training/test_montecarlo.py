@@ -58,6 +58,7 @@ def test_replicas_alone_are_simulated_to_a_thousandth() -> None:
     assert simulated.effective == pytest.approx(split(job, isolation).running, rel=1e-3)
 
 
+@pytest.mark.ci
 def test_a_million_failures_take_less_than_ten_seconds() -> None:
     job = Job(mtbf_s=1_082, write_s=12, detection_s=60, restart_s=275, init_s=265)
     begin = time.monotonic()

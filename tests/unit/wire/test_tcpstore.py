@@ -363,6 +363,7 @@ def test_byte_by_byte(requests: list[Request]) -> None:
     assert parser.idle
 
 
+@pytest.mark.ci
 @given(streams, st.data())
 def test_any_cuts_through_one_scratch_buffer(requests: list[Request], draw: st.DataObject) -> None:
     stream = b"".join(map(encode, requests))

@@ -162,6 +162,7 @@ def test_nothing_happened() -> None:
     assert build_timeline(JOB, History(ended_s=1e5)) is None
 
 
+@pytest.mark.ci
 def test_many_steps_of_many_replicas_stay_small() -> None:
     """With a wait in every step, and one that heals for long."""
     replicas, steps = MAX_REPLICAS_SHOWN + 1, 1000

@@ -96,6 +96,7 @@ def test_a_cache_that_others_can_write_is_refused(
         prepare(like_nccl(tmp_path))
 
 
+@pytest.mark.ci
 def test_an_archive_is_linked_once_and_again_when_it_has_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,7 +46,7 @@ def test_regression_fails_with_its_line(name: str, metric: str) -> None:
     assert "98,304 ranks" in str(gate.note)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_failed_time_gate_names_the_sleeper_and_not_those_that_wait() -> None:
     failed = GateResult(
         name="time", kind="projection", verdict="fail", metric="total_s", of="start-up",

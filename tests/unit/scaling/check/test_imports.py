@@ -193,6 +193,7 @@ def test_a_copy_of_unknown_origin_is_refused(top: Path, tmp_path: Path) -> None:
         words("mine", tmp_path / "copies", named=True)
 
 
+@pytest.mark.ci
 def test_a_submodule_is_shared_only_while_it_is_unchanged(top: Path, tmp_path: Path) -> None:
     commit(tmp_path / "library", {"helper.py": OLD})
     commit(top, {"README": ""})

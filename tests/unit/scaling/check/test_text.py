@@ -45,6 +45,7 @@ def checked(file: str, *gates: GateResult) -> CheckResult:
     return CheckResult(ok=True, spec=spec, verdict="fail", gates=list(gates), warnings=[warning])
 
 
+@pytest.mark.ci
 @settings(max_examples=25)
 @given(st.text(), st.lists(st.tuples(st.text(max_size=3), st.sampled_from(VERDICTS)), max_size=5))
 @example("checks/a\x01b\x1b[31m\udcff.toml", [("<&\x00\n\ufffe", "fail"), ("x", "pass")])

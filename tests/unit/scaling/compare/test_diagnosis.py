@@ -46,6 +46,7 @@ def test_files_without_a_line_of_nccl_have_a_finding(tmp_path: Path) -> None:
     assert compare(tmp_path).summary == diagnose([str(tmp_path)]).summary
 
 
+@pytest.mark.ci
 def test_two_jobs_have_no_diagnosis(tmp_path: Path) -> None:
     jobs = write_job(tmp_path / "a", "healthy"), write_job(tmp_path / "a2", "healthy", seed=1)
     for job in jobs:

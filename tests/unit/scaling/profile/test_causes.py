@@ -91,7 +91,7 @@ def test_turns_of_groups_that_begin_above_the_scale_model_add_up() -> None:
     assert "Groups of ranks" in str(verdict.cause)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "cause"),
     [("one_root", "keep rank 0 busy"), pytest.param("plans_all_pairs", "Rank 0 alone", marks=full)],
@@ -104,7 +104,7 @@ def test_line_of_an_allgather_is_named(name: str, cause: str) -> None:
     assert cause in str(verdict.cause)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_long_request_is_projected_from_sizes_at_which_it_is_still_short() -> None:
     verdict = verdict_of("long_request")
     assert (verdict.law, "4 KiB" in str(verdict.cause)) == ("n²", True)
@@ -114,7 +114,7 @@ def test_long_request_is_projected_from_sizes_at_which_it_is_still_short() -> No
     assert verdict.at_target == pytest.approx(batch.store_s(request), rel=0.1)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_chain_is_projected_as_the_ordinary_simulator_runs_it() -> None:
     result = small_profile(program=f"{CAUSES}:chain", target=512)
     assert "chain" in str(verdict_of("chain", target=512).cause)
@@ -126,6 +126,7 @@ def test_chain_is_projected_as_the_ordinary_simulator_runs_it() -> None:
     )
 
 
+@pytest.mark.ci
 def test_holder_of_a_lock_is_blamed_and_not_its_waiters() -> None:
     verdict = verdict_of("spin_lock", target=16)
     assert "holds the lock" in str(verdict.cause)
@@ -137,7 +138,7 @@ def test_holder_of_a_lock_is_blamed_and_not_its_waiters() -> None:
     )
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_polling_gets_its_line_but_no_figure() -> None:
     verdict = verdict_of("polling")
     assert (verdict.at_target, verdict.saves_s) == (None, None)
@@ -179,7 +180,7 @@ def test_growth_that_fits_no_curve_is_undecided() -> None:
     assert result.error.code == ErrorCode.NO_BOTTLENECK
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "resource"),
     [

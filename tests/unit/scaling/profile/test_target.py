@@ -38,7 +38,7 @@ def blames(result: ProfileResult, name: str) -> bool:
     return result.verdict is not None and source_at(result.verdict.location).endswith(f"# {name}")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_figures_are_those_of_an_ordinary_run() -> None:
     result = profiled("neighbour")
     options = {"program": f"{PLANTED}:neighbour", "world": "virtual", "cluster": "h100-roce-98k"}
@@ -84,7 +84,7 @@ def test_the_start_of_a_handler_is_not_taken_for_code_that_only_large_jobs_run()
     assert waits and not any("far longer" in finding.text for finding in waits)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_exception_at_the_target_has_its_line_and_its_exit_code() -> None:
     result, failure = profile_with_target(TARGET, 300, program=f"{PLANTED}:overflow")
     assert isinstance(failure, RunFailed) and failure.result.exit_code == 1
