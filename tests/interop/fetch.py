@@ -323,7 +323,8 @@ def _extract(wheel: Path, member: str, target: Path) -> None:
         shutil.copyfileobj(source, sink, 1 << 20)
 
 
-if __name__ == "__main__":  # ahead of the tests; what cannot be had they skip by name
+if __name__ == "__main__":
+    # CI fetches ahead what its own tier needs. A test reports it if a download fails.
     with contextlib.suppress(UsageError):
         debian.fetch()
     for version in NCCL:
@@ -331,17 +332,9 @@ if __name__ == "__main__":  # ahead of the tests; what cannot be had they skip b
             fetch_nccl(version)
     with contextlib.suppress(FetchError):
         fetch_torch()
-    with contextlib.suppress(FetchError):
-        fetch_old_barrier()
     for layout in FRAMEWORKS:
         with contextlib.suppress(FetchError):
             fetch_framework(layout)
     for requirement in TORCHFT:
         with contextlib.suppress(FetchError):
             fetch_torchft(requirement)
-    with contextlib.suppress(FetchError):
-        fetch_importable_torchft()
-    with contextlib.suppress(FetchError):
-        fetch_extrap()
-    with contextlib.suppress(FetchError):
-        fetch_perfetto_ui()

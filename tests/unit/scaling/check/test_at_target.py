@@ -110,6 +110,7 @@ def test_what_the_base_does_too_fails_nothing(name: str) -> None:
     assert {gate.verdict for gate in gates_at_target(name, name).values()} == {"pass"}
 
 
+@pytest.mark.ci
 def test_difference_shows_what_a_stack_took_in_the_base() -> None:
     svg = difference_svg(profile_of(HEALTHY), profile_of("hidden_loop"))
     assert svg is not None
