@@ -70,10 +70,12 @@ def test_a_projection_from_very_small_sizes_passes_nothing() -> None:
     assert "only 32 were simulated" in str(gates[WAITING].note)
 
 
-def gates_at_target(base: str, candidate: str, budget_s: float = 300) -> dict[str, GateResult]:
+def gates_at_target(
+    base: str, candidate: str, candidate_budget_s: float = 300
+) -> dict[str, GateResult]:
     sides = (
         profile_with_target(768, budget_s, program=f"tests.planted.at_scale:{name}")[0]
-        for name in (base, candidate)
+        for name, budget_s in ((base, 300), (candidate, candidate_budget_s))
     )
     return {gate.metric: gate for gate in judge_profiles(Profiles("start-up", *sides), "all")}
 
@@ -99,8 +101,9 @@ def test_what_only_the_large_runs_show_fails_with_its_line(
 
 
 @pytest.mark.full
+@pytest.mark.alone  # the candidate has to reach the target within its short budget
 def test_a_candidate_that_cannot_finish_fails_if_the_base_can() -> None:
-    gate = gates_at_target("neighbour", "never_ends", budget_s=20)[FAILURES]
+    gate = gates_at_target("neighbour", "never_ends", candidate_budget_s=20)[FAILURES]
     assert gate.verdict == "fail" and source_at(gate.location).endswith("# never_ends")
 
 
