@@ -179,6 +179,7 @@ def assert_unchanged_library_passes(user: User) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.alone  # beside other tests, the growth of the CPU time can be undecided
 def test_an_unchanged_library_passes(user: User) -> None:
     """The study `unchanged-library` repeats this."""
     assert_unchanged_library_passes(user)
