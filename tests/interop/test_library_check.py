@@ -86,11 +86,12 @@ above-base = "2%"
 GROWTH = """
 [[gates]]
 law = "library.cpu_s"
-at-most = "n log n"
+at-most = "{allowed}"
 """
 SMALL = RUNS.format(sizes=128) + COUNTS
 FIVE_SIZES = RUNS.format(sizes='"256..4096"')
-WHOLE = "repeat = 30\n" + FIVE_SIZES + COUNTS + CPU + MEMORY + GROWTH
+WHOLE = "repeat = 30\n" + FIVE_SIZES + COUNTS + CPU + MEMORY + GROWTH.format(allowed="n^2")
+"""NCCL 2.22.3 has loops over all pairs of ranks, such as that in `ncclBuildRings`."""
 
 
 def make_repository(folder: Path) -> Path:
@@ -164,7 +165,7 @@ def test_a_candidate_that_is_30_percent_slower_fails(user: User, top: Path) -> N
 
 @pytest.mark.full
 def test_a_planted_quadratic_loop_fails_without_a_base(user: User, top: Path) -> None:
-    write(top, {"growth.toml": FIVE_SIZES + GROWTH})
+    write(top, {"growth.toml": FIVE_SIZES + GROWTH.format(allowed="n log n")})
     change(top, QUADRATIC)
     ended = user("check", "growth.toml", "--json")
     assert (ended.exit_code, ended.document["base"]) == (1, None)
@@ -179,7 +180,6 @@ def assert_unchanged_library_passes(user: User) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.alone  # beside other tests, the growth of the CPU time can be undecided
 def test_an_unchanged_library_passes(user: User) -> None:
     """The study `unchanged-library` repeats this."""
     assert_unchanged_library_passes(user)
