@@ -306,3 +306,35 @@ def test_the_time_of_a_step_is_told_from_that_of_the_start(tmp_path: Path) -> No
     assert (steps["count"], steps["slowest_location"]) == (5, "train.py:10")
     assert steps["step_s"] - steps["step_cpu_s"] == pytest.approx(7)
     assert steps["once_s"] == pytest.approx(130, rel=0.05)
+
+
+@pytest.mark.full
+def test_two_steps_are_too_few_to_separate_what_happens_once(tmp_path: Path) -> None:
+    """DDP broadcasts the order of its buckets in the second step, and never again."""
+    body = """
+        import sys
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4).cuda())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for _ in range(int(sys.argv[1])):
+            model(torch.ones(4, device="cuda")).sum().backward()
+            optimizer.step()
+    """
+    scripts, simulated_s, has_note = Scripts(tmp_path), {}, {}
+    for count in (2, 3):
+        folder = tmp_path / f"steps-{count}"
+        document = scripts.run(body, "--out", folder, "--", count, np=4096).document
+        steps = document["script"]["steps"]
+        simulated_s[count] = steps["step_s"] - steps["step_cpu_s"]
+        assert scripts.commands("report", folder).exit_code == 0
+        has_note[count] = "Only the second step" in (folder / "report.html").read_text()
+    assert simulated_s[2] > 2 * simulated_s[3]
+    assert has_note == {2: True, 3: False}
+
+
+@pytest.mark.full
+def test_the_translations_of_python_are_not_on_shared_storage(tmp_path: Path) -> None:
+    body = """
+        import argparse; os.environ["LANGUAGE"] = "de"; argparse.ArgumentParser()
+        os.path.exists("config.toml")
+    """
+    assert rows_by_line(Scripts(tmp_path).run(body, np=64).document).keys() == {"train.py:5"}

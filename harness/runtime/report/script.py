@@ -26,6 +26,7 @@ from emucoll.harness.results.script import (
     TURNS,
     ScriptLine,
     ScriptResult,
+    ScriptSteps,
 )
 from emucoll.harness.runtime.report.emulated import RunReporter
 from emucoll.harness.runtime.report.script_storage import describe_storage, storage_table
@@ -78,6 +79,16 @@ def describe_slowest_line(script: ScriptResult, phase: str) -> str | None:
 
 def _seconds(seconds: float | None) -> str | None:
     return None if seconds is None else f"{seconds:.3f}"
+
+
+def notes_on_steps(steps: ScriptSteps) -> list[str]:
+    """Return the reason to doubt the time of a step, if there is one."""
+    if steps.count > 2:
+        return []
+    return [
+        "Only the second step was timed, and it may include work that happens once, such as DDP's "
+        "rebuilding of its buckets. Run at least 3 steps."
+    ]
 
 
 class ScriptReporter(RunReporter):
@@ -174,7 +185,7 @@ class ScriptReporter(RunReporter):
                 f" The slowest line of a step is {steps.slowest_location}, with "
                 f"{format_duration(steps.slowest_s)}."
             )
-        return [Statement("steps", text)]
+        return labelled("steps", [text, *notes_on_steps(steps)])
 
     def notes(self) -> Iterator[str]:
         if self.result.script is not None and len(self._script.real_ranks) < self.spec.nranks:

@@ -48,8 +48,10 @@ class _Files:
         """
         words = (word.rpartition("=")[2] for word in LINK.job.arguments)
         named = [os.getcwd(), *(os.path.abspath(word) for word in words if os.sep in word)]
+        # argparse looks for its translations in Python's own share/locale.
+        python = (sys.base_prefix + "/lib", sys.base_prefix + "/share/locale")
         folders: dict[str, Place] = {
-            **dict.fromkeys((*_SYSTEM, sys.base_prefix + "/lib"), "system"),
+            **dict.fromkeys((*_SYSTEM, *python), "system"),
             **dict.fromkeys((*_LOCAL, os.environ.get("TMPDIR") or "/tmp"), "local"),
         }
         folders |= {folder: "shared" for folder in named if folders.get(folder) != "system"}

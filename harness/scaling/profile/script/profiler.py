@@ -13,9 +13,10 @@ from emucoll.harness.formatting import (
     format_size,
     pluralize,
 )
-from emucoll.harness.report.model import Block, Statement, Table
+from emucoll.harness.report.model import Block, Statement, Table, labelled
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunFailed, RunWarning
+from emucoll.harness.runtime.report.script import notes_on_steps
 from emucoll.harness.scaling.profile.costs import Costs
 from emucoll.harness.scaling.profile.profiler import Profiler
 from emucoll.harness.scaling.profile.schema import UNITS, Finding
@@ -144,7 +145,7 @@ class ScriptProfiler(Profiler):
         if result.total_at_target_s is not None:
             once_s = max(0.0, result.total_at_target_s - count * step_s)
             text += f" The other {format_duration(once_s)} of the total are paid once."
-        return [Statement("steps", text)]
+        return labelled("steps", [text, *notes_on_steps(result.script.steps)])
 
     def tables(self) -> Sequence[Block]:
         """Return the findings, and each line's amount at each size."""
