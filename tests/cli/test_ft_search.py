@@ -8,6 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from emucoll.harness.reflow import fit
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.resilience.ft.program_search.search import search as search_program
+from emucoll.harness.resilience.ft.search_spec import SearchSpec
 from tests.cli.command import CHECKOUT, Commands, Ended
 
 SAMPLES = "tests.unit.programs.recovery_samples"
@@ -183,3 +187,31 @@ def test_the_pytest_fixture_fails_with_a_command_that_replays(tmp_path: Path) ->
         command, shell=True, cwd=tmp_path, env=environment, capture_output=True
     )
     assert replayed.returncode == 1
+
+
+class _InterruptedAtAViolation(Progress):
+    """Stands for a user who presses Ctrl-C as soon as the progress mentions a violation."""
+
+    def __init__(self) -> None:
+        super().__init__(enabled=False)
+        self.notes: list[str] = []
+
+    def step(self, stage: str, share: float, detail: str, *_: object, **__: object) -> None:
+        if "violation" in detail:
+            raise KeyboardInterrupt
+
+    def note(self, text: str) -> None:
+        self.notes.append(text)
+
+
+@pytest.mark.full
+def test_an_interrupted_search_prints_commands_that_survive_a_narrow_terminal() -> None:
+    spec = SearchSpec(program="examples.election:racy", nranks=3, invariant=AGREE[1])
+    progress = _InterruptedAtAViolation()
+    with pytest.raises(KeyboardInterrupt):
+        search_program(spec, progress)
+    on_one_line, wrapped = (fit(progress.notes[0], width) for width in (None, 60))
+    assert max(map(len, wrapped.splitlines())) <= 60 < len(on_one_line)
+    pasted = f"printf '%s\\n' {wrapped.partition('failed:')[2].strip()}"
+    words = subprocess.run(["sh", "-c", pasted], capture_output=True, text=True, check=True).stdout
+    assert words.splitlines() == shlex.split(on_one_line.partition("failed:")[2])

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE, WRONG
-from emucoll.harness.formatting import as_sentence, format_duration, pluralize
+from emucoll.harness.formatting import as_sentence, format_duration, pluralize, printable
+from emucoll.harness.reflow import Reflowable, fit_command
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ft.program_search.trial import Outcome, Point, Trial, run_trial
 from emucoll.harness.resilience.ft.schema import FuzzResult, ProgramSearch, Violation
@@ -61,8 +62,16 @@ def search(spec: SearchSpec, progress: Progress) -> tuple[FuzzResult, int]:
             return searching.run()
         except KeyboardInterrupt:
             for command in searching.failing_commands():
-                progress.note(f"this schedule had failed: {command}")
+                progress.note(_note_on_failure(command))
             raise
+
+
+def _note_on_failure(command: str) -> Reflowable:
+    """Return a note whose command can be pasted even where a terminal wraps it."""
+    label, command = "this schedule had failed: ", printable(command)
+    return Reflowable(
+        lambda width: "\n".join(fit_command(command, width, label)) if width else label + command
+    )
 
 
 class _Search:
