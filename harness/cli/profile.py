@@ -48,7 +48,8 @@ def profile(invocation: Invocation, **options: Any) -> Output:
         emucoll profile --program mine:main -np 8..128 --target 98304
 
     The exit code is 1 if a rank failed, and 3 if a run failed for another reason. It is 4 if the
-    measurements do not identify a bottleneck.
+    measurements do not identify a bottleneck. A failure that is only projected leaves it at 0, so
+    use `emucoll check` to gate a change.
 
     For a guide, see docs/guides/find-a-bottleneck.md.
     """

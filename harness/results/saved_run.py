@@ -87,4 +87,6 @@ def explain_no_recording(result: RunResult) -> str:
         return "it was made with --no-record. Run again without that option"
     if result.error is not None:
         return "it failed, and failed runs are not recorded"
+    if result.spec is not None and result.spec.out is None:
+        return "it was made without --out. Run again with that option"
     return "the file is missing, or an older emucoll did not write it. Run again with --out"

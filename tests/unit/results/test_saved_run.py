@@ -55,6 +55,8 @@ def test_a_run_without_recording(copied: Path, tmp_path: Path) -> None:
     spec = Spec(nranks=8, world="virtual", cluster="ethernet-64", out=str(copied))
     assert run(structs.replace(spec, record=False)).ok
     assert "it was made with --no-record. Run again without" in refused(copied)
+    save(run(structs.replace(spec, out=None)), {}, copied)
+    assert "it was made without --out" in refused(copied)
     save(failure_result("rank 3 failed", exit_code=1, spec=spec), {}, copied)
     assert "it failed, and failed runs are not recorded" in refused(copied)
 
