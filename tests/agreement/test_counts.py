@@ -49,7 +49,7 @@ async def test_every_count_is_the_formula(
         (15, 4),
         (64, 3),
         pytest.param(257, 1, marks=pytest.mark.full),
-        pytest.param(257, 16, marks=pytest.mark.ci),
+        pytest.param(257, 16, marks=pytest.mark.full),
     ],
 )
 async def test_every_count_with_several_roots(world: World, n: int, nroots: int) -> None:

@@ -239,7 +239,7 @@ def test_an_unreachable_external_server_is_reported() -> None:
     assert f"--store {address}: nothing listens there" in ended.error["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_silent_external_rank_is_named(emucoll: Commands) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"

@@ -168,7 +168,7 @@ def test_a_rank_that_never_starts_is_named_with_its_waiters(
     assert len(error["waiting"]) == n - 1
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_missing_rank_is_named_when_the_root_waits_for_all(emucoll: Commands) -> None:
     flags = ("-np", 12, "--formation", "nccl-root-2.22", "--workers", 2, "--deadline", "10s")
     ended = emucoll("run", *flags, "--inject", "rank=5:never-start", "--json")

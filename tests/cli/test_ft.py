@@ -139,7 +139,7 @@ def test_a_comparison_prints_the_sentences_of_its_json() -> None:
     assert all(bound["because"] in text for bound in result["musts"])
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_each_value_of_a_list_is_simulated() -> None:
     job = (
         *("--replicas", "4,8", "--spares", "0,1", "--ranks-per-replica", 2, "--steps", 14),

@@ -24,13 +24,13 @@ def test_the_shorter_stall_is_recommended() -> None:
     assert table["rows"][1]["ett"] == pytest.approx(1 - 5 / MTBF_S, abs=2e-4)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "warning"),
     [
         (("--join-timeout", "5s"), "drops 5 of 12 replicas in every step"),
-        pytest.param(("--join-timeout", "30s"), None, marks=pytest.mark.full),
-        pytest.param(("--join-timeout", "30s", "--spares", 2), None, marks=pytest.mark.full),
+        (("--join-timeout", "30s"), None),
+        (("--join-timeout", "30s", "--spares", 2), None),
     ],
 )
 def test_one_job_has_one_effective_training_time(

@@ -67,7 +67,7 @@ def test_the_delay_also_applies_to_formations(emucoll: Commands, formation: str)
     assert hops * HOP_S <= least(seconds, most_s) < most_s
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_run_that_is_bound_by_cpu_gets_a_warning(emucoll: Commands) -> None:
     flags = ("--allgather", "ring", "--steps", 100, "--hop-delay", "100us", "--json")
     warnings = emucoll("run", "-np", 512, *flags).warnings

@@ -10,7 +10,7 @@ from tests.documented import CHECKOUT, file_in
 GUIDE = "guides/write-a-formation.md"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_formation_of_the_guide_runs_as_shown(emucoll: Commands, tmp_path: Path) -> None:
     code = file_in(GUIDE, "backward.py")
     assert (CHECKOUT / "examples" / "backward.py").read_text().endswith(code)

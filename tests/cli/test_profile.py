@@ -213,7 +213,7 @@ def test_what_cannot_be_profiled_is_refused(
     assert says in refused.error["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_run_that_fails_is_told_and_kept(emucoll: Commands, tmp_path: Path) -> None:
     """And nothing of an earlier one in its place."""
     fails_where("isinstance(rank.clock, TcpClock)", tmp_path)

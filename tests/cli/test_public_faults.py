@@ -77,7 +77,7 @@ class Counted(Formation):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_keys_that_diverged_are_named(emucoll: Commands, tmp_path: Path) -> None:
     """torchcomms #3093: some ranks skipped a communicator and a per-process counter made keys
     differ. Which keys are stuck, and how many wait, is told.

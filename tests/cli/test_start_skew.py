@@ -17,7 +17,7 @@ def phase(document: dict, name: str) -> dict:  # type: ignore[type-arg]
     return found
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("formation", FORMATIONS)
 def test_a_straggler_delays_and_does_not_break(emucoll: Commands, formation: str) -> None:
     flags = ("--formation", formation, "--start-skew", "ranks:5=1500ms", "--workers", 2)

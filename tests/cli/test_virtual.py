@@ -61,7 +61,7 @@ def test_it_sends_what_is_sent_over_tcp(emucoll: Commands, flags: tuple[object, 
     assert (virtual["memory"]["peak_rss_bytes"], virtual["saturated"]) == (None, None)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_seed_replays(emucoll: Commands, tmp_path: Path) -> None:
     """Whatever Python's own hashes are."""
     jittery = tmp_path / "jittery.toml"

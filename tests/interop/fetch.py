@@ -33,8 +33,8 @@ def fetch_nccl(version: str) -> Path:
     return library
 
 
-NCCL = ("2.18.3", "2.22.3", "2.23.4", "2.27.7", "2.28.9", "2.30.7", "2.32.3")
-"""The releases that tests look at."""
+NCCL_IN_CI = ("2.18.3", "2.22.3", "2.23.4", "2.28.9", "2.32.3")
+"""The releases that the tests of CI need."""
 TORCH = "2.13.0"
 """What constraints.txt pins: of CI's registry a CPU build."""
 
@@ -327,7 +327,7 @@ if __name__ == "__main__":
     # CI fetches ahead what its own tier needs. A test reports it if a download fails.
     with contextlib.suppress(UsageError):
         debian.fetch()
-    for version in NCCL:
+    for version in NCCL_IN_CI:
         with contextlib.suppress(FetchError):
             fetch_nccl(version)
     with contextlib.suppress(FetchError):

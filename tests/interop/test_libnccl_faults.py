@@ -38,6 +38,7 @@ def test_it_forms_the_ring(emucoll: Commands, root: tuple[object, ...]) -> None:
     assert work["messages"] is None  # nobody counts what NVIDIA's code sends
 
 
+@pytest.mark.full
 def test_killed_when_half_the_ranks_have_checked_in(
     emucoll: Commands, root: tuple[object, ...]
 ) -> None:
@@ -48,6 +49,7 @@ def test_killed_when_half_the_ranks_have_checked_in(
     assert "was ended by SIGKILL while the ring was forming" in ended.error["evidence"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, 3), (signal.SIGINT, 130)])
 def test_ended_while_the_ring_forms(
     emucoll: Commands, root: tuple[object, ...], number: signal.Signals, code: int

@@ -3,11 +3,10 @@
 import pytest
 
 from emucoll.loading import find_plan
-from tests.cases import in_full_tier
 from tests.cli.command import Commands
 from tests.interop.fetch import FetchError, fetch_nccl
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
 RELEASES = ("2.22.3", "2.23.4", "2.27.7", "2.28.9", "2.30.7")
 NEWEST = ("2.29.7", "2.31.2", "2.32.7")
@@ -22,12 +21,10 @@ LONGEST_S = 800
     [
         (RELEASES[0], "", 2),
         (RELEASES[-1], "", 2),
-        *in_full_tier(
-            *((version, "", FEW_STEPS) for version in (*RELEASES[1:-1], *NEWEST)),
-            *((version, "+multiroot", FEW_STEPS) for version in (*RELEASES[1:], *NEWEST)),
-            # Whole AllGathers do not involve the root: once with each kind of ring is enough.
-            *((version, "", None) for version in (RELEASES[0], NEWEST[-1])),
-        ),
+        *((version, "", FEW_STEPS) for version in (*RELEASES[1:-1], *NEWEST)),
+        *((version, "+multiroot", FEW_STEPS) for version in (*RELEASES[1:], *NEWEST)),
+        # Whole AllGathers do not involve the root: once with each kind of ring is enough.
+        *((version, "", None) for version in (RELEASES[0], NEWEST[-1])),
     ],
 )
 def test_each_plan_runs_against_the_root_of_its_release(

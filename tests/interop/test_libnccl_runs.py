@@ -61,6 +61,7 @@ def test_one_root(emucoll: Commands, version: str, formation: str, n: int) -> No
         assert f"matches this root is {OWN[version]}." in ended.warnings["root-version"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("version", ["2.23.4", "2.28.9", "2.32.3"])
 @pytest.mark.parametrize(("n", "roots"), [(64, 64), (129, None), (257, 5)])
 def test_several_roots(emucoll: Commands, version: str, n: int, roots: int | None) -> None:

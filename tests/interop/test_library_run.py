@@ -94,6 +94,7 @@ def test_one_real_rank_among_8192(emucoll: Commands, suite: str, tmp_path: Path)
     assert ring_messages < result["work"]["ranks"]["messages"] < ring_messages + 100
 
 
+@pytest.mark.full
 def test_each_further_rank_costs_one_message_in_each_allgather(emucoll: Commands) -> None:
     small, large = (
         run(emucoll, "-np", nranks, "--ranks-per-host", 2, "--real", "one")["work"]["ranks"]

@@ -20,6 +20,7 @@ KINDS = {
 }
 
 
+@pytest.mark.full
 def test_five_hangs_and_a_healthy_job(torch_path: dict[str, str], tmp_path: Path) -> None:
     command = [sys.executable, Path(__file__).with_name("gloo_hangs.py"), tmp_path]
     subprocess.run(command, env=os.environ | torch_path, check=True, timeout=600)

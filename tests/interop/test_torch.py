@@ -63,6 +63,7 @@ def test_the_real_store(emucoll: Commands, torch_path: dict[str, str], n: int, w
         assert work["ranks"]["requests"] == a_bring_up, "of the last bring-up"
 
 
+@pytest.mark.full
 def test_the_real_store_killed(emucoll: Commands, torch_path: dict[str, str]) -> None:
     flags = ("--store", "torch", "--start-skew", "uniform:2s", "--inject", "store:kill")
     ended = emucoll("run", "-np", 64, *flags, "--deadline", "60s", "--json", env=torch_path)
@@ -103,7 +104,8 @@ def test_pytorchs_client_on_our_store(torch_path: dict[str, str]) -> None:
     assert store.dropped == []
 
 
-@pytest.mark.parametrize("n", [4, *in_full_tier(2, 3, 8)])
+@pytest.mark.full
+@pytest.mark.parametrize("n", [2, 3, 4, 8])
 def test_gloo_on_our_store(torch_path: dict[str, str], n: int) -> None:
     """Each of n ranks' clients: VALIDATE and PING, ADD of init/, SET of its address, and for each
     peer, itself included, WAIT, WAIT, GET: 4n + 3n² in all. (A client that only runs the store's

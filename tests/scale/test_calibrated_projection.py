@@ -6,8 +6,9 @@ import pytest
 
 from tests.calibration import predicted_over_true
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
-MORE = [
+pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
+CASES = [
+    ("nccl-2.27.7", "uniform:4s", 1),
     ("pytorch-2.13", "uniform:5s", 1),
     ("pytorch-2.15", "normal:2s:800ms", 2),
     ("nccl-2.30.7", "normal:2s:800ms", 1),
@@ -18,13 +19,7 @@ MORE = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("plan", "skew", "seed"),
-    [
-        ("nccl-2.27.7", "uniform:4s", 1),
-        *(pytest.param(*case, marks=pytest.mark.full) for case in MORE),
-    ],
-)
+@pytest.mark.parametrize(("plan", "skew", "seed"), CASES)
 def test_each_large_phase_is_within_a_fifth(
     tmp_path: Path, plan: str, skew: str, seed: int
 ) -> None:

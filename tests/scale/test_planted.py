@@ -12,6 +12,7 @@ import pytest
 
 import tests.planted
 from emucoll.harness.scaling.profile import known_bottlenecks as causes
+from tests.cases import in_full_tier
 from tests.cli.command import Commands
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
@@ -97,7 +98,7 @@ def assert_is_named_first(case: Case, folder: Path) -> None:
         assert verdict["cause"].startswith(case.known)
 
 
-@pytest.mark.parametrize("name", ["fixed-stagger", "hot-key"])
+@pytest.mark.parametrize("name", ["fixed-stagger", *in_full_tier("hot-key")])
 def test_a_planted_bottleneck_is_named_first_at_4096_ranks(name: str, tmp_path: Path) -> None:
     """These dominate early. Simulating a user's formation with 98,304 ranks takes minutes."""
     assert_is_named_first(PLANTED_CASES[name]._replace(sizes=SMALL, target=4096), tmp_path)

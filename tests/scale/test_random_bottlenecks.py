@@ -15,7 +15,6 @@ from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.plans.local import Extent, compiled
-from tests.cases import in_full_tier
 from tests.planted.draws import MEASURED, OWN, TARGET, Drawn, drawn, loop_of
 
 pytestmark = pytest.mark.ci
@@ -75,7 +74,8 @@ def measured_verdict(seed: int) -> Finding | None:
         return profile(spec_of(seed, repeat=2)).verdict
 
 
-@pytest.mark.parametrize("seed", [*range(3), *in_full_tier(*range(3, 20))])
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(20))
 def test_simulations_name_the_worst_bottleneck(seed: int) -> None:
     verdict = simulated_verdict(seed)
     assert is_right(drawn(seed), verdict), (drawn(seed), verdict)

@@ -88,8 +88,8 @@ def assert_gathers_all_records(formation: str, record_bytes: int, nranks: int) -
     ("formation", "record_bytes", "nranks"),
     [
         pytest.param("tcpstore", 28, FULL, marks=pytest.mark.alone),  # what `make demo` runs
-        ("nccl-root", 120, FEW),
         ("nccl-multiroot", 28, FEW),
+        *in_full_tier(("nccl-root", 120, FEW)),
         *in_full_tier(*((name, 120, MIDDLE) for name in FORMATIONS)),
     ],
 )
@@ -135,6 +135,7 @@ def libnccl() -> Path:
         pytest.skip(f"libnccl {NCCL} is neither in the cache nor to be had: {error}")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("nranks", [FEW, pytest.param(FULL, marks=NEEDS_THE_MACHINE)])
 def test_ranks_form_their_ring_through_the_real_root_of_nccl(libnccl: Path, nranks: int) -> None:
     result = run(
@@ -239,6 +240,7 @@ def test_a_plan_fits_the_memory_and_the_descriptors(plan: str, nranks: int, step
 LOOPS = "allgathers.ring_check", "rest.same_process"
 
 
+@pytest.mark.full
 @pytest.mark.alone
 def test_local_work_is_charged_at_one_ranks_loop() -> None:
     """Never summed over all ranks."""
@@ -259,8 +261,9 @@ def test_local_work_is_charged_at_one_ranks_loop() -> None:
     assert least(off, 1.0) <= 1.0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
-    ("loop", "n"), [("allgathers.ring_check", 2048), *in_full_tier(("rest.same_process", 2048))]
+    ("loop", "n"), [("allgathers.ring_check", 2048), ("rest.same_process", 2048)]
 )
 @pytest.mark.alone
 def test_charged_work_grows_as_n_squared(loop: str, n: int) -> None:
@@ -301,14 +304,14 @@ def test_pytorch_fetches_every_id_from_one_store(nranks: int) -> None:
     assert result.descriptors.held_per_rank == 6
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("init", "formation", "nranks"),
     [
         ("split", "tcpstore", 512),
         ("new_group", "nccl-root", 512),
-        *in_full_tier(
-            *((init, "tcpstore", 4096) for init in GROUP_INITS), ("new_group", "nccl-root", 4096)
-        ),
+        *((init, "tcpstore", 4096) for init in GROUP_INITS),
+        ("new_group", "nccl-root", 4096),
     ],
 )
 def test_groups_make_the_expected_connections_and_requests(

@@ -222,7 +222,7 @@ def test_the_strict_policy_never_splits_a_job(events: list[str], required: int) 
     assert job.lost or not job.broken, issued(job)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @given(events=SCRIPTS, required=st.integers(1, 4))
 @settings(max_examples=300)
 def test_strict_policy_ends_in_one_view_or_reports_the_lost_state(
@@ -241,7 +241,7 @@ def test_strict_policy_ends_in_one_view_or_reports_the_lost_state(
         assert job.views[-1][0] > job.now_s - 0.2
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @given(events=SCRIPTS, policy=st.sampled_from(sorted(POLICIES)))
 @settings(max_examples=300)
 def test_deciding_only_when_due_misses_no_view(events: list[str], policy: str) -> None:

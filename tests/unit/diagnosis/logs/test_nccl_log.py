@@ -421,7 +421,7 @@ def invented(
     return {_without_origin(fact) for fact in facts(read(*out))} - KNOWN
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_line_torn_anywhere_invents_nothing() -> None:
     for number, later, glued in itertools.product((3, 4, 5), (0, 1, 2, 5), (False, True)):
         for at in range(len(LINES[number])):

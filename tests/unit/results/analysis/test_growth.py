@@ -368,7 +368,7 @@ def test_any_values_get_an_ordered_range(
     assert growth.exponent is None or growth.exponent.low <= growth.exponent.high
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_laws_and_intervals_hold_over_many_series() -> None:
     """These are the series of `tests/interop/test_growth_laws.py`, four times over."""
     fits = [(each, fit_growth(each.by_size, MEASURED)) for each in growing.series(seed=2, times=4)]

@@ -117,7 +117,7 @@ def test_the_wait_for_a_task_that_has_failed_is_no_time_of_the_job() -> None:
         pytest.param("timeout", 384, False, True, marks=pytest.mark.full),
         pytest.param("timeout", 192, False, False, marks=pytest.mark.full),
         ("caught_timeout", 98_304, False, False),
-        ("short_waits", 98_304, False, False),
+        pytest.param("short_waits", 98_304, False, False, marks=pytest.mark.full),
         pytest.param("growing_timeout", 98_304, False, False, marks=pytest.mark.full),
     ],
 )

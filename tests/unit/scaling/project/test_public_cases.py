@@ -54,7 +54,7 @@ def storm(backlog: int, peers: int, apart_s: float = 0.0) -> Counter[float]:
         return runner.run(main())
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("backlog", "peers", "holds"),
     [
