@@ -101,9 +101,11 @@ def test_what_only_the_large_runs_show_fails_with_its_line(
 
 
 @pytest.mark.full
-@pytest.mark.alone  # the candidate has to reach the target within its short budget
 def test_a_candidate_that_cannot_finish_fails_if_the_base_can() -> None:
-    gate = gates_at_target("neighbour", "never_ends", candidate_budget_s=20)[FAILURES]
+    """The endless rank is stopped at a quarter of the budget. That has to be far more than the few
+    seconds that a run is expected to take.
+    """
+    gate = gates_at_target("neighbour", "never_ends", candidate_budget_s=60)[FAILURES]
     assert gate.verdict == "fail" and source_at(gate.location).endswith("# never_ends")
 
 

@@ -141,7 +141,7 @@ def test_a_slow_line_is_told_from_the_rest_of_its_loop() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["never_ends", "stuck_in_c"])
 def test_a_run_that_never_ends_names_its_line_and_gives_no_total(name: str) -> None:
-    result = profiled(name, budget_s=20)
+    result = profiled(name, budget_s=60)  # a quarter of it must be far more than is expected
     target_run = target_run_of(result)
     assert (target_run.outcome, target_run.is_expected) == ("too-slow", False)
     assert source_at(target_run.location).endswith(f"# {name}")
