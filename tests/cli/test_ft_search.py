@@ -171,7 +171,7 @@ def test_pauses(emucoll):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_pytest_fixture_fails_with_a_command_that_replays(tmp_path: Path) -> None:
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests" / "test_mine.py").write_text(PYTEST_FILE)

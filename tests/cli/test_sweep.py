@@ -111,8 +111,8 @@ def test_the_command_lines_seed_replaces_the_files(
     assert in_process("sweep", "grid.toml", *flags, "--json", cwd=tmp_path).document["seed"] == seed
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("repeat", [3, pytest.param(15, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("repeat", [3, 15])
 def test_a_killed_sweep_resumes(emucoll: Commands, tmp_path: Path, repeat: int) -> None:
     """None is lost, and none run twice."""
     out, count = tmp_path / "kept", 4 * repeat

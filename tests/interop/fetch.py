@@ -332,9 +332,6 @@ if __name__ == "__main__":
             fetch_nccl(version)
     with contextlib.suppress(FetchError):
         fetch_torch()
-    for layout in FRAMEWORKS:
-        with contextlib.suppress(FetchError):
-            fetch_framework(layout)
     for requirement in TORCHFT:
         with contextlib.suppress(FetchError):
             fetch_torchft(requirement)

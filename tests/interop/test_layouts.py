@@ -30,7 +30,7 @@ from tests.interop.fetch import FRAMEWORKS, FetchError, fetch_framework, fetch_t
 from tests.interop.store_proxy import ADD, GET, SET, WAIT, recorded_requests
 from tests.servers import serve_store
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
 SCRIPT = Path(__file__).with_name("framework_groups.py")
 SHAPES = [
@@ -176,7 +176,6 @@ def record_every_rank(monkeypatch: pytest.MonkeyPatch) -> dict[Client, int]:
     return ranks
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("sizes", [{"ep": 2}, {"tp": 2, "cp": 2, "ep": 4}], ids=str)
 def test_store_requests_equal_those_of_real_gloo(
     sizes: dict[str, int], monkeypatch: pytest.MonkeyPatch

@@ -122,6 +122,7 @@ subprocess.run(["ss", "--listening", "--tcp", "--no-header"], check=True)
 """
 
 
+@pytest.mark.full
 def test_the_real_store_takes_the_whole_queue_that_is_advised() -> None:
     done = run_python("-c", _SHOW_QUEUE, prefix=private_network())
     assert done.returncode == 0, done.stderr

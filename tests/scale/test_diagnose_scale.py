@@ -15,9 +15,8 @@ from tests.agreement.commands import emucoll_run
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(3000)]
 
 
-@pytest.mark.parametrize(
-    "sizes", [(64,), pytest.param(LabSpec().n, marks=pytest.mark.full)], ids=["64", "64-4096"]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("sizes", [(64,), LabSpec().n], ids=["64", "64-4096"])
 def test_each_kind_of_scripted_hang_is_diagnosed(sizes: tuple[int, ...]) -> None:
     """These are the first samples of the study `diagnose-scripted`."""
     spec = LabSpec(seeds=13, n=sizes)

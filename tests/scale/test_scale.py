@@ -88,8 +88,7 @@ def assert_gathers_all_records(formation: str, record_bytes: int, nranks: int) -
     ("formation", "record_bytes", "nranks"),
     [
         pytest.param("tcpstore", 28, FULL, marks=pytest.mark.alone),  # what `make demo` runs
-        ("nccl-multiroot", 28, FEW),
-        *in_full_tier(("nccl-root", 120, FEW)),
+        *in_full_tier(("nccl-root", 120, FEW), ("nccl-multiroot", 28, FEW)),
         *in_full_tier(*((name, 120, MIDDLE) for name in FORMATIONS)),
     ],
 )

@@ -32,7 +32,7 @@ def simulated_profile(**options: Any) -> ProfileResult:
     return result
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     "options",
     [
