@@ -67,6 +67,12 @@ def join_words(words: Sequence[str], conjunction: str = "and") -> str:
     return f" {conjunction} ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
 
 
+def name_some(names: Sequence[str], most: int = 40) -> str:
+    """Return a list of names for a sentence. A very long one ends with the number of the others."""
+    rest = [f"{len(names) - most:,} more"] if len(names) > most else []
+    return join_words([*names[:most], *rest])
+
+
 def format_or_dash(value: float | str | None, spec: str = "") -> str:
     """Return `format(value, spec)`, or `-` for None."""
     return NO_VALUE if value is None else format(value, spec)

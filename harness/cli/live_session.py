@@ -9,6 +9,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable
 from emucoll.harness.report.live.board import Board, posting_to
 from emucoll.harness.report.live.server import LiveServer
+from emucoll.harness.results.state import state_folder
 from emucoll.harness.results.storage import (
     REPORT_FILE,
     RESULT_FILE,
@@ -16,7 +17,6 @@ from emucoll.harness.results.storage import (
     latest_directory,
     save_file,
 )
-from emucoll.harness.scaling.history.store import state_folder
 
 LAST_REPORT_FILE = "live-report.html"
 """The file in the state folder that keeps the last report of a command without `--out`."""

@@ -11,10 +11,11 @@ from emucoll.harness.formatting import (
     format_gib,
     format_or_dash,
 )
-from emucoll.harness.report.model import Notes, Table
+from emucoll.harness.report.model import Notes, Statement, Table
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document, Library
+from emucoll.harness.results.script import CHECKPOINT_CHANGED
 from emucoll.harness.results.storage import latest_directory
 from emucoll.harness.results.work import Work
 
@@ -28,6 +29,12 @@ def warning_notes(result: Document) -> Notes:
         (warning.code, as_sentence(warning.text)) for warning in result.warnings
     )
     return Notes(list(entries), prefix="WARNING ")
+
+
+def urgent_statements(result: Document) -> list[Statement]:
+    """Return what has to come before any verdict: that a real job's checkpoint has changed."""
+    texts = [text for code, text in warning_notes(result).entries if code == CHECKPOINT_CHANGED]
+    return [Statement("CHANGED", text, is_failure=True, has_path=True) for text in texts]
 
 
 def describe_saving(result: Document, out: str | None, page_file: str | None = None) -> str:

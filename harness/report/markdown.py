@@ -3,7 +3,7 @@
 import re
 
 from emucoll.harness.formatting import as_sentence, one_line, printable_lines
-from emucoll.harness.report.common import COMMAND_PATTERN, warning_notes
+from emucoll.harness.report.common import COMMAND_PATTERN, urgent_statements, warning_notes
 from emucoll.harness.report.model import (
     Block,
     Chart,
@@ -53,6 +53,7 @@ def render_markdown(report: Report) -> str:
     headline, *statements = [*_error_statements(error), *report.verdict]
     mark, label = _MARKS.get(headline.label, ""), escape_markdown(headline.label)
     paragraphs = [
+        *map(_list_item, urgent_statements(report.result)),
         f"{mark}**{label}**: {escape_markdown(headline.text)}",
         _code_block(error.evidence) if error is not None and error.evidence else "",
         "\n".join(_list_item(statement) for statement in statements if statement.text),

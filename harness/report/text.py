@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from emucoll.harness.formatting import as_sentence, pluralize, printable
 from emucoll.harness.reflow import DEFAULT_COLUMNS, Reflowable, fit_command
-from emucoll.harness.report.common import warning_notes
+from emucoll.harness.report.common import urgent_statements, warning_notes
 from emucoll.harness.report.failure import failure_lines, render_stacks
 from emucoll.harness.report.model import (
     Block,
@@ -18,6 +18,7 @@ from emucoll.harness.report.model import (
     labelled,
 )
 from emucoll.harness.report.terminal import WIDTH, render_text, table_lines, text_lines
+from emucoll.harness.results.script import CHECKPOINT_CHANGED
 
 MIN_LABEL_COLUMNS = 9
 _WARNINGS_WITH_PATHS = ("unread", "empty")
@@ -37,7 +38,7 @@ def verdict_with_warnings(report: Report) -> list[Statement]:
     """Return the verdict as a terminal and a page show it: with all warnings that limit it."""
     notes, warnings = [], []
     for code, text in warning_notes(report.result).entries:
-        if code in report.routine_warnings:
+        if code in report.routine_warnings or code == CHECKPOINT_CHANGED:
             continue
         if code in report.mild_warnings:
             notes.append(text)
@@ -103,6 +104,13 @@ def _lay_out_verdict(
         if failure is not None and (is_long or (width is None and statements)):
             statements = [Statement("FAILED", as_sentence(failure.what)), *statements]
         lines += [prefix.rstrip()] if statements else []
+    urgent = _statement_lines(urgent_statements(report.result), width, prefix)
+    lines = [*urgent, *lines, *_statement_lines(statements, width, prefix)]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _statement_lines(statements: Sequence[Statement], width: int | None, prefix: str) -> list[str]:
+    lines = []
     columns = max([MIN_LABEL_COLUMNS, *(len(statement.label) + 1 for statement in statements)])
     for statement in statements:
         label, margin = prefix + statement.label.ljust(columns), prefix + " " * columns
@@ -113,7 +121,7 @@ def _lay_out_verdict(
             lines += text_lines(Indented(statement.text, label, margin, pipe_width), width)
         if statement.table is not None:
             lines += table_lines(statement.table, width, prefix=margin)
-    return "".join(f"{line}\n" for line in lines)
+    return lines
 
 
 def _failure_details(report: Report, width: int | None, prefix: str) -> list[str]:

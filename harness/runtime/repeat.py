@@ -7,6 +7,7 @@ from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import Repeat, RunResult
 from emucoll.harness.results.storage import RESULT_FILE, save_file
+from emucoll.harness.runtime.layer.workspace import private_files
 from emucoll.harness.runtime.run import run
 from emucoll.harness.spec.launch import reject_attach
 from emucoll.harness.spec.run import Spec, is_endpoint
@@ -39,7 +40,7 @@ def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> 
     if repeat + warmup == 1:
         return run(spec, progress)
     # An earlier result in the folder has to outlast all of the runs, not only the first.
-    with lock_directory(spec.out, for_several_runs=True):
+    with lock_directory(spec.out, for_several_runs=True), private_files():
         return _run_all(spec, repeat, warmup, progress)
 
 

@@ -3,6 +3,7 @@
 import os
 import textwrap
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -35,16 +36,21 @@ class Scripts:
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "work"
         self.folder.mkdir()
+        self.state = folder / "state"
         self.commands = Commands(folder)
 
     def write(self, body: str, name: str = "train.py", preamble: str = PREAMBLE) -> str:
         (self.folder / name).write_text(preamble + textwrap.dedent(body).lstrip("\n"))
         return name
 
-    def command(self, command: str, *arguments: object, **popen: object) -> Ended:
-        # PyTorch would create this folder in TMPDIR, which has to stay empty.
-        environment = torch_environment() | {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "cache")}
-        popen = {"cwd": self.folder, "env": environment} | popen
+    def environment(self) -> dict[str, str]:
+        # PyTorch would create its cache in TMPDIR, which has to stay empty.
+        cache = {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "cache")}
+        return torch_environment() | cache | {"EMUCOLL_STATE": str(self.state)}
+
+    def command(self, command: str, *arguments: object, **popen: Any) -> Ended:
+        popen = {"cwd": self.folder, "env": self.environment()} | popen
+        popen["env"] = {"EMUCOLL_STATE": str(self.state)} | popen["env"]
         return self.commands(command, "--json", "--quiet", *arguments, **popen)
 
     def run(self, body: str, *options: object, np: int = 1024) -> Ended:

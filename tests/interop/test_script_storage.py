@@ -146,25 +146,16 @@ REPEATED = """
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("before", "after"), [(None, "1"), ("3", "4")])
+@pytest.mark.parametrize("before", [None, "3", "3".ljust(100_000)], ids=["none", "small", "large"])
 def test_a_repeated_script_does_not_resume_from_its_first_run(
-    before: str | None, after: str, tmp_path: Path
+    before: str | None, tmp_path: Path
 ) -> None:
     scripts = Scripts(tmp_path)
     if before:
         (scripts.folder / "latest").write_text(before)
-    ended = scripts.run(REPEATED)
+    ended = scripts.run(f"{REPEATED}    assert first == {int(before or 0)}")
     assert ended.exit_code == 0 and "script-repeated" in ended.warnings
-    assert (scripts.folder / "latest").read_text() == after
-
-
-@pytest.mark.full
-def test_a_repeated_script_does_not_pass_on_a_file_that_it_has_overwritten(tmp_path: Path) -> None:
-    scripts = Scripts(tmp_path)
-    (scripts.folder / "latest").write_text("3".ljust(100_000))
-    ended = scripts.run(REPEATED)
-    assert ended.exit_code == 2
-    assert "latest, which its first run has overwritten" in ended.document["error"]["what"]
+    assert (scripts.folder / "latest").read_text() == (before or "1")
 
 
 def run_real_job(scripts: Scripts, n: int, *arguments: object) -> Counter[str]:
@@ -223,10 +214,11 @@ def test_the_checkpoint_of_a_real_job_is_loaded_and_never_changed(
     loaded = run(64 if kind == "dcp" else 4, "load").document
     assert loaded["error"] is None
     assert "guessed-files" not in {warning["code"] for warning in loaded["warnings"]}
-    for ended in (run(64, "save"), scripts.run("import shutil; shutil.rmtree('real')", np=16)):
-        assert (ended.exit_code, ended.error["code"]) == (2, "cannot-emulate")
-        assert "which emucoll has not written" in ended.error["what"]
+    assert run(64, "save").exit_code == run(64, "load").exit_code == 0
+    removed = scripts.run("import shutil; rank or shutil.rmtree('real')", np=16).document
+    assert removed["error"] is None
     assert digests(folder) == before
+    shutil.rmtree(removed["script"]["file_changes"]["kept_apart"])
     # Nothing is invented for a file that a real checkpoint has lost.
     (lost := next(folder.glob("*[_-]3[_.]*"))).unlink()
     assert lost.name in run(4, "load").error["what"]
@@ -259,7 +251,7 @@ def test_the_folders_of_a_real_jobs_ranks_are_protected(tmp_path: Path) -> None:
     (real := scripts.folder / "real" / "rank0").mkdir(parents=True)
     (real / "model.pt").write_text("trained")
     endings = [scripts.run(body, "--", name, np=16).exit_code for name in ("own", "own", "real")]
-    assert endings == [0, 0, 2]
+    assert endings == [0, 0, 0]
     assert [path.read_text() for path in real.parent.rglob("*.pt")] == ["trained"]
 
 

@@ -296,7 +296,7 @@ def test_a_profile_projects_a_timeout(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_the_files_of_a_first_run_do_not_confirm_a_failure(tmp_path: Path) -> None:
     body = """
-        assert os.system("test -e out")  # emucoll does not notice this kind of look
+        assert os.system("test -e $PWD/out")  # emucoll does not notice this kind of look
         dist.barrier()
         os.makedirs("out", exist_ok=True)
         dist.all_reduce(torch.ones(1).cuda())

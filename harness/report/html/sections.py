@@ -3,7 +3,7 @@
 import msgspec
 from msgspec.structs import replace
 
-from emucoll.harness.report.common import describe_environment, warning_notes
+from emucoll.harness.report.common import describe_environment, urgent_statements, warning_notes
 from emucoll.harness.report.failure import failure_blocks
 from emucoll.harness.report.model import (
     Block,
@@ -45,7 +45,8 @@ def verdict_section(report: Report) -> Section:
             parts[-1].blocks.append(_statement_text(statement, is_headline))
         if statement.table is not None:
             parts[-1].blocks.append(statement.table.for_people())
-    return Section(name="verdict", title="Verdict", blocks=[*failure, *parts])
+    urgent = [Text(statement.text, "bad") for statement in urgent_statements(report.result)]
+    return Section(name="verdict", title="Verdict", blocks=[*urgent, *failure, *parts])
 
 
 def _statement_text(statement: Statement, is_headline: bool) -> Text:

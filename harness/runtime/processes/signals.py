@@ -46,6 +46,21 @@ def record_signals(callback: Callable[[], object] = lambda: None) -> Iterator[li
 
 
 @contextmanager
+def postpone_signals() -> Iterator[None]:
+    """Delay a Ctrl-C or SIGTERM until the end of this block, for example so that a process that is
+    being started is not lost.
+    """
+    signals: list[int] = []
+    try:
+        with record_signals() as signals:
+            yield
+    finally:
+        if signals:
+            # The usual handlers are back in place, so deliver the first recorded signal now.
+            signal.raise_signal(signals[0])
+
+
+@contextmanager
 def interrupt_between_events(loop: "VirtualLoop", end: Callable[[], object]) -> Iterator[None]:
     """Call `end` at the first signal within the block, but only when `loop` has finished its
     current event. An exception in the middle of an event could leave a rank half resumed.

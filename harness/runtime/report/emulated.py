@@ -67,7 +67,11 @@ class RunReporter:
         if result.total_s is not None:
             time = self._describe_repeats() or self.describe_time(result.total_s)
             statements += [Statement("time", time), *self.highlights()]
-        return statements + labelled("note", self.notes())
+        return [*statements, *self.side_effects(), *labelled("note", self.notes())]
+
+    def side_effects(self) -> list[Statement]:
+        """Return what the user's code has done to their files, even if the run has failed."""
+        return []
 
     def _setup(self) -> Block:
         result, lines = self.result, [describe_options(self.result, self.spec)]

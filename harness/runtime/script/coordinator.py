@@ -24,7 +24,6 @@ from emucoll.harness.runtime.script.messages import (
     Message,
     Sleep,
     Stack,
-    Writing,
 )
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import Recording
@@ -151,7 +150,7 @@ class Coordinator:
             self._roster.advance(rank, message.elapsed)
             self._roster.waiting[rank].clear()
             self._collectives.review_all()
-        elif not isinstance(message, Writing):
+        else:
             self._roster.receive(rank, message)
             self._latest_stack = message.stack
             if isinstance(message, Call):
@@ -180,7 +179,7 @@ class Coordinator:
                     failures[links[link]] = message
                 if message is not None and not isinstance(message, Joined | Grew):
                     self._files.add(links[link], message.new_files)
-                if not isinstance(message, Joined | Writing) or time.monotonic() > give_up_at:
+                if not isinstance(message, Joined) or time.monotonic() > give_up_at:
                     del links[link]
         rank = min(failures, key=lambda rank: (self._recording.ranks[rank].is_late, rank))
         return failure.RankFailed(rank, failures[rank])

@@ -10,6 +10,7 @@ from emucoll.harness.exit_codes import HARNESS, UNDECIDED, USAGE, WRONG
 from emucoll.harness.formatting import format_bytes, format_duration
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.results.schema import RunError
+from emucoll.harness.results.state import STATE_VARIABLE, state_folder
 from emucoll.harness.runtime.script.lines import describe_line, name_caller, name_place
 from emucoll.harness.runtime.script.messages import (
     CONNECT_OP,
@@ -131,8 +132,8 @@ class RankFailed(ScriptStopped):
                 code=ErrorCode.DOES_NOT_FIT,
                 what=f"Rank {rank} could not write a file{place}, because the disk is full.",
                 evidence=failed.what,
-                cause="The real ranks write their files on this machine.",
-                next="Free some space, give the script another folder, or use a smaller model.",
+                cause=f"The real ranks write their files below {state_folder()} until they end.",
+                next=f"Free some space, move that with {STATE_VARIABLE}, or use a smaller model.",
                 rank=rank,
             )
         elif failed.overflow is not None:

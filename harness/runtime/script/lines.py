@@ -12,6 +12,9 @@ from emucoll.harness.results.script import ScriptLine
 from emucoll.harness.runtime.script.messages import Frame, Stack
 from emucoll.source_files import installed_path, is_own_file, is_users_file
 
+_RUNTIME = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+OWN_FOLDERS = f"{_RUNTIME}/script/", f"{_RUNTIME}/layer/"
+"""The folders with emucoll's code that runs in a rank."""
 _PLUMBING = (
     *("torch/distributed/distributed_c10d.py", "torch/distributed/c10d_logger.py"),
     *("torch/distributed/_functional_collectives.py", "torch/distributed/checkpoint/utils.py"),

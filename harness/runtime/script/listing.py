@@ -1,21 +1,18 @@
 """The hidden file that says which ranks have written the numbered files of a folder.
 
-A rank of this run or of a later one works out the files of the absent ranks from it. It also shows
-that a checkpoint is emucoll's, so that the script may overwrite it.
+A rank of this run or of a later one works out the files of the absent ranks from it.
 """
 
 import os
 import re
 import zlib
-from contextlib import suppress
 from typing import Literal
 
 import msgspec
 
-HIDDEN_PREFIX = ".emucoll-"
+from emucoll.harness.runtime.layer.names import HIDDEN_PREFIX, NUMBER, TENSOR_SUFFIXES
+
 LISTING = f"{HIDDEN_PREFIX}ranks.json"
-CHECKPOINT_SUFFIXES = (".distcp", ".pt", ".pth", ".ckpt", ".bin", ".safetensors")
-NUMBER = re.compile(r"[0-9]+")
 _RANK_FOLDER = re.compile(r"(rank|shard|gpu)\D?[0-9]", re.IGNORECASE)
 _END_BYTES = 64 << 10
 MAX_DEPTH = 3
@@ -36,6 +33,8 @@ class Family(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The real ranks that have none."""
     fingerprints: dict[int, int] = {}
     """Those of a checkpoint's files, which may later be damaged, or overwritten by a real job."""
+    stale: dict[str, int] = {}
+    """The checksums of an earlier run's files, which absent ranks would have overwritten."""
 
     @property
     def first_name(self) -> str:
@@ -56,29 +55,17 @@ class DamagedListing(Exception):
     """A folder has a listing that cannot be read."""
 
 
-def without_numbers(name: str) -> str:
-    """Return what the names of one family have in common."""
-    return NUMBER.sub("0", name)
-
-
-def is_rank_folder(folder: str) -> bool:
-    """Return whether a folder is named after a rank, as `mp_rank_03` is."""
-    return _RANK_FOLDER.search(os.path.basename(folder)) is not None
-
-
 def is_checkpoint_file(path: str) -> bool:
     """Return whether a file seems to be one of several parts of a checkpoint."""
     folder, name = os.path.split(path)
-    is_part = NUMBER.search(name) is not None or is_rank_folder(folder)
-    return is_part and name.endswith(CHECKPOINT_SUFFIXES)
+    is_part = NUMBER.search(name) or _RANK_FOLDER.search(os.path.basename(folder))
+    return bool(is_part) and name.endswith(TENSOR_SUFFIXES)
 
 
-def fingerprint_of(path: str) -> int | None:
-    """Return a checksum of a checkpoint's file, which unlike its time survives a copy. It covers
+def checksum_of(path: str) -> int | None:
+    """Return a checksum of a file, which unlike its time survives a copy. It covers
     only both ends, but `torch.save` ends with the checksums of all tensors.
     """
-    if not path.endswith(CHECKPOINT_SUFFIXES):
-        return None
     try:
         with open(path, "rb") as file:
             head = file.read(_END_BYTES)
@@ -88,9 +75,8 @@ def fingerprint_of(path: str) -> int | None:
         return None
 
 
-def read_listing(folder: str) -> list[Family]:
-    """Return a folder's families. Raises DamagedListing."""
-    path = os.path.join(folder, LISTING)
+def read_listing(path: str) -> list[Family]:
+    """Return the families in a listing. Raises DamagedListing."""
     try:
         with open(path, "rb") as file:
             families = msgspec.json.decode(file.read(), type=_Listing).families
@@ -100,36 +86,26 @@ def read_listing(folder: str) -> list[Family]:
         raise DamagedListing(
             f"{path}, which describes the files of the absent ranks, cannot be read ({error})."
         ) from None
-    # Files are removed by these names, so they must not lead out of the folder.
     names = [name for family in families for name in family.names.values()]
     if any(os.path.isabs(name) or os.pardir in name.split(os.sep) for name in names):
         raise DamagedListing(f"{path} names a file outside its folder.")
     return [family for family in families if family.names]
 
 
-def is_overwritten(folder: str, family: Family, began_at: float) -> bool:
+def is_overwritten(first_file: str, family: Family, began_at: float) -> bool:
     """Return whether something else than emucoll has changed a family's files before this run."""
-    path = os.path.join(folder, family.first_name)
-    if fingerprint_of(path) in (None, family.fingerprints.get(min(family.names))):
+    if not family.first_name.endswith(TENSOR_SUFFIXES):
+        return False
+    if checksum_of(first_file) in (None, family.fingerprints.get(min(family.names))):
         return False
     try:
-        status = os.stat(path)
+        status = os.stat(first_file)
     except OSError:
         return False
     # A rank may be saving over it. The kernel empties a file before it updates the file's time.
     return status.st_size > 0 and status.st_ctime < began_at
 
 
-def write_listing(folder: str, families: list[Family]) -> None:
-    """Replace a folder's listing at once, or remove it if there are no families. Raises OSError."""
-    path = os.path.join(folder, LISTING)
-    unfinished = f"{path}.{os.getpid()}"
-    try:
-        if families:
-            listing = _Listing(schema="emucoll.rank-files/1", families=families)
-            with open(unfinished, "wb") as file:
-                file.write(msgspec.json.encode(listing))
-            os.replace(unfinished, path)
-    finally:
-        with suppress(FileNotFoundError):
-            os.unlink(unfinished if families else path)
+def encode_listing(families: list[Family]) -> bytes:
+    """Return the content of a listing."""
+    return msgspec.json.encode(_Listing(schema="emucoll.rank-files/1", families=families))

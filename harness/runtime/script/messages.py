@@ -84,6 +84,15 @@ Model: TypeAlias = TensorModel | ObjectModel
 GroupInit: TypeAlias = Literal["new_group", "first_use", "split_group"]
 
 
+class LayerFolders(NamedTuple):
+    """Where the layer of a script's files is."""
+
+    own: str
+    below: str | None
+    home: str
+    """The folder with what emucoll knows about the working folder."""
+
+
 class Job(NamedTuple):
     """What all ranks of a run have in common."""
 
@@ -96,7 +105,9 @@ class Job(NamedTuple):
     """True with `--real all`, where the real gloo carries the collectives."""
     gpu_memory_bytes: int
     began_at: float
-    """The time at which the run began. No older file is the script's."""
+    """The time at which the run began, by which its listings are known."""
+    layer: LayerFolders | None = None
+    """Each attempt to run the script has its own."""
     locates_memory: bool = False
     """True if the ranks spend some time on finding the lines that allocate."""
 
@@ -147,26 +158,13 @@ class Joined:
 
 
 class NewFile(NamedTuple):
-    """A file or a folder that a rank has created, or a file that it has replaced."""
+    """A file with a number in its path, which a rank has written."""
 
     path: str
-    occurrence: int | None
-    """The number of the rank's earlier files whose paths differ from it only in their numbers. It
-    is None for a folder, and for a path without a number.
-    """
-    is_created: bool
+    occurrence: int
+    """The number of the rank's earlier files whose paths differ from it only in their numbers."""
     made_after: int
     """The `answered_at` of the latest reply that the rank had got."""
-    former_content: bytes | None = None
-    """That of a small file which was replaced."""
-
-
-class Leftover(NamedTuple):
-    """The first change that an earlier attempt to run the script has made to a path."""
-
-    change: NewFile
-    ctime_ns: int
-    """It has another ctime once the current attempt has written it."""
 
 
 @dataclass(kw_only=True)
@@ -253,15 +251,6 @@ class Sleep(Request):
     """True if the script seems to wait in a loop for something to change."""
     has_helpers: bool
     """True if it has other threads or child processes, which need real time."""
-
-
-@dataclass
-class Writing:
-    """The rank is about to write a file of a checkpoint. The run may end before its next request,
-    and the file would then seem to be a real job's.
-    """
-
-    new_files: list[NewFile]
 
 
 @dataclass
@@ -457,6 +446,8 @@ class Fork(NamedTuple):
 
     rank: int
     imports: tuple[str, ...]
+    is_late: bool
+    """True if other ranks have had replies, and so may have changed files that it must not see."""
 
 
 class Reap(NamedTuple):
@@ -465,4 +456,4 @@ class Reap(NamedTuple):
     pid: int
 
 
-Message: TypeAlias = Joined | Call | Grew | Writing | StoreRequest | Sleep | Finished | Failed
+Message: TypeAlias = Joined | Call | Grew | StoreRequest | Sleep | Finished | Failed

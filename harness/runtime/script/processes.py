@@ -16,13 +16,13 @@ from typing import Any
 import psutil
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.runtime.script.lines import OWN_FOLDERS
 from emucoll.harness.runtime.script.messages import (
     DUMP_SIGNAL,
     LINE_BYTES,
     Fork,
     Frame,
     Job,
-    Message,
     Reap,
     Stack,
 )
@@ -42,7 +42,6 @@ _DUMP_WAIT_S, _EXIT_WAIT_S = 1.0, 2.0
 _DUMPED_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 _LONGEST_SOCKET_PARENT = 75
 """A socket's path has at most 107 bytes, which include our folder and the socket's name."""
-_OWN_FOLDER = os.path.dirname(os.path.abspath(__file__))
 
 
 class RankProcess:
@@ -95,19 +94,13 @@ class RankProcess:
         frames = (
             Frame(file, int(line), name) for file, line, name in _DUMPED_FRAME.findall(main_thread)
         )
-        return tuple(f for f in frames if not f.file.startswith((_OWN_FOLDER, "<string>")))
+        return tuple(f for f in frames if not f.file.startswith((*OWN_FOLDERS, "<string>")))
 
-    def close(self) -> list[Message]:
-        """Close the descriptors, and return the messages that nobody has read."""
-        messages = []
-        os.set_blocking(self.link.fileno(), False)
-        with suppress(EOFError, OSError):
-            while True:
-                messages.append(self.link.recv())
+    def close(self) -> None:
+        """Close the descriptors."""
         self.link.close()
         os.close(self.output)
         os.close(self._dump)
-        return messages
 
 
 class ForkServer:
@@ -115,8 +108,6 @@ class ForkServer:
 
     def __init__(self, job: Job) -> None:
         self.ranks: dict[int, RankProcess] = {}
-        self.unread: dict[int, list[Message]] = {}
-        """The last messages of each rank, once they have all ended."""
         self._errors = create_memory_file("errors")
         is_short = len(os.fsencode(tempfile.gettempdir())) <= _LONGEST_SOCKET_PARENT
         self._folder = tempfile.mkdtemp(prefix="pymp-", dir=None if is_short else "/tmp")
@@ -145,12 +136,12 @@ class ForkServer:
             error_code=ErrorCode.CANNOT_EMULATE,
         )
 
-    def fork(self, rank: int, imports: tuple[str, ...]) -> RankProcess:
-        """Start a rank, after importing these modules for it and for all later ones."""
+    def fork(self, request: Fork) -> None:
+        """Start a rank, after importing the request's modules for it and for all later ones."""
         link, theirs = socket.socketpair()
         (output, their_output), dump = os.pipe(), create_memory_file("stacks")
         try:
-            pid = self._ask(Fork(rank, imports), [theirs.fileno(), their_output, dump])
+            pid = self._ask(request, [theirs.fileno(), their_output, dump])
         except BaseException:
             link.close()
             os.close(output)
@@ -160,8 +151,7 @@ class ForkServer:
             theirs.close()
             os.close(their_output)
         os.set_blocking(output, False)
-        self.ranks[rank] = RankProcess(pid, Connection(link.detach()), output, dump)
-        return self.ranks[rank]
+        self.ranks[request.rank] = RankProcess(pid, Connection(link.detach()), output, dump)
 
     def exit_status(self, rank: int) -> int:
         """Return the status of a rank that has died. A signal gives its negative number."""
@@ -180,6 +170,6 @@ class ForkServer:
             self._server.kill()
             self._server.wait()
         shutil.rmtree(self._folder, ignore_errors=True)  # if the server could not
-        for rank, process in self.ranks.items():
-            self.unread[rank] = process.close()
+        for process in self.ranks.values():
+            process.close()
         os.close(self._errors)

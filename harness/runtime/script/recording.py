@@ -12,8 +12,6 @@ from emucoll.harness.runtime.script.messages import (
     Finished,
     GroupKey,
     KindKey,
-    Leftover,
-    NewFile,
     Stack,
     Trust,
 )
@@ -112,10 +110,6 @@ class Recording:
     members: dict[GroupKey, Integers] = field(default_factory=dict)
     """The groups that have a real member."""
     kind_of: dict[GroupKey, KindKey] = field(default_factory=dict)
-    new_files: list[NewFile] = field(default_factory=list)
-    """In the order in which the ranks have reported them."""
-    leftovers: dict[str, Leftover] = field(default_factory=dict)
-    """What earlier attempts have left on the disk, by its path."""
     is_refuted: bool = False
     """True if a rank that started later has contradicted a fitted answer."""
     unseen_branches: list[str] = field(default_factory=list)

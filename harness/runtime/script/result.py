@@ -155,8 +155,8 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
     if recording.attempts > 1:
         text = (
             f"emucoll started the script {recording.attempts} times, until the ranks that share "
-            "files ran together. Each run may have found files of the one before that C libraries "
-            "or child processes had written, and missed those that it had removed."
+            "files ran together. Each started from the same files, apart from those that C "
+            "libraries or child processes had changed."
         )
         yield RunWarning(code="script-repeated", text=text)
     finished = [rank.finished for rank in recording.ranks.values() if rank.finished]

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from emucoll.harness.runtime.script.messages import Elapsed, Reply, Request
+from emucoll.harness.runtime.script.messages import Elapsed, Fork, Reply, Request
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import RankRecording, Recording
 from emucoll.harness.spec.run import Spec
@@ -63,10 +63,7 @@ class Roster:
 
     def start(self, rank: int, why: str) -> None:
         """Start a rank. It runs the script from its beginning."""
-        process = self._server.fork(rank, tuple(self._imports))
-        with suppress(ConnectionError):  # its death is noticed elsewhere
-            later_files = self.recording.new_files if self._has_replied else []
-            process.link.send((later_files, self.recording.leftovers))
+        self._server.fork(Fork(rank, tuple(self._imports), is_late=self._has_replied))
         self.recording.ranks[rank], self.waiting[rank] = RankRecording(why, self._has_replied), {}
         self._on_start(rank)
 

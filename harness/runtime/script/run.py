@@ -4,6 +4,7 @@ import ast
 import re
 import resource
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from typing import NamedTuple
@@ -17,19 +18,21 @@ from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import prepare_directory, save
+from emucoll.harness.runtime.layer.workspace import Workspace, private_files
 from emucoll.harness.runtime.library.limits import free_memory
 from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
 from emucoll.harness.runtime.script.coordinator import Coordinator
 from emucoll.harness.runtime.script.failure import RankFailed, ScriptStopped
 from emucoll.harness.runtime.script.fit.population import JobShape
-from emucoll.harness.runtime.script.messages import Job, Leftover, Writing
+from emucoll.harness.runtime.script.messages import Job, LayerFolders
+from emucoll.harness.runtime.script.places import likely_checkpoint_paths
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import Recording
 from emucoll.harness.runtime.script.result import build_result
 from emucoll.harness.runtime.script.roster import MAX_CHOSEN_RANKS, first_ranks, host_mates
 from emucoll.harness.runtime.script.until_search import require_file, require_function
-from emucoll.harness.runtime.script.written_files import WrittenFiles, find_leftovers
+from emucoll.harness.runtime.script.written_files import WrittenFiles
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.script import installed_torch, parse_until, script_file
@@ -56,7 +59,12 @@ def run(spec: Spec, progress: Progress) -> RunResult:
         if spec.out is not None:
             installed_torch()  # so that an impossible run leaves an earlier result alone
             prepare_directory(spec.out)
-        result = build_result(spec, *record(spec, progress), progress)
+        with private_files(keeps_apart=True) as files:
+            outcome = record(spec, progress)
+        result = build_result(spec, *outcome, progress)
+        assert result.script is not None
+        result.script = replace(result.script, file_changes=files.changes)
+        result.warnings = [*files.warnings, *result.warnings]
         if (out := spec.out) is not None and not try_save(result, partial(save, result, {}, out)):
             result.exit_code = result.exit_code or USAGE
         return result
@@ -71,10 +79,24 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
         require_file(until.file, spec.script, source)
     elif spec.until and until.function:
         require_function(until.function, spec.script, source)
-    numbers, began_at = _numbers_in(source, spec.script_args), time.monotonic()
-    job = _make_job(spec, locates_memory)
-    outcome = _attempt(spec, job, first_ranks(spec), numbers, {}, progress)
-    for attempt in range(2, _MAX_ATTEMPTS + 1):
+    numbers, job = _numbers_in(source, spec.script_args), _make_job(spec, locates_memory)
+    paths = likely_checkpoint_paths(source, spec.script_args)
+    with private_files() as files, files.watching(paths):
+        return _attempt_until_settled(
+            spec, partial(_attempt, job, numbers, files, progress), files, progress
+        )
+
+
+def _attempt_until_settled(
+    spec: Spec,
+    attempt: Callable[[Spec, dict[int, str]], Outcome],
+    files: Workspace,
+    progress: Progress,
+) -> Outcome:
+    """Run the script again while other ranks may avoid its failure. Only the last layer stays."""
+    began_at = time.monotonic()
+    outcome = attempt(spec, first_ranks(spec))
+    for number in range(2, _MAX_ATTEMPTS + 1):
         used_s, earlier = time.monotonic() - began_at, outcome
         ranks = _ranks_for_another_attempt(spec, earlier)
         if not ranks or 2 * used_s > spec.deadline_s:
@@ -85,15 +107,15 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
             f"Rank {earlier.stopped.rank} may have failed because of the ranks that emucoll chose, "
             f"so the script runs again with ranks {listed} from the start."
         )
-        shorter = replace(spec, deadline_s=spec.deadline_s - used_s)
-        leftovers = find_leftovers(earlier.recording)
-        outcome = _attempt(shorter, job, ranks, numbers, leftovers, progress)
-        outcome.recording.attempts = attempt
+        files.discard_latest()
+        outcome = attempt(replace(spec, deadline_s=spec.deadline_s - used_s), ranks)
+        outcome.recording.attempts = number
         if outcome.stopped is None:
             break
         later = outcome.stopped
         if not isinstance(later, RankFailed):
             return earlier
+        # Only child processes and C libraries can have left files from the earlier attempt.
         before = earlier.recording.ranks.get(later.rank)
         is_same_place = later.failed.stack == earlier.stopped.failed.stack
         if is_same_place and before and not before.is_late and later.rank != earlier.stopped.rank:
@@ -119,24 +141,23 @@ def _make_job(spec: Spec, locates_memory: bool) -> Job:
 
 
 def _attempt(
-    spec: Spec,
     job: Job,
-    ranks: dict[int, str],
     numbers: tuple[int, ...],
-    leftovers: dict[str, Leftover],
+    workspace: Workspace,
     progress: Progress,
+    spec: Spec,
+    ranks: dict[int, str],
 ) -> Outcome:
-    recording = Recording(spec.nranks, installed_torch(), leftovers=leftovers)
+    recording, layer = Recording(spec.nranks, installed_torch()), workspace.new_layer()
     shape = JobShape(spec.nranks, job.ranks_per_host, numbers)
-    files, server = WrittenFiles(recording, shape, job.began_at), ForkServer(job)
+    files = WrittenFiles(recording, shape, job.began_at, layer)
+    folders = LayerFolders(layer.folder, workspace.kept, workspace.home)
     try:
-        with closing(server):
+        with closing(server := ForkServer(job._replace(layer=folders))):
             Coordinator(spec, server, recording, shape, memory_limit(), files, progress).run(ranks)
     except ScriptStopped as stopped:
         return Outcome(recording, stopped)
     finally:
-        for rank, messages in server.unread.items():
-            files.add(rank, (f for m in messages if isinstance(m, Writing) for f in m.new_files))
         files.finish()
     return Outcome(recording, None)
 

@@ -7,20 +7,21 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.names import NUMBER, TENSOR_SUFFIXES, without_numbers
 from emucoll.harness.runtime.script.fit.population import JobShape
 from emucoll.harness.runtime.script.listing import (
+    LISTING,
     MAX_DEPTH,
-    NUMBER,
     DamagedListing,
     Family,
-    fingerprint_of,
+    checksum_of,
+    encode_listing,
     is_checkpoint_file,
     is_overwritten,
     read_listing,
-    without_numbers,
-    write_listing,
 )
-from emucoll.harness.runtime.script.messages import Leftover, NewFile
+from emucoll.harness.runtime.script.messages import NewFile
 from emucoll.harness.runtime.script.recording import Recording
 
 
@@ -36,7 +37,10 @@ class _Samples:
 class WrittenFiles:
     """Sorts the new files of one run into families."""
 
-    def __init__(self, recording: Recording, shape: JobShape, began_at: float) -> None:
+    def __init__(
+        self, recording: Recording, shape: JobShape, began_at: float, layer: Layer
+    ) -> None:
+        self._layer = layer
         self._recording, self._shape, self._began_at = recording, shape, began_at
         self._samples: dict[tuple[str, int], _Samples] = {}
         self._changed: set[_Samples] = set()
@@ -44,13 +48,11 @@ class WrittenFiles:
     def add(self, rank: int, files: Iterable[NewFile]) -> None:
         """Note a rank's new files. `publish` then writes their listings."""
         for file in files:
-            self._recording.new_files.append(file)
-            if (occurrence := file.occurrence) is None:
-                continue
-            path = file.path
-            key = without_numbers(path), occurrence
+            key = without_numbers(file.path), file.occurrence
             samples = self._samples.setdefault(key, _Samples(list(self._recording.ranks)))
-            samples.paths[rank] = path
+            samples.paths[rank] = file.path
+            # A late rank sees the new listing from the same time on as the new files.
+            self._layer.clock = file.made_after
             self._changed.add(samples)
 
     def publish(self) -> None:
@@ -73,45 +75,73 @@ class WrittenFiles:
         own = [self._family(s, folder) for s in self._samples.values() if s.folder == folder]
         families = list(own)
         with suppress(DamagedListing):
-            for earlier in read_listing(folder):
+            for earlier in read_listing(self._locate(folder, LISTING)):
                 names = set(earlier.names.values())
                 newer = next((f for f in own if names & set(f.names.values())), None)
                 if newer is not None:
-                    families += self._overwrite(folder, earlier, newer)
+                    families += self._supersede(folder, earlier, newer)
                 elif not (
-                    is_overwritten(folder, earlier, self._began_at)
+                    is_overwritten(
+                        self._locate(folder, earlier.first_name), earlier, self._began_at
+                    )
                     or self._has_moved(folder, earlier)
                 ):
                     families.append(earlier)
         existing = [
             family
             for family in families
-            if any(os.path.exists(os.path.join(folder, name)) for name in family.names.values())
+            if any(self._locate(folder, name) for name in family.names.values())
         ]
         # If the disk is full, the script's next write fails too. It may also have moved the folder.
         with suppress(OSError):
-            write_listing(folder, existing)
+            self._write(folder, existing)
 
     def _has_moved(self, folder: str, family: Family) -> bool:
         """A family moves up a level when its second file turns out to be in another folder."""
         paths = {os.path.join(folder, name) for name in family.names.values()}
         return any(s.folder and paths & set(s.paths.values()) for s in self._samples.values())
 
-    def _overwrite(self, folder: str, earlier: Family, newer: Family) -> list[Family]:
-        """Remove the files of an earlier run that the absent ranks of this one would overwrite, and
-        return a family for each of the others.
+    def _supersede(self, folder: str, earlier: Family, newer: Family) -> list[Family]:
+        """Mark the files of an earlier run that the absent ranks of this one would overwrite as
+        stale, and return a family for each of the others.
         """
-        kept = []
+        kept, written = [], set(newer.names.values())
+        newer.stale.update({n: value for n, value in earlier.stale.items() if n not in written})
         for rank, name in earlier.names.items():
-            if name in newer.names.values():
+            if name in written:
                 continue
-            if rank < newer.nranks and rank not in self._recording.ranks:
-                with suppress(OSError):
-                    os.unlink(os.path.join(folder, name))
-            else:
-                alone = replace(earlier, nranks=0, names={rank: name}, others=[])
-                kept.append(_with_fingerprint(folder, alone))
+            if rank >= newer.nranks or rank in self._recording.ranks:
+                alone = replace(earlier, nranks=0, names={rank: name}, others=[], stale={})
+                kept.append(self._with_fingerprints(folder, alone))
+            elif (checksum := checksum_of(self._locate(folder, name))) is not None:
+                newer.stale[name] = checksum
         return kept
+
+    def _locate(self, folder: str, name: str) -> str:
+        """Return where a file is in the script's layer, or "" if it does not exist."""
+        with suppress(OSError):
+            return self._layer.now.find(os.path.join(folder, name)).location
+        return ""
+
+    def _with_fingerprints(self, folder: str, family: Family) -> Family:
+        fingerprints = {}
+        for rank, name in family.names.items():
+            checksum = checksum_of(self._locate(folder, name))
+            if checksum is not None and name.endswith(TENSOR_SUFFIXES):
+                fingerprints[rank] = checksum
+        return replace(family, fingerprints=fingerprints)
+
+    def _write(self, folder: str, families: list[Family]) -> None:
+        """Replace a folder's listing at once, or remove it. Raises OSError."""
+        path = self._layer.now.find(os.path.join(folder, LISTING)).path
+        if self._layer.now.is_direct(path):
+            return
+        if not families:
+            self._layer.erase(path)
+            return
+        with open(unfinished := os.path.join(self._layer.folder, LISTING), "wb") as file:
+            file.write(encode_listing(families))
+        self._layer.put(unfinished, path)
 
     def _family(self, samples: _Samples, folder: str) -> Family:
         ranks = [rank for rank in self._recording.ranks if rank in samples.paths]
@@ -123,25 +153,7 @@ class WrittenFiles:
             names={rank: os.path.relpath(samples.paths[rank], folder) for rank in ranks},
             others=[rank for rank in samples.present if rank not in samples.paths],
         )
-        return _with_fingerprint(folder, family)
-
-
-def find_leftovers(recording: Recording) -> dict[str, Leftover]:
-    """Return what an attempt and those before it have left on the disk."""
-    changes = [*(left.change for left in recording.leftovers.values()), *recording.new_files]
-    leftovers = {}
-    for change in reversed(changes):
-        with suppress(OSError):
-            leftovers[change.path] = Leftover(change, os.lstat(change.path).st_ctime_ns)
-    return leftovers
-
-
-def _with_fingerprint(folder: str, family: Family) -> Family:
-    fingerprints = {}
-    for rank, name in family.names.items():
-        if (fingerprint := fingerprint_of(os.path.join(folder, name))) is not None:
-            fingerprints[rank] = fingerprint
-    return replace(family, fingerprints=fingerprints)
+        return self._with_fingerprints(folder, family)
 
 
 def _folder_to_list_in(paths: dict[int, str]) -> str | None:

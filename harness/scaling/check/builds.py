@@ -12,8 +12,9 @@ from pathlib import Path
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import one_line, printable_lines
 from emucoll.harness.runtime.processes.helper import log_tail
+from emucoll.harness.runtime.processes.signals import postpone_signals
 from emucoll.harness.scaling.check.spec import Run
-from emucoll.harness.scaling.check.worktrees import Tree, postpone_signals
+from emucoll.harness.scaling.check.worktrees import Tree
 
 _LINES_SHOWN = 40
 """How many of its last lines a failed build shows. A parallel make goes on after the error."""

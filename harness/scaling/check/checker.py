@@ -25,6 +25,7 @@ from emucoll.harness.results.metrics import (
     is_zero_if_absent,
 )
 from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.results.script import CHECKPOINT_CHANGED, FILES_CHANGED
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.at_target import (
     Profiles,
@@ -69,6 +70,7 @@ from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.scaling.profile.size_runs import describe_failure, failed_run
 from emucoll.harness.scaling.profile.target_flame_graph import difference_svg
 from emucoll.harness.scaling.profile.workloads import PROFILERS
+from emucoll.harness.spec.options.remarks import remark
 from emucoll.harness.spec.series import explain_real_switch
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
@@ -131,6 +133,7 @@ class Checker:
         """The number of comparisons that were left out because the base lacks their metric."""
         self._skipped: list[str] = []
         """Why runs, or the gates on a program's profile, were left out."""
+        self._about_files: dict[str, RunWarning] = {}
         self.difference_svg: str | None = None
         self.target_run = SizeRun(n=DEFAULT_TARGET, outcome="not-tried")
         self.base_target_run: SizeRun | None = None
@@ -153,6 +156,13 @@ class Checker:
         for record, by_tree in zip(records, results, strict=True):
             for tree, result in by_tree.items():
                 self.libraries.verify(tree, record.run, result)
+                for warning in result.warnings:
+                    # It must reach the user even if the check ends early.
+                    if warning.code == CHECKPOINT_CHANGED:
+                        remark(warning.text, warning.code)
+                        self._about_files[warning.text] = warning
+                    elif warning.code == FILES_CHANGED and tree is self._candidate:
+                        self._about_files[warning.code] = warning
             base = None if self._base is None else by_tree[self._base]
             if base is not None:
                 folders = [tree.folder for tree in self._side_by_side.trees]
@@ -534,7 +544,7 @@ class Checker:
             if switch := explain_real_switch(record.run.spec for record in records):
                 texts["real-switch"] = f"{switch} A law gate needs {MIN_SIZES} sizes in one series."
         warnings = [RunWarning(code=code, text=text) for code, text in texts.items()]
-        return [*warnings, *self.libraries.warnings(self._baseline)]
+        return [*self._about_files.values(), *warnings, *self.libraries.warnings(self._baseline)]
 
 
 def _size_run(failure: RunResult | None) -> SizeRun:

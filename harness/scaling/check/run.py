@@ -14,6 +14,7 @@ from emucoll.harness.scaling.check.schema import (
     CheckResult,
     CheckVerdict,
 )
+from emucoll.harness.scaling.check.script_sources import share_job_files
 from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
@@ -49,6 +50,8 @@ def check(
         trees, base_name = [here], None
         if revision is not None:
             base = stack.enter_context(temporary_worktree(here, revision))
+            if any(run.rules.has_private_files for run in spec.runs):
+                share_job_files(here.top, base.top)
             trees, base_name = [base, here], base.name
             baseline = None  # a revision takes precedence
         elif baseline is not None:

@@ -56,6 +56,8 @@ class WorkloadCheck(NamedTuple):
     """The default of `--deadline`, if that limits the whole default check instead of each run."""
     warns_of_same_files: bool = False
     """Whether a warning says that both sides have loaded equal files."""
+    has_private_files: bool = False
+    """Whether the runs change no real files, so that both sides can start from the same ones."""
 
 
 def _for_program(given: Mapping[str, str]) -> dict[str, Any]:
@@ -246,5 +248,6 @@ CHECKS: dict[type[Workload], WorkloadCheck] = {
         has_slow_runs=True,
         may_outgrow_machine=True,
         warns_of_same_files=True,
+        has_private_files=True,
     ),
 }

@@ -10,7 +10,6 @@ import itertools
 import os
 import re
 import shutil
-import signal
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -25,8 +24,9 @@ from emucoll.harness.exit_codes import HARNESS
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE
 from emucoll.harness.runtime.processes.compiled_loops import load_engine
-from emucoll.harness.runtime.processes.signals import record_signals
+from emucoll.harness.runtime.processes.signals import postpone_signals
 from emucoll.harness.runtime.tcp.driver_choice import runs_engine_here
 from emucoll.harness.scaling.check.core_swapping import partition_cores, rotate_cores
 from emucoll.harness.scaling.check.forkserver_client import ForkServer
@@ -131,21 +131,6 @@ class _PendingRun:
             file.close()
 
 
-@contextmanager
-def postpone_signals() -> Iterator[None]:
-    """Delay a Ctrl-C or SIGTERM until the end of this block, so that a process that is being
-    started is not lost.
-    """
-    signals: list[int] = []
-    try:
-        with record_signals() as signals:
-            yield
-    finally:
-        if signals:
-            # The usual handlers are back in place, so deliver the first recorded signal now.
-            signal.raise_signal(signals[0])
-
-
 class SideBySide:
     """Makes runs of several trees at the same time. Each tree's emucoll is imported only once, by a
     server process that forks the runs.
@@ -160,7 +145,8 @@ class SideBySide:
         """
         self.trees = list(trees)
         self._needs_engine = measures and any(runs_engine_here(run.spec) for run in runs)
-        self._variables = {HISTORY_VARIABLE: "off"} | ({ALWAYS_VARIABLE: "1"} if measures else {})
+        self._variables = {HISTORY_VARIABLE: "off", DISCARD_VARIABLE: "1"}
+        self._variables |= {ALWAYS_VARIABLE: "1"} if measures else {}
         needs_workers = not runs or any(run.workload.uses_workers for run in runs)
         self._preloaded: tuple[str, ...] = (
             _PRELOADED if needs_workers else _PRELOADED_WITHOUT_WORKERS

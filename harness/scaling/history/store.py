@@ -9,7 +9,6 @@ import re
 import secrets
 import shutil
 from contextlib import suppress
-from pathlib import Path
 from statistics import median
 
 import msgspec
@@ -17,6 +16,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.state import STATE_VARIABLE, state_folder
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.scaling.sweep.schema import Commit, PastRun
 from emucoll.harness.scaling.sweep.store import (
@@ -27,23 +27,14 @@ from emucoll.harness.scaling.sweep.store import (
 )
 from emucoll.harness.spec.user_text import quoted
 
-HISTORY_VARIABLE, STATE_VARIABLE = "EMUCOLL_HISTORY", "EMUCOLL_STATE"
-"""The environment variables with the number of runs to keep, or `off`, and with the folder."""
+HISTORY_VARIABLE = "EMUCOLL_HISTORY"
+"""The environment variable with the number of runs to keep, or `off`."""
 DEFAULT_RUNS, MAX_BYTES = 1000, 100 * 2**20
 """The most runs, unless the user sets another number, and the most bytes that are kept."""
 ENTRY_FILE = "entry.json"
 LAST = "last"
 """The name that stands for the id of the newest run."""
 _RUN_ID = re.compile(r"[0-9a-f]{8}")
-
-
-def state_folder() -> Path:
-    """Return the folder for the history and other state, by default ~/.local/state/emucoll. It may
-    not exist yet.
-    """
-    if configured := os.environ.get(STATE_VARIABLE):
-        return Path(os.path.expanduser(configured))
-    return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "emucoll")
 
 
 def runs_to_keep() -> int:

@@ -5,6 +5,7 @@ from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.saving import lock_directory
+from emucoll.harness.runtime.layer.workspace import private_files
 from emucoll.harness.runtime.run import run
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.saving import keep_result
@@ -31,9 +32,11 @@ def profile(
     profiler = PROFILERS[spec.workload](result)
     profiler.prepare(progress)
     with lock_directory(spec.out), keep_result(result, spec.out):
-        costs = profiler.measure(progress)
-        if spec.chooses_sizes and costs.failure is None and not result.other_runs:
-            result.other_runs = [_try(run, progress) for run in profiler.uneven_runs()]
+        with private_files() as files:
+            costs = profiler.measure(progress)
+            if spec.chooses_sizes and costs.failure is None and not result.other_runs:
+                result.other_runs = [_try(run, progress) for run in profiler.uneven_runs()]
+        result.warnings = [*files.warnings, *result.warnings]
         conclude(result, costs, profiler.name)
         if costs.failure is not None:
             raise costs.failure

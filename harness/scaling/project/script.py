@@ -5,9 +5,11 @@ import msgspec
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.schema import RunFailed, RunWarning
 from emucoll.harness.results.script import ScriptResult
+from emucoll.harness.runtime.layer.workspace import private_files
 from emucoll.harness.runtime.script.cluster_time import ClusterTime
 from emucoll.harness.runtime.script.job import RecordedJob
 from emucoll.harness.runtime.script.limits import Limits
+from emucoll.harness.runtime.script.recording import Recording
 from emucoll.harness.runtime.script.result import (
     build_result,
     own_ranks_error,
@@ -21,6 +23,7 @@ from emucoll.harness.scaling.project.spec import SCRIPT_FIELDS, ProjectSpec, ass
 from emucoll.harness.spec.groups import Axis, Mesh
 from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.profiles.clusters import Cluster
+from emucoll.harness.spec.run import Spec
 
 _MAX_GLOO_SIZE = 128
 """Larger gloo groups are limited by the store in the same way, and only take longer to simulate."""
@@ -39,10 +42,10 @@ class RecordedScript:
         self._jobs: dict[int, ScriptJob] = {}
         self._warnings: dict[str, RunWarning] = {}
         self._ranks_per_host = cluster.gpus_per_host
-        for run in runs:
-            recording, stopped = record(run, progress)
-            if stopped is not None or own_ranks_error(recording) is not None:
-                raise RunFailed(build_result(run, recording, stopped, progress))
+        with private_files() as files:
+            recordings = [_record(run, progress) for run in runs]
+        self._warnings |= {warning.code: warning for warning in files.warnings}
+        for run, recording in zip(runs, recordings, strict=True):
             hosts = assign_hosts(
                 spec.rank_order, run.nranks, cluster, spec.seed, spec.ranks_per_host
             )
@@ -74,6 +77,13 @@ class RecordedScript:
         ]
         script = summarize(*self._largest, has_finished=True, cluster=cluster)
         return script, [*self._warnings.values(), *fails, *limits.warnings]
+
+
+def _record(run: Spec, progress: Progress) -> Recording:
+    recording, stopped = record(run, progress)
+    if stopped is not None or own_ranks_error(recording) is not None:
+        raise RunFailed(build_result(run, recording, stopped, progress))
+    return recording
 
 
 def _shrink(connection: Connection, n: int, ranks_per_host: int) -> Connection:

@@ -18,6 +18,7 @@ from emucoll.harness.results.program_lines import depends_on_timing
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
 from emucoll.harness.results.storage import remove_result, save
+from emucoll.harness.runtime.layer.workspace import private_files
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.run import run
 from emucoll.harness.scaling.sweep.growth import fit_metric
@@ -85,7 +86,8 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
             point for point in shuffle_points(spec) if point.id not in library or point in to_repeat
         ]
         try:
-            _run_all(missing, library, real_libraries, inputs, progress)
+            with private_files() as files:
+                _run_all(missing, library, real_libraries, inputs, progress)
         except KeyboardInterrupt:  # Ctrl-C came between two runs
             raise _interruption(library) from None
         results = {point: library.load(point.id) for point in list_points(spec)}
@@ -99,7 +101,11 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
         seed=spec.seed,
         ok=error is None,
         error=error,
-        warnings=[*notices, *_warnings(results, unrelated_runs=len(unrelated_ids))],
+        warnings=[
+            *files.warnings,
+            *notices,
+            *_warnings(results, unrelated_runs=len(unrelated_ids)),
+        ],
         points=list(results.values()),
         laws=_fit_all_metrics(spec, results),
         lines=_fit_all_lines(spec, results),

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from emucoll.harness.runtime.layer.names import without_numbers
 from emucoll.harness.runtime.script.fit import pickles
 from emucoll.harness.runtime.script.fit.objects import ObjectModel, fit_objects
 from emucoll.harness.runtime.script.fit.population import JobShape, Population
@@ -23,13 +24,11 @@ from emucoll.harness.runtime.script.listing import (
     MAX_DEPTH,
     DamagedListing,
     Family,
-    fingerprint_of,
+    checksum_of,
     is_overwritten,
     read_listing,
-    without_numbers,
 )
 from emucoll.harness.runtime.script.messages import Trust
-from emucoll.harness.runtime.script.rank.later_files import LATER
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.memory_file import create_memory_file
 
@@ -146,9 +145,7 @@ class _FittedFamily:
     def any_sample(self) -> str | None:
         """Return a real rank's file, or None if the script has removed them all."""
         paths = (os.path.join(self._folder, n) for n in reversed(self._family.names.values()))
-        return next(
-            (path for path in paths if os.access(path, os.F_OK) and not LATER.hides(path)), None
-        )
+        return next((path for path in paths if os.access(path, os.F_OK)), None)
 
     @cached_property
     def _classes(self) -> tuple[list[dict[int, _Sample]], Integers]:
@@ -185,10 +182,12 @@ class _Folder(NamedTuple):
     """By their names without the numbers. A family is fitted only when it is asked for."""
 
 
-class _AbsentFiles:
+class AbsentFiles:
     """All paths are absolute."""
 
     def __init__(self) -> None:
+        self.guessed_file: str | None = None
+        """The first file of an absent rank that the script has read."""
         self._folders: dict[str, _Folder] = {}
         self._contents: OrderedDict[str, int] = OrderedDict()
         self._removed: set[str] = set()
@@ -202,11 +201,11 @@ class _AbsentFiles:
         version = status.st_ino, status.st_mtime_ns, status.st_size
         if path not in self._folders or self._folders[path].version != version:
             try:
-                families = read_listing(path)
+                families = read_listing(os.path.join(path, LISTING))
             except DamagedListing as error:
                 families, self._damage = [], str(error)
             for family in [f for f in families if f.run != LINK.job.began_at]:
-                if is_overwritten(path, family, LINK.job.began_at):
+                if is_overwritten(os.path.join(path, family.first_name), family, LINK.job.began_at):
                     families.remove(family)
                     self._damage = (
                         f"{os.path.join(path, family.first_name)} has changed since emucoll wrote "
@@ -229,7 +228,7 @@ class _AbsentFiles:
                     path = os.path.join(folder, family.names.get(rank, ""))
                     # The script may be in the middle of saving over it.
                     is_old = not os.path.exists(path) or os.path.getctime(path) < LINK.job.began_at
-                    if is_old and fingerprint_of(path) != fingerprint:
+                    if is_old and checksum_of(path) != fingerprint:
                         return f"{path} is missing, or has changed since emucoll wrote it."
         return self._damage
 
@@ -239,13 +238,20 @@ class _AbsentFiles:
         return [] if listed is None else listed.families
 
     def _nearest(self, path: str) -> tuple[_Folder | None, str]:
-        """Return the listing of the nearest folder that exists, and the path relative to that."""
+        """Return the nearest listing at or above a path, and the path relative to its folder."""
         folder = path
         for _ in range(MAX_DEPTH + 1):
-            if os.access(folder, os.F_OK):
-                return self._folder(folder), path[len(folder) :].lstrip(os.sep)
+            if (listed := self._folder(folder)) is not None:
+                return listed, path[len(folder) :].lstrip(os.sep)
             folder = os.path.dirname(folder)
         return None, ""
+
+    def is_stale(self, path: str) -> bool:
+        """Return whether a file is an earlier run's, which an absent rank would have replaced."""
+        listed, name = self._nearest(os.path.dirname(path))
+        name = os.path.join(name, os.path.basename(path))
+        families = listed.families if listed else ()
+        return any(f.stale[name] == checksum_of(path) for f in families if name in f.stale)
 
     def _owner(self, path: str, needs_sample: bool = True) -> tuple[_FittedFamily | None, str]:
         listed, name = self._nearest(path)
@@ -310,7 +316,7 @@ class _AbsentFiles:
     def note_guess(self, path: str) -> None:
         """Note that the script has read an absent rank's file."""
         LINK.has_read(Trust.GUESSED)
-        LINK.guessed_file = LINK.guessed_file or path
+        self.guessed_file = self.guessed_file or path
 
     def remove(self, path: str) -> bool:
         """Let this rank no longer see an absent file. Return whether there was one."""
@@ -318,6 +324,3 @@ class _AbsentFiles:
         if is_there := self._owner(path, needs_sample=False)[0] is not None:
             self._removed.add(path)
         return is_there
-
-
-ABSENT = _AbsentFiles()

@@ -20,9 +20,9 @@ from typing import Any
 import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
-from emucoll.harness.runtime.script.listing import HIDDEN_PREFIX, without_numbers
-from emucoll.harness.runtime.script.rank.absent_files import ABSENT
+from emucoll.harness.runtime.layer.names import HIDDEN_PREFIX, without_numbers
 from emucoll.harness.runtime.script.rank.file_calls import absolute
+from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import transparent
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.objects import CURRENT
@@ -63,7 +63,7 @@ class _Guesses:
 
     def __init__(self, folder: str, metadata: Any) -> None:
         self._folder, self._metadata = folder, metadata
-        families = ABSENT.families(folder)
+        families = FILES.absent.families(folder)
         self._family = next(
             (f for f in families if any(map(_RANK_FILE.fullmatch, f.names.values()))), None
         )
@@ -150,8 +150,8 @@ def _provide(reader: Any, path: str, requests: list[Any], guesses: _Guesses) -> 
                 transform_descriptors=None,
             )
             content.write(blob)
-    ABSENT.provide(path, content.getbuffer())
-    ABSENT.note_guess(path)
+    FILES.absent.provide(path, content.getbuffer())
+    FILES.absent.note_guess(path)
     return places
 
 
@@ -184,7 +184,7 @@ def extend(module: ModuleType) -> None:
                 done.wait()
             finally:
                 reader.storage_data = stored
-                ABSENT.withdraw(path or "")
+                FILES.absent.withdraw(path or "")
         if not LINK.job.uses_gloo:  # the ranks then gather their errors, and None for success
             CURRENT.predict = lambda: [pickle.dumps(None)] * LINK.job.nranks
         return done

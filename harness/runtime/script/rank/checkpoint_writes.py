@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from emucoll.harness.runtime.script.rank.checkpoint_reads import keep_copies
-from emucoll.harness.runtime.script.rank.file_use import FILES
+from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import transparent
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.objects import CURRENT

@@ -14,8 +14,7 @@ import torch.distributed as dist
 
 from emucoll.harness.runtime.script.messages import MESSAGE_OPS, Call, Grew, Reply, Trust
 from emucoll.harness.runtime.script.rank import buffers, combine, placeholders, rules, transfers
-from emucoll.harness.runtime.script.rank.environment import OBSERVER
-from emucoll.harness.runtime.script.rank.file_use import FILES
+from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import NotEmulated, current_stack
 from emucoll.harness.runtime.script.rank.groups import GROUPS, Group
 from emucoll.harness.runtime.script.rank.kernels import THREAD
@@ -122,7 +121,7 @@ class _Exchange:
             is_async=self._is_async,
             timeout_s=self._route.timeout_s,
         )
-        call.guards_files = op == "barrier" and (OBSERVER.has_own_misses or FILES.has_rank_files)
+        call.guards_files = op == "barrier" and (FILES.has_own_misses or FILES.has_rank_files)
         if op == "all_to_all":
             call.sent_bytes = self._bytes_by_member(inputs, collective.splits)
             call.expected_bytes = self._bytes_by_member(outputs, collective.output_splits)

@@ -11,23 +11,16 @@ import platform
 import socket
 import subprocess
 import sys
-import time
-from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from emucoll.harness.runtime.script.lines import is_users_own, is_worth_naming
-from emucoll.harness.runtime.script.listing import HIDDEN_PREFIX, without_numbers
-from emucoll.harness.runtime.script.messages import Trust
-from emucoll.harness.runtime.script.rank.absent_files import ABSENT
+from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import (
     NotEmulated,
     Replacements,
-    current_stack,
     refusal,
     transparent,
 )
@@ -75,7 +68,7 @@ def _separate_shared_memory(host: int) -> None:
         try:
             return real_open(prefix + path.lstrip("/"), flags, mode=mode)
         except FileNotFoundError:
-            OBSERVER.count_miss()
+            FILES.count_miss()
             OBSERVER.misses_shared_memory = True
         return real_open(path, flags, mode=mode)  # it may be older than the job
 
@@ -117,20 +110,11 @@ def _name_host(name: str, count: int) -> None:
 
 
 class Observer:
-    """Watches for child processes, and for a script that looks for the files of absent ranks."""
+    """Watches for child processes, and for a script that misses its host's shared memory."""
 
     def __init__(self) -> None:
         self.started_processes = 0
-        self.misses = 0
-        """How often the script has looked for a file or for shared memory in vain, or has listed a
-        folder.
-        """
         self.misses_shared_memory = False
-        self.has_own_misses = False
-        """True if the user's own code has done so, and not just a package."""
-        self._started_at = time.time()
-        self.doubt: str | None = None
-        """Why a failure may be due to the files that absent ranks have not written."""
 
     def install(self, replacements: Replacements) -> None:
         """Wrap the functions that start processes or wait for input."""
@@ -158,45 +142,6 @@ class Observer:
             return start(*arguments, **keywords)
 
         return count_and_start
-
-    def count_miss(self) -> None:
-        """Count a look for a file or for shared memory."""
-        self.misses += 1
-        if not self.has_own_misses:
-            caller = next(filter(is_worth_naming, current_stack()), None)
-            self.has_own_misses = caller is not None and is_users_own(caller.file)
-
-    def note_listing(self, folder: str) -> None:
-        """Note that the script has listed a folder."""
-        if dist.is_initialized():
-            self._note_search(folder, None)
-
-    def note_missing(self, path: Any) -> None:
-        """Note that the script has looked for a file in vain."""
-        if dist.is_initialized() and isinstance(path, str | bytes | os.PathLike):
-            folder, name = os.path.split(os.path.abspath(os.fsdecode(path)))
-            while not os.access(folder, os.F_OK) and name:
-                folder, name = os.path.split(folder)
-            self._note_search(folder, without_numbers(name))
-
-    def _note_search(self, folder: str, pattern: str | None) -> None:
-        """What the script finds is incomplete if each rank has made a file, and only a few ran."""
-        if self.doubt is not None or LINK.job.uses_gloo:
-            return
-        with suppress(OSError, ValueError):
-            if os.stat(folder).st_mtime < self._started_at:
-                return
-            families = ABSENT.families(folder)
-            listed = {name.partition(os.sep)[0] for f in families for name in f.names.values()}
-            new_patterns = Counter(
-                without_numbers(name)
-                for name in set(os.listdir(folder)) - listed
-                if not name.startswith(HIDDEN_PREFIX)
-                and os.stat(os.path.join(folder, name)).st_mtime >= self._started_at
-            )
-            if any(count > 1 and pattern in (None, each) for each, count in new_patterns.items()):
-                self.doubt = f"It looked for files in {folder}, where only real ranks have written."
-                LINK.has_read(Trust.GUESSED)
 
 
 def _runs_python(command: Any = "", *_options: object) -> bool:

@@ -3,16 +3,21 @@
 import errno
 import os
 import re
+import subprocess
 import traceback
 from collections.abc import Iterator
 from typing import Literal
 
+from emucoll.harness.runtime.layer.layer import TooLarge
+from emucoll.harness.runtime.layer.names import has_checkpoint_name
+from emucoll.harness.runtime.script.lines import OWN_FOLDERS
 from emucoll.harness.runtime.script.messages import Failed, Frame, Trust
+from emucoll.harness.runtime.script.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.script.rank import backends, cuda, cuda_memory, generators, tensors
-from emucoll.harness.runtime.script.rank.absent_files import ABSENT
 from emucoll.harness.runtime.script.rank.environment import OBSERVER
-from emucoll.harness.runtime.script.rank.foreign_checkpoints import belongs_to_foreign_checkpoint
-from emucoll.harness.runtime.script.rank.frames import OWN_FOLDER, TRANSPARENT, NotEmulated, is_own
+from emucoll.harness.runtime.script.rank.file_calls import absolute
+from emucoll.harness.runtime.script.rank.files import FILES
+from emucoll.harness.runtime.script.rank.frames import TRANSPARENT, NotEmulated, is_own
 from emucoll.harness.runtime.script.rank.groups import GROUPS
 from emucoll.harness.runtime.script.rank.link import LINK, OWN_RANKS
 from emucoll.harness.runtime.script.rank.rules import is_refusal
@@ -34,6 +39,7 @@ _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _FAILED_WRITE = re.compile(
     r"No space left on device|PytorchStreamWriter failed writing|unexpected pos"
 )
+_NO_FILE = re.compile(r"No such file|(unable|failed) to (open|create)|cannot open", re.IGNORECASE)
 _MAX_TRACEBACK_LINES, _MAX_LINE = 60, 500
 
 
@@ -78,6 +84,8 @@ def _blame(
             return "script", _summary(each)
         if isinstance(each, NotEmulated):
             return "emulation", str(each)
+        if isinstance(each, TooLarge):
+            return "emulation", f"{each.strerror}."
         if isinstance(each, MemoryError) or _OUT_OF_MEMORY.search(str(each)):
             return "memory", _summary(each)
         if getattr(each, "errno", None) in _DISK_FULL or _FAILED_WRITE.search(str(each)):
@@ -102,11 +110,15 @@ def _comes_from_socket(error: BaseException) -> bool:
     return bool(is_timeout or isinstance(error, ConnectionError) or "Address already" in str(error))
 
 
+def _is_part_of_real_checkpoint(path: str) -> bool:
+    return has_checkpoint_name(path) and FILES.real_files().has_other_version(path)
+
+
 def _misses_hosts_file(error: BaseException) -> bool:
     """The name of a host's or a rank's own file has a number in it."""
     for cause in _chain(error):
         if isinstance(cause, FileNotFoundError):
-            if belongs_to_foreign_checkpoint(str(cause.filename)):
+            if _is_part_of_real_checkpoint(os.path.abspath(str(cause.filename))):
                 return False
             folder, name = os.path.split(str(cause.filename))
             if OBSERVER.misses_shared_memory or re.search(r"\d", os.path.basename(folder) + name):
@@ -114,19 +126,35 @@ def _misses_hosts_file(error: BaseException) -> bool:
     return False
 
 
+def _may_miss_private_file(error: BaseException) -> bool:
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if frames and frames[-1].f_code.co_filename.startswith(OWN_FOLDERS):
+        return False  # the call has gone through the layer
+    is_native = isinstance(error, subprocess.CalledProcessError) or _NO_FILE.search(str(error))
+    return bool(is_native) and FILES.has_private_files()
+
+
 def _doubt(error: BaseException) -> str | None:
     for each in _chain(error):
-        if isinstance(each, FileNotFoundError):
-            OBSERVER.note_missing(each.filename)
+        if _may_miss_private_file(each):
+            return (
+                "A child process or a C library may have missed a file or a folder that the script "
+                "had made, because these stay in emucoll's private layer until the run ends. To "
+                f"let the script change a folder directly, name it in {DIRECT_VARIABLE}."
+            )
+        if isinstance(each, FileNotFoundError) and (path := absolute(each.filename)):
+            FILES.note_missing(path)
         elif _comes_from_socket(each):
             return "It uses sockets of its own, and all its ranks share this machine."
     if NotEmulated.latest is not None:
         return f"It has caught this error before: {NotEmulated.latest}"
-    if damage := ABSENT.find_damage():
+    if damage := FILES.absent.find_damage():
         return damage
-    if LINK.guessed_file is not None:
-        return f"It has read {LINK.guessed_file}, which was guessed because its rank did not run."
-    return OBSERVER.doubt
+    if file := FILES.absent.guessed_file:
+        return f"It has read {file}, which was guessed because its rank did not run."
+    if folder := FILES.incomplete_search:
+        return f"It looked for files in {folder}, where only real ranks have written."
+    return None
 
 
 def _is_raised_by_emucoll(error: BaseException) -> bool:
@@ -141,13 +169,13 @@ def _is_raised_by_emucoll(error: BaseException) -> bool:
             "tensors.py",
             "attention.py",
             "file_calls.py",
-            "file_use.py",
+            "/files.py",
             "tensor_files.py",
             "rules.py",
             "branches.py",
         )
     )
-    is_ours = code.co_filename.startswith(OWN_FOLDER)
+    is_ours = code.co_filename.startswith(OWN_FOLDERS) and not isinstance(error, OSError)
     return is_ours and not passes_on and not isinstance(error, RuntimeError | SyntaxError)
 
 
@@ -172,8 +200,8 @@ def describe_failure(error: BaseException) -> Failed:
         doubt=doubt,
         groups=GROUPS.created,
         is_refusal=is_refused,
-        new_files=LINK.new_files,
-        damage=(damage := None if is_refused else ABSENT.find_damage()),
+        new_files=FILES.new_files,
+        damage=(damage := None if is_refused else FILES.absent.find_damage()),
         misses_hosts_file=damage is None and _misses_hosts_file(error),
         overflow=LINK.overflow,
         placeholder_read=None if is_refused else LINK.placeholder_read,

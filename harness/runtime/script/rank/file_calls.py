@@ -1,37 +1,27 @@
-"""Wraps Python's functions for files. The wrappers count each call, show the files of absent ranks,
-and protect foreign checkpoints. Calls from imports and from emucoll itself pass unchanged.
+"""Wraps Python's functions for files, which already use the layer. The wrappers count each call,
+and show the files of absent ranks. Calls from imports and from emucoll itself pass unchanged.
 """
 
-import builtins
 import errno
 import io
 import os
 import shutil
 import sys
-import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any
 
-from emucoll.harness.runtime.script.listing import HIDDEN_PREFIX
-from emucoll.harness.runtime.script.rank.absent_files import ABSENT
-from emucoll.harness.runtime.script.rank.environment import OBSERVER
-from emucoll.harness.runtime.script.rank.file_use import FILES, count_bytes
-from emucoll.harness.runtime.script.rank.foreign_checkpoints import protect_file, protect_tree
-from emucoll.harness.runtime.script.rank.frames import (
-    STACKS,
-    BuiltinStandIn,
-    Replacements,
-    transparent,
-)
-from emucoll.harness.runtime.script.rank.later_files import LATER
+from emucoll.harness.runtime.layer.interception import FolderEntries, FolderEntry, replace
+from emucoll.harness.runtime.layer.names import NUMBER, is_hidden
+from emucoll.harness.runtime.layer.view import visible_path
+from emucoll.harness.runtime.script.rank.files import FILES, count_bytes
+from emucoll.harness.runtime.script.rank.frames import STACKS, Replacements, transparent
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.meter import is_scripts
 
 _ENTRIES_PER_REQUEST = 1000
 """A file server returns a long listing in parts."""
 _TESTS = ("exists", "lexists", "isfile", "isdir", "islink", "is_file", "is_dir", "is_symlink")
-_access, _listdir = os.access, os.listdir
 Handler = Callable[..., Any]
 """Gets the original function, the absolute path, and then the arguments of the call."""
 
@@ -39,7 +29,7 @@ Handler = Callable[..., Any]
 def absolute(path: Any) -> str | None:
     """Return None for a descriptor, and for what the original function is going to refuse."""
     try:
-        return os.path.abspath(os.fsdecode(path))
+        return visible_path(os.path.abspath(os.fsdecode(path)))
     except (TypeError, ValueError, OSError):
         return None
 
@@ -57,13 +47,13 @@ def handled_by(handler: Handler, original: Callable[..., Any], path_name: str = 
                 return handler(original, path, given, *arguments[1:], **others)
         return original(*arguments, **keywords)
 
-    return BuiltinStandIn(original, call)
+    return call
 
 
 def _path_of_descriptor(descriptor: Any) -> str | None:
     with suppress(OSError):
         if (path := os.readlink(f"/proc/self/fd/{descriptor}")).startswith(os.sep):
-            return None if path.startswith("/memfd:") else path
+            return None if path.startswith("/memfd:") else visible_path(path)
     return None
 
 
@@ -72,19 +62,14 @@ def _opened(
 ) -> tuple[Any, Any]:
     """Open a real or an absent file, and return it with the counts for its bytes."""
     if writes:
-        written = FILES.before_writing(path)
-        return open_path(given), FILES.note_open(path, written)
-    if (content := LATER.former_content(path)) is not None:
-        ABSENT.provide(path, content)
-        try:
-            return open_path(ABSENT.source(path)), FILES.note_open(path)
-        finally:
-            ABSENT.withdraw(path)
+        is_created = not os.path.exists(path)
+        return open_path(given), FILES.note_write(path, is_created)
     try:
-        _require_visible(path, given)
+        FILES.note_look("read" if os.access(path, os.F_OK) else "miss", path)
+        _require_current(path, given)
         return open_path(given), FILES.note_open(path)
     except FileNotFoundError:
-        if (source := ABSENT.source(path)) is None:
+        if (source := FILES.absent.source(path)) is None:
             FILES.use_of(path).metadata_calls += 1
             raise
     file, use = open_path(source), FILES.note_open(path)
@@ -93,8 +78,14 @@ def _opened(
     return file, use
 
 
-def _require_visible(path: str, given: Any) -> None:
-    if LATER.hides(path):
+def is_stale(path: str) -> bool:
+    """Return whether an absent rank would have overwritten a file. It is hidden, and stays."""
+    has_number = NUMBER.search(path) is not None
+    return has_number and os.access(path, os.F_OK) and FILES.absent.is_stale(path)
+
+
+def _require_current(path: str, given: Any) -> None:
+    if is_stale(path):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(given))
 
 
@@ -118,69 +109,63 @@ def _os_open(original: Any, path: str, given: Any, flags: int, *rest: Any, **opt
 def _stat(original: Any, path: str, given: Any, *rest: Any, **options: Any) -> Any:
     FILES.note_stat(path)
     try:
-        _require_visible(path, given)
+        _require_current(path, given)
         return original(given, *rest, **options)
     except FileNotFoundError:
-        if LATER.hides(path) or (stand_in := ABSENT.stand_in(path)) is None:
-            OBSERVER.count_miss()
-            OBSERVER.note_missing(path)
+        if (stand_in := FILES.absent.stand_in(path)) is None:
+            FILES.count_miss()
+            FILES.note_look("miss", path)
+            FILES.note_missing(path)
             raise
     status = original(stand_in, *rest, **options)
     # Working out a file's size takes long, and most calls only ask whether the file is there.
     asks_for_size = not any(frame.function in _TESTS for frame in STACKS.current()[:2])
     if isinstance(status, os.stat_result) and asks_for_size:
-        return os.stat(ABSENT.source(path, is_read=False) or stand_in)
+        return os.stat(FILES.absent.source(path, is_read=False) or stand_in)
     return status
 
 
 def _check_access(original: Any, path: str, given: Any, *rest: Any, **options: Any) -> Any:
     FILES.use_of(path).metadata_calls += 1
-    if LATER.hides(path):
-        return False
-    is_there = _access(path, os.F_OK)
-    return original(given if is_there else ABSENT.stand_in(path) or given, *rest, **options)
+    if not os.access(path, os.F_OK):
+        FILES.note_look("miss", path)
+        given = FILES.absent.stand_in(path) or given
+    return original(given, *rest, **options)
 
 
-def _names_in(path: str, given: Any) -> tuple[list[str], list[str]]:
-    """Return the names in a folder, and those that absent ranks would have added."""
-    use, absent = FILES.use_of(path), ABSENT.entries(path)
+def _read_folder(read: Callable[[Any], Any], path: str, given: Any) -> tuple[list[Any], list[str]]:
+    """Return what `read` finds in a folder, and the names that absent ranks would have added."""
+    FILES.note_look("list", path)
+    use, absent = FILES.use_of(path), FILES.absent.entries(path)
     use.listings += 1
     use.metadata_calls += 1
-    OBSERVER.count_miss()
-    OBSERVER.note_listing(path)
-    _require_visible(path, given)
+    FILES.count_miss()
+    FILES.note_search(path)
     try:
-        real = list(map(os.fsdecode, _listdir(given)))
+        real = {os.fsdecode(getattr(each, "name", each)): each for each in read(given)}
     except FileNotFoundError:
         if not absent:
             raise
-        real = []
+        real = {}
     use.metadata_calls += (len(real) + len(absent)) // _ENTRIES_PER_REQUEST
-    return real, sorted(set(absent).difference(real))
+    shown = [each for name, each in real.items() if not is_hidden(name)]
+    return shown, sorted(set(absent).difference(real))
 
 
-def _list(_original: Any, path: str, given: Any) -> list[Any]:
-    real, absent = _names_in(path, given)
-    names = [name for name in (*real, *absent) if not _is_hidden(path, name)]
-    return list(map(os.fsencode, names)) if isinstance(given, bytes) else list(names)
+def _list(original: Any, path: str, given: Any) -> list[Any]:
+    real, absent = _read_folder(original, path, given)
+    return [*real, *(map(os.fsencode, absent) if isinstance(given, bytes) else absent)]
 
 
-class _AbsentEntry:
-    """Stands in for an `os.DirEntry`."""
-
-    def __init__(self, folder: Any, name: str) -> None:
-        self.name = os.fsencode(name) if isinstance(folder, bytes) else name
-        self.path = os.path.join(folder, self.name)
-
-    def __fspath__(self) -> Any:
-        return self.path
+class _AbsentEntry(FolderEntry):
+    """Asks no file server, as the kernel's own entries would not."""
 
     def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
-        path = absolute(self.path) or ""
-        return os.stat(ABSENT.source(path, is_read=False) or ABSENT.stand_in(path) or path)
+        path, absent = absolute(self.path) or "", FILES.absent
+        return os.stat(absent.source(path, is_read=False) or absent.stand_in(path) or path)
 
     def is_dir(self, *, follow_symlinks: bool = True) -> bool:
-        return os.path.isdir(ABSENT.stand_in(absolute(self.path) or "") or self.path)
+        return os.path.isdir(FILES.absent.stand_in(absolute(self.path) or "") or self.path)
 
     def is_file(self, *, follow_symlinks: bool = True) -> bool:
         return not self.is_dir()
@@ -188,42 +173,10 @@ class _AbsentEntry:
     def is_symlink(self) -> bool:
         return False
 
-    is_junction = is_symlink
 
-
-class _Entries:
-    """Stands in for what `os.scandir` returns."""
-
-    def __init__(self, entries: list[Any]) -> None:
-        self._entries = iter(entries)
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._entries
-
-    def __next__(self) -> Any:
-        return next(self._entries)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def close(self, *_exception: object) -> None:
-        pass
-
-    __exit__ = close
-
-
-def _scan(original: Any, path: str, given: Any) -> Any:
-    real, absent = _names_in(path, given)
-    if not (absent or any(_is_hidden(path, name) for name in real)):
-        return original(given)
-    entries = (
-        [e for e in original(given) if not _is_hidden(path, os.fsdecode(e.name))] if real else []
-    )
-    return _Entries([*entries, *(_AbsentEntry(given, name) for name in absent)])
-
-
-def _is_hidden(folder: str, name: str) -> bool:
-    return name.startswith(HIDDEN_PREFIX) or LATER.hides(f"{folder}{os.sep}{name}")
+def _scan(original: Any, path: str, given: Any) -> FolderEntries:
+    real, absent = _read_folder(original, path, given)
+    return FolderEntries([*real, *(_AbsentEntry(given, name) for name in absent)])
 
 
 def _count(original: Any, path: str, *arguments: Any, **options: Any) -> Any:
@@ -231,23 +184,11 @@ def _count(original: Any, path: str, *arguments: Any, **options: Any) -> Any:
     return original(*arguments, **options)
 
 
-def _make_folder(original: Any, path: str, *arguments: Any, **options: Any) -> None:
-    is_hidden, written = LATER.hides(path), FILES.before_writing(path, is_folder=True)
-    try:
-        _count(original, path, *arguments, **options)
-    except FileExistsError:
-        if not is_hidden:
-            raise
-        os.utime(path)  # so that the other ranks no longer take it for an earlier attempt's
-    FILES.note_written(written)
-
-
 def _remove(original: Any, path: str, given: Any, **options: Any) -> None:
-    protect_file(path)
     try:
         _count(original, path, given, **options)
     except FileNotFoundError:
-        if not ABSENT.remove(path):
+        if not FILES.absent.remove(path):
             raise
 
 
@@ -255,27 +196,18 @@ def _remove_folder(original: Any, path: str, given: Any, **options: Any) -> None
     try:
         _count(original, path, given, **options)
     except OSError as error:
-        is_full = error.errno == errno.ENOTEMPTY
-        if not (is_full and all(name.startswith(HIDDEN_PREFIX) for name in _listdir(path))):
+        if error.errno != errno.ENOTEMPTY or not all(map(is_hidden, os.listdir(path))):
             raise
         shutil.rmtree(path)
 
 
-def _remove_tree(original: Any, path: str, *arguments: Any, **options: Any) -> None:
-    protect_tree(path)
-    _count(original, path, *arguments, **options)
-
-
 def _rename(original: Any, path: str, given: Any, dst: Any, **options: Any) -> None:
-    target = absolute(dst) or path
-    protect_file(path)
-    protect_tree(path)
-    written = FILES.before_writing(target, os.path.isdir(path))
     _count(original, path, given, dst, **options)
-    FILES.note_written(written)
+    if (target := absolute(dst)) and not os.path.isdir(target):
+        FILES.note_new_file(target)
 
 
-def install(replacements: Replacements) -> None:
+def install(_replacements: Replacements) -> None:
     """Replace the functions."""
     handlers: dict[str, Handler] = {
         "open": _os_open,
@@ -286,7 +218,7 @@ def install(replacements: Replacements) -> None:
         "access": _check_access,
         "listdir": _list,
         "scandir": _scan,
-        "mkdir": _make_folder,
+        "mkdir": _count,
         "chmod": _count,
         "utime": _count,
         "remove": _remove,
@@ -295,15 +227,10 @@ def install(replacements: Replacements) -> None:
         "rename": _rename,
         "replace": _rename,
     }
-    for name, handler in handlers.items():
-        original = getattr(os, name)
-        stand_in = handled_by(handler, original, "src" if handler is _rename else "path")
-        stand_in.__module__ = "os"  # where a pickle looks for it
-        replacements.set(os, name, stand_in)
-        for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            if original in functions:
-                functions.add(stand_in)
-    builtins.open = io.open = handled_by(_open, io.open, "file")
-    io.open.__module__ = "io"
-    tarfile.bltn_open = io.open  # type: ignore[attr-defined]
-    shutil.rmtree = handled_by(_remove_tree, shutil.rmtree)
+    functions = {
+        name: handled_by(handler, getattr(os, name), "src" if handler is _rename else "path")
+        for name, handler in handlers.items()
+    }
+    replace(os, functions)
+    replace(io, {"open": handled_by(_open, io.open, "file")})
+    replace(shutil, {"rmtree": handled_by(_count, shutil.rmtree)})

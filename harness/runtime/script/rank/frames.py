@@ -2,16 +2,16 @@
 
 import dis
 import functools
-import os
 import sys
 import traceback
 from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, TypeVar
 
+from emucoll.harness.runtime.layer.interception import BuiltinStandIn
+from emucoll.harness.runtime.script.lines import OWN_FOLDERS
 from emucoll.harness.runtime.script.messages import Frame, Stack
 
-OWN_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 TRANSPARENT: set[CodeType] = set()
 """The code of emucoll's functions whose time is the script's, because they only pass a call on."""
 
@@ -60,25 +60,12 @@ def dispatch_again(operator: Any, arguments: Any, keywords: Any) -> Any:
     return operator._op(*arguments, **keywords)
 
 
-class BuiltinStandIn:
-    """Stands in for a built-in function, which does not become a method in a class."""
-
-    def __init__(self, original: Callable[..., Any], function: Callable[..., Any]) -> None:
-        functools.update_wrapper(self, original)
-        self._function = function
-
-    @transparent
-    def __call__(self, /, *arguments: Any, **keywords: Any) -> Any:
-        """Call the replacement."""
-        return self._function(*arguments, **keywords)
-
-    def __reduce__(self) -> str:
-        return str(vars(self)["__name__"])
+transparent(BuiltinStandIn.__call__)
 
 
 def is_own(file: str) -> bool:
     """Return whether a file is part of the emulation, or of what has started it."""
-    return file.startswith(OWN_FOLDER) or file in ("<frozen runpy>", "<string>")
+    return file.startswith(OWN_FOLDERS) or file in ("<frozen runpy>", "<string>")
 
 
 @functools.cache

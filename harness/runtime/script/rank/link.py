@@ -14,16 +14,12 @@ from emucoll.harness.runtime.script.messages import (
     Failed,
     Job,
     Message,
-    NewFile,
     Reply,
     Request,
-    Sleep,
     Stack,
-    StoreRequest,
     Trust,
 )
 from emucoll.harness.runtime.script.rank.frames import current_stack
-from emucoll.harness.runtime.script.rank.later_files import LATER
 from emucoll.harness.runtime.script.rank.meter import METER
 
 OWN_RANKS = (
@@ -44,6 +40,8 @@ class Link:
     rank: int
     stop: Callable[[Stack], NoReturn]
     """Ends the rank as `--until` does."""
+    before_request: Callable[[Request], None]
+    after_reply: Callable[[Request, Reply], None]
     _connection: Connection
 
     def __init__(self) -> None:
@@ -52,9 +50,6 @@ class Link:
         self.overflow: Stack | None = None
         """The first reduction whose result has not fitted into its type."""
         self.placeholder_read: Stack | None = None
-        self.guessed_file: str | None = None
-        self.new_files: list[NewFile] = []
-        """The files that have not been reported to the coordinator yet."""
         self.requests: Counter[Stack] = Counter()
         self.paused = Elapsed()
         """The script's sleeps, and its waits for child processes."""
@@ -68,8 +63,6 @@ class Link:
     def connect(self, rank: int, descriptor: int) -> None:
         """Make this process the given rank."""
         self.rank, self._pid, self._connection = rank, os.getpid(), Connection(descriptor)
-        later_files, LATER.leftovers = self._connection.recv()
-        LATER.expect(later_files)
 
     @property
     def is_rank(self) -> bool:
@@ -106,17 +99,11 @@ class Link:
         request.trust, request.read_trust = max(request.trust, self.trust), self.trust
         request.blocks_main_thread = threading.current_thread() is threading.main_thread()
         request.heavy_imports = tuple(name for name in _HEAVY_IMPORTS if name in sys.modules)
-        request.new_files, self.new_files = self.new_files, []
+        self.before_request(request)
         self.requests[request.stack] += 1
         self.send(request)  # type: ignore[arg-type]
         reply = self._receive(request.serial) if request.awaits_reply else Reply(request.serial)
-        # A sleep or a key of the store may be how the script waits for a file.
-        is_wait = isinstance(request, Sleep) or (
-            isinstance(request, StoreRequest) and request.is_scripts and request.op != "set"
-        )
-        LATER.advance(reply.answered_at)
-        if is_wait:
-            LATER.expect([])
+        self.after_reply(request, reply)
         if reply.should_stop:
             self.stop(request.stack)
         return reply

@@ -43,7 +43,7 @@ from emucoll.harness.runtime.script.rank import (
 )
 from emucoll.harness.runtime.script.rank.environment import OBSERVER
 from emucoll.harness.runtime.script.rank.errors import describe_failure
-from emucoll.harness.runtime.script.rank.file_use import FILES
+from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import Replacements, current_stack, transparent
 from emucoll.harness.runtime.script.rank.generators import GPU_GENERATOR
 from emucoll.harness.runtime.script.rank.kernels import enter_mode
@@ -55,8 +55,9 @@ from emucoll.harness.spec.script import script_file
 from emucoll.source_files import loaded_files
 
 
-def install() -> None:
-    """Replace NCCL, gloo, the stores and CUDA. This is the same for all ranks."""
+def install(temporary_folder: str) -> None:
+    """Replace the files, NCCL, gloo, the stores and CUDA. This is the same for all ranks."""
+    FILES.install_layer(temporary_folder)
     replacements = Replacements()
     gpu, communication = (cuda, tensors, cuda_operators, attention), (groups, objects, store)
     for module in (*gpu, *communication, pauses, transfers, file_calls, tensor_files, steps):
@@ -66,13 +67,13 @@ def install() -> None:
     replacements.apply()
 
 
-def run_rank(stop_at: Breakpoint | None, dump_descriptor: int) -> NoReturn:
+def run_rank(stop_at: Breakpoint | None, dump_descriptor: int, is_late: bool) -> NoReturn:
     """Run the script as the rank that `LINK` is connected as."""
     os.write(dump_descriptor, bytes(LINE_BYTES))
     faulthandler.enable(dump_descriptor, all_threads=False)
     faulthandler.register(DUMP_SIGNAL, dump_descriptor, all_threads=True)
     environment.set_variables()
-    FILES.start()
+    FILES.start(is_late)
     # Processes that are started one by one have different random numbers.
     torch.default_generator.seed()
     GPU_GENERATOR.seed()
@@ -173,8 +174,8 @@ def _finish(stopped_at: Stack | None) -> NoReturn:
             placeholder_read=LINK.placeholder_read,
             groups=groups.GROUPS.created,
             file_uses=dict(FILES.uses),
-            new_files=LINK.new_files,
-            guessed_file=LINK.guessed_file,
+            new_files=FILES.new_files,
+            guessed_file=FILES.absent.guessed_file,
             steps=steps.STEPS.summarize(),
             module_files=tuple(loaded_files(list(sys.modules)).values()),
             stopped_at=stopped_at,

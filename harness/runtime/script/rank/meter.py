@@ -9,11 +9,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from types import FrameType
 
-from emucoll.harness.runtime.script.lines import is_users_own
+from emucoll.harness.runtime.script.lines import OWN_FOLDERS, is_users_own
 from emucoll.harness.runtime.script.messages import SAMPLE_INTERVAL_S, Sample, Stack
 from emucoll.harness.runtime.script.rank.alarm import Alarm
 from emucoll.harness.runtime.script.rank.frames import (
-    OWN_FOLDER,
     TRANSPARENT,
     as_script,
     dispatch_again,
@@ -165,7 +164,7 @@ def _is_emulating(frame: FrameType | None) -> bool:
         return True
     if (caller := frame_to_charge(frame)) and caller.f_code is dispatch_again.__code__:
         return True
-    while frame is not None and not frame.f_code.co_filename.startswith(OWN_FOLDER):
+    while frame is not None and not frame.f_code.co_filename.startswith(OWN_FOLDERS):
         frame = frame.f_back
     return frame is not None and frame.f_code not in TRANSPARENT
 

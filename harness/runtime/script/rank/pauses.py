@@ -18,10 +18,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
+from emucoll.harness.runtime.layer.interception import BuiltinStandIn
 from emucoll.harness.runtime.script.messages import Elapsed, Sleep, Stack, Trust
-from emucoll.harness.runtime.script.rank.environment import OBSERVER
+from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import (
-    BuiltinStandIn,
     Replacements,
     current_stack,
     transparent,
@@ -61,7 +61,7 @@ class _Pauses:
             return
         began_s, stack = _real_clock(), current_stack()
         latest_stack, misses = self._latest
-        has_missed = OBSERVER.misses > misses
+        has_missed = FILES.misses > misses
         request = Sleep(
             stack=stack,
             trust=Trust.EXACT,
@@ -69,7 +69,7 @@ class _Pauses:
             is_polling=stack == latest_stack and (has_missed or _is_in_while_loop(stack)),
             has_helpers=threading.active_count() > 1 or _has_children(),
         )
-        self._latest = stack, OBSERVER.misses
+        self._latest = stack, FILES.misses
         LINK.ask(request)
         self.skipped_s += max(0.0, seconds - (_real_clock() - began_s))
         self.seconds[stack] += seconds

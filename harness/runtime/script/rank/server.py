@@ -32,7 +32,7 @@ _MAX_MESSAGE_BYTES = 1 << 22
 _EXTENSIONS = {
     "torch.distributed.checkpoint.default_planner": ("checkpoint_plans",),
     "torch.distributed.checkpoint.filesystem": ("checkpoint_writes", "checkpoint_reads"),
-    "safetensors.torch": ("tensor_files",),
+    **dict.fromkeys(("safetensors", "tokenizers", "pyarrow"), ("tensor_files",)),
 }
 """The modules of this package whose function `extend` gets a module once that is imported."""
 
@@ -77,7 +77,7 @@ def serve() -> None:
     _watch_imports(stop_at)
     from emucoll.harness.runtime.script.rank import main
 
-    main.install()
+    main.install(folder)
     atexit._clear()  # a rank runs the script's exit handlers, and none of these
     with suppress(ConnectionError):
         while (received := socket.recv_fds(control, 4096, 3))[0]:
@@ -96,7 +96,7 @@ def serve() -> None:
                 for standard_stream in (1, 2):
                     os.dup2(output, standard_stream)
                 LINK.connect(request.rank, link)
-                main.run_rank(stop_at, dump)
+                main.run_rank(stop_at, dump, request.is_late)
             for descriptor in received[1]:
                 os.close(descriptor)
             control.send(pickle.dumps(pid))

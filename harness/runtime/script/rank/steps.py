@@ -14,7 +14,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from emucoll.harness.runtime.script.messages import Stack, Steps
-from emucoll.harness.runtime.script.rank.file_use import FILES
+from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import Replacements, current_stack, transparent
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.meter import METER

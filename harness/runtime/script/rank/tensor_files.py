@@ -1,17 +1,18 @@
-"""Follows the functions of PyTorch, NumPy and safetensors that reach files without Python's."""
+"""Follows the functions of PyTorch and of other libraries that reach files without Python's."""
 
 import os
 from collections.abc import Callable
-from types import ModuleType
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 import torch
 
+from emucoll.harness.runtime.layer.interception import BuiltinStandIn
+from emucoll.harness.runtime.layer.layer import TooLarge
 from emucoll.harness.runtime.script.messages import FileUse, Trust
-from emucoll.harness.runtime.script.rank.absent_files import ABSENT
-from emucoll.harness.runtime.script.rank.file_calls import absolute, handled_by
-from emucoll.harness.runtime.script.rank.file_use import FILES
+from emucoll.harness.runtime.script.rank.file_calls import absolute, is_stale
+from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import Replacements, as_script, transparent
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.marks import mark
@@ -27,8 +28,6 @@ class _AbsentArchive:
     would need more memory than this machine has.
     """
 
-    loaded_bytes = 0
-
     def __init__(self, reader: Any, use: FileUse) -> None:
         self._reader, self._use = reader, use
 
@@ -36,8 +35,8 @@ class _AbsentArchive:
         return getattr(self._reader, name)
 
     def get_storage_from_record(self, name: str, nbytes: int, kind: Any) -> Any:
-        _AbsentArchive.loaded_bytes += nbytes
-        if _AbsentArchive.loaded_bytes <= _COPIED_BYTES or nbytes < _LARGE_BYTES:
+        FILES.loaded_absent_bytes += nbytes
+        if FILES.loaded_absent_bytes <= _COPIED_BYTES or nbytes < _LARGE_BYTES:
             return as_script(self._reader.get_storage_from_record, name, nbytes, kind)
         with torch._C._DisableTorchDispatch():
             tensor = torch._C._VariableFunctions.empty(nbytes, dtype=torch.uint8, device="cpu")
@@ -49,23 +48,99 @@ class _AbsentArchive:
         return tensor
 
 
-def _before_writing(given: Any) -> Callable[[], None]:
-    """Protect a file that native code is going to write. Return what counts it afterwards."""
-    if (path := absolute(given)) is None or not LINK.is_rank:
-        return lambda: None
-    written = FILES.before_writing(path)
+def _for_reading(given: Any) -> Any:
+    """Return where native code finds a file of the layer, or one of an absent rank."""
+    if (path := absolute(given)) is None:
+        return given
+    if LINK.is_rank:
+        FILES.note_look("read", path)
+        if is_stale(path) or not os.path.exists(path):
+            return FILES.absent.source(path) or given
+    with suppress(FileNotFoundError):  # the library has its own words for that
+        if (location := FILES.layer.locate(os.fsdecode(given))) != path:
+            return location
+    return given
+
+
+def _for_writing(given: Any) -> tuple[str, Callable[[], None]]:
+    """Return where native code has to write a file, and what counts that file afterwards."""
+    path, is_created = os.path.abspath(os.fsdecode(given)), not os.path.exists(given)
+    os.close(os.open(given, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
+    location = FILES.layer.locate(os.fsdecode(given))
 
     def count() -> None:
-        FILES.note_open(path, written).written_bytes += os.path.getsize(path)
+        if LINK.is_rank:
+            FILES.note_write(path, is_created).written_bytes += os.path.getsize(location)
 
-    return count
+    return location, count
 
 
-def _map(original: Any, path: str, given: Any, *rest: Any, **options: Any) -> Any:
-    source = None if os.path.exists(path) else ABSENT.source(path)
-    storage = original(source or given, *rest, **options)
-    FILES.note_open(path).mapped_bytes += storage.nbytes()
-    return storage
+def _native_reader(read: Callable[..., Any], keyword: str) -> Any:
+    """Wrap a function whose first argument is a path."""
+
+    @transparent
+    def read_in_layer(*arguments: Any, **keywords: Any) -> Any:
+        given = arguments[0] if arguments else keywords.pop(keyword)
+        return read(_for_reading(given), *arguments[1:], **keywords)
+
+    return BuiltinStandIn(read, read_in_layer)
+
+
+def _native_writer(write: Callable[..., Any], keyword: str) -> Any:
+    """Wrap a function whose second argument is a path."""
+
+    @transparent
+    def write_in_layer(first: Any, *arguments: Any, **keywords: Any) -> None:
+        location, count = _for_writing(arguments[0] if arguments else keywords.pop(keyword))
+        write(first, location, *arguments[1:], **keywords)
+        count()
+
+    return write_in_layer
+
+
+def _mapper(original: Callable[..., Any]) -> Any:
+    """Wrap a function that maps a file, and that can change it if the mapping is shared."""
+
+    @transparent
+    def map_file(filename: Any, shared: bool | None = False, *rest: Any, **options: Any) -> Any:
+        location, is_shared = _for_mapping(filename, bool(shared))
+        mapped = original(location, is_shared, *rest, **options)
+        _count_mapping(filename, mapped)
+        return mapped
+
+    return BuiltinStandIn(original, map_file)
+
+
+def _for_mapping(given: Any, is_shared: bool) -> tuple[str, bool]:
+    try:
+        if is_shared:
+            os.close(os.open(given, os.O_RDWR | os.O_CREAT, 0o600))
+    except TooLarge:  # the script's changes then stay in its memory
+        is_shared = False
+    return os.fsdecode(_for_reading(given)), is_shared
+
+
+def _count_mapping(given: Any, mapped: Any) -> None:
+    if (path := absolute(given)) and LINK.is_rank:
+        nbytes = mapped.nbytes if torch.is_tensor(mapped) else mapped.nbytes()
+        FILES.note_open(path).mapped_bytes += nbytes
+
+
+def _map_large_arrays_privately() -> None:
+    """The default mode of `np.memmap` allows writing, although most scripts only read with it."""
+    create = np.memmap.__new__
+
+    @transparent
+    def create_array(
+        cls: Any, filename: Any, dtype: Any = np.uint8, *rest: Any, **options: Any
+    ) -> Any:
+        try:
+            return create(cls, filename, dtype, *rest, **options)
+        except TooLarge:
+            options.pop("mode", None)
+            return create(cls, filename, dtype, "c", *rest[1:], **options)
+
+    np.memmap.__new__ = staticmethod(create_array)  # type: ignore[method-assign,assignment]
 
 
 def install(_replacements: Replacements) -> None:
@@ -82,8 +157,8 @@ def install(_replacements: Replacements) -> None:
 
     @transparent
     def begin_archive(self: Any, name: str) -> None:
-        self.count_bytes = _before_writing(name)
-        open_writer(self, name)
+        location, self.count_bytes = _for_writing(name)
+        open_writer(self, location)
 
     @transparent
     def end_archive(self: Any, *exception: Any) -> None:
@@ -91,7 +166,9 @@ def install(_replacements: Replacements) -> None:
         self.count_bytes()
 
     reader.__init__, writer.__init__, writer.__exit__ = open_archive, begin_archive, end_archive
-    torch.UntypedStorage.from_file = handled_by(_map, torch.UntypedStorage.from_file, "filename")
+    torch.UntypedStorage.from_file = _mapper(torch.UntypedStorage.from_file)
+    torch.from_file = _mapper(torch.from_file)
+    _map_large_arrays_privately()
     read_array = np.fromfile
 
     @transparent
@@ -105,14 +182,13 @@ def install(_replacements: Replacements) -> None:
     np.fromfile = read_and_count
 
 
-def extend(module: ModuleType) -> None:
-    """Wrap the writer of `safetensors.torch`, once the script has imported it."""
-    write = module.serialize_file
-
-    @transparent
-    def write_and_count(tensors: Any, filename: Any, *arguments: Any, **keywords: Any) -> None:
-        count_bytes = _before_writing(filename)
-        write(tensors, filename, *arguments, **keywords)
-        count_bytes()
-
-    module.serialize_file = write_and_count  # type: ignore[attr-defined]
+def extend(module: Any) -> None:
+    """Wrap the native functions of a package, once the script has imported it."""
+    if module.__name__ == "safetensors":
+        module.safe_open = _native_reader(module.safe_open, "filename")
+        module.serialize_file = _native_writer(module.serialize_file, "filename")
+    elif module.__name__ == "tokenizers":
+        module.Tokenizer.from_file = _native_reader(module.Tokenizer.from_file, "path")
+        module.Tokenizer.save = _native_writer(module.Tokenizer.save, "path")
+    else:
+        module.memory_map = _native_reader(module.memory_map, "path")

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
+from emucoll.harness.runtime.processes.signals import postpone_signals
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
     count_changed_files,
-    postpone_signals,
     temporary_worktree,
     working_tree,
 )

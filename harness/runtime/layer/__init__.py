@@ -1,0 +1,7 @@
+"""A private layer over the file system, which keeps users' code from changing their files.
+
+The code sees the real files together with its own changes, which are stored in a folder of
+emucoll's. `view` reads through the layer, `layer` records changes, and `interception` makes
+Python's functions use both. Once the code has ended, `outputs` lets its ordinary outputs appear
+among the real files. `workspace` does all this for a command. Nothing here knows PyTorch or ranks.
+"""

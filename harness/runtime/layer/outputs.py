@@ -1,0 +1,306 @@
+"""Sorts the changes of a layer into ordinary outputs and those that have to be kept apart.
+
+Two rules protect the user's files, and neither depends on a name:
+
+- A file that emucoll has not written is never replaced or removed.
+- It grows only by what the script has appended.
+
+What remains is whether something new may appear. It may not if a real job could resume from it in
+place of its own checkpoint. For that there is only evidence: the names, and what the script has
+read or looked for. A wrong guess in one direction merely keeps an ordinary file apart.
+"""
+
+import errno
+import os
+import shutil
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from emucoll.harness.runtime.layer.checkpoints import RealFiles
+from emucoll.harness.runtime.layer.layer import MAX_COPIED_BYTES, Layer, is_partial, remove_tree
+from emucoll.harness.runtime.layer.names import (
+    HIDDEN_PREFIX,
+    TABLE_SUFFIXES,
+    TENSOR_SUFFIXES,
+    has_checkpoint_name,
+    has_log_name,
+    is_hidden,
+    without_numbers,
+)
+from emucoll.harness.runtime.layer.view import REAL, REMOVED, Entry, View
+
+_REAL_FILES = View((REAL,))
+
+
+class Change(NamedTuple):
+    """A file or a whole folder that a layer has added, replaced, removed or appended to."""
+
+    path: str
+    before: Entry
+    after: Entry
+    appended_at: int | None
+    """The position from which the file is new, if the script has only appended to it."""
+
+    @property
+    def is_hidden(self) -> bool:
+        """True for a file of emucoll's own."""
+        return is_hidden(self.path)
+
+
+def appended_files(layer: Layer) -> dict[str, int]:
+    """Return the earlier size of each file that was only ever opened for appending."""
+    records = layer.records()
+    changed = {record.path for record in records if record.kind == "change"}
+    appends = (r for r in reversed(records) if r.kind == "append" and r.path not in changed)
+    return {record.path: record.size for record in appends}
+
+
+def find_changes(layer: Layer) -> list[Change]:
+    """Return how a layer differs from what is below it now."""
+    appended, changes, folders = appended_files(layer), [], ["/"]
+    while folders:
+        folder = folders.pop()
+        folder_before, folder_after = layer.before.at(folder), layer.now.at(folder)
+        for name in sorted(os.listdir(layer.tree + folder)):
+            before = layer.before.child(folder_before, name)
+            after = layer.now.child(folder_after, name)
+            if before.is_folder and after.is_folder:
+                if layer.tree in after.trees:
+                    folders.append(after.path)
+            elif not _is_unchanged(before, after):
+                size = appended.get(after.path)
+                is_longer = size is not None and _has_grown(before, after, size)
+                changes.append(Change(after.path, before, after, size if is_longer else None))
+    return changes
+
+
+def _is_unchanged(before: Entry, after: Entry) -> bool:
+    """A file may have been opened for writing, and closed again."""
+    if not (before.location and after.location):
+        return before.location == after.location
+    old, new = os.lstat(before.location), os.lstat(after.location)
+    if (old.st_mode, old.st_size) != (new.st_mode, new.st_size) or not stat.S_ISREG(old.st_mode):
+        return False
+    if os.path.samestat(old, new) or not old.st_size:
+        return True
+    may_be_copy = old.st_mtime_ns == new.st_mtime_ns and old.st_size <= MAX_COPIED_BYTES
+    return may_be_copy and _begins_alike(before, after, old.st_size)
+
+
+def _has_grown(before: Entry, after: Entry, size: int) -> bool:
+    """A script can also shorten a file that it has opened for appending."""
+    if not (stat.S_ISREG(before.mode) and stat.S_ISREG(after.mode)):
+        return False
+    if os.path.getsize(after.location) <= size:
+        return False
+    return is_partial(after) or _begins_alike(before, after, size)
+
+
+def _begins_alike(before: Entry, after: Entry, size: int) -> bool:
+    with open(before.location, "rb") as old, open(after.location, "rb") as new:
+        return old.read(size) == new.read(size)
+
+
+class Sorter:
+    """Decides about the changes of one layer, before any of them is applied."""
+
+    def __init__(self, layer: Layer, real: RealFiles) -> None:
+        self._layer, self._real = layer, real
+        records = layer.records()
+        self._read = {record.path for record in records if record.kind == "read"}
+        self._read_patterns = set(map(without_numbers, self._read))
+        self._missed = {without_numbers(r.path) for r in records if r.kind == "miss"}
+        self._listed = {record.path for record in records if record.kind == "list"}
+        self._has_resumed = any(map(real.is_checkpoint, self._read))
+
+    def kept_apart(self, changes: list[Change]) -> list[Change]:
+        """Return the changes that must not reach the real files."""
+        apart = {change for change in changes if self._concerns_real_checkpoint(change)}
+        # Where the script removes the user's data, it is rotating checkpoints of some form.
+        removed = (change.path for change in changes if not change.after.location)
+        rotated = {os.path.dirname(path) for path in removed if self._real.has_data(path)}
+        for change in changes:
+            folder = os.path.dirname(change.path)
+            if folder in rotated and not (
+                self._real.is_general(folder) or self._is_log(change.path)
+            ):
+                apart.add(change)
+        if apart:  # the other parts of the new checkpoint, and pointers to it, may be anywhere
+            apart.update(filter(self._may_be_state, changes))
+        apart.update(filter(self._cannot_be_applied, changes))
+        # emucoll's description of a folder's files has to stay with them.
+        folders = {os.path.dirname(change.path) for change in apart}
+        apart.update(c for c in changes if c.is_hidden and os.path.dirname(c.path) in folders)
+        return [change for change in changes if change in apart]
+
+    def _cannot_be_applied(self, change: Change) -> bool:
+        if not _REAL_FILES.at(os.path.dirname(change.path)).is_folder:
+            return True  # its folder has been kept apart
+        real = _REAL_FILES.at(change.path)
+        if real.location != change.before.location or len(change.before.trees) > 1:
+            return True  # an earlier change to it has been kept apart
+        if change.appended_at is not None:
+            is_state = without_numbers(change.path) in self._read_patterns
+            return is_state and not (has_log_name(change.path) or self._is_emulated(real))
+        for file in self._layer.now.files(change.after):
+            is_renamed = file.location != self._layer.tree + file.path
+            if is_partial(file) or (is_renamed and not self._real.is_emulated(file.location)):
+                return True
+        return bool(real.location) and not self._is_emulated(real)
+
+    def _is_emulated(self, real: Entry) -> bool:
+        children = _REAL_FILES.children(real) if real.is_folder else ()
+        return self._real.is_emulated(real.path) and all(map(self._is_emulated, children))
+
+    def _concerns_real_checkpoint(self, change: Change) -> bool:
+        real, path, folder = self._real, change.path, os.path.dirname(change.path)
+        if change.is_hidden:
+            return False
+        for file in _REAL_FILES.files(_REAL_FILES.at(path)):
+            is_state = has_checkpoint_name(file.path) or file.path in self._read
+            if is_state and real.is_data(file.path):
+                return True
+        if real.has_other_version(path):
+            return True
+        files = self._files(change)
+        if files and all(map(self._is_log, files)) and not has_checkpoint_name(path):
+            return False
+        is_sought = files == [path] and without_numbers(path) in self._missed
+        # A real job would find such a marker or pointer. Weights are a checkpoint of their own.
+        if is_sought and self._has_resumed and not path.endswith(TENSOR_SUFFIXES):
+            return True
+        is_general = real.is_general(folder)
+        would_belong = not is_general or has_checkpoint_name(path) or is_sought
+        if would_belong and real.holds_checkpoint(folder):
+            return True
+        if folder in self._listed and self._has_read_alike(change):
+            return True
+        return (folder in self._listed or not is_general) and self._has_twin(change, files)
+
+    def _has_read_alike(self, change: Change) -> bool:
+        """Return whether the script has read a real entry of the same folder and the same kind."""
+        folder, suffix = os.path.dirname(change.path), os.path.splitext(change.path)[1]
+        for file in self._read:
+            if file.startswith(f"{folder}/") and self._real.is_data(file):
+                if change.after.is_folder:
+                    is_alike = os.path.dirname(file) != folder and not self._real.is_general(folder)
+                else:
+                    is_alike = os.path.dirname(file) == folder and file.endswith(suffix)
+                if is_alike:
+                    return True
+        return False
+
+    def _has_twin(self, change: Change, files: list[str]) -> bool:
+        """Return whether a folder beside a new one has the same files of a checkpoint, as
+        `runs/calm-owl/last.ckpt` has beside `runs/brave-fox/last.ckpt`.
+        """
+
+        def within_sibling(path: str) -> str:
+            return without_numbers(os.path.relpath(path, folder).partition("/")[2])
+
+        folder = os.path.dirname(change.path)
+        own = {within_sibling(file) for file in files if has_checkpoint_name(file)} - {""}
+        others = self._real.checkpoints_below(folder) if own else ()
+        return any(within_sibling(other) in own for other in others)
+
+    def _may_be_state(self, change: Change) -> bool:
+        files = [file for file in self._files(change) if not self._is_log(file)]
+        if has_checkpoint_name(change.path) or any(map(has_checkpoint_name, files)):
+            return True
+        pattern = without_numbers(change.path)
+        is_consulted = pattern in self._missed or pattern in self._read_patterns
+        return stat.S_ISLNK(change.after.mode) or (is_consulted and files == [change.path])
+
+    def _is_log(self, file: str) -> bool:
+        is_table = file.endswith(TABLE_SUFFIXES) and not has_checkpoint_name(file)
+        return has_log_name(file) or (is_table and without_numbers(file) not in self._read_patterns)
+
+    def _files(self, change: Change) -> list[str]:
+        """Return the paths of the files that a change adds or removes."""
+        layer = self._layer
+        files = (*layer.before.files(change.before), *layer.now.files(change.after))
+        return sorted({file.path for file in files if not is_hidden(file.path)})
+
+
+def earlier_files(layer: Layer, change: Change) -> Iterator[tuple[str, bool]]:
+    """Yield each file that a change has overwritten or removed, and whether it is still there."""
+    if change.appended_at is None:
+        for file in layer.before.files(change.before):
+            if not is_hidden(file.path):
+                yield file.path, bool(layer.now.at(file.path).location)
+
+
+def fetch_renamed(layer: Layer, change: Change, real: RealFiles) -> None:
+    """Give the layer the renamed files that emulated runs have written, whose old names may go."""
+    for file in list(layer.now.files(change.after)):
+        own = layer.tree + file.path
+        is_kept = any(file.location.startswith(tree) for tree in layer.before.trees if tree != REAL)
+        if file.location != own and (is_kept or real.is_emulated(file.location)):
+            os.unlink(own)
+            try:
+                os.link(file.location, own)
+            except OSError:  # another file system, or one without hard links
+                shutil.copy2(file.location, own)
+
+
+def apply_to_real_files(layer: Layer, change: Change) -> None:
+    """Make a change that `Sorter` has let pass. After an OSError, the layer still has it."""
+    if change.appended_at is not None:
+        _append(change, os.open(change.path, os.O_WRONLY | os.O_APPEND))
+        return
+    own = layer.tree + change.path
+    is_same_kind = change.after.location and change.before.is_folder == change.after.is_folder
+    if change.before.location and not is_same_kind:
+        remove_tree(change.path)
+    if not change.after.location:
+        return
+    _drop_markers(own)
+    try:
+        _rename(own, change)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        # A real job must not find half of a file or of a folder.
+        unfinished = f"{os.path.dirname(change.path)}/{HIDDEN_PREFIX}new-{os.urandom(4).hex()}"
+        try:
+            if change.after.is_folder:
+                shutil.copytree(own, unfinished, symlinks=True)
+            else:
+                shutil.copy2(own, unfinished, follow_symlinks=False)
+            _rename(unfinished, change)
+        finally:
+            remove_tree(unfinished)
+
+
+def _rename(source: str, change: Change) -> None:
+    # Another program may have made the path since it was looked at.
+    is_replaced = change.before.location and not change.before.is_folder
+    if os.path.lexists(change.path) and not is_replaced and not change.after.is_folder:
+        raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
+    os.rename(source, change.path)  # it replaces no folder but an empty one
+
+
+def _drop_markers(top: str) -> None:
+    for folder, _, names in os.walk(top) if not os.path.islink(top) else ():
+        for name in names:
+            with suppress(OSError):  # most files are no links
+                if os.readlink(f"{folder}/{name}") == REMOVED:
+                    os.unlink(f"{folder}/{name}")
+
+
+def apply_to_layer(layer: Layer, change: Change, lower: Layer) -> None:
+    """Move a change into the layer below."""
+    if change.appended_at is not None and is_partial(change.after):
+        _append(change, lower.open(change.path, os.O_WRONLY | os.O_APPEND))
+    elif change.after.location:
+        lower.put(layer.tree + change.path, change.path)
+    else:
+        lower.erase(change.path)
+
+
+def _append(change: Change, descriptor: int) -> None:
+    with open(descriptor, "ab") as target, open(change.after.location, "rb") as source:
+        source.seek(change.appended_at or 0)
+        shutil.copyfileobj(source, target)

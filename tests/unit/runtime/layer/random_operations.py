@@ -1,0 +1,142 @@
+"""Applies random operations to the working folder, and prints what each has observed.
+
+Usage: SEED COUNT [LAYER [LOWER_LAYER]]. Without a layer, the kernel answers.
+"""
+
+import errno
+import glob
+import io
+import os
+import random
+import shutil
+import stat
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from emucoll.harness.runtime.layer import interception
+from emucoll.harness.runtime.layer.layer import Layer
+
+NAMES = "a", "b", "c"
+seed, count, *layers = sys.argv[1:]
+chance, top = random.Random(seed), os.getcwd()
+
+
+def any_path() -> str:
+    path = "/".join(chance.choices(NAMES, k=chance.choice((1, 1, 2, 2, 3))))
+    spellings = path, path, path, f"./{path}", f"{top}/{path}", f"{chance.choice(NAMES)}/../{path}"
+    return chance.choice(spellings)
+
+
+def write(path: str, mode: str) -> object:
+    with open(path, mode) as file:
+        file.write(str(chance.randrange(1000)))
+        return file.name == path, file.tell()
+
+
+def write_raw(path: str) -> object:
+    with io.FileIO(path, "w") as file:
+        return file.write(b"raw")
+
+
+def write_with_flags(path: str) -> object:
+    optional = os.O_CREAT, os.O_EXCL, os.O_TRUNC, os.O_APPEND, os.O_NOFOLLOW
+    flags = os.O_RDWR | sum(flag for flag in optional if chance.random() < 0.4)
+    descriptor = os.open(path, flags, 0o640)
+    try:
+        return os.write(descriptor, b"flags"), os.pread(descriptor, 100, 0)
+    finally:
+        os.close(descriptor)
+
+
+def write_after_rename(path: str) -> None:
+    with open(path, "a") as file:
+        os.rename(path, any_path())
+        file.write("late")
+
+
+def describe(status: os.stat_result) -> object:
+    if stat.S_ISREG(status.st_mode):
+        return status.st_mode, status.st_size, status.st_mtime == 7
+    return stat.S_IFMT(status.st_mode)
+
+
+def scan(path: str) -> object:
+    with os.scandir(path) as entries:
+        return sorted((e.name, e.is_symlink(), e.is_dir(follow_symlinks=False)) for e in entries)
+
+
+def from_inside(path: str) -> object:
+    os.chdir(path)
+    try:
+        return os.path.relpath(os.getcwd(), top), sorted(os.listdir()), write("b", "a")
+    finally:
+        os.chdir(top)
+
+
+def by_descriptor(path: str) -> object:
+    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        return sorted(os.listdir(folder)), os.unlink(chance.choice(NAMES), dir_fd=folder)
+    finally:
+        os.close(folder)
+
+
+def set_attributes(path: str) -> None:
+    if os.path.isfile(path):
+        os.chmod(path, chance.choice((0o600, 0o755)))
+        os.utime(path, (7, 7))
+
+
+def everything() -> object:
+    found = {}
+    for folder, folders, files in os.walk("."):
+        for path in (Path(folder, name) for name in (*folders, *files)):
+            if path.is_symlink():
+                found[str(path)] = os.readlink(path)
+            else:
+                found[str(path)] = path.is_file() and (path.read_text(), describe(path.stat()))
+    return sorted(found.items())
+
+
+OPERATIONS: dict[str, Callable[[str], object]] = {
+    **{f"open {mode}": lambda path, mode=mode: write(path, mode) for mode in ("w", "a", "x", "r+")},
+    "FileIO": write_raw,
+    "os.open": write_with_flags,
+    "write after rename": write_after_rename,
+    "read": lambda path: Path(path).read_text(),
+    "stat": lambda path: describe(os.stat(path)),
+    "lstat": lambda path: describe(os.lstat(path)),
+    "access": lambda path: os.access(path, os.W_OK),
+    "realpath": lambda path: os.path.relpath(os.path.realpath(path), top),
+    "listdir": lambda path: sorted(os.listdir(os.fsencode(path))),
+    "scandir": scan,
+    "glob": lambda _: sorted(glob.glob("*/*")),
+    "mkdir": lambda path: os.mkdir(path),
+    "makedirs": lambda path: os.makedirs(path, exist_ok=True),
+    "makedirs again": lambda path: Path(path).mkdir(parents=True, exist_ok=True),
+    "remove": lambda path: os.remove(path),
+    "rmdir": lambda path: os.rmdir(path),
+    "rmtree": lambda path: shutil.rmtree(path),
+    "rename": lambda path: os.rename(path, any_path()),
+    "replace": lambda path: Path(path).replace(any_path()) and None,
+    "copy": lambda path: shutil.copy2(path, any_path()) and None,
+    "symlink": lambda path: os.symlink(
+        "/".join(chance.choices(NAMES, k=chance.randint(1, 2))), path
+    ),
+    "truncate": lambda path: os.truncate(path, chance.randrange(3)),
+    "attributes": set_attributes,
+    "chdir": from_inside,
+    "dir_fd": by_descriptor,
+}
+
+if layers:
+    interception.install(Layer(*layers))
+for _ in range(int(count)):
+    name, path = chance.choice(list(OPERATIONS)), any_path()
+    try:
+        observed = OPERATIONS[name](path)
+    except OSError as error:
+        observed = errno.errorcode.get(error.errno, "refused"), error.filename, error.filename2
+    print(f"{name} {path}: {observed}".replace(top, "TOP"))
+print(everything())

@@ -1,0 +1,145 @@
+"""Code sees through a layer what it would see in a real folder, and changes nothing real."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from emucoll.harness.runtime.layer.checkpoints import RealFiles
+from emucoll.harness.runtime.layer.layer import MAX_COPIED_BYTES, Layer
+from emucoll.harness.runtime.layer.outputs import apply_to_layer, fetch_renamed, find_changes
+from tests.unit.runtime.layer.folders import contents, make, run
+
+OPERATIONS = Path(__file__).with_name("random_operations.py")
+SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(4, 60))]
+
+
+def observe(folder: Path, seed: str, count: int, *layers: Layer) -> list[str]:
+    command = [sys.executable, OPERATIONS, seed, str(count), *(layer.folder for layer in layers)]
+    done = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, text=True, check=True)
+    return done.stdout.splitlines()
+
+
+def new_layer(folder: Path, below: Layer | None = None) -> Layer:
+    layer = Layer(str(folder), below and below.folder)
+    layer.create()
+    return layer
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_operations_observe_what_the_kernel_shows(job: Path, seed: int) -> None:
+    """Three runs follow each other. Each one's changes move into the layer below the next."""
+    make("a/a/a", "a/a/b", "a/b", "b/a/c", "b/c", "c")
+    os.symlink("../b", "a/c")
+    observe(job, f"start {seed}", 20)
+    shutil.copytree(job, twin := job.with_name("twin"), symlinks=True)
+    before = contents(job), {path: path.lstat().st_mtime_ns for path in job.rglob("*")}
+    kept = new_layer(job.with_name("kept"))
+    for number, count in enumerate((40, 40, 400)):
+        layer, name = new_layer(job.with_name(f"layer{number}"), kept), f"run {number} of {seed}"
+        assert observe(job, name, count, layer, kept) == observe(twin, name, count)
+        changes = find_changes(layer)
+        for change in changes:
+            fetch_renamed(layer, change, RealFiles({}, str(job)))
+        for change in changes:
+            apply_to_layer(layer, change, kept)
+    assert observe(job, "end", 0, kept) == observe(twin, "end", 0)
+    assert (contents(job), {path: path.lstat().st_mtime_ns for path in job.rglob("*")}) == before
+
+
+def test_no_large_file_is_copied(job: Path) -> None:
+    make("train.log", "ck/model.pt", "ck/optimizer.pt")
+    for name in ("train.log", "ck/model.pt", "ck/optimizer.pt"):
+        os.truncate(name, size := 16 * MAX_COPIED_BYTES)
+    files = run(f"""
+        write("train.log", "one more line", "a")
+        write("ck/optimizer.pt", "more", "a")
+        os.rename("ck", "old")
+        os.utime("old/model.pt")
+        assert os.path.getsize("train.log") == {size} + 13
+        assert os.path.getsize("old/model.pt") == {size}
+        assert open("old/model.pt").read(4) == "real"
+        for path, mode in (("old/model.pt", "r+"), ("train.log", "r")):
+            try:
+                sys.exit(open(path, mode))
+            except OSError as error:
+                assert "does not copy" in str(error)
+    """)
+    assert sum(path.lstat().st_blocks * 512 for path in job.parent.rglob("*")) < 1 << 20
+    with open("train.log", "rb") as log:
+        assert (log.read(4), log.seek(size), log.read()) == (b"real", size, b"one more line")
+    assert files.changes and files.changes.not_applied == ["ck", "old"]
+
+
+def test_processes_that_share_a_layer_lose_no_line_and_agree_on_one_lock() -> None:
+    make("all.log")
+    run("""
+        for number in range(8):
+            if os.fork() == 0:
+                write("all.log", f" {number}", "a")
+                try:
+                    write("run.lock", mode="x")
+                    write("winners.log", "one", "a")
+                finally:
+                    os._exit(0)
+        for _ in range(8):
+            os.wait()
+    """)
+    assert sorted(Path("all.log").read_text().split()) == [*"01234567", "real"]
+    assert Path("winners.log").read_text() == "one"
+
+
+def test_a_process_that_starts_late_sees_each_change_at_its_time() -> None:
+    make("latest", "saved/1")
+    run("""
+        for step in (2, 3):
+            layer.clock = step
+            write(f"saved/{step}")
+            write("latest", str(step))
+        os.remove("saved/1")
+        layer.rewind()
+        seen = []
+        for clock in (2, 3, 4):
+            layer.catch_up(clock)
+            seen.append((read("latest"), list_folder("saved")))
+        assert seen == [("real", ["1"]), ("2", ["1", "2"]), ("3", ["2", "3"])], seen
+    """)
+
+
+def test_other_programs_and_imports_find_new_files() -> None:
+    run("""
+        import importlib, sqlite3
+        write("out/config.txt", "settings")
+        write("generated.py", "VALUE = 7")
+        assert subprocess.check_output(["cat", "out/config.txt"]) == b"settings"
+        assert subprocess.check_output("cat config.txt", shell=True, cwd="out") == b"settings"
+        assert os.system("cp generated.py out && echo done > 'out/status.txt'") == 0
+        assert read("out/status.txt") == "done\\n"
+        sys.dont_write_bytecode = True
+        importlib.invalidate_caches()
+        assert importlib.import_module("generated").VALUE == 7
+        sqlite3.connect("out/study.db").execute("create table trials (value)")
+    """)
+    assert sorted(os.listdir("out")) == ["config.txt", "generated.py", "status.txt", "study.db"]
+    assert Path("out").stat().st_mode == Path().stat().st_mode
+
+
+def test_a_folder_that_the_user_may_not_write_to_refuses_as_it_would(job: Path) -> None:
+    make("ck/model.pt")
+    for path in ("ck/model.pt", "ck"):
+        os.chmod(path, 0o555)
+    run("""
+        import ctypes  # root gives up its right to ignore the modes
+        header, no_capabilities = (ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)()
+        assert ctypes.CDLL(None).capset(header, no_capabilities) == 0
+        for change in (lambda: write("ck/model.pt"), lambda: write("ck/new.pt"),
+                       lambda: os.remove("ck/model.pt"), lambda: os.rename("ck/model.pt", "m")):
+            try:
+                sys.exit(change() or "it was allowed")
+            except PermissionError as error:
+                assert error.filename.startswith("ck/")
+    """)
+    assert contents() == {"ck/model.pt": b"real"}
