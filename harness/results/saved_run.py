@@ -12,6 +12,7 @@ import numpy.typing as npt
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.recording import load_recording
+from emucoll.harness.results.saving import recover_directory
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.spans import Recording
 from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, load
@@ -39,6 +40,7 @@ def load_recorded(directory: str) -> RecordedRun:
     """Load the run that `emucoll run --out DIR` saved in `directory`. Raises UsageError."""
     if not is_folder(directory):
         raise UsageError(f"--from {directory}: there is no such directory; {_EXPECTED_DIRECTORY}")
+    recover_directory(directory)
     try:
         result, times = load(directory)
     except UsageError as error:

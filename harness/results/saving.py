@@ -5,13 +5,18 @@ and a result that cannot be saved is still printed.
 import fcntl
 import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.schema import Document, RunError, RunWarning
-from emucoll.harness.results.storage import check_writable, latest_directory, settle_directory
+from emucoll.harness.results.storage import (
+    check_writable,
+    has_result_set_aside,
+    latest_directory,
+    settle_directory,
+)
 from emucoll.harness.spec.options.remarks import remark
 
 EARLIER_RESULT_KEPT = "earlier-result-kept"
@@ -68,6 +73,13 @@ def _keeping_earlier_result(directory: str) -> Iterator[None]:
             if (latest := latest_directory(directory)) != directory:
                 text += f" The new files were moved to {latest}."
             remark(text, EARLIER_RESULT_KEPT)
+
+
+def recover_directory(directory: str | os.PathLike[str]) -> None:
+    """Bring back the earlier result of a folder, if the command that set it aside was killed."""
+    if has_result_set_aside(directory):
+        with suppress(UsageError), lock_directory(directory):  # that command may still be running
+            pass
 
 
 NOT_SAVED = "not-saved"

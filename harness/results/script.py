@@ -194,6 +194,8 @@ class FileChanges(msgspec.Struct, frozen=True, kw_only=True):
     """The earlier files that it has removed or renamed."""
     not_applied: list[str] = []
     """The files and folders whose changes this run has kept apart, including new ones."""
+    emulated_checkpoints: list[str] = []
+    """The checkpoints that the script has saved where no real one is. They are among your files."""
 
 
 def describe_file_changes(changes: FileChanges, is_kept: bool = True) -> list[str]:
@@ -208,6 +210,9 @@ def describe_file_changes(changes: FileChanges, is_kept: bool = True) -> list[st
         texts.append(f"emucoll {what}, so a real job finds these paths as they were.")
     elif texts:
         texts.append("Emulated runs had written these files.")
+    if changes.emulated_checkpoints:
+        paths = name_some(changes.emulated_checkpoints, most=3)
+        texts.append(f"The script saved {paths}, from which no real job must resume.")
     if changes.kept_apart is not None:
         texts.append(
             "Emulated runs in this folder start from the changes that were kept apart. To discard "

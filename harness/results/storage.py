@@ -138,12 +138,36 @@ def prepare_directory(directory: str | os.PathLike[str]) -> None:
     """
     check_writable(directory)
     path = Path(directory)
+    _refuse_files_of_user(path)
     # The folder exists already after the first of several runs, or after a command was killed.
     if not (path / _EARLIER_FOLDER).is_dir() and _has_complete_result(path):
         _move_result(path, path / _EARLIER_FOLDER)
     remove_result(path)
     remove_result(path / INTERRUPTED_FOLDER)
     _remove_if_empty(path / INTERRUPTED_FOLDER)
+
+
+def _refuse_files_of_user(directory: Path) -> None:
+    """Raise UsageError if a file has the name of a part of a result, but is something else."""
+    for folder in (directory, directory / RUN_FOLDER, directory / INTERRUPTED_FOLDER):
+        # The other names are emucoll's alone, and the first file that exists tells for all.
+        for file in (folder / name for name in (RESULT_FILE, *_REPORT_FILES, SAMPLES_FILE)):
+            if not os.path.isfile(file):
+                continue
+            with _as_usage_error(f"cannot read {_quoted(file)}", "; choose another --out"):
+                content = file.read_bytes()
+            if b"emucoll" in content:
+                break
+            if content:
+                raise UsageError(
+                    f"{_quoted(file)} is not from emucoll, and the result would replace it. "
+                    "Choose another --out."
+                )
+
+
+def has_result_set_aside(directory: str | os.PathLike[str]) -> bool:
+    """Return whether a command that is running, or was killed, has set an earlier result aside."""
+    return os.path.isdir(Path(directory, _EARLIER_FOLDER))
 
 
 def settle_directory(directory: str | os.PathLike[str], was_interrupted: bool = False) -> bool:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.command import send
-from tests.interop.script_runs import Scripts, torch_environment
+from tests.interop.script_runs import Scripts
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
@@ -119,7 +119,7 @@ def test_a_rank_is_stopped_before_it_exhausts_the_memory(tmp_path: Path) -> None
 def test_nothing_is_left_after_a_signal(number: signal.Signals, tmp_path: Path) -> None:
     scripts = Scripts(tmp_path)
     name = scripts.write("print('started')\nwhile True: pass")
-    popen = {"cwd": scripts.folder, "env": torch_environment()}
+    popen = {"cwd": scripts.folder, "env": scripts.environment()}
     with scripts.commands.start("run", "-np", 64, "--script", name, **popen) as running:
         running.until(lambda: running.err.count("started") == 3)
         send(running.process.pid, number)

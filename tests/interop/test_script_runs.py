@@ -179,7 +179,7 @@ def test_a_job_on_the_cpu_uses_ddp_and_every_method_of_the_store(tmp_path: Path)
 def test_a_late_rank_that_misses_a_file_is_not_blamed(tmp_path: Path) -> None:
     scripts = Scripts(tmp_path)
     body = """
-        rank or open("config", "w").close()
+        rank or open("config", "w").write(5000 * " ")  # too large for its old version to be kept
         dist.barrier()
         open("config").close()
         dist.barrier()

@@ -135,7 +135,8 @@ REPEATED = """
     latest, first = pathlib.Path("latest"), 0
     with contextlib.suppress(FileNotFoundError): first = int(latest.read_text())
     dist.barrier()
-    if rank == 0: latest.write_text(str(first + 1)); os.mkdir("saved"); open("config", "w").close()
+    if rank == 0: latest.write_text(str(first + 1)); os.mkdir("saved")
+    rank or open("config", "w").write(5000 * " ")  # too large for its old version to be kept
     dist.barrier()
     open("config").close()  # a late rank fails here, so the script runs again
     dist.barrier()

@@ -296,9 +296,9 @@ def test_a_profile_projects_a_timeout(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_the_files_of_a_first_run_do_not_confirm_a_failure(tmp_path: Path) -> None:
     body = """
-        assert os.system("test -e $PWD/out")  # emucoll does not notice this kind of look
+        assert os.system("test -e out")  # emucoll does not notice this kind of look
         dist.barrier()
-        os.makedirs("out", exist_ok=True)
+        os.system("mkdir -p out")  # and it cannot take this change back
         dist.all_reduce(torch.ones(1).cuda())
     """
     ended = run(tmp_path, body)

@@ -22,6 +22,7 @@ from emucoll.harness.resilience.ft.schema import FtResult
 from emucoll.harness.results.codec import decode, read_schema_name
 from emucoll.harness.results.forward_compatibility import unknown_keys, writer_release
 from emucoll.harness.results.recording import load_recording
+from emucoll.harness.results.saving import recover_directory
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.spans import Recording
 from emucoll.harness.results.storage import (
@@ -265,6 +266,7 @@ def _is_consistent(recording: Recording, nranks: int) -> bool:
 
 def _load_result(directory: str) -> AnyResult:
     """Load and decode a directory's result.json. Raises UsageError."""
+    recover_directory(directory)
     data, name = _read_result_file(directory), printable(directory)
     advice = _HOW_TO_MAKE.format(name)
     try:

@@ -24,10 +24,6 @@ from typing import Any, Self
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.view import REAL, Entry, error, visible_path
 
-TEMPORARY_MARK = "_e_"
-"""`tempfile` puts this into its names. They are unique, so in a temporary folder they need no
-layer, and native code can use them.
-"""
 _READERS = ("stat", "lstat", "readlink", "getxattr", "listxattr", "statvfs", "pathconf", "chdir")
 _ATTRIBUTE_WRITERS = ("chmod", "chown", "lchown", "utime", "setxattr", "removexattr")
 _NOT_FOLLOWING = ("lstat", "readlink", "lchown")
@@ -360,9 +356,12 @@ def replace(module: Any, functions: Mapping[str, Callable[..., Any]]) -> None:
             names[key] = stand_ins[id(names[key])]
 
 
-def install(layer: Layer, is_ordinary: Callable[[str], bool] = lambda _: False) -> None:
+def install(
+    layer: Layer, is_ordinary: Callable[[str], bool] = lambda _: False, mark: str = ""
+) -> None:
     """Send all later calls through the layer. A new folder gets an empty real one, into which
-    native code can write, if `is_ordinary` says that no checkpoint is near it.
+    native code can write, if `is_ordinary` says that no checkpoint is near it. `tempfile` puts
+    `mark` into its names, so that they can be among the layer's direct paths.
     """
     tempfile.gettempdir()  # its test of the folder must be a real one
     calls = _Calls(layer, is_ordinary)
@@ -374,4 +373,4 @@ def install(layer: Layer, is_ordinary: Callable[[str], bool] = lambda _: False) 
     importlib._bootstrap_external._os = SimpleNamespace(**(vars(posix) | readers))  # type: ignore[attr-defined]
     names: Any = tempfile._RandomNameSequence  # type: ignore[attr-defined]
     next_name = names.__next__
-    names.__next__ = lambda sequence: TEMPORARY_MARK + next_name(sequence)
+    names.__next__ = lambda sequence: mark + next_name(sequence)

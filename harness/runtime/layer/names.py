@@ -7,6 +7,8 @@ or removed because of its name.
 import os
 import re
 
+from emucoll.harness.results.storage import RANKS_FILE, RECORDING_FILE
+
 HIDDEN_PREFIX = ".emucoll-"
 """The beginning of the names of emucoll's own files, which a script does not see."""
 NUMBER = re.compile(r"[0-9]+")
@@ -41,7 +43,7 @@ def is_source(path: str) -> bool:
 def has_checkpoint_name(path: str) -> bool:
     """Return whether a file or a folder is named like a checkpoint, or like a pointer to one."""
     name = os.path.basename(path).lower()
-    if is_source(name) or name.endswith(_LOG_SUFFIXES):
+    if is_source(name) or name.endswith(_LOG_SUFFIXES) or name in (RANKS_FILE, RECORDING_FILE):
         return False
     return name.endswith(_STATE_SUFFIXES) or _CHECKPOINT_WORD.search(name) is not None
 

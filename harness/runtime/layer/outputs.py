@@ -1,9 +1,9 @@
 """Sorts the changes of a layer into ordinary outputs and those that have to be kept apart.
 
-Two rules protect the user's files, and neither depends on a name:
+Two rules protect the user's files:
 
 - A file that emucoll has not written is never replaced or removed.
-- It grows only by what the script has appended.
+- If it is a log, it grows by what the script has appended.
 
 What remains is whether something new may appear. It may not if a real job could resume from it in
 place of its own checkpoint. For that there is only evidence: the names, and what the script has
@@ -142,8 +142,9 @@ class Sorter:
         if real.location != change.before.location or len(change.before.trees) > 1:
             return True  # an earlier change to it has been kept apart
         if change.appended_at is not None:
-            is_state = without_numbers(change.path) in self._read_patterns
-            return is_state and not (has_log_name(change.path) or self._is_emulated(real))
+            is_read = without_numbers(change.path) in self._read_patterns
+            is_plain_text = change.path.endswith(".txt") and not is_read
+            return not (self._is_log(change.path) or is_plain_text or self._is_emulated(real))
         for file in self._layer.now.files(change.after):
             is_renamed = file.location != self._layer.tree + file.path
             if is_partial(file) or (is_renamed and not self._real.is_emulated(file.location)):
@@ -230,6 +231,11 @@ def earlier_files(layer: Layer, change: Change) -> Iterator[tuple[str, bool]]:
         for file in layer.before.files(change.before):
             if not is_hidden(file.path):
                 yield file.path, bool(layer.now.at(file.path).location)
+
+
+def has_weights(layer: Layer, change: Change) -> bool:
+    """Return whether a change adds what seems to be a checkpoint."""
+    return any(file.path.endswith(TENSOR_SUFFIXES) for file in layer.now.files(change.after))
 
 
 def fetch_renamed(layer: Layer, change: Change, real: RealFiles) -> None:

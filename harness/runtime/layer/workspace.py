@@ -47,6 +47,7 @@ from emucoll.harness.runtime.layer.outputs import (
     earlier_files,
     fetch_renamed,
     find_changes,
+    has_weights,
 )
 from emucoll.harness.runtime.layer.view import REAL, View
 from emucoll.harness.runtime.processes.signals import postpone_signals
@@ -119,10 +120,10 @@ class Workspace:
                 f"Nothing may remove it during a run. To move it, set {STATE_VARIABLE}."
             ) from None
 
-    def new_layer(self) -> Layer:
+    def new_layer(self, direct: re.Pattern[str] | None = None) -> Layer:
         """Return an empty layer for an attempt of the current run. Raises UsageError."""
         with self._explaining():
-            layer = Layer(tempfile.mkdtemp(dir=self._folder), self.kept)
+            layer = Layer(tempfile.mkdtemp(dir=self._folder), self.kept, direct)
             layer.create()
         self._layers.append(layer)
         return layer
@@ -244,16 +245,20 @@ class Workspace:
         real, changes = self.real_files(), find_changes(layer)
         apart = Sorter(layer, real).kept_apart(changes)
         earlier = [file for change in changes for file in earlier_files(layer, change)]
+        saved = []
         if self.kept is not None:
             for change in changes:
                 fetch_renamed(layer, change, real)
-            apart += self._publish(layer, [each for each in changes if each not in apart], real)
+            applied = sorted(set(changes).difference(apart))
+            saved = [change.path for change in applied if has_weights(layer, change)]
+            apart += self._publish(layer, applied, real)
             if apart and self._keeps_apart:
                 self._keep(layer, apart, Layer(self.kept))
         return FileChanges(
             kept_apart=self.kept if self.kept and os.path.exists(self.kept) else None,
             overwritten=sorted(shorten(path) for path, is_there in earlier if is_there),
             removed=sorted(shorten(path) for path, is_there in earlier if not is_there),
+            emulated_checkpoints=sorted(map(shorten, saved)),
             not_applied=sorted(shorten(change.path) for change in apart if not change.is_hidden),
         )
 

@@ -2,6 +2,7 @@
 processes, so the messages are pickled.
 """
 
+import re
 import signal
 from array import array
 from dataclasses import dataclass, field
@@ -84,13 +85,16 @@ Model: TypeAlias = TensorModel | ObjectModel
 GroupInit: TypeAlias = Literal["new_group", "first_use", "split_group"]
 
 
-class LayerFolders(NamedTuple):
-    """Where the layer of a script's files is."""
+class LayerSpec(NamedTuple):
+    """How the ranks open the layer of their files."""
 
-    own: str
+    folder: str
     below: str | None
+    direct: re.Pattern[str]
     home: str
     """The folder with what emucoll knows about the working folder."""
+    mark: str
+    """A random text, by which `direct` knows the names of the run's temporary files."""
 
 
 class Job(NamedTuple):
@@ -106,8 +110,7 @@ class Job(NamedTuple):
     gpu_memory_bytes: int
     began_at: float
     """The time at which the run began, by which its listings are known."""
-    layer: LayerFolders | None = None
-    """Each attempt to run the script has its own."""
+    layer: LayerSpec
     locates_memory: bool = False
     """True if the ranks spend some time on finding the lines that allocate."""
 

@@ -10,8 +10,6 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from emucoll.harness.runtime.layer.interception import TEMPORARY_MARK
-
 DIRECT_VARIABLE = "EMUCOLL_DIRECT"
 """Names further folders in which a script changes the real files, separated by colons."""
 _CACHE_VARIABLES = (
@@ -39,22 +37,24 @@ def _caches() -> Iterator[str]:
     yield from filter(None, map(variables.get, _CACHE_VARIABLES))
 
 
-def direct_paths(arguments: Iterable[str], own_folders: Iterable[str]) -> re.Pattern[str]:
-    """Return a pattern for the paths that bypass the layer. `own_folders` are emucoll's."""
+def direct_paths(job_paths: Iterable[str], state: str, mark: str) -> re.Pattern[str]:
+    """Return a pattern for the paths that bypass the layer. `state` is the folder with the layers.
+    Temporary names with `mark` in them are unique, so they are private anyway.
+    """
 
     def resolve(folder: str) -> str:
         return os.path.realpath(os.path.expanduser(folder)).rstrip("/") + "/"
 
     # A variable for a cache may name a whole scratch space, which also has the job.
-    of_job = [resolve(path) for path in (os.getcwd(), *named_paths(arguments))]
+    of_job = [resolve(path) for path in job_paths]
     caches = (c for c in map(resolve, _caches()) if not any(p.startswith(c) for p in of_job))
     chosen = filter(None, os.environ.get(DIRECT_VARIABLE, "").split(os.pathsep))
-    folders = [*caches, *map(resolve, (*own_folders, *chosen))]
+    folders = [*caches, *map(resolve, (state, *chosen))]
     temporary = map(resolve, (tempfile.gettempdir(), "/tmp", "/dev/shm"))
     patterns = [
         _SYSTEM.pattern,
         *(f"{re.escape(folder[:-1])}(/|$)" for folder in folders),
-        *(f"{re.escape(folder)}[^/]*{TEMPORARY_MARK}[a-z0-9_]{{8}}" for folder in temporary),
+        *(f"{re.escape(folder)}[^/]*{mark}" for folder in temporary),
     ]
     return re.compile("|".join(patterns))
 

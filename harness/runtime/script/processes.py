@@ -40,7 +40,7 @@ _VARIABLES = {
 _IDLE_WINDOW_S, _IDLE_SHARE = 2.0, 0.05
 _DUMP_WAIT_S, _EXIT_WAIT_S = 1.0, 2.0
 _DUMPED_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-_LONGEST_SOCKET_PARENT = 75
+_LONGEST_SOCKET_PARENT = 59
 """A socket's path has at most 107 bytes, which include our folder and the socket's name."""
 
 
@@ -110,7 +110,9 @@ class ForkServer:
         self.ranks: dict[int, RankProcess] = {}
         self._errors = create_memory_file("errors")
         is_short = len(os.fsencode(tempfile.gettempdir())) <= _LONGEST_SOCKET_PARENT
-        self._folder = tempfile.mkdtemp(prefix="pymp-", dir=None if is_short else "/tmp")
+        self._folder = tempfile.mkdtemp(
+            prefix=f"pymp-{job.layer.mark}", dir=None if is_short else "/tmp"
+        )
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             self._server = subprocess.Popen(

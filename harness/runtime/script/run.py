@@ -3,6 +3,7 @@
 import ast
 import re
 import resource
+import secrets
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -18,6 +19,7 @@ from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import prepare_directory, save
+from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.workspace import Workspace, private_files
 from emucoll.harness.runtime.library.limits import free_memory
 from emucoll.harness.runtime.preflight.machine import read_machine
@@ -25,8 +27,8 @@ from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
 from emucoll.harness.runtime.script.coordinator import Coordinator
 from emucoll.harness.runtime.script.failure import RankFailed, ScriptStopped
 from emucoll.harness.runtime.script.fit.population import JobShape
-from emucoll.harness.runtime.script.messages import Job, LayerFolders
-from emucoll.harness.runtime.script.places import likely_checkpoint_paths
+from emucoll.harness.runtime.script.messages import Job, LayerSpec
+from emucoll.harness.runtime.script.places import direct_paths, likely_checkpoint_paths
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import Recording
 from emucoll.harness.runtime.script.result import build_result
@@ -79,12 +81,17 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
         require_file(until.file, spec.script, source)
     elif spec.until and until.function:
         require_function(until.function, spec.script, source)
-    numbers, job = _numbers_in(source, spec.script_args), _make_job(spec, locates_memory)
-    paths = likely_checkpoint_paths(source, spec.script_args)
+    numbers, began_at = _numbers_in(source, spec.script_args), time.time()
+    paths, mark = likely_checkpoint_paths(source, spec.script_args), secrets.token_hex(4)
+
+    def attempt(spec: Spec, ranks: dict[int, str]) -> Outcome:
+        layer = files.new_layer(direct := direct_paths(paths, files.root, mark))
+        layer_spec = LayerSpec(layer.folder, files.kept, direct, files.home, mark)
+        job = _make_job(spec, began_at, layer_spec, locates_memory)
+        return _attempt(spec, job, ranks, numbers, layer, progress)
+
     with private_files() as files, files.watching(paths):
-        return _attempt_until_settled(
-            spec, partial(_attempt, job, numbers, files, progress), files, progress
-        )
+        return _attempt_until_settled(spec, attempt, files, progress)
 
 
 def _attempt_until_settled(
@@ -125,7 +132,7 @@ def _attempt_until_settled(
     return outcome
 
 
-def _make_job(spec: Spec, locates_memory: bool) -> Job:
+def _make_job(spec: Spec, began_at: float, layer: LayerSpec, locates_memory: bool) -> Job:
     assert spec.script and spec.cluster and isinstance(spec.ranks_per_host, int)
     return Job(
         script=spec.script,
@@ -135,25 +142,25 @@ def _make_job(spec: Spec, locates_memory: bool) -> Job:
         ranks_per_host=spec.ranks_per_host,
         uses_gloo=spec.real == "all",
         gpu_memory_bytes=int(find_cluster(spec.cluster, spec.nranks).gpu_memory_bytes),
-        began_at=time.time(),
+        began_at=began_at,
+        layer=layer,
         locates_memory=locates_memory,
     )
 
 
 def _attempt(
-    job: Job,
-    numbers: tuple[int, ...],
-    workspace: Workspace,
-    progress: Progress,
     spec: Spec,
+    job: Job,
     ranks: dict[int, str],
+    numbers: tuple[int, ...],
+    layer: Layer,
+    progress: Progress,
 ) -> Outcome:
-    recording, layer = Recording(spec.nranks, installed_torch()), workspace.new_layer()
+    recording = Recording(spec.nranks, installed_torch())
     shape = JobShape(spec.nranks, job.ranks_per_host, numbers)
-    files = WrittenFiles(recording, shape, job.began_at, layer)
-    folders = LayerFolders(layer.folder, workspace.kept, workspace.home)
+    files, server = WrittenFiles(recording, shape, job.began_at, layer), ForkServer(job)
     try:
-        with closing(server := ForkServer(job._replace(layer=folders))):
+        with closing(server):
             Coordinator(spec, server, recording, shape, memory_limit(), files, progress).run(ranks)
     except ScriptStopped as stopped:
         return Outcome(recording, stopped)

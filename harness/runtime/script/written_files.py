@@ -133,15 +133,14 @@ class WrittenFiles:
 
     def _write(self, folder: str, families: list[Family]) -> None:
         """Replace a folder's listing at once, or remove it. Raises OSError."""
-        path = self._layer.now.find(os.path.join(folder, LISTING)).path
-        if self._layer.now.is_direct(path):
-            return
+        path = os.path.join(folder, LISTING)
         if not families:
-            self._layer.erase(path)
+            self._layer.remove(path)
             return
-        with open(unfinished := os.path.join(self._layer.folder, LISTING), "wb") as file:
+        unfinished = f"{path}.{os.getpid()}"
+        with open(self._layer.open(unfinished, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
             file.write(encode_listing(families))
-        self._layer.put(unfinished, path)
+        self._layer.rename(unfinished, path)
 
     def _family(self, samples: _Samples, folder: str) -> Family:
         ranks = [rank for rank in self._recording.ranks if rank in samples.paths]

@@ -27,6 +27,7 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE
 from emucoll.harness.runtime.processes.compiled_loops import load_engine
 from emucoll.harness.runtime.processes.signals import postpone_signals
+from emucoll.harness.runtime.script.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.tcp.driver_choice import runs_engine_here
 from emucoll.harness.scaling.check.core_swapping import partition_cores, rotate_cores
 from emucoll.harness.scaling.check.forkserver_client import ForkServer
@@ -273,7 +274,10 @@ class SideBySide:
         and with the history of runs turned off.
         """
         paths = filter(None, [str(self._hook_folders[tree]), os.environ.get("PYTHONPATH")])
-        return {**os.environ, **self._variables, "PYTHONPATH": os.pathsep.join(paths)}
+        # The hook logs the imports of a script's ranks, which must not end up in their layer.
+        direct = filter(None, [str(self._hook_folders[tree]), os.environ.get(DIRECT_VARIABLE)])
+        own = {"PYTHONPATH": os.pathsep.join(paths), DIRECT_VARIABLE: os.pathsep.join(direct)}
+        return {**os.environ, **self._variables, **own}
 
     def _idle_servers(self, trees: Sequence[Tree]) -> list[ForkServer]:
         """Return a different fork server for each entry of `trees`, since a server runs one command

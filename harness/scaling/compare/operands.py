@@ -11,6 +11,7 @@ from pathlib import Path
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.codec import decode, from_json, read_schema_name
+from emucoll.harness.results.saving import recover_directory
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.scaling.sweep.schema import SweepResult
@@ -114,6 +115,7 @@ def _load_result(path: Path) -> RunResult | SweepResult | None:
     and so may be NCCL logs. Raises UsageError if the path cannot be read, or holds a broken result
     or JSON of another emucoll command.
     """
+    recover_directory(path)
     try:
         file = path / RESULT_FILE if path.is_dir() else path
         # A sweep writes its index as it goes, and its result only at the end.

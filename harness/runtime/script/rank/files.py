@@ -30,7 +30,7 @@ from emucoll.harness.runtime.script.messages import (
     StoreRequest,
     Trust,
 )
-from emucoll.harness.runtime.script.places import direct_paths, named_paths
+from emucoll.harness.runtime.script.places import named_paths
 from emucoll.harness.runtime.script.rank.absent_files import AbsentFiles
 from emucoll.harness.runtime.script.rank.frames import STACKS, current_stack
 from emucoll.harness.runtime.script.rank.link import LINK
@@ -73,14 +73,14 @@ class RankFiles:
         self._folders: list[tuple[str, Place]] = []
         self._hidden_looks: set[tuple[Stack, str]] = set()
 
-    def install_layer(self, temporary_folder: str) -> None:
+    def install_layer(self) -> None:
         """Give this process, and the ranks that it forks, the layer of the job."""
-        assert LINK.job.layer is not None
-        own, below, home = LINK.job.layer
-        direct = direct_paths(LINK.job.arguments, [os.path.dirname(home), temporary_folder])
-        self.layer = Layer(own, below, direct)
-        self.real_files = partial(RealFiles, read_written(home), os.getcwd())
-        interception.install(self.layer, lambda new: self.real_files().is_far_from_checkpoints(new))
+        spec = LINK.job.layer
+        self.layer = Layer(spec.folder, spec.below, spec.direct)
+        self.real_files = partial(RealFiles, read_written(spec.home), os.getcwd())
+        interception.install(
+            self.layer, lambda new: self.real_files().is_far_from_checkpoints(new), spec.mark
+        )
 
     def has_private_files(self) -> bool:
         """Return whether the script sees other files than native code does."""

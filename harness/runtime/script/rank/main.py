@@ -55,9 +55,9 @@ from emucoll.harness.spec.script import script_file
 from emucoll.source_files import loaded_files
 
 
-def install(temporary_folder: str) -> None:
+def install() -> None:
     """Replace the files, NCCL, gloo, the stores and CUDA. This is the same for all ranks."""
-    FILES.install_layer(temporary_folder)
+    FILES.install_layer()
     replacements = Replacements()
     gpu, communication = (cuda, tensors, cuda_operators, attention), (groups, objects, store)
     for module in (*gpu, *communication, pauses, transfers, file_calls, tensor_files, steps):

@@ -77,7 +77,7 @@ def serve() -> None:
     _watch_imports(stop_at)
     from emucoll.harness.runtime.script.rank import main
 
-    main.install(folder)
+    main.install()
     atexit._clear()  # a rank runs the script's exit handlers, and none of these
     with suppress(ConnectionError):
         while (received := socket.recv_fds(control, 4096, 3))[0]:
