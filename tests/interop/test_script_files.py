@@ -79,7 +79,7 @@ COMMANDS = {
     "profile": ("-np", "16,32,64"),
     "sweep": ("-np", "16,32", "--repeat", 1, "--out", "../sweep"),
     "check": ("-np", "16", "--base", "main"),
-    "project": ("-np", "16,32"),
+    "project": ("-np", "16,32", "--cluster", "h100-roce-98k"),
 }
 
 

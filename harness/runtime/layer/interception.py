@@ -128,7 +128,7 @@ class _Calls:
         """Call one of `_READERS`."""
         if not isinstance(path, int):
             follows = options.get("follow_symlinks", name not in _NOT_FOLLOWING)
-            entry = self._layer.view.require(_path_of(path, options.pop("dir_fd", None)), follows)
+            entry = self._layer.require(_path_of(path, options.pop("dir_fd", None)), follows)
             is_bytes = isinstance(os.fspath(path), bytes)
             path = os.fsencode(entry.location) if is_bytes else entry.location
         return getattr(posix, name)(path, *rest, **options)
@@ -156,7 +156,7 @@ class _Calls:
     def _folder(self, path: Any) -> Entry:
         if isinstance(path, int) and not stat.S_ISDIR(posix.fstat(path).st_mode):
             raise error(errno.ENOTDIR)
-        return self._layer.view.require(_path_of(path))
+        return self._layer.require(_path_of(path))
 
     def listdir(self, path: Any = None) -> list[Any]:
         names = self._layer.view.names(self._folder("." if path is None else path))

@@ -28,6 +28,7 @@ from emucoll.harness.runtime.layer.view import (
     Entry,
     View,
     error,
+    visible_path,
 )
 
 MAX_COPIED_BYTES = 64 << 20
@@ -89,19 +90,49 @@ class Layer:
         self.journal = f"{folder}/journal"
         self._ahead: dict[str, list[Record]] = {}
         self._looks: set[tuple[Kind, str]] = set()
+        self._lock, self._catch_ups = f"{folder}/lock", 0
+        self._folders: dict[str, Entry] = {}
+        self._folders_version = 0, 0
 
     def create(self) -> None:
         """Make the folder of a new layer. An existing one keeps its files, but not its past."""
         os.makedirs(self.tree, exist_ok=True)
         for name in set(posix.listdir(self.folder)) - {TREE_NAME}:
             remove_tree(f"{self.folder}/{name}")
-        FileIO(self.journal, "w").close()
+        for file in (self.journal, self._lock):
+            FileIO(file, "w").close()
 
     # -- reading
 
+    def version(self) -> tuple[int, int]:
+        """Return a value that differs after any change that this process would see."""
+        return posix.stat(self._lock).st_size, self._catch_ups
+
+    def require(self, path: str, follows: bool = True) -> Entry:
+        """Resolve a path that has to exist. Its folder is remembered, because a script may look at
+        the files of 100,000 ranks in it.
+        """
+        if not path.startswith("/"):
+            path = f"{visible_path(posix.getcwd())}/{path}" if path else ""
+        folder, _, name = path.rpartition("/")
+        if (version := self.version()) != self._folders_version:
+            self._folders, self._folders_version = {}, version
+        entry = None
+        if name not in ("", ".", "..") and not path.startswith("/proc/"):
+            parent = self._folders.get(folder) or self.view.find(folder + "/")
+            if parent.is_folder:
+                entry = self.view.child(parent, name)
+            if parent.is_folder and parent.path == folder:  # a child process may change a link
+                self._folders[folder] = parent
+        if entry is None or stat.S_ISLNK(entry.mode):
+            entry = self.view.find(path, follows)
+        if not entry.location:
+            raise error(errno.ENOENT)
+        return entry
+
     def locate(self, path: str, follows: bool = True) -> str:
         """Return where native code can read a file."""
-        entry = self.view.require(path, follows)
+        entry = self.require(path, follows)
         if is_partial(entry):
             raise TooLarge(entry.path)
         return entry.location
@@ -142,11 +173,13 @@ class Layer:
             if record.kind in ("change", "append"):
                 self._ahead.setdefault(record.path, []).append(record)
         self.view.earlier = dict.fromkeys(self._ahead)
+        self._catch_ups += 1
 
     def catch_up(self, clock: float) -> None:
         """Show the hidden changes that were made before this logical time."""
         for path, records in list(self._ahead.items()):
             remaining = [record for record in records if record.clock >= clock]
+            self._catch_ups += len(remaining) < len(records)
             if not remaining:
                 self._show(path)
             elif len(remaining) < len(records):
@@ -239,7 +272,7 @@ class Layer:
 
     def add_stand_in(self, path: str) -> None:
         """Make an empty real folder for a new folder of the layer, which other layers ignore."""
-        with suppress(OSError):
+        with suppress(OSError), self._locked():
             posix.mkdir(path, STAND_IN_MODE)
             self.note(Record("stand-in", path))
 
@@ -304,9 +337,7 @@ class Layer:
 
     def put(self, location: str, path: str) -> None:
         """Move a file or a tree, from the layer's own file system, to a resolved path."""
-        with self._locked():
-            self._note_change(self.now.at(path))
-            self._place(location, path)
+        self._place(location, path)
 
     def erase(self, path: str) -> None:
         """Make a resolved path disappear, with everything below it."""
@@ -320,10 +351,13 @@ class Layer:
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Keep out other threads and processes. A forked child inherits no such lock."""
-        with _thread_lock, FileIO(f"{self.folder}/lock", "a") as file:
+        with _thread_lock, FileIO(self._lock, "a") as file:
             with suppress(OSError):  # some network file systems have no locks
                 fcntl.lockf(file, fcntl.LOCK_EX)
-            yield
+            try:
+                yield
+            finally:
+                file.write(b".")  # the size of this file counts the changes
 
     def _claim(self, path: str, follows: bool) -> Entry:
         """Resolve a path that is to be changed. This process then sees it as it is now."""

@@ -119,13 +119,6 @@ class View:
                     chain = chain[:1]
         return chain[-1]
 
-    def require(self, path: str, follows: bool = True) -> Entry:
-        """Resolve a path that has to exist."""
-        entry = self.find(path, follows)
-        if not entry.location:
-            raise error(errno.ENOENT)
-        return entry
-
     def at(self, path: str) -> Entry:
         """Return the entry at an absolute path, without following any link."""
         entry = Entry("/", "/", stat.S_IFDIR, self.trees)

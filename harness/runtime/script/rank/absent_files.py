@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.names import without_numbers
 from emucoll.harness.runtime.script.fit import pickles
 from emucoll.harness.runtime.script.fit.objects import ObjectModel, fit_objects
@@ -185,7 +186,10 @@ class _Folder(NamedTuple):
 class AbsentFiles:
     """All paths are absolute."""
 
-    def __init__(self) -> None:
+    def __init__(self, layer: Layer) -> None:
+        self._layer = layer
+        self._nearest_listings: dict[str, tuple[_Folder | None, str]] = {}
+        self._layer_version = layer.version()
         self.guessed_file: str | None = None
         """The first file of an absent rank that the script has read."""
         self._folders: dict[str, _Folder] = {}
@@ -237,24 +241,33 @@ class AbsentFiles:
         listed = self._folder(folder)
         return [] if listed is None else listed.families
 
-    def _nearest(self, path: str) -> tuple[_Folder | None, str]:
-        """Return the nearest listing at or above a path, and the path relative to its folder."""
-        folder = path
-        for _ in range(MAX_DEPTH + 1):
-            if (listed := self._folder(folder)) is not None:
-                return listed, path[len(folder) :].lstrip(os.sep)
-            folder = os.path.dirname(folder)
-        return None, ""
+    def _nearest(self, folder: str) -> tuple[_Folder | None, str]:
+        """Return the nearest listing at or above a folder, and the folder relative to that."""
+        if (version := self._layer.version()) != self._layer_version:
+            self._nearest_listings, self._layer_version = {}, version
+        if folder not in self._nearest_listings:
+            listed, above = None, folder
+            for _ in range(MAX_DEPTH):
+                if (listed := self._folder(above)) is not None:
+                    break
+                above = os.path.dirname(above)
+            self._nearest_listings[folder] = listed, folder[len(above) :].lstrip(os.sep)
+        return self._nearest_listings[folder]
+
+    def _listing_of(self, path: str) -> tuple[_Folder | None, str]:
+        """Return the listing that may have a file, and the file's name in it."""
+        folder, _, name = path.rpartition(os.sep)
+        listed, within = self._nearest(folder)
+        return listed, f"{within}{os.sep}{name}" if within else name
 
     def is_stale(self, path: str) -> bool:
         """Return whether a file is an earlier run's, which an absent rank would have replaced."""
-        listed, name = self._nearest(os.path.dirname(path))
-        name = os.path.join(name, os.path.basename(path))
+        listed, name = self._listing_of(path)
         families = listed.families if listed else ()
         return any(f.stale[name] == checksum_of(path) for f in families if name in f.stale)
 
     def _owner(self, path: str, needs_sample: bool = True) -> tuple[_FittedFamily | None, str]:
-        listed, name = self._nearest(path)
+        listed, name = self._listing_of(path)
         if listed is not None and path not in self._removed:
             for family in listed.fitted.get(without_numbers(name), ()):
                 if name in family.owners and (not needs_sample or family.any_sample()):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from emucoll.harness.runtime.layer.interception import FolderEntries, FolderEntry, replace
-from emucoll.harness.runtime.layer.names import NUMBER, is_hidden
+from emucoll.harness.runtime.layer.names import is_hidden
 from emucoll.harness.runtime.layer.view import visible_path
 from emucoll.harness.runtime.script.rank.files import FILES, count_bytes
 from emucoll.harness.runtime.script.rank.frames import STACKS, Replacements, transparent
@@ -78,14 +78,8 @@ def _opened(
     return file, use
 
 
-def is_stale(path: str) -> bool:
-    """Return whether an absent rank would have overwritten a file. It is hidden, and stays."""
-    has_number = NUMBER.search(path) is not None
-    return has_number and os.access(path, os.F_OK) and FILES.absent.is_stale(path)
-
-
 def _require_current(path: str, given: Any) -> None:
-    if is_stale(path):
+    if FILES.absent.is_stale(path):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(given))
 
 

@@ -49,10 +49,10 @@ class RankFiles:
     """The one instance is `FILES`. All paths are absolute."""
 
     layer: Layer
+    absent: AbsentFiles
     real_files: Callable[[], RealFiles]
 
     def __init__(self) -> None:
-        self.absent = AbsentFiles()
         self.new_files: list[NewFile] = []
         """The files that have not been reported to the coordinator yet."""
         self.misses = 0
@@ -77,6 +77,7 @@ class RankFiles:
         """Give this process, and the ranks that it forks, the layer of the job."""
         spec = LINK.job.layer
         self.layer = Layer(spec.folder, spec.below, spec.direct)
+        self.absent = AbsentFiles(self.layer)
         self.real_files = partial(RealFiles, read_written(spec.home), os.getcwd())
         interception.install(
             self.layer, lambda new: self.real_files().is_far_from_checkpoints(new), spec.mark

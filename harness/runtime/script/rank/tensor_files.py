@@ -11,7 +11,7 @@ import torch
 from emucoll.harness.runtime.layer.interception import BuiltinStandIn
 from emucoll.harness.runtime.layer.layer import TooLarge
 from emucoll.harness.runtime.script.messages import FileUse, Trust
-from emucoll.harness.runtime.script.rank.file_calls import absolute, is_stale
+from emucoll.harness.runtime.script.rank.file_calls import absolute
 from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import Replacements, as_script, transparent
 from emucoll.harness.runtime.script.rank.link import LINK
@@ -54,7 +54,7 @@ def _for_reading(given: Any) -> Any:
         return given
     if LINK.is_rank:
         FILES.note_look("read", path)
-        if is_stale(path) or not os.path.exists(path):
+        if FILES.absent.is_stale(path) or not os.path.exists(path):
             return FILES.absent.source(path) or given
     with suppress(FileNotFoundError):  # the library has its own words for that
         if (location := FILES.layer.locate(os.fsdecode(given))) != path:
