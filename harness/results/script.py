@@ -212,7 +212,9 @@ def describe_file_changes(changes: FileChanges, is_kept: bool = True) -> list[st
         texts.append("Emulated runs had written these files.")
     if changes.emulated_checkpoints:
         paths = name_some(changes.emulated_checkpoints, most=3)
-        texts.append(f"The script saved {paths}, from which no real job must resume.")
+        texts.append(
+            f"The script saved {paths} with emulated weights. Remove that before a real job runs."
+        )
     if changes.kept_apart is not None:
         texts.append(
             "Emulated runs in this folder start from the changes that were kept apart. To discard "

@@ -150,15 +150,16 @@ def prepare_directory(directory: str | os.PathLike[str]) -> None:
 def _refuse_files_of_user(directory: Path) -> None:
     """Raise UsageError if a file has the name of a part of a result, but is something else."""
     for folder in (directory, directory / RUN_FOLDER, directory / INTERRUPTED_FOLDER):
-        # The other names are emucoll's alone, and the first file that exists tells for all.
+        # A flame graph need not name emucoll, but the result beside it does.
+        has_result = False
         for file in (folder / name for name in (RESULT_FILE, *_REPORT_FILES, SAMPLES_FILE)):
-            if not os.path.isfile(file):
+            if not os.path.isfile(file) or (has_result and file.name != REPORT_FILE):
                 continue
             with _as_usage_error(f"cannot read {_quoted(file)}", "; choose another --out"):
                 content = file.read_bytes()
             if b"emucoll" in content:
-                break
-            if content:
+                has_result = True
+            elif content:
                 raise UsageError(
                     f"{_quoted(file)} is not from emucoll, and the result would replace it. "
                     "Choose another --out."

@@ -173,7 +173,7 @@ def test_an_earlier_result_outlasts_an_interrupted_command(
         "        store.add('count', 1)\n"
     )
     names = ("result.json", "report.html", "target.svg", "largest-run/result.json", "notes.txt")
-    write(tmp_path / "out", dict.fromkeys(names, '{"ok": true}'))
+    write(tmp_path / "out", dict.fromkeys(names, '{"schema": "emucoll.run/1"}'))
     earlier = contents(tmp_path / "out")
     ended = emucoll(*line.split(), "--program", "mine:main", "--out", "out", cwd=tmp_path)
     assert ended.exit_code == 130, ended.err

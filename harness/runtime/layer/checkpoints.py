@@ -14,6 +14,7 @@ from contextlib import suppress
 from itertools import islice
 
 from emucoll.harness.runtime.layer.names import (
+    DATABASE_SUFFIXES,
     TABLE_SUFFIXES,
     has_checkpoint_name,
     has_log_name,
@@ -161,7 +162,7 @@ class CheckpointWatch:
         for file in files:
             folder = os.path.dirname(file)
             is_side_file = folder in self._folders and not real.is_general(folder)
-            if is_side_file or has_checkpoint_name(file):
+            if is_side_file or has_checkpoint_name(file) or file.endswith(DATABASE_SUFFIXES):
                 self.stamps[file] = stamp_of(file)
 
     def changes(self, real: RealFiles) -> list[str]:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, Self
+from urllib.parse import quote, unquote, urlsplit
 
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.view import REAL, Entry, error, visible_path
@@ -321,6 +322,33 @@ def _replace_open(opener: Callable[[Any, int], int]) -> None:
     io.FileIO = FileIO  # type: ignore[misc,assignment]
 
 
+def _replace_sqlite(layer: Layer) -> None:
+    try:
+        import sqlite3
+    except ImportError:  # Python can be built without it
+        return
+    connect = sqlite3.connect
+
+    def connect_in_layer(database: Any, *rest: Any, **options: Any) -> Any:
+        path, query = os.fsdecode(database), ""
+        if options.get("uri") and path.startswith("file:"):
+            parts = urlsplit(path)
+            path, query = unquote(parts.path), parts.query
+        if path in ("", ":memory:") or "mode=memory" in query:
+            return connect(database, *rest, **options)
+        try:
+            if "mode=ro" not in query:
+                posix.close(layer.open(path, os.O_RDWR | os.O_CREAT, 0o644))
+        except OSError:  # it is too large to copy, or the user may not write to it
+            query = "mode=ro"
+        with suppress(OSError):  # SQLite has its own error for a missing file
+            path = layer.locate(path)
+        options["uri"] = True
+        return connect(f"file:{quote(path)}?{query}", *rest, **options)
+
+    replace(sqlite3, {"connect": connect_in_layer})
+
+
 def _replace_popen(calls: _Calls) -> None:
     start = subprocess.Popen.__init__
 
@@ -368,6 +396,7 @@ def install(
     replace(os, _functions_of_os(calls))
     _replace_open(_with_given_names(functools.partial(calls.open, mode=0o666), 1))
     _replace_popen(calls)
+    _replace_sqlite(layer)
     # An import may need a module that the script has generated. Its bytecode is not private.
     readers = {name: getattr(os, name) for name in ("stat", "listdir", "getcwd")}
     importlib._bootstrap_external._os = SimpleNamespace(**(vars(posix) | readers))  # type: ignore[attr-defined]

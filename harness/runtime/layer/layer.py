@@ -160,8 +160,10 @@ class Layer:
         self._looks.add(key)
         with suppress(OSError):
             entry = self.view.find(path)
-            is_own_file = kind == "read" and self.tree in entry.trees
-            if not (is_own_file or self.view.is_direct(entry.path)):
+            is_own = self.tree in entry.trees
+            if is_own and kind == "list":  # a script makes its folder before it searches in it
+                is_own = bool(posix.listdir(self.tree + entry.path))
+            if not (is_own or self.view.is_direct(entry.path)):
                 size, mtime_ns = stamp_of(entry.path) or (0, 0)
                 self.note(Record(kind, entry.path, size=size, mtime_ns=mtime_ns))
 

@@ -21,6 +21,8 @@ _CHECKPOINT_WORD = re.compile(
 _SOURCE_SUFFIXES = (".py", ".pyc", ".pyi", ".so", ".sh", ".md", ".ipynb")
 _LOG_SUFFIXES = (".log", ".out", ".err", ".png", ".jpg", ".svg", ".gif", ".pdf", ".html", ".wav")
 _LOG_WORD = re.compile(r"(?<![a-z])(logs?|metrics|tfevents|wandb|stdout|stderr)(?![a-z])")
+DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3", ".mdb", ".hdf5", ".npy", ".dat")
+"""C libraries change such files in place, and a job may keep its state in them."""
 TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl")
 """Such a file is a log, unless the script reads it."""
 

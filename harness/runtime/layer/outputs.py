@@ -117,22 +117,20 @@ class Sorter:
 
     def kept_apart(self, changes: list[Change]) -> list[Change]:
         """Return the changes that must not reach the real files."""
-        apart = {change for change in changes if self._concerns_real_checkpoint(change)}
         # Where the script removes the user's data, it is rotating checkpoints of some form.
         removed = (change.path for change in changes if not change.after.location)
         rotated = {os.path.dirname(path) for path in removed if self._real.has_data(path)}
-        for change in changes:
-            folder = os.path.dirname(change.path)
-            if folder in rotated and not (
-                self._real.is_general(folder) or self._is_log(change.path)
-            ):
-                apart.add(change)
+        apart = {change for change in changes if self._concerns_real_checkpoint(change, rotated)}
         if apart:  # the other parts of the new checkpoint, and pointers to it, may be anywhere
             apart.update(filter(self._may_be_state, changes))
         apart.update(filter(self._cannot_be_applied, changes))
-        # emucoll's description of a folder's files has to stay with them.
-        folders = {os.path.dirname(change.path) for change in apart}
-        apart.update(c for c in changes if c.is_hidden and os.path.dirname(c.path) in folders)
+        paths = {change.path for change in apart}
+        folders = set(map(os.path.dirname, paths))
+        for change in changes:
+            describes_them = change.is_hidden and os.path.dirname(change.path) in folders
+            is_backup = os.path.splitext(change.path)[0] in paths  # such as train.log.1
+            if describes_them or is_backup:
+                apart.add(change)
         return [change for change in changes if change in apart]
 
     def _cannot_be_applied(self, change: Change) -> bool:
@@ -155,7 +153,7 @@ class Sorter:
         children = _REAL_FILES.children(real) if real.is_folder else ()
         return self._real.is_emulated(real.path) and all(map(self._is_emulated, children))
 
-    def _concerns_real_checkpoint(self, change: Change) -> bool:
+    def _concerns_real_checkpoint(self, change: Change, rotated: set[str]) -> bool:
         real, path, folder = self._real, change.path, os.path.dirname(change.path)
         if change.is_hidden:
             return False
@@ -169,16 +167,27 @@ class Sorter:
         if files and all(map(self._is_log, files)) and not has_checkpoint_name(path):
             return False
         is_sought = files == [path] and without_numbers(path) in self._missed
-        # A real job would find such a marker or pointer. Weights are a checkpoint of their own.
-        if is_sought and self._has_resumed and not path.endswith(TENSOR_SUFFIXES):
+        if self._has_resumed and self._would_be_preferred(change, is_sought):
             return True
-        is_general = real.is_general(folder)
-        would_belong = not is_general or has_checkpoint_name(path) or is_sought
-        if would_belong and real.holds_checkpoint(folder):
+        if real.is_general(folder):
+            # Such a folder has much else, so the name or the script has to show the connection.
+            if (has_checkpoint_name(path) or is_sought) and real.holds_checkpoint(folder):
+                return True
+            if folder not in self._listed:
+                return False
+        elif folder in rotated or real.holds_checkpoint(folder):
             return True
-        if folder in self._listed and self._has_read_alike(change):
-            return True
-        return (folder in self._listed or not is_general) and self._has_twin(change, files)
+        return self._has_read_alike(change) or self._has_twin(change, files)
+
+    def _would_be_preferred(self, change: Change, is_sought: bool) -> bool:
+        """Return whether a script that has loaded a real checkpoint had looked here for a better
+        one, or for a marker. Libraries also test whether the file exists before they save weights.
+        """
+        if not has_weights(self._layer, change):
+            return is_sought
+        folder = os.path.dirname(change.path)
+        is_in_listed = folder in self._listed and not self._real.is_general(folder)
+        return is_in_listed or any(f"{f}/".startswith(f"{change.path}/") for f in self._listed)
 
     def _has_read_alike(self, change: Change) -> bool:
         """Return whether the script has read a real entry of the same folder and the same kind."""
@@ -211,8 +220,10 @@ class Sorter:
         if has_checkpoint_name(change.path) or any(map(has_checkpoint_name, files)):
             return True
         pattern = without_numbers(change.path)
-        is_consulted = pattern in self._missed or pattern in self._read_patterns
-        return stat.S_ISLNK(change.after.mode) or (is_consulted and files == [change.path])
+        is_sought = pattern in self._missed and files == [change.path]
+        # A table among the logs may be where the script looks up its latest checkpoint.
+        is_read = pattern in self._read_patterns and not has_log_name(os.path.basename(change.path))
+        return stat.S_ISLNK(change.after.mode) or is_sought or is_read
 
     def _is_log(self, file: str) -> bool:
         is_table = file.endswith(TABLE_SUFFIXES) and not has_checkpoint_name(file)
@@ -307,6 +318,16 @@ def apply_to_layer(layer: Layer, change: Change, lower: Layer) -> None:
 
 
 def _append(change: Change, descriptor: int) -> None:
-    with open(descriptor, "ab") as target, open(change.after.location, "rb") as source:
+    with open(descriptor, "ab", buffering=0) as target, open(change.after.location, "rb") as source:
         source.seek(change.appended_at or 0)
-        shutil.copyfileobj(source, target)
+        size, added = os.fstat(descriptor).st_size, 0
+        try:
+            while data := source.read(MAX_COPIED_BYTES):
+                count = target.write(data)
+                added += count
+                source.seek(count - len(data), os.SEEK_CUR)
+        except OSError:
+            # A full disk must not leave half a line, unless another program's lines follow it.
+            if os.fstat(descriptor).st_size == size + added:
+                target.truncate(size)
+            raise

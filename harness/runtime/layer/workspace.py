@@ -2,7 +2,7 @@
 
 All of this is in the state folder, where no real job searches for a checkpoint:
 
-    files/running/HOST-XXXX/N   the layers of a command, which is alive while it locks its folder
+    files/running/HOST-XXXX     the layers of a command, which is alive while it locks its folder
     files/NAME-HASH/written     the files that emulated runs in the folder NAME have let appear
     files/NAME-HASH/kept-apart  the layer with their other changes, from which later runs start
 """
@@ -187,12 +187,11 @@ class Workspace:
         """A lock on a folder may be unknown to other hosts, so each cleans up after itself."""
         for name in os.listdir(self._running):
             folder = f"{self._running}/{name}"
-            # A folder without a layer may be that of a command which is about to lock it.
             if name.startswith(f"{socket.gethostname()}-"):
                 with suppress(OSError), _locked(folder, waits=False):
                     for layer in (layers := os.listdir(folder)):
                         _remove_stand_ins(Layer(f"{folder}/{layer}"))
-                    if layers:
+                    if layers:  # or else its command may be about to lock it
                         remove_tree(folder)
 
     def _check_kept(self, kept: str) -> None:
@@ -367,8 +366,11 @@ def _locked(folder: str, waits: bool = True) -> Iterator[None]:
     """
     descriptor = os.open(folder, os.O_RDONLY)
     try:
-        with suppress(*[OSError] * waits):  # some network file systems cannot lock folders
-            fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
+        if waits:
+            with suppress(OSError):  # some network file systems cannot lock folders
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+        else:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield
     finally:
         os.close(descriptor)

@@ -16,7 +16,7 @@ _CACHE_VARIABLES = (
     *("HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "TORCH_EXTENSIONS_DIR"),
     *("TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR"),
 )
-_SYSTEM = re.compile(r"/(proc|sys|dev(?!/shm))(/|$)")
+_SYSTEM = re.compile(r"/(proc|sys)(/|$)|/dev/(?!shm(/|$))")
 
 
 def named_paths(words: Iterable[str]) -> list[str]:
@@ -68,6 +68,6 @@ def likely_checkpoint_paths(source: ast.Module | None, arguments: Iterable[str])
     for path in named_paths(word for word in words if word.strip(os.sep)):
         # A new checkpoint is named, but the earlier ones are beside it.
         nearest = path if os.path.exists(path) else os.path.dirname(path)
-        if nearest not in ("/", "/tmp") and not _SYSTEM.match(nearest):
+        if nearest not in ("/", "/dev", "/tmp") and not _SYSTEM.match(nearest):
             paths.append(os.path.realpath(nearest))
     return list(dict.fromkeys([*paths, os.getcwd()]))

@@ -39,13 +39,13 @@ def test_a_failed_save_gives_a_warning() -> None:
 @pytest.mark.parametrize(
     ("new_result", "expected"),
     [
-        (None, {"result.json": EARLIER, "report.html": "old"}),
+        (None, {"result.json": EARLIER, "report.html": "emucoll"}),
         ('{"error": {"code": "hang"}}', {"result.json": '{"error": {"code": "hang"}}'}),
         (
             '{"error": {"code": "interrupted"}}',
             {
                 "result.json": EARLIER,
-                "report.html": "old",
+                "report.html": "emucoll",
                 "interrupted/result.json": '{"error": {"code": "interrupted"}}',
             },
         ),
@@ -56,7 +56,7 @@ def test_only_a_complete_result_replaces_an_earlier_one(
     tmp_path: Path, new_result: str | None, expected: dict[str, str], was_killed_before: bool
 ) -> None:
     (tmp_path / "result.json").write_text(EARLIER)
-    (tmp_path / "report.html").write_text("old")
+    (tmp_path / "report.html").write_text("emucoll")
     if was_killed_before:
         prepare_directory(tmp_path)
     with lock_directory(tmp_path):
@@ -76,6 +76,13 @@ def test_a_file_of_the_users_is_not_taken_for_an_earlier_result(tmp_path: Path, 
     with pytest.raises(UsageError, match="is not from emucoll"), lock_directory(tmp_path):
         prepare_directory(tmp_path)
     assert file.read_text() == '{"accuracy": 0.9}'
+
+
+def test_a_report_of_the_users_is_not_removed_with_the_result_beside_it(tmp_path: Path) -> None:
+    (tmp_path / "result.json").write_text(EARLIER)
+    (tmp_path / "report.html").write_text("mine")
+    with pytest.raises(UsageError, match=r"report\.html' is not from emucoll"):
+        prepare_directory(tmp_path)
 
 
 def test_an_earlier_result_comes_back_once_its_killed_successor_has_gone(tmp_path: Path) -> None:

@@ -111,7 +111,7 @@ def test_plotly_takes_every_chart(tmp_path: Path) -> None:
 
 
 def test_stale_files_in_the_directory_are_not_shown(tmp_path: Path) -> None:
-    (tmp_path / "report.html").write_text("of a run")
+    (tmp_path / "report.html").write_text("of a run of emucoll")
     job_in(tmp_path)
     assert [file.name for file in tmp_path.iterdir()] == ["result.json"]
 

@@ -111,7 +111,7 @@ def test_a_process_that_starts_late_sees_each_change_at_its_time() -> None:
 
 def test_other_programs_and_imports_find_new_files() -> None:
     run("""
-        import importlib, sqlite3
+        import ctypes, importlib
         write("out/config.txt", "settings")
         write("generated.py", "VALUE = 7")
         assert subprocess.check_output(["cat", "out/config.txt"]) == b"settings"
@@ -121,9 +121,9 @@ def test_other_programs_and_imports_find_new_files() -> None:
         sys.dont_write_bytecode = True
         importlib.invalidate_caches()
         assert importlib.import_module("generated").VALUE == 7
-        sqlite3.connect("out/study.db").execute("create table trials (value)")
+        assert ctypes.CDLL(None).creat(b"out/native", 0o644) > 0
     """)
-    assert sorted(os.listdir("out")) == ["config.txt", "generated.py", "status.txt", "study.db"]
+    assert sorted(os.listdir("out")) == ["config.txt", "generated.py", "native", "status.txt"]
     assert Path("out").stat().st_mode == Path().stat().st_mode
 
 

@@ -39,6 +39,24 @@ NEVER_APPLIED = {
     "unknown form that was read": ("s/fe.x", "list_folder('s'); read('s/fe.x'); write('s/ab.x')"),
     "newest of several runs": ("runs/owl/w/last.ckpt", "write('runs/fox/w/last.ckpt')"),
     "appended state": ("progress.txt", "read('progress.txt'); write('progress.txt', mode='a')"),
+    "ledger": (
+        "logs/saves.jsonl s/fe",
+        "read('logs/saves.jsonl'); read('s/fe'); write('s/ab'); "
+        "write('logs/saves.jsonl', '+', 'a')",
+    ),
+    "faster tier": (
+        "slow/5.pt fast/README.md",
+        "list_folder('fast'); read('slow/5.pt'); write('fast/6.pt')",
+    ),
+    "database": (
+        "progress.db",
+        "open('progress.db', 'w').close(); import sqlite3; "
+        "sqlite3.connect('progress.db').execute('create table steps (number)')",
+    ),
+    "rotated log": (
+        "train.log",
+        "os.remove('train.log'); write('train.log'); write('train.log.1')",
+    ),
     "appended index": ("ck/5.pt ck/index", "write('ck/index', mode='a')"),
     "whole folder": ("out/a/weights out/train.log", "shutil.rmtree('out'); write('out/b')"),
     "rewritten log": ("train.log", "write('train.log')"),
@@ -210,13 +228,14 @@ def test_the_next_command_removes_the_layer_of_a_killed_one(job: Path) -> None:
         ("echo >> ck/5/state.json", "ck/5/state.json"),
         ("cp ck/5/model.pt ck/5/model-2.pt", "ck/5/model-2.pt"),
         ("echo >> unusual", "unusual"),
+        ("echo >> study.db", "study.db"),
         ("echo >> ck/5/train.log; echo >> notes.txt", None),
     ],
 )
 def test_a_child_process_that_changes_a_checkpoint_is_reported(
     command: str, named: str | None
 ) -> None:
-    make("ck/5/model.pt", "ck/5/state.json", "ck/5/train.log", "unusual", "notes.txt")
+    make("ck/5/model.pt", "ck/5/state.json", "ck/5/train.log", "unusual", "study.db", "notes.txt")
     warnings = run(f"read('unusual'); os.system({command!r})").warnings
     expected = [("checkpoint-changed", named)] if named else []
     assert [(warning.code, warning.text.split()[0]) for warning in warnings] == expected
@@ -229,7 +248,7 @@ def test_an_output_that_cannot_be_written_is_named_and_spoils_nothing() -> None:
         limits = resource.getrlimit(resource.RLIMIT_FSIZE)
         restoring.callback(resource.setrlimit, resource.RLIMIT_FSIZE, limits)
         resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))  # like a disk that is full
-    assert Path("logs/a.log").read_text().startswith("real")
+    assert Path("logs/a.log").read_text() == "real"
     assert "could not write logs/a.log: File too large" in files.warnings[0].text
 
 
