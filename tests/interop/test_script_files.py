@@ -119,8 +119,8 @@ def test_a_command_that_ends_at_a_random_moment_harms_nothing(command: str, tmp_
                 layers = set(scripts.state.glob("files/running/*")) - earlier
                 return any(
                     Path(f"{tree}{scripts.folder}/ck").exists()
-                    for each in layers
-                    for tree in each.glob("*/.emucoll-tree")
+                    for layer in layers
+                    for tree in layer.glob("*/.emucoll-tree")
                 )
 
             running.until(is_saving)

@@ -226,7 +226,7 @@ class Workspace:
         """
         with postpone_signals(), self._cleanup:
             # A layer without a journal was damaged, which its run has reported.
-            self._layers = [each for each in self._layers if os.path.exists(each.journal)]
+            self._layers = [layer for layer in self._layers if os.path.exists(layer.journal)]
             for layer in self._layers:
                 _remove_stand_ins(layer)
             if not (is_complete or self._keeps_apart):

@@ -136,13 +136,13 @@ def _read_folder(read: Callable[[Any], Any], path: str, given: Any) -> tuple[lis
     FILES.count_miss()
     FILES.note_search(path)
     try:
-        real = {os.fsdecode(getattr(each, "name", each)): each for each in read(given)}
+        real = {os.fsdecode(getattr(entry, "name", entry)): entry for entry in read(given)}
     except FileNotFoundError:
         if not absent:
             raise
         real = {}
     use.metadata_calls += (len(real) + len(absent)) // _ENTRIES_PER_REQUEST
-    shown = [each for name, each in real.items() if not is_hidden(name)]
+    shown = [entry for name, entry in real.items() if not is_hidden(name)]
     return shown, sorted(set(absent).difference(real))
 
 
