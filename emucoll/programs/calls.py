@@ -2,10 +2,11 @@
 
 import sys
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from types import CodeType, FrameType
 
+from emucoll.programs.program import PROGRAM
 from emucoll.source_files import is_users_file
 
 STARTED_AT: ContextVar[tuple[CodeType, int] | None] = ContextVar("started at", default=None)
@@ -37,6 +38,11 @@ class CallSite:
     """Calls that were made too early or lost a race, so that their number depends on timing: a
     `compare_set` that did not write, a `check` that failed, a timeout, a refused connection.
     """
+    phase_name: str = field(init=False)
+    """The phase that a rank is in while its main thread waits here."""
+
+    def __post_init__(self) -> None:
+        self.phase_name = f"{PROGRAM}.{self.operation}"
 
 
 class CallLog:
@@ -45,11 +51,27 @@ class CallLog:
     def __init__(self) -> None:
         # The hash of a code object is computed from its content at every use, hence its `id`.
         self._sites: dict[tuple[int, int, str], CallSite] = {}
+        self._sites_of_methods: dict[tuple[int, int], CallSite] = {}
+        """The sites at which the user's code calls a method of the store by its name."""
 
     @property
     def sites(self) -> list[CallSite]:
         """All sites, in the order of their first call."""
         return list(self._sites.values())
+
+    def count_method(self, operation: str, caller: FrameType) -> CallSite:
+        """Count a call of a method as `count` does. `caller` is the frame that has called it. If
+        that is known from an earlier call, the stack need not be searched.
+        """
+        key = id(caller.f_code), caller.f_lasti
+        site = self._sites_of_methods.get(key)
+        if site is not None and site.operation == operation:
+            site.calls += 1
+            return site
+        site = self.count(operation, is_method=True)
+        if site.code is caller.f_code and operation in site.code.co_names:
+            self._sites_of_methods[key] = site
+        return site
 
     def count(self, operation: str, is_method: bool = False) -> CallSite:
         """Count a call at the line that `users_line` returns. The call of a method counts for the

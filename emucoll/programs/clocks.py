@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from contextvars import Context
 from functools import partial
-from time import thread_time
 from typing import Any
 
 from emucoll.net.base import Clock
@@ -113,13 +112,13 @@ def _clock(real: Callable[[], Any], zero_s: int, add: Callable[[int, float], Any
 def _process_cpu_s(process: EmulatedProcess) -> float:
     """Return the CPU time of the rank's own code, without that of the ranks beside it."""
     shared = process.shared
-    return shared.cpu_s.get(process.rank.rank, 0.0) + thread_time() - shared.turn_began_cpu_s
+    return shared.cpu_s.get(process.rank.rank, 0.0) + shared.turn_cpu_s()
 
 
 def _thread_cpu_s(process: EmulatedProcess) -> float:
     thread = current_thread()
     earlier_s = 0.0 if thread is None else thread.cpu_s
-    return earlier_s + thread_time() - process.shared.turn_began_cpu_s
+    return earlier_s + process.shared.turn_cpu_s()
 
 
 _CPU_CLOCKS = {

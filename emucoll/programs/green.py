@@ -2,20 +2,21 @@
 
 Each greenlet is driven by a coroutine. When the code blocks, it hands an awaitable to that
 coroutine, which awaits it outside of the greenlet. So the network is only ever used from the event
-loop's own stack.
+loop's own stack. A `DirectWait` spares the coroutine: its events resume the greenlet themselves.
 """
 
 import asyncio
 import ctypes
 import sys
-from collections.abc import Awaitable, Callable
-from typing import Any, Protocol, TypeVar
+import types
+from collections.abc import Awaitable, Callable, Generator
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from greenlet import getcurrent, greenlet
 
+from emucoll.net.waits import Stepped, running_waiter
 from emucoll.programs.calls import CallSite
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
-from emucoll.programs.program import PROGRAM
 
 T = TypeVar("T")
 
@@ -36,10 +37,46 @@ class ThreadsLoop(Protocol):
         """Make the worker's loop the running one in place of this, or the other way round."""
 
 
+class DirectWait:
+    """A wait that resumes its thread by itself, and so saves resuming a chain of coroutines."""
+
+    __slots__ = ()
+
+    def begin(self, thread: "GreenThread") -> bool:
+        """Begin to wait, and return True if there is nothing to wait for. Otherwise end the wait
+        with `thread.resume`, or give `thread.wake_task` an awaitable that completes it. The
+        wait has to charge the thread's CPU time, as `run_thread` does.
+        """
+        raise NotImplementedError
+
+    def abandon(self) -> None:
+        """Leave the thread alone from now on, since it is being ended."""
+        raise NotImplementedError
+
+
+class _Raised(NamedTuple):
+    error: BaseException
+
+
 class GreenThread(greenlet):
     """One thread of a rank."""
 
-    __slots__ = ("cpu_s", "handle", "ident", "is_main", "loop", "process")
+    __slots__ = (
+        "_needs_task",
+        "_outcome",
+        "_task",
+        "_wait",
+        "cpu_s",
+        "handle",
+        "ident",
+        "is_main",
+        "loop",
+        "process",
+        "uncharged_s",
+    )
+    _needs_task: bool
+    _outcome: object
+    _wait: DirectWait
 
     def __init__(self, process: EmulatedProcess, handle: object = None) -> None:
         """`handle` is the program's `threading.Thread`; None for the rank's main thread."""
@@ -52,12 +89,75 @@ class GreenThread(greenlet):
         self.loop: ThreadsLoop | None = None
         self.cpu_s = 0.0
         """The CPU time of the thread's finished turns."""
+        self.uncharged_s = 0.0
+        """The part of that time which has yet to pass as virtual time."""
+        self._task: Stepped | None = None
 
-    def run(self, function: Callable[..., object], *arguments: object) -> object:
-        """Call the thread's function."""
+    def run(self, call: tuple[Callable[..., object], tuple[object, ...]]) -> object:
+        """Call the thread's function with its arguments."""
         # A new greenlet starts with an empty context, and inherits nothing from its creator.
         CURRENT.set(self.process)
+        function, arguments = call
         return function(*arguments)
+
+    def take_turn(self, resume: Callable[[Any], Any], argument: object) -> Any:
+        """Run the thread through `switch` or `throw`. Return what it then waits for, or its result
+        if it has ended.
+        """
+        process = self.process
+        # Other ranks have put their own copies into `sys.modules` since this thread's last turn.
+        if process.modules is not None:
+            sys.modules.update(process.modules)
+        shared = process.shared
+        shared.begin_turn(process.rank)
+        try:
+            return resume(argument)
+        finally:
+            self.uncharged_s += shared.end_turn(process.rank)
+            self.cpu_s += shared.last_turn_cpu_s
+
+    @types.coroutine
+    def run_without_task(self, wait: DirectWait) -> Generator[object, None, Any]:
+        """Suspend the thread's task for as long as the thread meets only direct waits. Return what
+        the task has to await then, or the thread's result. Raises what the thread raises.
+        """
+        self._needs_task, self._wait, self._outcome = False, wait, None
+        if wait.begin(self):
+            self.resume(None)
+        try:
+            if not self._needs_task:
+                self._task = running_waiter()
+                yield self._task.waits_for
+        except BaseException:  # the task was cancelled
+            self._wait.abandon()
+            _discard(self._outcome)
+            raise
+        finally:
+            self._task = None
+        outcome, self._outcome = self._outcome, None
+        if isinstance(outcome, _Raised):
+            raise outcome.error
+        return outcome
+
+    def resume(self, result: object) -> None:
+        """End the thread's direct wait with a result, and run the thread until it waits again."""
+        while True:
+            try:
+                awaited = self.take_turn(self.switch, result)
+            except BaseException as error:
+                awaited = _Raised(error)
+            if not isinstance(awaited, DirectWait):
+                self.wake_task(awaited)
+                return
+            self._wait, result = awaited, None
+            if not awaited.begin(self):
+                return
+
+    def wake_task(self, outcome: object) -> None:
+        """Let `run_without_task` return `outcome`."""
+        self._needs_task, self._outcome = True, outcome
+        if self._task is not None:
+            self._task.step()
 
     def kill(self) -> None:
         """End the thread where it waits."""
@@ -86,38 +186,30 @@ async def run_thread(thread: GreenThread, function: Callable[..., Any], *argumen
     """Run `function` in `thread` and return its result. Raises what it raises."""
     rank, shared = thread.process.rank, thread.process.shared
     thread.parent = getcurrent()  # and not the thread that has started it
-    resume: Callable[..., Any] = thread.switch
-    arguments = (function, *arguments)
-    uncharged_s = 0.0
+    resume: Callable[[Any], Any] = thread.switch
+    argument: object = (function, arguments)
     try:
         while True:
             if thread.process.resumption is not None:
                 await thread.process.until_resumed()
-            # Other ranks have put their own copies into `sys.modules` since this thread's last
-            # turn.
-            if thread.process.modules is not None:
-                sys.modules.update(thread.process.modules)
-            shared.begin_turn(rank)
-            try:
-                awaited = resume(*arguments)
-            finally:
-                uncharged_s += shared.end_turn(rank)
-                thread.cpu_s += shared.last_turn_cpu_s
+            awaited = thread.take_turn(resume, argument)
+            if isinstance(awaited, DirectWait):
+                awaited = await thread.run_without_task(awaited)
             # Charge the CPU time first, so that the thread's request starts after its computation.
-            if shared.occupy_cpu is not None and uncharged_s > shared.min_charged_s:
+            if shared.occupy_cpu is not None and thread.uncharged_s > shared.min_charged_s:
                 try:
-                    await shared.occupy_cpu(rank, uncharged_s)
+                    await shared.occupy_cpu(rank, thread.uncharged_s)
                 except asyncio.CancelledError:
                     _discard(awaited)
                     raise
-                uncharged_s = 0.0
+                thread.uncharged_s = 0.0
             if thread.dead:
                 return awaited
             try:
-                resume, arguments = thread.switch, (await awaited,)
+                resume, argument = thread.switch, await awaited
             # A cancellation is not passed on to the program: it ends the thread through `kill`.
             except Exception as error:
-                resume, arguments = thread.throw, (error,)
+                resume, argument = thread.throw, error
     finally:
         thread.kill()
 
@@ -134,7 +226,7 @@ def thread_ident(process: EmulatedProcess) -> int:
     return running.ident if isinstance(running, GreenThread) else process.main_ident
 
 
-def suspend(awaitable: Awaitable[T]) -> T:
+def suspend(awaitable: Awaitable[T] | DirectWait) -> T:
     """Suspend the running thread until `awaitable` is done, and return its result."""
     thread = current_thread()
     assert thread is not None and thread.parent is not None
@@ -163,7 +255,7 @@ def call_in_workers_loop(function: Callable[[], None]) -> None:
         thread.loop.swap()
 
 
-def block(awaitable: Awaitable[T], site: CallSite, peer: str | None = None) -> T:
+def block(awaitable: Awaitable[T] | DirectWait, site: CallSite, peer: str | None = None) -> T:
     """Suspend the running thread as `suspend` does. The time counts for `site`, and in a rank's
     main thread for the phase of its operation.
     """
@@ -177,7 +269,7 @@ def block(awaitable: Awaitable[T], site: CallSite, peer: str | None = None) -> T
     rank = thread.process.rank
     began_s = rank.clock.now()
     # The phases of a rank add up to its total time, so other threads' waits belong to no phase.
-    span = rank.span(f"{PROGRAM}.{site.operation}", peer) if thread.is_main else None
+    span = rank.span(site.phase_name, peer) if thread.is_main else None
     if span is not None:
         span.__enter__()
     try:

@@ -2,10 +2,11 @@
 
 import asyncio
 import gc
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from time import thread_time
+from time import perf_counter, thread_time
 from types import ModuleType
 from typing import Any, Protocol, TypeAlias
 
@@ -14,7 +15,7 @@ from emucoll.net.waits import DirectTask
 from emucoll.programs.calls import CallLog, CallSite
 from emucoll.programs.ports import PortTable
 from emucoll.rank import Job, Rank
-from emucoll.trace import Metered
+from emucoll.trace import LONG_STRETCH_S, Metered
 
 Callback: TypeAlias = Callable[..., object]
 CallObserver: TypeAlias = Callable[
@@ -26,6 +27,8 @@ COLLECT_AFTER_OBJECTS = 200_000
 """The number of new objects after which those in cycles are freed. The automatic collector is off
 in emucoll's processes, but a user's code may leave cycles at every step.
 """
+_OBJECTS_PER_CALL = 10
+"""About how many objects a rank holds while it waits in a call. Searching these would be futile."""
 
 
 class Stopped(BaseException):
@@ -46,7 +49,7 @@ class Connection(Protocol):
         """Wait until the other side has counted all that was sent."""
 
 
-@dataclass(kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False, slots=True)
 class Shared:
     """What the ranks of one worker, or of one simulation, have in common."""
 
@@ -69,6 +72,8 @@ class Shared:
     It may return a function that is to get the call's result or exception. It is set only in runs
     with faults.
     """
+    make_connection: Callable[..., Any] | None = None
+    """Makes a rank's connection to the store from its channel, if that is not an ordinary one."""
     store_owner: int | None = None
     """The rank that has opened the store with `is_master=True`."""
     max_turn_s: float | None = None
@@ -84,14 +89,15 @@ class Shared:
     """The rank, backlog and dropped requests of each real listener whose queue was full."""
     calls: CallLog = field(default_factory=CallLog)
     connections: list[Connection] = field(default_factory=list)
-    tasks: set[asyncio.Future[Any]] = field(default_factory=set)
-    """The threads and tasks that ranks have started, and that have not ended."""
+    tasks: dict[asyncio.Future[Any], None] = field(default_factory=dict)
+    """The threads and tasks that ranks have started, and that have not ended. They are ended in the
+    order of their start, so that a run replays.
+    """
     is_ending: bool = False
-    cpu_s: dict[int, float] = field(default_factory=dict)
+    cpu_s: defaultdict[int, float] = field(default_factory=lambda: defaultdict(float))
     """The measured CPU time of each rank's own code."""
     turns: int = 0
     """How often a rank has started or stopped running. The watchdog uses it to detect progress."""
-    turn_began_cpu_s: float = 0.0
     last_turn_cpu_s: float = 0.0
     greetings: int = 0
     pings: int = 0
@@ -99,23 +105,52 @@ class Shared:
     program's end. That traffic is emucoll's, and is taken out of the counts.
     """
     printed_lines: int = 0
+    _turn_began_s: float = 0.0
+    _next_reading_s: float = 0.0
+    _cpu_behind_s: float = 0.0
+    """How far the CPU clock was behind the monotonic one when it was last read."""
+
+    def forget_task(self, task: asyncio.Future[Any]) -> None:
+        """Remove a task that has ended from `tasks`."""
+        self.tasks.pop(task, None)
 
     def begin_turn(self, rank: Rank) -> None:
         """Note that a rank's own code is about to run."""
         self.turns += 1
-        if gc.get_count()[0] > COLLECT_AFTER_OBJECTS:
-            gc.collect(0)  # the youngest generation alone: its cost does not grow with the ranks
-        self.turn_began_cpu_s = thread_time()
+        self._turn_began_s = perf_counter()
+        if self._turn_began_s > self._next_reading_s:
+            if gc.get_count()[0] > COLLECT_AFTER_OBJECTS + _OBJECTS_PER_CALL * rank.trace.count:
+                gc.collect(0)  # only the youngest generation, so that no object is searched twice
+            cpu_s = thread_time()
+            self._turn_began_s = perf_counter()
+            self._cpu_behind_s = self._turn_began_s - cpu_s
+            self._next_reading_s = self._turn_began_s + LONG_STRETCH_S
+
+    def turn_cpu_s(self) -> float:
+        """Return the CPU time of the present turn so far.
+
+        Reading the CPU clock is a system call that takes longer than most turns. So a short turn is
+        timed by the monotonic clock: it cannot have slept or lost its core for long.
+        """
+        elapsed_s = perf_counter() - self._turn_began_s
+        if elapsed_s < LONG_STRETCH_S:
+            return elapsed_s
+        began_cpu_s = self._turn_began_s - self._cpu_behind_s
+        return max(0.0, thread_time() - began_cpu_s)
+
+    def exclude_from_turn(self, cpu_s: float) -> None:
+        """Leave CPU time that emucoll has just spent out of the present turn."""
+        self._turn_began_s += cpu_s
 
     def ahead_s(self) -> float:
         """Return the CPU time of the present turn, if that is yet to pass as virtual time."""
-        return 0.0 if self.occupy_cpu is None else thread_time() - self.turn_began_cpu_s
+        return 0.0 if self.occupy_cpu is None else self.turn_cpu_s()
 
     def end_turn(self, rank: Rank) -> float:
         """Note that the rank has begun to wait, and return the CPU seconds of its turn."""
         self.turns += 1
-        self.last_turn_cpu_s = used_s = thread_time() - self.turn_began_cpu_s
-        self.cpu_s[rank.rank] = self.cpu_s.get(rank.rank, 0.0) + used_s
+        self.last_turn_cpu_s = used_s = self.turn_cpu_s()
+        self.cpu_s[rank.rank] += used_s
         return used_s
 
 
@@ -173,8 +208,8 @@ class EmulatedProcess:
     def start_task(self, coroutine: Coroutine[Any, Any, None]) -> DirectTask:
         """Run a coroutine of emucoll's for this rank, until all ranks have returned."""
         task = DirectTask(Metered(coroutine, self.rank), self.shared.loop)
-        self.shared.tasks.add(task)
-        task.add_done_callback(self.shared.tasks.discard)
+        self.shared.tasks[task] = None
+        task.add_done_callback(self.shared.forget_task)
         return task
 
     def observe_call(self, site: CallSite, *arguments: object) -> Callable[[object], None] | None:

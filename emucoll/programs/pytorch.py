@@ -25,10 +25,10 @@ from emucoll.programs.store import (
     PrefixStore,
     Store,
     TCPStore,
-    add,
+    add_by_name,
     builtin_class,
     connect,
-    get,
+    get_by_name,
     pytorch_class,
 )
 from emucoll.programs.store_arguments import as_bytes, as_integer, as_timeout
@@ -196,14 +196,14 @@ def _init_tcp_store(
     TCPStore.__init__(self, connect(self, process, timeout), timeout, (host_name, port))
     # As in PyTorch, every client counts itself, but only the master waits for the others.
     if wait_for_workers and world_size > 0:
-        add(self, _WORKERS_KEY, 1)
+        add_by_name(self, _WORKERS_KEY, 1)
         if is_master:
             _wait_for_workers(self, world_size, timeout.total_seconds())
 
 
 def _wait_for_workers(store: TCPStore, world_size: int, timeout_s: float) -> None:
     began_s = time.monotonic()
-    while (count := int(get(store, _WORKERS_KEY))) < world_size:
+    while (count := int(get_by_name(store, _WORKERS_KEY))) < world_size:
         store._emucoll_connection.site.retries += 1
         elapsed_s = int(time.monotonic() - began_s)  # PyTorch compares whole seconds
         if timeout_s and elapsed_s > timeout_s:
@@ -254,6 +254,6 @@ class _AfterImport:
                 if "torch.distributed" in sys.modules:
                     Context().run(self._callback)
             if process is not None:
-                process.shared.turn_began_cpu_s += thread_time() - began_s
+                process.shared.exclude_from_turn(thread_time() - began_s)
 
         return execute_and_patch

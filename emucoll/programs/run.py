@@ -197,7 +197,8 @@ class ProgramRun:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            self.shared.tasks.difference_update(tasks)
+            for task in tasks:
+                self.shared.forget_task(task)
 
     def close(self) -> None:
         """Undo the patches."""

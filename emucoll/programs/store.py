@@ -10,7 +10,7 @@ names that no program would choose.
 """
 
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import partial
 from typing import Any, NoReturn, TypeVar
@@ -18,7 +18,6 @@ from typing import Any, NoReturn, TypeVar
 from emucoll.errors import LocalProtocolError, NetworkError, RemoteProtocolError
 from emucoll.hosts import host_name
 from emucoll.programs.environment import MASTER_PORT
-from emucoll.programs.green import block
 from emucoll.programs.process import EmulatedProcess, NotEmulated
 from emucoll.programs.store_arguments import (
     MILLISECOND,
@@ -30,10 +29,13 @@ from emucoll.programs.store_arguments import (
 )
 from emucoll.programs.store_connection import StoreConnection
 from emucoll.wire import tcpstore
+from emucoll.wire.tcpstore import Op, Request
 
 T = TypeVar("T")
 DEFAULT_TIMEOUT = timedelta(seconds=300)
 _MASTER = host_name(0), MASTER_PORT
+# The most frequent operations. A global is faster to look up than the member of an enum.
+_SET, _GET, _ADD, _WAIT = Op.SET, Op.GET, Op.ADD, Op.WAIT
 
 
 class DistStoreError(RuntimeError):
@@ -150,94 +152,89 @@ class TCPStore(Store):
 
     def set(self, key: Text, value: Text, /) -> None:
         """Store a value. The store sends no reply."""
-        call(self, "set", partial(tcpstore.set_request, _name(key), as_bytes(value)))
+        call(self, "set", Request(_SET, (_name(key),), (as_bytes(value),)))
 
     def append(self, key: Text, value: Text, /) -> None:
         """Extend a value."""
-        call(self, "append", partial(tcpstore.append_request, _name(key), as_bytes(value)))
+        call(self, "append", Request(Op.APPEND, (_name(key),), (as_bytes(value),)))
 
     def multi_set(self, keys: Iterable[Text], values: Iterable[Text], /) -> None:
         """Store several values in one request."""
-        names, contents = _names(keys), list(map(as_bytes, as_list(values)))
+        names, contents = _names(keys), tuple(map(as_bytes, as_list(values)))
         if len(names) != len(contents):
             text = "multiSet keys and values vectors must be of same size"
             raise pytorch_class(DistStoreError)(text)
-        request = partial(tcpstore.multi_set_request, list(zip(names, contents, strict=True)))
-        call(self, "multi_set", request, further_strings=2 * max(0, len(names) - 1))
+        call(self, "multi_set", Request(Op.MULTI_SET, names, contents))
 
     def get(self, key: Text, /) -> bytes:
         """Wait for a key and return its value."""
-        return get(self, _name(key))
+        names = (_name(key),)
+        value: bytes = call(self, "get", Request(_GET, names), Request(_WAIT, names))
+        return value
 
     def multi_get(self, keys: Iterable[Text], /) -> list[bytes]:
         """Wait for several keys and return their values."""
         names = _names(keys)
-        request = partial(tcpstore.multi_get_request, names)
-        read_reply = partial(StoreConnection.read_values, count=len(names))
-        further = 2 * max(0, len(names) - 1)  # the keys are sent with WAIT and with MULTI_GET
-        values: list[bytes] = call(
-            self, "multi_get", request, read_reply, names, further_strings=further
-        )
+        request, wait = Request(Op.MULTI_GET, names), Request(_WAIT, names)
+        values: list[bytes] = call(self, "multi_get", request, wait)
         return values
 
     def add(self, key: Text, amount: int, /) -> int:
         """Add to a counter and return its new value."""
-        return add(self, _name(key), as_integer(amount))
+        request = Request(_ADD, (_name(key),), (), as_integer(amount))
+        total: int = call(self, "add", request)
+        if not request.number:  # adding 0 is a way to poll
+            self._emucoll_connection.site.retries += 1
+        return total
 
     def compare_set(self, key: Text, expected: Text, desired: Text, /) -> bytes:
         """Write a value if the present one is as expected, and return the one that is there."""
         desired = as_bytes(desired)
-        request = partial(tcpstore.compare_set_request, _name(key), as_bytes(expected), desired)
-        value: bytes = call(self, "compare_set", request, StoreConnection.read_value)
+        request = Request(Op.COMPARE_SET, (_name(key),), (as_bytes(expected), desired))
+        value: bytes = call(self, "compare_set", request)
         self._emucoll_connection.site.retries += value != desired
         return value
 
     def check(self, keys: Iterable[Text], /) -> bool:
         """Return whether all keys exist, without waiting for them."""
-        names = _names(keys)
-        request, further = partial(tcpstore.check_request, names), max(0, len(names) - 1)
-        are_there: bool = call(
-            self, "check", request, StoreConnection.read_readiness, further_strings=further
-        )
+        are_there: bool = call(self, "check", Request(Op.CHECK, _names(keys)))
         self._emucoll_connection.site.retries += not are_there
         return are_there
 
     def wait(self, keys: Iterable[Text], timeout: object = ..., /) -> None:
         """Wait until all keys exist."""
         names, limit = _names(keys), None if timeout is ... else as_timeout(timeout)
-        call(self, "wait", wait_for=names, timeout=limit, further_strings=max(0, len(names) - 1))
+        call(self, "wait", wait=Request(_WAIT, names), timeout=limit)
 
     def barrier(self, key: Text, world_size: int, timeout: timedelta | None = None) -> None:
         """Wait until `world_size` clients have called this with the key."""
         name, limit = _name(key), None if timeout is None else as_timeout(timeout)
-        call(self, "barrier", wait_for=(name,), timeout=limit, arrivals=as_integer(world_size))
+        arrival = Request(Op.BARRIER, (name,), number=as_integer(world_size))
+        call(self, "barrier", wait=arrival, timeout=limit)
 
     def delete_key(self, key: Text, /) -> bool:
         """Remove a key, and return whether it was there."""
-        request = partial(tcpstore.delete_request, _name(key))
-        return bool(call(self, "delete_key", request, StoreConnection.read_number))
+        return bool(call(self, "delete_key", Request(Op.DELETE_KEY, (_name(key),))))
 
     def num_keys(self) -> int:
         """Return the number of keys in the store."""
-        return int(call(self, "num_keys", tcpstore.num_keys_request, StoreConnection.read_number))
+        return int(call(self, "num_keys", Request(Op.GETNUMKEYS)))
 
     def list_keys(self) -> list[str]:
         """Return all keys."""
-        names = call(self, "list_keys", tcpstore.list_keys_request, StoreConnection.read_keys)
+        names = call(self, "list_keys", Request(Op.LIST_KEYS))
         # PyTorch's client also hides the keys without a leading slash, such as `init/`.
         return [name[1:].decode() for name in names if name.startswith(b"/")]
 
     def queue_push(self, key: Text, value: Text, /) -> None:
         """Add a value at the end of a queue."""
-        call(self, "queue_push", partial(tcpstore.queue_push_request, _name(key), as_bytes(value)))
+        call(self, "queue_push", Request(Op.QUEUE_PUSH, (_name(key),), (as_bytes(value),)))
 
     def queue_pop(self, key: Text, block: bool = True) -> bytes:
         """Remove and return the first value of a queue."""
-        name = _name(key)
-        request, wait_for = partial(tcpstore.queue_pop_request, name), (name,) if block else None
-        value: bytes | None = call(
-            self, "queue_pop", request, StoreConnection.read_popped, wait_for
-        )
+        names = (_name(key),)
+        wait = Request(_WAIT, names) if block else None
+        value: bytes | None = call(self, "queue_pop", Request(Op.QUEUE_POP, names), wait)
         if value is None:
             self._emucoll_connection.site.retries += 1
             raise pytorch_class(QueueEmptyError)("queue is empty")
@@ -245,8 +242,7 @@ class TCPStore(Store):
 
     def queue_len(self, key: Text, /) -> int:
         """Return the length of a queue."""
-        request = partial(tcpstore.queue_len_request, _name(key))
-        return int(call(self, "queue_len", request, StoreConnection.read_number))
+        return int(call(self, "queue_len", Request(Op.QUEUE_LEN, (_name(key),))))
 
     def has_extended_api(self) -> bool:
         """Return True."""
@@ -274,68 +270,78 @@ def _name(key: Text) -> bytes:
     return b"/" + as_bytes(key)
 
 
-def _names(keys: Iterable[Text]) -> list[bytes]:
-    return [b"/" + as_bytes(key) for key in as_list(keys)]
+def _names(keys: Iterable[Text]) -> tuple[bytes, ...]:
+    return tuple([b"/" + as_bytes(key) for key in as_list(keys)])
 
 
-def get(store: TCPStore, name: bytes) -> bytes:
+def get_by_name(store: TCPStore, name: bytes) -> bytes:
     """Wait for a key, which is given as it is sent, and return its value."""
-    request = partial(tcpstore.get_request, name)
-    value: bytes = call(store, "get", request, StoreConnection.read_value, (name,))
+    value: bytes = call(store, "get", Request(_GET, (name,)), Request(_WAIT, (name,)))
     return value
 
 
-def add(store: TCPStore, name: bytes, amount: int) -> int:
+def add_by_name(store: TCPStore, name: bytes, amount: int) -> int:
     """Add to a counter, whose key is given as it is sent, and return its new value."""
-    request = partial(tcpstore.add_request, name, amount)
-    total: int = call(store, "add", request, StoreConnection.read_number)
-    store._emucoll_connection.site.retries += not amount  # adding 0 is a way to poll
+    total: int = call(store, "add", Request(_ADD, (name,), (), amount))
     return total
 
 
 def call(
     store: TCPStore,
     operation: str,
-    encode: Callable[[], bytes] | None = None,
-    read_reply: Callable[[StoreConnection], Awaitable[Any]] | None = None,
-    wait_for: Sequence[bytes] | None = None,
+    request: Request | None = None,
+    wait: Request | None = None,
     timeout: timedelta | None = None,
-    arrivals: int | None = None,
-    further_strings: int = 0,
 ) -> Any:
-    """Wait for the keys `wait_for`, or for `arrivals` clients at the barrier of that key. Then send
-    the request that `encode` returns, and return its reply. `further_strings` is the number of keys
-    and values by which the requests exceed those for a single key.
+    """Send `wait`, which is a WAIT or a BARRIER, and wait for its answer. Then send `request`, and
+    return its reply.
     """
     connection = store._emucoll_connection
-    timeout = store._emucoll_timeout if timeout is None else timeout
-    with connection.lock:
-        site = connection.site = connection.process.shared.calls.count(operation, is_method=True)
+    shared = connection.process.shared
+    if timeout is None:
+        timeout = store._emucoll_timeout
+    connection.lock.acquire()
+    try:
+        # Two frames up is the caller of the store's method.
+        site = connection.site = shared.calls.count_method(operation, sys._getframe(2))
         on_end = None
-        if connection.process.shared.on_call is not None:
-            arguments = encode.args if isinstance(encode, partial) else wait_for or ()
-            on_end = connection.process.observe_call(site, *arguments)
-        exchange = connection.exchange(
-            wait_for, arrivals, timeout.total_seconds(), encode, read_reply, further_strings
-        )
-        outcome: Any
+        if shared.on_call is not None:
+            on_end = connection.process.observe_call(site, *_shown_arguments(request, wait))
         try:
-            outcome = block(exchange, site, peer="store")
+            result = connection.exchange(wait, timeout, request)
         except TimeoutError:
+            assert wait is not None
             site.retries += 1
-            keys = b", ".join(wait_for or ()).decode(errors="replace")
-            after = f"timeout after {timeout // MILLISECOND}ms"
-            is_wait = arrivals is None
-            text = f"wait {after}, keys: {keys}" if is_wait else f"barrier {after}, key: {keys[1:]}"
-            outcome = pytorch_class(DistStoreError)(text)
+            failure: Exception = pytorch_class(DistStoreError)(_describe_timeout(wait, timeout))
         # PyTorch sends a key or value that is too long, and its server then closes the connection.
         except (NetworkError, RemoteProtocolError, LocalProtocolError) as error:
-            outcome = pytorch_class(DistNetworkError)(str(error))
+            failure = pytorch_class(DistNetworkError)(str(error))
+        else:
+            if on_end is not None:
+                on_end(result)
+            return result
         if on_end is not None:
-            on_end(outcome)
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
+            on_end(failure)
+        raise failure
+    finally:
+        connection.lock.release()
+
+
+def _shown_arguments(request: Request | None, wait: Request | None) -> tuple[object, ...]:
+    """Return the arguments with which a call is shown in the history of a run with faults."""
+    if request is not None:
+        return tcpstore.arguments_of(request)
+    assert wait is not None
+    return wait.keys
+
+
+def _describe_timeout(wait: Request, timeout: timedelta) -> str:
+    """Return PyTorch's message for a wait that has timed out."""
+    keys = b", ".join(wait.keys).decode(errors="replace")
+    after = f"timeout after {timeout // MILLISECOND}ms"
+    if wait.op is Op.BARRIER:
+        return f"barrier {after}, key: {keys[1:]}"
+    return f"wait {after}, keys: {keys}"
 
 
 def _join(prefix: Text, key: Text) -> Text:

@@ -35,6 +35,8 @@ def as_list(texts: Any) -> Iterable[Text]:
 
 def as_integer(number: Any, low: int = -(1 << 63), high: int = (1 << 63) - 1) -> int:
     """Return an argument of one of C++'s integer types, by default an int64."""
+    if type(number) is int and low <= number <= high:
+        return number
     if isinstance(number, float | str | bytes | bytearray) or not low <= int(number) <= high:
         raise TypeError(f"expected an integer from {low} to {high}, not {number!r}")
     return int(number)

@@ -5,10 +5,11 @@ of the program that has caused them.
 """
 
 import weakref
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
-from typing import TypeVar
+from typing import Any, NoReturn
 
 from emucoll.errors import ConnectionClosed, EmucollError
 from emucoll.formation.store_client import READ_BYTES, StoreClient, pytorch_pauses
@@ -20,8 +21,9 @@ from emucoll.programs.process import EmulatedProcess
 from emucoll.sim.channel import VirtualChannel
 from emucoll.sim.sleep import sleep_until
 from emucoll.wire import tcpstore
+from emucoll.wire.tcpstore import Op, Request
 
-T = TypeVar("T")
+WITHOUT_REPLY = frozenset({Op.SET, Op.APPEND, Op.MULTI_SET, Op.QUEUE_PUSH})
 _READ_S = 1e-3
 """Enough time to read an answer that has already arrived."""
 
@@ -56,7 +58,7 @@ class StoreConnection:
         shared = process.shared
         client = await StoreClient.open(process.rank, shared.job, pytorch_pauses)
         shared.greetings += 1
-        connection = cls(process, client.channel)
+        connection: StoreConnection = (shared.make_connection or cls)(process, client.channel)
         shared.connections.append(connection)
         return connection
 
@@ -90,47 +92,48 @@ class StoreConnection:
         for connection in unused:
             with suppress(EmucollError):  # the program has broken this connection
                 await connection.settle()
-            connection._channel.close()
+            connection.close()
         connection = await cls.open(process)
         owned[connection] = weakref.ref(owner)
         return connection
 
-    async def exchange(
-        self,
-        wait_for: Sequence[bytes] | None,
-        arrivals: int | None,
-        timeout_s: float,
-        encode: Callable[[], bytes] | None,
-        read_reply: Callable[["StoreConnection"], Awaitable[T]] | None,
-        further_strings: int,
-    ) -> T | None:
-        """Make the requests of `emucoll.programs.store.call`. Raises TimeoutError if the wait takes
-        over `timeout_s`, unless that is negative.
-
-        The requests are encoded here, so that this does not count as the program's own CPU time.
+    def exchange(self, wait: Request | None, timeout: timedelta, request: Request | None) -> Any:
+        """Make the requests of `emucoll.programs.store.call`, and block the running thread until
+        they are answered. Raises TimeoutError if the wait takes over `timeout`, unless that is
+        negative.
         """
+        return block(self._exchange_bytes(wait, timeout, request), self.site, peer="store")
+
+    async def _exchange_bytes(
+        self, wait: Request | None, timeout: timedelta, request: Request | None
+    ) -> Any:
+        """The requests are encoded here, so that this does not count as the program's CPU time."""
         self._is_idle = False
+        further_strings = _further_strings(wait) + _further_strings(request)
         if further_strings:
             await self._compute(sent_strings=further_strings)
-        if wait_for is not None:
-            await self._send(
-                tcpstore.wait_request(wait_for)
-                if arrivals is None
-                else tcpstore.barrier_request(wait_for[0], arrivals)
-            )
+        if wait is not None:
+            await self._send(tcpstore.encode(wait))
+            timeout_s = timeout.total_seconds()
             try:
                 await (self._fill(1) if timeout_s < 0 else self._await_answer(timeout_s))
             except TimeoutError:
-                # Replies are not tagged, so a late reply to this wait would pass for the next
-                # call's.
-                await self._cancel_wait()
-                self._is_idle, self._is_unanswered = True, False
-                raise
+                await self._give_up_wait()
             self._take(1)
-        if encode is not None:
-            await self._send(encode())
-        reply = None if read_reply is None else await read_reply(self)
-        self._is_idle, self._is_unanswered = True, encode is not None and read_reply is None
+        if request is None:
+            self._is_idle, self._is_unanswered = True, False
+            return None
+        await self._send(tcpstore.encode(request))
+        return await self._read_reply(request)
+
+    async def _read_reply(self, request: Request) -> Any:
+        """Return the reply to a request that was sent, or None if it has none. This ends a call."""
+        reply: Any = None
+        if request.op is Op.MULTI_GET:
+            reply = await self._read_values(len(request.keys))
+        elif request.op in _READERS:
+            reply = await _READERS[request.op](self)
+        self._is_idle, self._is_unanswered = True, request.op in WITHOUT_REPLY
         return reply
 
     def _await_answer(self, timeout_s: float) -> Awaitable[None]:
@@ -157,11 +160,16 @@ class StoreConnection:
         seconds = network.costs.batch.client_s(sent_strings, received_strings)
         return sleep_until(network.loop, network.cpu.spend(network.loop.time(), seconds))
 
-    async def _cancel_wait(self) -> None:
+    async def _give_up_wait(self) -> NoReturn:
+        """Cancel a wait that has timed out, and raise TimeoutError. Replies are not tagged, so a
+        late reply to this wait would otherwise pass for the next call's.
+        """
         await self._send(tcpstore.cancel_wait_request())
         # The answer to the wait may have been under way. PyTorch reports a timeout all the same.
-        while tcpstore.stopped_waiting(await self.read_bytes(1)):
+        while tcpstore.stopped_waiting(await self._read_bytes(1)):
             pass
+        self._is_idle, self._is_unanswered = True, False
+        raise TimeoutError
 
     def _send(self, request: bytes) -> Awaitable[None]:
         self.process.rank.trace.requests += 1
@@ -185,38 +193,42 @@ class StoreConnection:
             self._unread, self._read = bytearray(), 0
         return data
 
-    async def read_bytes(self, count: int) -> bytes:
+    async def _read_bytes(self, count: int) -> bytes:
         """Return the next bytes of a reply."""
         await self._fill(count)
         return self._take(count)
 
-    async def read_number(self) -> int:
+    async def _read_number(self) -> int:
         """Return a reply that is a number."""
-        return tcpstore.decode_number(await self.read_bytes(tcpstore.NUMBER_BYTES))
+        return tcpstore.decode_number(await self._read_bytes(tcpstore.NUMBER_BYTES))
 
-    async def read_readiness(self) -> bool:
+    async def _read_readiness(self) -> bool:
         """Return the reply to CHECK."""
-        return tcpstore.is_ready(await self.read_bytes(1))
+        return tcpstore.is_ready(await self._read_bytes(1))
 
-    async def read_value(self) -> bytes:
+    async def _read_value(self) -> bytes:
         """Return a value or a key, which comes after its length."""
-        length = tcpstore.value_length(await self.read_bytes(tcpstore.LENGTH_BYTES))
-        return await self.read_bytes(length)
+        length = tcpstore.value_length(await self._read_bytes(tcpstore.LENGTH_BYTES))
+        return await self._read_bytes(length)
 
-    async def read_values(self, count: int) -> list[bytes]:
+    async def _read_values(self, count: int) -> list[bytes]:
         """Return the reply to MULTI_GET of `count` keys."""
-        values = [await self.read_value() for _ in range(count)]
+        values = [await self._read_value() for _ in range(count)]
         if count > 1:
             await self._compute(received_strings=count - 1)
         return values
 
-    async def read_keys(self) -> list[bytes]:
+    async def _read_keys(self) -> list[bytes]:
         """Return the reply to LIST_KEYS."""
-        return await self.read_values(await self.read_number())
+        return await self._read_values(await self._read_number())
 
-    async def read_popped(self) -> bytes | None:
+    async def _read_popped(self) -> bytes | None:
         """Return the reply to QUEUE_POP; None if the queue was empty."""
-        return await self.read_value() if await self.read_number() else None
+        return await self._read_value() if await self._read_number() else None
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._channel.close()
 
     async def settle(self) -> None:
         """Wait until the store has handled the last request, if that has no reply of its own."""
@@ -228,3 +240,24 @@ class StoreConnection:
             # it.
             await self._channel.send(tcpstore.ping(0))
             await self._channel.recv(tcpstore.NONCE_BYTES)
+
+
+_READERS: dict[Op, Callable[[StoreConnection], Awaitable[object]]] = {
+    Op.COMPARE_SET: StoreConnection._read_value,
+    Op.GET: StoreConnection._read_value,
+    Op.ADD: StoreConnection._read_number,
+    Op.CHECK: StoreConnection._read_readiness,
+    Op.GETNUMKEYS: StoreConnection._read_number,
+    Op.DELETE_KEY: StoreConnection._read_number,
+    Op.QUEUE_POP: StoreConnection._read_popped,
+    Op.QUEUE_LEN: StoreConnection._read_number,
+    Op.LIST_KEYS: StoreConnection._read_keys,
+}
+
+
+def _further_strings(request: Request | None) -> int:
+    """Return by how many keys and values a batch exceeds a request for a single key."""
+    if request is None or len(request.keys) < 2:
+        return 0
+    strings_per_key = 2 if request.values else 1
+    return strings_per_key * (len(request.keys) - 1)

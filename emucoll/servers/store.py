@@ -20,7 +20,7 @@ from emucoll.spans import REQUESTS, SpanLog
 from emucoll.trace import Strangers
 from emucoll.wire.tcpstore_parser import Request, RequestParser
 
-_READ_BYTES = 256 * 1024
+READ_BYTES = 256 * 1024
 """The most bytes that are read from a client at once."""
 _REPLY_BYTES = 256 * 1024
 """Replies to a client are collected and sent together once they have this many bytes. The client's
@@ -132,7 +132,7 @@ class StoreServer:
         """Serve one client until it leaves or breaks the protocol."""
         parser = RequestParser()
         try:
-            while data := await channel.recv_some(_READ_BYTES):
+            while data := await channel.recv_some(READ_BYTES):
                 began = 0.0 if self.spans is None else self._clock.now()
                 breach: RemoteProtocolError | None = None
                 try:
@@ -178,6 +178,20 @@ class StoreServer:
             self._unexpected_clients.discard(channel)
             self.state.disconnect(channel)
             channel.close()
+
+    def drop(self, channel: Channel, error: RemoteProtocolError) -> None:
+        """Disconnect a client for a request that was handed to `state` directly, and refused."""
+        self.dropped.append(str(error))
+        channel.close()  # this resumes the client's coroutine, which cleans up
+
+    def send_reply(self, channel: Channel, reply: bytes) -> None:
+        """Send the reply to a request that was handed to `state` directly. The client must send
+        nothing more until it has read the reply.
+        """
+        taken = channel.send(reply)
+        if taken is not READY:
+            # The only error is that of a closed connection, which the client's coroutine sees too.
+            begin_drive(self._wait_replies_read(channel, taken), lambda _: None)
 
     def _handle(self, channel: Channel, requests: Iterator[Request], replies: list[bytes]) -> bool:
         """Handle requests in order and collect their replies, until those are long enough to be

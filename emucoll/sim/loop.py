@@ -24,7 +24,13 @@ from emucoll.net.waits import Deadline
 _Ts = TypeVarTuple("_Ts")
 _Event: TypeAlias = tuple[Callable[[Any, Any], object], Any, Any]
 """A function to call, and its two arguments."""
+_EventsByTime: TypeAlias = dict[float, _Event | list[_Event]]
+"""What is due at each time: one event, or several in the order in which they were requested."""
 
+_SLOTS_PER_S = 512.0
+"""A busy store has a few hundred events in such a slot. A power of two multiplies exactly."""
+_END_S = 2.0**40
+"""All times from this one on, such as infinity, share the last slot."""
 _TIMEOUTS = (Deadline, asyncio.Timeout)
 _MAX_CANCELLED = 1000
 """The number of cancelled timers that are kept until they are due. Above it they are removed as
@@ -76,6 +82,18 @@ class _TimeoutQueue:
             timers.popleft()
 
 
+class _Slots(dict[float, _EventsByTime]):
+    """Events by the number of their slot of time. A slot is created when it is first used."""
+
+    def __init__(self) -> None:
+        self.numbers: list[float] = []
+        """A heap of the keys."""
+
+    def __missing__(self, number: float) -> _EventsByTime:
+        heappush(self.numbers, number)
+        return self.setdefault(number, {})
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     """An event loop in virtual time, which starts at 0 s: see the module."""
 
@@ -87,11 +105,16 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """What `time` returns. The network reads it directly, some forty times for each rank."""
         self._numbers = count()
         self._times: list[float] = []
-        """A heap of the times at which something is due."""
-        self._due: dict[float, _Event | list[_Event]] = {}
-        """What is due at each time: one event, or several in the order in which they were
-        requested.
+        """A heap of the times before `_horizon_s` at which something is due."""
+        self._due: _EventsByTime = {}
+        """What is due at these times."""
+        self._horizon_s = 0.0
+        self._later = _Slots()
+        """The events from `_horizon_s` on. Behind a busy server each rank has one, and a heap of
+        that size would not fit into the CPU's cache.
         """
+        self._later_times = 0
+        """The number of different times in `_later`."""
         self._current: list[_Event] = []
         """The events left at the present time, in reverse order."""
         self._timeout_queues: dict[float, _TimeoutQueue] = {}
@@ -123,14 +146,24 @@ class VirtualLoop(asyncio.BaseEventLoop):
         events pending.
         """
         event: Any = (call, subject, argument)
-        if when < self.now:
-            when = self.now
-        if (due := self._due.setdefault(when, event)) is event:
-            heappush(self._times, when)
-        elif isinstance(due, list):
+        if when < self._horizon_s:
+            if when < self.now:
+                when = self.now
+            events_by_time = self._due
+            due = events_by_time.setdefault(when, event)
+            if due is event:
+                heappush(self._times, when)
+                return
+        else:
+            events_by_time = self._later[int(when * _SLOTS_PER_S) if when < _END_S else math.inf]
+            due = events_by_time.setdefault(when, event)
+            if due is event:
+                self._later_times += 1
+                return
+        if isinstance(due, list):
             due.append(event)
         else:
-            self._due[when] = [due, event]
+            events_by_time[when] = [due, event]
 
     def call_first(self, callback: Callable[[], object]) -> None:
         """Call `callback` before all else, as soon as the present event or callback is over. It is
@@ -159,6 +192,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
         timer = asyncio.TimerHandle(when, callback, args, self, context)
         self.at(when, VirtualLoop._expire, self, timer)
         return timer
+
+    def start_timeout(self, duration_s: float, callback: Callable[[], object]) -> asyncio.Handle:
+        """Call `callback` in `duration_s` seconds to end a wait, unless the result is cancelled."""
+        return self._add_timeout(_Timeout(self.now + duration_s, callback, ()), duration_s)
 
     def _add_timeout(self, timer: _Timeout, duration_s: float) -> _Timeout:
         """Add a timeout to the queue of its duration, and first remove cancelled ones from that
@@ -222,14 +259,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         timers are cancelled, those are all removed.
         """
         self._cancelled += 1
-        if self._cancelled < _MAX_CANCELLED or 2 * self._cancelled < len(self._times):
+        all_times = len(self._times) + self._later_times
+        if self._cancelled < _MAX_CANCELLED or 2 * self._cancelled < all_times:
             return
         self._cancelled = 0
-        for when, due in list(self._due.items()):
-            if isinstance(due, list):
-                due[:] = [event for event in due if not _is_cancelled(event)]
-            if not due or (isinstance(due, tuple) and _is_cancelled(due)):
-                del self._due[when]
+        for events_by_time in (self._due, *self._later.values()):
+            _remove_cancelled(events_by_time)
+        self._later_times = sum(map(len, self._later.values()))
         # Update the list in place: `_advance` may be running, and holds a reference to it.
         self._times[:] = self._due
         heapify(self._times)
@@ -265,7 +301,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 return
             if current:
                 call, subject, argument = current.pop()
-            elif not times:
+            elif not times and not self._move_horizon():
                 # Deadlines are not in `times`, so pending ones do not hide a deadlock.
                 raise Deadlock(self.now)
             elif self._next_deadline_s < times[0]:
@@ -283,6 +319,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 self.looks_at = self.looks(events)
             call(subject, argument)
 
+    def _move_horizon(self) -> bool:
+        """Fill the empty heap with the next slot that has events. Return False if there is none."""
+        while self._later and not self._times:
+            number = heappop(self._later.numbers)
+            slot = self._later.pop(number)
+            self._horizon_s = (number + 1) / _SLOTS_PER_S
+            self._later_times -= len(slot)
+            self._due.update(slot)
+            self._times += sorted(slot)  # a sorted list is a heap
+        return bool(self._times)
+
     def _check_next_deadline(self) -> None:
         """Check the queue whose first deadline is the earliest. If none of its timeouts expires,
         the clock stays where it was.
@@ -298,6 +345,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _process_events(self, event_list: object) -> None:
         """Do nothing: there are no events from the kernel."""
+
+
+def _remove_cancelled(events_by_time: _EventsByTime) -> None:
+    for when, due in list(events_by_time.items()):
+        if isinstance(due, list):
+            due[:] = [event for event in due if not _is_cancelled(event)]
+        if not due or (isinstance(due, tuple) and _is_cancelled(due)):
+            del events_by_time[when]
 
 
 def _is_cancelled(event: _Event) -> bool:

@@ -15,7 +15,7 @@ know sockets or clocks, nor what is requested when.
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
 from emucoll.errors import LocalProtocolError, RemoteProtocolError
@@ -46,6 +46,7 @@ __all__ = [
     "RequestParser",
     "add_request",
     "append_request",
+    "arguments_of",
     "barrier_request",
     "cancel_wait_request",
     "check_request",
@@ -53,6 +54,7 @@ __all__ = [
     "decode_nonce",
     "decode_number",
     "delete_request",
+    "encode",
     "get_request",
     "is_ready",
     "list_keys_request",
@@ -265,6 +267,46 @@ def queue_pop_request(key: bytes) -> bytes:
 def queue_len_request(key: bytes) -> bytes:
     """Return a QUEUE_LEN request. The reply is the queue's length, an i64."""
     return _pack_key(Op.QUEUE_LEN, key)
+
+
+_ENCODERS: Final[dict[Op, Callable[..., bytes]]] = {
+    Op.SET: set_request,
+    Op.COMPARE_SET: compare_set_request,
+    Op.GET: get_request,
+    Op.ADD: add_request,
+    Op.CHECK: check_request,
+    Op.WAIT: wait_request,
+    Op.GETNUMKEYS: num_keys_request,
+    Op.DELETE_KEY: delete_request,
+    Op.APPEND: append_request,
+    Op.MULTI_GET: multi_get_request,
+    Op.MULTI_SET: multi_set_request,
+    Op.QUEUE_PUSH: queue_push_request,
+    Op.QUEUE_POP: queue_pop_request,
+    Op.QUEUE_LEN: queue_len_request,
+    Op.LIST_KEYS: list_keys_request,
+    Op.BARRIER: barrier_request,
+}
+"""The requests that a method of PyTorch's `Store` can cause."""
+_WITH_KEY_LIST: Final = frozenset({Op.CHECK, Op.WAIT, Op.MULTI_GET})
+_WITH_NUMBER: Final = frozenset({Op.ADD, Op.BARRIER})
+
+
+def arguments_of(request: Request) -> tuple[object, ...]:
+    """Return the arguments with which one of the functions above encodes a request."""
+    op, keys, values, number = request
+    if op in _WITH_KEY_LIST:
+        return (keys,)
+    if op in _WITH_NUMBER:
+        return (*keys, number)
+    if op is Op.MULTI_SET:
+        return (list(zip(keys, values, strict=True)),)
+    return keys + values
+
+
+def encode(request: Request) -> bytes:
+    """Return the bytes that a server parses as `request`, which is about keys or queues."""
+    return _ENCODERS[request.op](*arguments_of(request))
 
 
 def _pack_key(op: Op, key: bytes) -> bytes:

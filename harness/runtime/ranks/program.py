@@ -63,7 +63,7 @@ class ProgramRanks(ProgramRun):
         shared = self.shared
         return ProgramReport(
             calls=list(map(describe_site, shared.calls.sites)),
-            cpu_s=shared.cpu_s,
+            cpu_s=dict(shared.cpu_s),
             greetings=shared.greetings,
             pings=shared.pings,
             exits=self.exits,

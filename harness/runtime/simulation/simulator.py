@@ -60,6 +60,7 @@ from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.loading import is_path
 from emucoll.net.waits import DirectTask
+from emucoll.programs.direct_connection import DirectConnection
 from emucoll.programs.ports import SimulatedPorts
 from emucoll.programs.process import Stopped
 from emucoll.rank import Job, Rank
@@ -67,6 +68,7 @@ from emucoll.sim.network import VirtualNetwork
 from emucoll.sim.path import Path
 from emucoll.sim.rounds import Times
 from emucoll.sim.sleep import sleep_until
+from emucoll.sim.store_link import supports
 from emucoll.trace import IDLE
 
 MAX_STUCK_KEYS = 8
@@ -189,6 +191,17 @@ class VirtualRun(SimulatedCluster):
             return
         self._program = self._make_program(resolve_name(ranks), job)
         self._cleanup.callback(self._program.close)
+        if self.store is not None and self._allows_direct_connections():
+            self._program.shared.make_connection = partial(DirectConnection, self.store)
+
+    def _allows_direct_connections(self) -> bool:
+        """Return whether a program's requests may skip their encoding. Faults and critical paths
+        need the ordinary connections.
+        """
+        assert self.store_network is not None
+        is_supported = supports(self.world.costs) and supports(self.store_network.costs)
+        is_observed = self.watches_calls() or self.world.path is not None
+        return is_supported and not is_observed and self.world.links is None
 
     def _make_program(self, make_ranks: Callable[..., ProgramRanks], job: Job) -> ProgramRanks:
         return make_ranks(

@@ -5,6 +5,7 @@ from asyncio.futures import _set_result_unless_cancelled  # type: ignore[attr-de
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from types import FrameType
 from typing import Any
 
 from emucoll.harness.results.program import ProgramCall
@@ -130,6 +131,10 @@ class _TracedCalls(CallLog):
     def __init__(self, note_call: Callable[[Line, str], object]) -> None:
         super().__init__()
         self._note_call = note_call
+
+    def count_method(self, operation: str, caller: FrameType) -> CallSite:
+        """See CallLog. Every call has to be noted."""
+        return self.count(operation, is_method=True)
 
     def count(self, operation: str, is_method: bool = False) -> CallSite:
         """See CallLog."""
