@@ -6,11 +6,12 @@ from dataclasses import dataclass, field
 from functools import cache
 from types import CodeType, FrameType
 
-from emucoll.programs.program import PROGRAM
 from emucoll.source_files import is_users_file
 
 STARTED_AT: ContextVar[tuple[CodeType, int] | None] = ContextVar("started at", default=None)
 """The line of the user's code that has started the running thread."""
+PROGRAM = "program"
+"""The phase in which a rank runs a program, and the `formation` of its spec."""
 MAX_HELPER_DEPTH = 4
 RETURN = "return"
 """In place of an operation, the moment before a rank returns from the program."""

@@ -19,6 +19,7 @@ from emucoll.programs.green import DirectWait, GreenThread, block
 from emucoll.programs.process import EmulatedProcess
 from emucoll.programs.store_connection import StoreConnection
 from emucoll.servers.store import StoreServer
+from emucoll.servers.store_state import LONG_VALUE_BYTES
 from emucoll.sim.channel import VirtualChannel
 from emucoll.sim.store_link import StoreLink
 from emucoll.trace import Span
@@ -146,6 +147,8 @@ class DirectConnection(StoreConnection, DirectWait):
             return
         else:
             result = _DECODERS[request.op](reply)
+            if len(reply) >= LONG_VALUE_BYTES:
+                result = self._shared_copy(request, result)
         self._is_idle, self._is_unanswered, self._waiting = True, False, None
         thread.resume(result)
 
@@ -168,7 +171,13 @@ class DirectConnection(StoreConnection, DirectWait):
         if self._wait is not None:
             await self._fill(1)  # the answer to a wait is one byte, so this raises the error
         assert self._request is not None
-        return await self._read_reply(self._request)
+        return self._shared_copy(self._request, await self._read_reply(self._request))
+
+    def _shared_copy(self, request: Request, value: Any) -> Any:
+        """Return a long value as the store's own object, so that the ranks which keep it need the
+        memory only once.
+        """
+        return self._link.store.state.stored_equal(request.keys[0], value)
 
     def _expire(self) -> None:
         # The timeout of an ordinary connection cancels a task, which takes a turn of the loop.

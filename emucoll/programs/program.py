@@ -9,10 +9,9 @@ from typing import Any
 from emucoll.errors import UsageError
 from emucoll.formation.base import Formation
 from emucoll.plans.steps import Plan
+from emucoll.programs.calls import PROGRAM as PROGRAM
 from emucoll.rank import Job, Rank, Ring
 
-PROGRAM = "program"
-"""The phase in which a rank runs a program, and the `formation` of its spec."""
 NO_SERVER = "none"
 SIGNATURES = "`def {0}(store, rank, world_size)` or `async def {0}(rank, world_size)`"
 

@@ -49,6 +49,8 @@ _ZERO: Final = pack_number(0)
 _CACHED_FROM_KEYS: Final = 64
 """The minimum number of keys for which a MULTI_GET's answer is kept for the next client."""
 
+LONG_VALUE_BYTES: Final = 1024
+"""The length from which on a copy for each of 100,000 ranks takes more than 100 MB."""
 TOLD_KEYS = 3
 """The number of most requested keys that a store reports."""
 
@@ -79,6 +81,8 @@ class StoreState(Generic[Client]):
         "_answered_reply",
         "_asked",
         "_limits",
+        "_long_reply",
+        "_long_value",
         "_queues",
         "_values",
         "_waited_keys",
@@ -120,6 +124,10 @@ class StoreState(Generic[Client]):
         `_answered` as a set. Ranks ask for the same thousand keys, so it is kept until one of these
         keys changes.
         """
+        self._long_value = self._long_reply = _EMPTY_VALUE
+        """The last long value that GET has returned, and that reply. While all ranks fetch one
+        value, their queued replies are then a single object.
+        """
         self._waited_keys: Sequence[bytes] | None = None
         """The keys of the last WAIT, if they equal `_answered_keys`. Equal requests have the same
         object as their keys (see `RequestParser`), so the next WAIT need not compare a thousand
@@ -147,6 +155,11 @@ class StoreState(Generic[Client]):
         # A bytearray is extended in place, so its length has to stand for it.
         contents = [len(value) if type(value) is bytearray else value for value in values]
         return contents, [len(self._queues.get(key, ())) for key in request.keys]
+
+    def stored_equal(self, key: bytes, value: bytes) -> bytes:
+        """Return the store's own object if `value` is still the key's value, and else `value`."""
+        stored = self._values.get(key)
+        return stored if type(stored) is bytes and stored == value else value
 
     def restore(self, key: bytes, value: bytes, reads: int) -> None:
         """Take over a key from the compiled engine, which has counted `reads` reads of it."""
@@ -280,7 +293,14 @@ class StoreState(Generic[Client]):
         key = request.keys[0]
         self._asked[key] = self._asked.get(key, 0) + 1
         value = self._values.get(key)
-        return _EMPTY_VALUE if value is None else pack_length(len(value)) + value
+        if value is None:
+            return _EMPTY_VALUE
+        if value is self._long_value:
+            return self._long_reply
+        reply = pack_length(len(value)) + value
+        if len(value) >= LONG_VALUE_BYTES and type(value) is bytes:
+            self._long_value, self._long_reply = value, reply
+        return reply
 
     def _multi_get(self, client: Client, request: Request) -> bytes:
         """Return the values of all keys. Raises RemoteProtocolError if they are too long in all."""

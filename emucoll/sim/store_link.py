@@ -50,14 +50,14 @@ class StoreLink:
         "_client",
         "_client_end",
         "_reply",
-        "_store",
         "_store_end",
         "_window_bytes",
+        "store",
     )
 
     def __init__(self, channel: VirtualChannel, store: StoreServer) -> None:
         """`channel` is the client's end of a connection that the store has accepted."""
-        self._client_end, self._store_end, self._store = channel, channel.peer, store
+        self._client_end, self._store_end, self.store = channel, channel.peer, store
         self._window_bytes = min(channel.network.costs.window_bytes, READ_BYTES)
         """The unread bytes up to which a message is sent at once, and read in one piece."""
         self._client: Client | None = None
@@ -163,13 +163,13 @@ class StoreLink:
         store_end.unread -= self._arrived_bytes
         try:
             for request in requests:
-                reply = self._store.state.handle(store_end, request)
+                reply = self.store.state.handle(store_end, request)
         except RemoteProtocolError as error:
-            self._store.drop(store_end, error)
+            self.store.drop(store_end, error)
             return
         size = len(reply)
         if size > self._window_bytes:
-            self._store.send_reply(store_end, reply)
+            self.store.send_reply(store_end, reply)
         elif size:
             self._transmit(store_end, size, StoreLink._reply_arrives, reply)
 

@@ -8,6 +8,7 @@ draws at most twice a second. It knows nothing of messages and sockets; the cont
 
 import contextlib
 import os
+import re
 import select
 import sys
 import time
@@ -39,6 +40,8 @@ _STAGE_LABELS = {
 """The stages of a run in a log and on the live page. A bar has room only for their names."""
 _STATE_PHASES = ("starting", "done", "never-started", "external", "crashed")
 """The phases that describe a rank, and so read as `8 done` rather than `8 in done`."""
+_PLAIN_STEP = re.compile(r"^\[ *[\d.]+ s\] .+?: (\d+)% done \((.+)\)$", re.MULTILINE)
+"""The line that `Progress.step` writes where there is no terminal."""
 
 
 class Progress:
@@ -79,9 +82,11 @@ class Progress:
         stage: str,
         fraction: float,
         time_left_s: float | None = None,
+        detail: str | None = None,
     ) -> None:
         """Show how many ranks are in each phase, the share of `stage` that is done (0 to 1), and
-        the seconds that the stage will still take (None: not known yet).
+        the seconds that the stage will still take (None: not known yet). With a `detail`, a
+        terminal or a log shows that instead, for work whose length nobody knows.
 
         This may be called at any rate. Every call is posted to the live web page's board, if there
         is one, but the terminal is not redrawn if it was drawn a moment ago.
@@ -89,7 +94,11 @@ class Progress:
         if (board := current_board()) is not None:
             bar = Bar(_STAGE_LABELS.get(stage, stage), fraction, time_left_s)
             board.post_phases(bar, phase_counts)
-        if self._is_due():
+        if not self._is_due():
+            return
+        if detail is not None:
+            self._show(stage, None, "", detail)
+        else:
             time_left = ESTIMATING if time_left_s is None else _time_left_text(time_left_s)
             self._show(stage, fraction, time_left, _ranks_text(phase_counts, nranks))
 
@@ -128,7 +137,8 @@ class Progress:
         if self._bar is not None:
             self._bar.draw(stage, fraction, time_left, detail)
         elif fraction is None:
-            self._out.write_line(f"[{now - self._started:7.1f} s] {stage}: {detail}")
+            label = _STAGE_LABELS.get(stage, stage)
+            self._out.write_line(f"[{now - self._started:7.1f} s] {label}: {detail}")
         else:
             text = _join_texts(f"{fraction:.0%} done", "" if time_left == ESTIMATING else time_left)
             text += f" ({detail})" if detail else ""
@@ -324,6 +334,15 @@ class _SafeStream(TextIOBase):
                     os.dup2(devnull, stream.fileno())
                 finally:
                     os.close(devnull)
+
+
+def last_step(log: str) -> tuple[str, float] | None:
+    """Return the detail and the fraction of the last step that another process has logged."""
+    steps = _PLAIN_STEP.findall(log)
+    if not steps:
+        return None
+    percent, detail = steps[-1]
+    return detail, int(percent) / 100
 
 
 def is_ready_to_write(stream: TextIO, patience_s: float = 0.0) -> bool:

@@ -110,6 +110,12 @@ def hoards_above(store: Any, rank: int, world_size: int) -> None:
     assert table
 
 
+def hoards_for_each_peer(store: Any, rank: int, world_size: int) -> None:
+    table = b"x" * 2048 * world_size
+    store.barrier("all", world_size)
+    assert table
+
+
 def hides_lack_of_memory(store: Any, rank: int, world_size: int) -> None:
     try:
         table = bytes(2**24 if world_size > LARGE else 1)  # reserved, but never resident

@@ -10,15 +10,18 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.live.board import Board, current_board
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.vitals import Vitals
+from emucoll.harness.runtime.ranks.frames import is_users, short_file_name, waiting_frames
 from emucoll.harness.runtime.ranks.progress import StageTimeLeft, formed_share, share_with_groups
 from emucoll.harness.runtime.ranks.state import count_checked_in, count_phases, slowest_ranks
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.simulation.strategy import is_vectorized
 from emucoll.harness.runtime.state_machine import Stage
 from emucoll.programs.program import PROGRAM
+from emucoll.rank import Rank
 
 UPDATE_INTERVAL_S = 1.0
 """The seconds between two updates, approximately. One update takes 10 ms with 98,304 ranks."""
@@ -28,6 +31,28 @@ MAX_INTERVAL_GROWTH = 4
 """The largest factor by which the number of events between two updates may grow from one update to
 the next.
 """
+
+
+_SAMPLED_RANKS, _SHOWN_PLACES = 200, 3
+"""Looking at the stacks of so many ranks takes a few milliseconds."""
+
+
+def describe_places(run: VirtualRun) -> str:
+    """Return where most ranks are, such as `70% at main.py:12, 30% finished`, from a sample."""
+    # An odd step keeps the sample from consisting of the first rank of each host or group.
+    sample = run.ranks[:: len(run.ranks) // _SAMPLED_RANKS | 1]
+    places = Counter(_place_of(run, rank) for rank in sample)
+    shares = ((place, count / len(sample)) for place, count in places.most_common(_SHOWN_PLACES))
+    return ", ".join(f"{share:.0%} {place}" for place, share in shares if share >= 0.01)
+
+
+def _place_of(run: VirtualRun, rank: Rank) -> str:
+    if run.totals[rank.slot]:
+        return "finished"
+    for frame in reversed(waiting_frames(run.task_of(rank))):
+        if is_users(frame):
+            return f"at {short_file_name(frame)}:{frame.f_lineno}"
+    return f"in {run.trace.names[rank.phase]}" if rank.phase else "starting"
 
 
 class SimulatedProgress:
@@ -92,7 +117,9 @@ class SimulatedProgress:
         run, n = self._run, self._run.spec.nranks
         phases: Counter[str] = count_phases(run.ranks, run.totals, run.trace.names)
         if not run.outcome.forms_ring:  # so it is not known how far a rank has come
-            self._progress.update(phases, n, PROGRAM, run.done / n, None)
+            requests = pluralize(run.trace.requests, "request")
+            detail = f"{pluralize(n, 'rank')}: {describe_places(run)}; {requests} so far"
+            self._progress.update(phases, n, PROGRAM, run.done / n, detail=detail)
         else:
             stage, share = run.outcome.stage, self._stage_share(phases)
             left_s = self._time_left.left_s(stage, share, now)

@@ -180,6 +180,10 @@ class VirtualRun(SimulatedCluster):
                 self.fail(rejection)
         faults.conclude()
 
+    def task_of(self, rank: Rank) -> DirectTask | None:
+        """Return the task of a rank; None if it has not been started."""
+        return self._tasks.get(rank.slot)
+
     def watches_calls(self) -> bool:
         """Return whether a program's calls and results are needed, for faults or an invariant."""
         has_faults = any(isinstance(fault, STOPPING_FAULTS) for fault in self.spec.inject)

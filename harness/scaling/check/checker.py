@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from operator import attrgetter
 
 import msgspec
@@ -63,6 +64,7 @@ from emucoll.harness.scaling.check.target_runs import describe_unseen
 from emucoll.harness.scaling.check.unchecked import describe_unchecked
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
+    Tree,
     count_changed_files,
 )
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
@@ -83,6 +85,9 @@ TIMING_REPEATS = 6
 """How often a program whose counts depend on timing is run, before a count is held to be steady."""
 _TYPICAL_REPEATS = 5
 """About how often the runs of a time gate are repeated. Only the progress depends on it."""
+_RUNS_BEFORE_PROFILES = 0.15
+"""About the share of a check's time that its runs take, if profiles follow. It is for the progress.
+"""
 
 Progress = Callable[[str, float], None]
 """A function that is called with the name of the current run and the share of the check that is
@@ -113,6 +118,10 @@ class Checker:
         self._force = force
         self._progress = progress
         self._runs_made = 0
+        self._share_done = 0.0
+        has_profiles = spec.profile is not None and self._base is not None
+        has_profiles &= any(run.can_be_profiled for run in spec.runs)
+        self._share_of_runs = _RUNS_BEFORE_PROFILES if has_profiles else 1.0
         self._last_start_at = math.inf
         self._unmade: list[RunRecord] = []
         """The runs for which the deadline has left no time."""
@@ -148,7 +157,8 @@ class Checker:
         """
         # How many repeats will be needed is not known yet, so the progress stays below 100 %.
         estimated_runs = len(self.records) + _TYPICAL_REPEATS * len(self.timed_records)
-        self._progress(records[0].series, min(0.99, self._runs_made / estimated_runs))
+        self._share_done = self._share_of_runs * min(0.99, self._runs_made / estimated_runs)
+        self._progress(records[0].series, self._share_done)
         self._runs_made += len(records)
         commands = [record.run.arguments for record in records]
         repeats_so_far = len(records[0].candidate)
@@ -295,9 +305,11 @@ class Checker:
             for record in reversed(self.records)
             if record.run.can_be_profiled and not (record.failure or record.base_failure)
         }
-        for command, series in reversed(commands.items()):
-            self._progress(f"{series}, profiling both revisions", 0.99)
-            profiles = Profiles(series, *self._side_by_side.profile_in_all_trees(command))
+        for index, (command, series) in enumerate(reversed(commands.items())):
+            on_progress = partial(self._report_profile, series, index, len(commands))
+            self._progress(f"{series}, profiling both revisions", self._share_done)
+            results_by_tree = self._side_by_side.profile_in_all_trees(command, on_progress)
+            profiles = Profiles(series, *results_by_tree)
             if gates == "all":
                 self._note_profiles(profiles)
             if (reason := why_unusable(profiles)) is not None:
@@ -307,6 +319,16 @@ class Checker:
             results = [blame_cause(result, profiles) for result in results]
             results += judge_profiles(profiles, gates)
         return results
+
+    def _report_profile(
+        self, series: str, index: int, count: int, tree: Tree, stage: str, share: float
+    ) -> None:
+        """Show the progress of one of `count` pairs of profiles."""
+        share_of_profiles = (index + share) / count
+        share_done = self._share_of_runs + (1 - self._share_of_runs) * share_of_profiles
+        self._share_done = max(self._share_done, min(0.99, share_done))
+        side = "candidate" if tree is self._candidate else "base"
+        self._progress(f"{series}, {side}: {stage}", self._share_done)
 
     def _note_profiles(self, profiles: Profiles) -> None:
         """Keep what two profiles have not seen, and their runs of the target. Of several series,

@@ -56,7 +56,7 @@ def run_revisions(
         for tree in (new_tree, old_tree):
             libraries.prepare(tree, progress)
         for done, run in enumerate(schedule):
-            progress(" ".join(run.words), done / len(schedule))
+            progress(" ".join(run.words), done / len(schedule) / (2 if profiled else 1))
             # The tree that starts first alternates, so that the order favours neither.
             pairs += side_by_side.run_in_all_trees([run.words], reverse=done % 2 == 0)
             for tree, result in pairs[-1].items():
@@ -72,12 +72,12 @@ def run_revisions(
                 )
         svg = None
         if profiled:
-            progress("profiling both revisions", 0.99)
-            svg = difference_svg(
-                *side_by_side.profile_in_all_trees(
-                    profile_arguments(profiled[0], "all", DEFAULT_TARGET - 1)
-                )
-            )
+
+            def report(tree: Tree, stage: str, share: float) -> None:
+                progress(f"profiling {tree.name}: {stage}", (1 + min(0.98, share)) / 2)
+
+            arguments = profile_arguments(profiled[0], "all", DEFAULT_TARGET - 1)
+            svg = difference_svg(*side_by_side.profile_in_all_trees(arguments, report))
     warnings = [*libraries.warnings(), *([NO_DIFFERENCE] if profiled and svg is None else [])]
     # Each side is a set of several runs, like the result of a sweep.
     base_runs, candidate_runs = (

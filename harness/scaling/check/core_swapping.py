@@ -12,12 +12,14 @@ pairs each, in the same minutes).
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Protocol
 
 ROTATION_INTERVAL_S = 0.02
 """The seconds until processes exchange their cores; the module's docstring has the measurements."""
+LONG_INTERVAL_S = 0.25
+"""The same for processes that run for minutes. Each exchange empties their caches."""
 
 
 class Process(Protocol):
@@ -42,21 +44,35 @@ def partition_cores(count: int) -> list[list[int]]:
     ]
 
 
-def rotate_cores(processes: Sequence[Process]) -> None:
+def rotate_cores(
+    processes: Sequence[Process],
+    interval_s: float = ROTATION_INTERVAL_S,
+    on_tick: Callable[[], None] | None = None,
+) -> None:
     """Pin each process to its own set of cores, and pass the sets on at short intervals until all
     processes have ended, so that a slow core slows all of them equally. Their descendants move with
-    them. Return at once if there are too few cores to separate the processes.
+    them. `on_tick` is called at each interval. Without it, return at once if there are too few
+    cores to separate the processes.
     """
     core_sets = partition_cores(len(processes))
-    if len(processes) < 2 or core_sets[0] == core_sets[1]:  # with too few cores, all sets are equal
+    # With too few cores, all sets are equal.
+    are_separate = len(processes) > 1 and core_sets[0] != core_sets[1]
+    if not are_separate and on_tick is None:
         return
     while any(process.poll() is None for process in processes):
-        for process, cores in zip(processes, core_sets, strict=True):
-            for thread in _thread_ids(process.pid):
-                with suppress(OSError):  # the thread has ended
-                    os.sched_setaffinity(thread, cores)
-        time.sleep(ROTATION_INTERVAL_S)
-        core_sets.append(core_sets.pop(0))
+        if are_separate:
+            _pin(processes, core_sets)
+            core_sets.append(core_sets.pop(0))
+        if on_tick is not None:
+            on_tick()
+        time.sleep(interval_s)
+
+
+def _pin(processes: Sequence[Process], core_sets: Sequence[Sequence[int]]) -> None:
+    for process, cores in zip(processes, core_sets, strict=True):
+        for thread in _thread_ids(process.pid):
+            with suppress(OSError):  # the thread has ended
+                os.sched_setaffinity(thread, cores)
 
 
 def _thread_ids(pid: int) -> Iterator[int]:

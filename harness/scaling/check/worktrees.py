@@ -12,24 +12,31 @@ import re
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
+from typing import TypeAlias, TypeVar
 
 from emucoll.compiling import ALWAYS_VARIABLE
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import HARNESS
+from emucoll.harness.report.progress import last_step
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE
 from emucoll.harness.runtime.processes.compiled_loops import load_engine
+from emucoll.harness.runtime.processes.helper import log_tail
 from emucoll.harness.runtime.processes.signals import postpone_signals
 from emucoll.harness.runtime.script.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.tcp.driver_choice import runs_engine_here
-from emucoll.harness.scaling.check.core_swapping import partition_cores, rotate_cores
+from emucoll.harness.scaling.check.core_swapping import (
+    LONG_INTERVAL_S,
+    ROTATION_INTERVAL_S,
+    partition_cores,
+    rotate_cores,
+)
 from emucoll.harness.scaling.check.forkserver_client import ForkServer
 from emucoll.harness.scaling.check.git import git, last_line
 from emucoll.harness.scaling.check.loaded_files import ImportAudit
@@ -81,6 +88,10 @@ class Tree:
         return Checkout(self.top, self.folder, self.revision)
 
 
+OnProgress: TypeAlias = Callable[[Tree, str, float], None]
+"""Gets the tree whose run is furthest behind, what that is doing, and the share that is done."""
+
+
 class _PendingRun:
     """A command of emucoll that was started and whose result has not been read yet."""
 
@@ -123,6 +134,12 @@ class _PendingRun:
             failed = failure if kind is RunResult else ProfileResult(ok=False, error=failure.error)
             assert isinstance(failed, kind)
             return failed
+
+    def progress(self) -> tuple[str, float]:
+        """Return what the command has last said that it is doing, and the share that is done."""
+        if self._process.poll() is not None:
+            return "done", 1.0
+        return last_step(log_tail(self._files[1])) or ("starting", 0.0)
 
     def close(self) -> None:
         """Stop the run if it is still going, and close its files."""
@@ -198,11 +215,14 @@ class SideBySide:
         self._audit_imports([tree for tree, _ in runs], results)
         return results
 
-    def profile_in_all_trees(self, arguments: Sequence[str]) -> list[ProfileResult]:
+    def profile_in_all_trees(
+        self, arguments: Sequence[str], on_progress: OnProgress
+    ) -> list[ProfileResult]:
         """Make the profile with this command line in every tree. Projections are made from the
         same sizes.
         """
-        results = self._execute([(tree, arguments) for tree in self.trees], ProfileResult)
+        runs = [(tree, arguments) for tree in self.trees]
+        results = self._execute(runs, ProfileResult, on_progress)
         # Larger sizes change the fits a little, which must not pass for a change of the code. A
         # failure in a larger simulation is worth keeping, though.
         sizes = list(map(largest_fitted_size, results))
@@ -211,14 +231,17 @@ class SideBySide:
             for index, tree in enumerate(self.trees):
                 if sizes[index] > min(sizes):
                     target_run = results[index].target_run
-                    results[index] = self._execute([(tree, limited)], ProfileResult)[0]
+                    results[index] = self._execute([(tree, limited)], ProfileResult, on_progress)[0]
                     results[index].target_run = target_run
         for tree in self.trees:
             self.imports[tree].read_logs(self._hook_folders[tree])
         return results
 
     def _execute(
-        self, runs: Sequence[tuple[Tree, Sequence[str]]], kind: type[Result]
+        self,
+        runs: Sequence[tuple[Tree, Sequence[str]]],
+        kind: type[Result],
+        on_progress: OnProgress | None = None,
     ) -> list[Result]:
         trees = [tree for tree, _ in runs]
         with ExitStack() as stack:
@@ -229,9 +252,16 @@ class SideBySide:
                 with postpone_signals():
                     run = _PendingRun(server, tree, self._environment(tree), words, cores)
                     pending.append(stack.enter_context(closing(run)))
-            # The runs' processes descend from the servers. This returns when all runs have ended,
-            # or at once if there are too few cores.
-            rotate_cores(servers)
+
+            def report_slowest_run() -> None:
+                steps = [run.progress() for run in pending]
+                slowest = min(range(len(steps)), key=lambda index: steps[index][1])
+                if on_progress is not None:
+                    on_progress(trees[slowest], *steps[slowest])
+
+            # The runs' processes descend from the servers.
+            interval_s = LONG_INTERVAL_S if kind is ProfileResult else ROTATION_INTERVAL_S
+            rotate_cores(servers, interval_s, report_slowest_run if on_progress else None)
             return [run.result(kind) for run in pending]
 
     def _audit_imports(self, trees: Sequence[Tree], results: Sequence[RunResult]) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from emucoll.api import spec
+from emucoll.api import run, spec
 from emucoll.harness.runtime.simulation.run import prepare, run_on_cluster
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.spec.profiles.jitter import Jitter
@@ -204,3 +204,19 @@ def test_many_random_programs_have_the_same_results(monkeypatch: pytest.MonkeyPa
 def test_the_server_parses_an_encoded_request_as_the_same(request_: Request) -> None:
     data = tcpstore.validate() + tcpstore.encode(request_)
     assert RequestParser().feed(data)[1:] == [request_]
+
+
+def fetch_long_values(store: Any, rank: int, world_size: int) -> None:
+    if rank == 0:
+        store.set("one read", bytes(70_000))
+        store.set("several reads", bytes(400_000))
+    else:
+        OBSERVED.extend([store.get("one read"), store.get("several reads")])
+
+
+def test_ranks_share_the_memory_of_a_long_value() -> None:
+    OBSERVED.clear()
+    options = {"world": "virtual", "cluster": "ethernet-64"}
+    assert run(spec(np=9, program=f"{__name__}:fetch_long_values", **options)).ok
+    assert Counter(OBSERVED) == {bytes(70_000): 8, bytes(400_000): 8}
+    assert len(set(map(id, OBSERVED))) == 2

@@ -1,6 +1,8 @@
 """The event loop whose clock jumps."""
 
 import asyncio
+import math
+import random
 import subprocess
 from collections.abc import Coroutine
 from typing import Any, TypeVar
@@ -18,6 +20,33 @@ def run(main: Coroutine[Any, Any, T]) -> tuple[T, VirtualLoop]:
     loop = VirtualLoop(weak_s=60.0)
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         return runner.run(main), loop
+
+
+def test_near_and_distant_events_run_by_time_and_then_in_the_order_of_scheduling() -> None:
+    rng = random.Random(1)
+    scheduled: list[tuple[float, int]] = []
+    happened: list[tuple[float, int]] = []
+
+    def schedule(loop: VirtualLoop, when: float) -> None:
+        scheduled.append((when, len(scheduled)))
+        loop.at(when, happen, loop, len(scheduled) - 1)
+
+    def happen(loop: VirtualLoop, number: int) -> None:
+        happened.append((loop.now, number))
+        for _ in range(2 if len(scheduled) < 5000 else 0):
+            # Sums of powers of two are exact, so many events meet, also at the ends of slots.
+            schedule(loop, loop.now + rng.choice((0, 2**-12, 2**-10, 2**-9, 2**-7, 1, 2**41)))
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, VirtualLoop)
+        schedule(loop, math.inf)
+        schedule(loop, 0.0)
+        await loop.create_future()
+
+    with pytest.raises(Deadlock):
+        run(main())
+    assert happened == sorted(scheduled)
 
 
 def test_hours_pass_at_once_and_exactly() -> None:

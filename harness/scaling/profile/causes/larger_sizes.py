@@ -4,6 +4,7 @@ and the branches that never ran.
 
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import JobFailure, RunWarning
+from emucoll.harness.scaling.profile.causes.allowance import expect
 from emucoll.harness.scaling.profile.causes.baseline import Baseline, simulate_uneven_sizes
 from emucoll.harness.scaling.profile.causes.branches import (
     Branch,
@@ -21,7 +22,7 @@ from emucoll.harness.scaling.profile.causes.slow_lines import (
     fit_above_threshold,
     has_stalled_in_race,
 )
-from emucoll.harness.scaling.profile.causes.target import TargetRun, describe_run, expect
+from emucoll.harness.scaling.profile.causes.target import TargetRun, describe_run
 from emucoll.harness.scaling.profile.causes.threshold import ThresholdSearch
 from emucoll.harness.scaling.profile.causes.timeouts import ProjectedTimeouts, project_timeouts
 from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun

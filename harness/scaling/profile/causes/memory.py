@@ -36,6 +36,8 @@ class Allocation:
     size_bytes: Curve
     only_ranks: dict[int, int]
     """That rank by size, if the others need far less."""
+    is_in_all_ranks: bool = False
+    """Whether all ranks that were watched need about as much."""
 
 
 def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Allocation] | None:
@@ -95,5 +97,6 @@ def _allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) -> l
         only_ranks = {n: each[0] for n, each in ranks.items() if is_one}
         curve = fit_growth(most, ALLOCATED, target)
         if curve.estimate(target).is_supported or most[largest] > _MIN_UNFITTED_BYTES:
-            allocations.append(Allocation(line, callers, most, curve, only_ranks))
+            is_in_all_ranks = len(ranks[largest]) == len(by_size[largest])
+            allocations.append(Allocation(line, callers, most, curve, only_ranks, is_in_all_ranks))
     return allocations

@@ -1,83 +1,27 @@
 """Runs the target beside the small sizes, and says how that run has ended."""
 
-import math
 from contextlib import ExitStack
-from typing import NamedTuple, Self
+from typing import Self
 
 from msgspec.structs import replace
 
-from emucoll.collectives.dry_run import MAX_MESSAGES
 from emucoll.harness.formatting import format_duration, format_size
-from emucoll.harness.results.analysis.growth import fit_growth
-from emucoll.harness.scaling.profile.causes.baseline import Baseline
-from emucoll.harness.scaling.profile.causes.computation import Computation
+from emucoll.harness.scaling.profile.causes.allowance import Allowance, Expectation
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
-from emucoll.harness.scaling.profile.causes.memory import Allocation
-from emucoll.harness.scaling.profile.causes.sampled.observation import Observation
+from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, Status
 from emucoll.harness.scaling.profile.causes.sampled.process import SampledRun, memory_limit_bytes
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.scaling.profile.size_runs import describe_failure, failed_run
-from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, ProfileSpec
+from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.sim.causes.trail import Line
 
 _MIN_BYTES_PER_RANK = 6 * 1024
 """Less than a rank of the smallest program needs, with its connection to the store."""
-_TRACING_SLOWDOWN, _EVENTS_PER_MESSAGE = 2.0, 2.0
-_HOPELESS_FACTOR, _HOPELESS_SHARE = 1.5, 0.2
-"""A run that is expected to need so many times the budget gets only this share of it. It can still
-show a failure, which mostly comes before the slow part.
-"""
-_SURPRISE_FACTOR, _MIN_SHARE = 4.0, 0.4
-"""Any other run is stopped at so many times its expected time, but not before this share."""
 _REFUSAL_S = 10.0
 """A run that is refused within this CPU time has not really begun."""
 _START_S = 2.0
 """About how long the process of a run takes to import emucoll."""
-
-
-class Expectation(NamedTuple):
-    """What the small sizes predict that the run of the target needs of this machine."""
-
-    cpu_s: float
-    least_cpu_s: float
-    """The same if only the busiest rank does the computations that differ between ranks."""
-    own_bytes: float
-    """The memory that the user's code allocates in all ranks."""
-    is_known: bool = True
-
-
-def expect(
-    experiments: Experiments,
-    baseline: Baseline,
-    computations: list[Computation],
-    allocations: list[Allocation],
-) -> Expectation:
-    """Return what the run of the target will need."""
-    spec, largest = experiments.spec, baseline.largest
-    target = spec.target
-    events = fit_growth({n: trace.events for n, trace in baseline.traces.items()}, None, target)
-    if spec.workload.forms_ring and spec.allgather != NO_ALLGATHER:
-        # A large AllGather is computed without events, up to a limit on its messages.
-        limits = events.at(target) / _EVENTS_PER_MESSAGE / MAX_MESSAGES
-        cpu_s = math.inf if limits > 1 else 0.0
-        least_cpu_s = math.inf if limits > _SURPRISE_FACTOR else 0.0
-        return Expectation(cpu_s, least_cpu_s, own_bytes=0.0, is_known=False)
-    event_s = min(trace.cost_s / trace.events for trace in baseline.traces.values())
-    cpu_s = max(events.at(target), largest.events * target / largest.n) * event_s
-    computing_s = sum(
-        computation.seconds.at(target) * computation.ranks(target) for computation in computations
-    )
-    least_s = sum(
-        computation.seconds.at(target) * (target if computation.is_uniform else 1)
-        for computation in computations
-    )
-    own_bytes = sum(
-        allocation.size_bytes.at(target) * (1 if allocation.only_ranks else target)
-        for allocation in allocations
-    )
-    cpu_s /= _TRACING_SLOWDOWN
-    return Expectation(cpu_s + computing_s, cpu_s + min(least_s, computing_s), own_bytes)
 
 
 def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
@@ -146,20 +90,19 @@ class TargetRun(ExitStack):
         """Wait for the run. `slow_line` is a line that a smaller size has shown to be too slow."""
         if self._run is None:
             return
-        budget_s, target = self._budget_s, self._spec.target
-        allowed_s = max(_MIN_SHARE * budget_s, _SURPRISE_FACTOR * expected.cpu_s)
-        if slow_line is not None or expected.least_cpu_s > _HOPELESS_FACTOR * budget_s:
-            allowed_s = _HOPELESS_SHARE * budget_s
-        elif not expected.is_known:
-            allowed_s = budget_s
-        allowed_s = min(allowed_s, budget_s)
+        target = self._spec.target
+        allowance = Allowance(self._run.request, expected, is_hopeless=slow_line is not None)
 
-        def report(cpu_s: float) -> None:
-            experiments.report(
-                f"simulating {target:,} ranks", 0.5 + min(0.49, cpu_s / allowed_s / 2)
-            )
+        def should_go_on(cpu_s: float, status: Status) -> bool:
+            goes_on = allowance.allows(cpu_s, status)
+            stage = ": ".join(filter(None, [f"simulating {target:,} ranks", status.places]))
+            experiments.report(stage, (1 + allowance.share_done) / 2)
+            return goes_on
 
-        self.observation = observation = self._run.wait(allowed_s, report)
+        observation = self._run.wait(should_go_on)
+        if allowance.lacks_memory and observation.ending == "stopped":
+            observation = replace(observation, ending="out-of-memory")
+        self.observation = observation
         self._run = None
         self.close()
         is_expected = observation.cpu_s < 2 * (expected.cpu_s + _START_S)
@@ -173,6 +116,9 @@ class TargetRun(ExitStack):
         elif observation.ending == "stopped" and not expected.is_known:
             is_expected = True
         self.result = describe_run(observation, is_expected)
+        if allowance.reason is not None and self.result.outcome == "too-slow":
+            stopped = f"emucoll stopped it after {format_duration(observation.cpu_s)} of CPU time."
+            self.result = replace(self.result, reason=f"{stopped} {allowance.reason}")
         if slow_line is not None and self.result.outcome == "too-slow":
             # The traced size may have known only which line makes the most calls.
             line = observation.busy[-1] if observation.is_stuck_computing else slow_line

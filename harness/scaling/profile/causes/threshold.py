@@ -6,7 +6,11 @@ from emucoll.harness.results.analysis.curves import Curve, exponent_between, ter
 from emucoll.harness.results.analysis.growth import CPU_TIME, Noise, fit_growth
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
-from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, is_retried
+from emucoll.harness.scaling.profile.causes.sampled.observation import (
+    Observation,
+    Status,
+    is_retried,
+)
 from emucoll.harness.scaling.profile.causes.sampled.process import SampledRun
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.sim.causes.trail import Line
@@ -50,7 +54,12 @@ class ThresholdSearch:
             return None
         stage = f"simulating {n:,} ranks with their computation"
         with SampledRun(self._experiments.spec, n, allowed_s) as run:
-            self.observations[n] = run.wait(allowed_s, lambda _: self._experiments.report(stage))
+
+            def should_go_on(cpu_s: float, status: Status) -> bool:
+                self._experiments.report(stage)
+                return cpu_s <= allowed_s and status.turn_s <= run.request.long_turn_s
+
+            self.observations[n] = run.wait(should_go_on)
         self._left_s -= self.observations[n].cpu_s
         return self.observations[n]
 

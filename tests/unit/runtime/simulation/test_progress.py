@@ -1,13 +1,16 @@
 """What is shown while virtual time goes on."""
 
 import io
+import re
 from itertools import count
+from typing import Any
 
 import pytest
 
-from emucoll.harness.report.progress import Progress
+from emucoll import api
+from emucoll.harness.report.progress import Progress, last_step
 from emucoll.harness.runtime.simulation.progress import SimulatedProgress
-from emucoll.harness.runtime.simulation.run import run_on_cluster
+from emucoll.harness.runtime.simulation.run import prepare, run_on_cluster
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import Resolved, resolve
@@ -68,3 +71,39 @@ def test_updates_are_rare_and_change_no_result() -> None:
     assert watched.trace_hash == alone.trace_hash
     assert watched.simulation is not None and watched.simulation.events > 10_000
     assert len(looks) < 10
+
+
+def wait_at_two_lines(store: Any, rank: int, world_size: int) -> None:
+    if rank == 0:
+        for _ in range(500):
+            store.add("count", 1)
+        store.set("go", "1")
+    elif rank % 8 == 0:
+        store.wait(["go"])  # the first ranks of the hosts
+    else:
+        store.wait(["go"])  # the others
+
+
+def test_a_program_shows_the_lines_at_which_its_ranks_are() -> None:
+    options = {"world": "virtual", "cluster": "h100-roce-16k"}
+    spec = api.spec(np=1600, program=f"{__name__}:wait_at_two_lines", **options)
+    seconds, lines_s, stream = count(), count(0, 6), io.StringIO()
+    run = VirtualRun(*prepare(spec))
+    SimulatedProgress(run, Progress(True, stream, lambda: next(lines_s)), lambda: next(seconds))
+    run.loop.looks_at = 200
+    assert run.run().trouble is None
+    leaders = wait_at_two_lines.__code__.co_firstlineno + 6
+    places = rf"1,600 ranks: 87% at \S+:{leaders + 2}, 12% at \S+:{leaders}; [\d,]+ requests so far"
+    assert re.search(places, stream.getvalue())
+    assert "% done" not in stream.getvalue()  # nobody knows how long a program is
+
+
+def test_the_progress_of_another_process_is_read_from_its_log() -> None:
+    stream, lines_s = io.StringIO(), count(0, 6)
+    progress = Progress(True, stream, lambda: next(lines_s))
+    assert last_step(stream.getvalue()) is None
+    detail = "simulating 98,304 ranks: 70% at a (copy).py:3, 30% done"
+    progress.step("profile", 0.1, "simulating 8 ranks", None)
+    progress.step("profile", 0.62, detail, None)
+    progress.note("a warning")
+    assert last_step(stream.getvalue()) == (detail, 0.62)

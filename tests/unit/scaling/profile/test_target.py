@@ -178,6 +178,18 @@ def test_a_lack_of_memory_is_no_failure_of_the_job(
 
 
 @pytest.mark.full
+def test_a_run_that_is_projected_not_to_fit_is_stopped_early(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(process, "MAX_BYTES", 6 * 2**30)
+    result, _ = profile_with_target(4096, program=f"{PLANTED}:hoards_for_each_peer")
+    target_run = target_run_of(result)
+    assert (target_run.outcome, target_run.is_expected, result.fails) == ("too-slow", True, [])
+    assert "projected to need 32" in (target_run.reason or "")
+    assert target_run.peak_rss_bytes is not None and target_run.peak_rss_bytes < 4 * 2**30
+
+
+@pytest.mark.full
 def test_a_size_with_a_partial_host_is_reported_and_fails_nothing() -> None:
     result = small_profile(program=f"{PLANTED}:needs_whole_hosts", max_size=128)
     assert [(each.n, each.outcome) for each in result.other_runs] == [

@@ -27,6 +27,16 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     search_path: list[str]
     """The folders with the user's modules."""
 
+    @property
+    def long_turn_s(self) -> float:
+        """The computation without a pause after which a line has usually shown enough."""
+        return self.max_cpu_s / 4
+
+    @property
+    def much_bytes(self) -> int:
+        """With the usual limit, this is more than ranks need unless they hold data of their own."""
+        return self.max_bytes // 3
+
 
 class TimeOfStack(NamedTuple):
     """The virtual time that a job has spent at one call stack."""
@@ -44,7 +54,21 @@ class MemoryOfRank(NamedTuple):
     size_bytes: int
 
 
-class Observation(msgspec.Struct, frozen=True, kw_only=True):
+class Status(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """How far a run is. It is sent whenever the profile asks, and the run goes on."""
+
+    events: int = 0
+    calls: list[ProgramCall] = []
+    places: str = ""
+    """Where the ranks are, in words."""
+    turn_s: float = 0.0
+    """For how long the running rank of a program has computed without a pause."""
+    busy: Stack = ()
+    """See Observation."""
+    rss_bytes: int = 0
+
+
+class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """What a sampled run has shown."""
 
     n: int

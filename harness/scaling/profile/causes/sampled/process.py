@@ -10,6 +10,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import NoReturn, Self
 
@@ -23,8 +24,13 @@ from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.processes.helper import Helper, init_helper
 from emucoll.harness.runtime.processes.usage import read_process_cpu_s
 from emucoll.harness.scaling.profile.causes.branches import mark_blocks_at_import
-from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, Request, Stack
-from emucoll.harness.scaling.profile.causes.sampled.simulation import STOP, SampledSimulation
+from emucoll.harness.scaling.profile.causes.sampled.observation import (
+    Observation,
+    Request,
+    Stack,
+    Status,
+)
+from emucoll.harness.scaling.profile.causes.sampled.simulation import ASK, STOP, SampledSimulation
 from emucoll.harness.scaling.profile.causes.users_lines import Owner, owner_of
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.loading import look_in, own_search_path
@@ -33,7 +39,9 @@ from emucoll.sim.causes.trail import Line
 MAX_BYTES, _MEMORY_SHARE = 8 * 2**30, 0.4
 """The most memory that a run may use, and its share of what is free. A check makes two at once."""
 _DUMP_STACK = signal.SIGUSR2
-_POLL_S = 0.25
+_POLL_S, _POLLS_PER_STATUS = 0.25, 4
+_IDLE_CPU_S = 0.02
+"""The CPU time between two polls that answering a request for the status may explain."""
 _MAX_IDLE_POLLS = 80
 """How often in a row a run may be found without CPU time, before it counts as blocked."""
 _ANSWER_CPU_S = 5.0
@@ -59,7 +67,7 @@ class SampledRun:
                 "the module with your code makes a profile when it is imported. Put that under "
                 '`if __name__ == "__main__":`'
             )
-        self._request = Request(
+        self.request = Request(
             spec=spec,
             n=n,
             max_cpu_s=max_cpu_s,
@@ -67,49 +75,63 @@ class SampledRun:
             search_path=own_search_path(),
         )
         self._cpu_s = 0.0
+        self._status = Status()
+        self._observation: Observation | None = None
         self._helper = Helper(__name__)
 
     def __enter__(self) -> Self:
         with suppress(HarnessError):  # `wait` says why the process has ended
-            self._helper.send(json.loads(msgspec.json.encode(self._request)))
+            self._helper.send(json.loads(msgspec.json.encode(self.request)))
         return self
 
     def __exit__(self, *error: object) -> None:
         self._helper.kill()
         self._helper.__exit__(None)
 
-    def wait(self, max_cpu_s: float, on_cpu: Callable[[float], None]) -> Observation:
-        """Return what the run shows until it has used `max_cpu_s`. `on_cpu` is called now and then
-        with its CPU time so far.
+    def wait(self, should_go_on: Callable[[float, Status], bool]) -> Observation:
+        """Return what the run shows until it ends, or until `should_go_on` returns False. That is
+        called now and then with the run's CPU time and its latest status. Limits are on CPU time,
+        so that other load on the machine does not change how far a run gets.
         """
-        if not self._answers_until(max(max_cpu_s, _MIN_CPU_S), on_cpu):
-            self._signal(STOP)
-            if not self._answers_until(self._cpu_s + _ANSWER_CPU_S, on_cpu):
-                busy = self._dump_stack()
-                return Observation(
-                    n=self._request.n, ending="stopped", busy=busy, cpu_s=self._cpu_s
-                )
+
+        def is_wanted() -> bool:
+            return should_go_on(self._cpu_s, self._status) or self._cpu_s < _MIN_CPU_S
+
         try:
-            return msgspec.convert(self._helper.receive(timeout_s=60), Observation)
+            if not self._ends_while(is_wanted):
+                self._signal(STOP)
+                last_cpu_s = self._cpu_s + _ANSWER_CPU_S
+                self._ends_while(lambda: self._cpu_s <= last_cpu_s)
+            if self._observation is not None:
+                return self._observation
+            busy = self._dump_stack()
+            return Observation(n=self.request.n, ending="stopped", busy=busy, cpu_s=self._cpu_s)
         except HarnessError as lost:
             what = f"its process was lost ({str(lost).partition(': ')[2]})"
             error = RunError(code=ErrorCode.PROCESS_LOST, what=what)
-            return Observation(n=self._request.n, ending="refused", error=error, cpu_s=self._cpu_s)
+            return Observation(n=self.request.n, ending="refused", error=error, cpu_s=self._cpu_s)
 
-    def _answers_until(self, max_cpu_s: float, on_cpu: Callable[[float], None]) -> bool:
-        """Wait for an answer or for the end of the process. The limit is on its CPU time, so that
-        other load on the machine does not change how far it gets.
+    def _ends_while(self, is_wanted: Callable[[], bool]) -> bool:
+        """Wait for the run's observation for as long as `is_wanted` and the process is not blocked.
+        Return whether it has come. Raises HarnessError if the process has ended without one.
         """
         idle_polls = 0
-        while not self._helper.has_output_within(_POLL_S):
+        for poll in count():
+            if poll % _POLLS_PER_STATUS == 0:
+                self._signal(ASK)
+            while self._helper.has_output_within(_POLL_S):
+                answer = msgspec.convert(self._helper.receive(timeout_s=60), Status | Observation)
+                if isinstance(answer, Observation):
+                    self._observation = answer
+                    return True
+                self._status = answer
             before_s = self._cpu_s
             with suppress(OSError):  # the process has just ended
                 self._cpu_s = read_process_cpu_s(self._helper.pid)
-            idle_polls = idle_polls + 1 if self._cpu_s == before_s else 0
-            if self._cpu_s > max_cpu_s or idle_polls > _MAX_IDLE_POLLS:
-                return False
-            on_cpu(self._cpu_s)
-        return True
+            idle_polls = idle_polls + 1 if self._cpu_s - before_s < _IDLE_CPU_S else 0
+            if idle_polls > _MAX_IDLE_POLLS or not is_wanted():
+                break
+        return False
 
     def _signal(self, number: int) -> None:
         if self._helper.is_alive():
@@ -119,7 +141,8 @@ class SampledRun:
         """Return the user's lines of a process that is stuck in C code."""
         start = len(self._helper.log(0))
         self._signal(_DUMP_STACK)
-        self._answers_until(self._cpu_s + _POLL_S, lambda _: None)
+        last_cpu_s = self._cpu_s + _POLL_S
+        self._ends_while(lambda: self._cpu_s <= last_cpu_s)
         frames = _DUMPED_FRAME.findall(self._helper.log(start).decode(errors="replace"))
         lines = (Line(file, int(number), function) for file, number, function in reversed(frames))
         return tuple(line for line in lines if owner_of(line.file) is Owner.USER)
@@ -155,17 +178,19 @@ def _serve() -> NoReturn:
     _limit_memory(request.max_bytes)
     memory_limits = resource.getrlimit(resource.RLIMIT_DATA)
 
+    def send(answer: Status | Observation) -> None:
+        answers.write(msgspec.json.encode(answer) + b"\n")
+        answers.flush()
+
     def report(observation: Observation) -> NoReturn:
         try:
             resource.setrlimit(resource.RLIMIT_DATA, (memory_limits[1], memory_limits[1]))
-            observation = msgspec.structs.replace(observation, entered_blocks=list(entered_blocks))
-            answers.write(msgspec.json.encode(observation) + b"\n")
-            answers.flush()
+            send(msgspec.structs.replace(observation, entered_blocks=list(entered_blocks)))
         finally:
             exit_at_once(0)
 
     faulthandler.register(_DUMP_STACK, all_threads=False)
-    SampledSimulation(request, report).run()
+    SampledSimulation(request, report, send).run()
 
 
 if __name__ == "__main__":

@@ -3,7 +3,8 @@
 import heapq
 import sys
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from time import perf_counter, thread_time
 from types import FrameType
 from typing import Any, NamedTuple
@@ -201,6 +202,13 @@ class CpuSampler:
             before_bytes, self._rss_bytes, self._memory_read_s = self._rss_bytes, rss_bytes(), now_s
             own_stack = () if working is None else stack
             self._on_memory(own_stack, self._rss_bytes, self._rss_bytes - before_bytes)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Count the CPU time of the block for no sample."""
+        began_s = thread_time()
+        yield
+        self._sampled_until_s += thread_time() - began_s
 
     def _refine_if_slow(self, frame: FrameType, seconds: float) -> None:
         """Python handles a signal only at a call or at the end of a loop. So the samples of a slow

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from time import process_time
+from time import process_time, sleep
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -16,8 +16,9 @@ from emucoll.errors import Deadlock, EmucollError, TooManyEvents
 from emucoll.harness.exit_codes import exit_code_for_error
 from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.runtime.failure.errors import explain_failure
-from emucoll.harness.runtime.processes.usage import peak_data_bytes, peak_rss_bytes
+from emucoll.harness.runtime.processes.usage import peak_data_bytes, peak_rss_bytes, rss_bytes
 from emucoll.harness.runtime.ranks.program import ProgramRanks, describe_site
+from emucoll.harness.runtime.simulation.progress import describe_places
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.profile.causes.sampled.observation import (
@@ -26,14 +27,16 @@ from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Observation,
     Request,
     Stack,
+    Status,
     TimeOfStack,
     is_retried,
 )
 from emucoll.harness.scaling.profile.causes.sampled.samplers import CpuSampler, Timeline
-from emucoll.harness.scaling.profile.causes.users_lines import enclosing_loop, line_of
+from emucoll.harness.scaling.profile.causes.users_lines import enclosing_loop, line_of, location_of
 from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import resolve
+from emucoll.programs import watchdog
 from emucoll.programs.calls import CallSite
 from emucoll.programs.green import current_thread
 from emucoll.programs.process import CURRENT, Shared
@@ -42,11 +45,11 @@ from emucoll.sim.causes.trail import Line
 
 STOP = signal.SIGUSR1
 """The signal with which the profile asks for what a run has shown so far."""
+ASK = signal.SIGURG
+"""The signal with which it asks for a Status. A process that cannot answer yet ignores this one."""
 _SAMPLE_INTERVAL_S = 0.004
-_MAX_TURN_SHARE = 0.25
-"""The share of a run's CPU time after which a rank that has not paused ends the run. The line that
-it is in has then shown enough.
-"""
+_WAITING_POLL_S = 0.1
+_NOTICEABLE_TURN_S = 1.0
 _MIN_ALLOCATED_BYTES = 16 * 2**20
 """What the process must grow by between two readings, for one rank to be the cause."""
 _NEAR_LIMIT_BYTES = 256 * 2**20
@@ -125,8 +128,14 @@ class _Run(VirtualRun):
 class SampledSimulation:
     """Simulates a request, and hands its observation to `report` however it ends."""
 
-    def __init__(self, request: Request, report: Callable[[Observation], NoReturn]) -> None:
-        self._request, self._report = request, report
+    def __init__(
+        self,
+        request: Request,
+        report: Callable[[Observation], NoReturn],
+        send_status: Callable[[Status], None],
+    ) -> None:
+        self._request, self._report, self._send_status = request, report, send_status
+        self._is_watched = self._is_asked = False
         self._sampler = CpuSampler(self._charge, self._note_memory)
         self._run: _Run | None = None
         self._allocated_bytes: dict[int, Counter[Stack]] = defaultdict(Counter)
@@ -138,6 +147,7 @@ class SampledSimulation:
         """Simulate the job with its computation, its timeouts and the limits of its cluster."""
         profile = self._request.spec
         signal.signal(STOP, self._on_signal)
+        signal.signal(ASK, self._on_signal)
         signal.signal(signal.SIGPROF, self._on_signal)
         signal.setitimer(signal.ITIMER_PROF, _SAMPLE_INTERVAL_S, _SAMPLE_INTERVAL_S)
         is_loaded = False
@@ -165,6 +175,8 @@ class SampledSimulation:
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """Take a sample. This interrupts the user's code, so no exception may leave it."""
         self._is_stopping |= number == STOP
+        self._is_asked |= number == ASK
+        self._is_watched |= number != signal.SIGPROF
         if self._has_ended or self._is_sampling:
             return
         self._is_sampling = True
@@ -172,12 +184,43 @@ class SampledSimulation:
             self._sampler.sample(frame)
             if self._is_stopping:
                 self._end("stopped")
+            if self._is_asked:
+                self._is_asked = False
+                with self._sampler.paused():
+                    self._send_status(self._status())
         except MemoryError:
             self._end("out-of-memory")
         except RecursionError:  # the user's code is about to meet that limit by itself
             pass
         finally:
             self._is_sampling = False
+
+    def _status(self) -> Status:
+        run = self._run
+        if run is None:
+            return Status()
+        busy, places = self._sampler.busiest_stack(), describe_places(run)
+        turn_s = 0.0 if run.shared is None else run.shared.sampled_s
+        if turn_s > _NOTICEABLE_TURN_S and busy:
+            places = f"rank {run.running_rank()} computes at {location_of(busy[-1])}, {places}"
+        return Status(
+            events=run.loop.events,
+            calls=list(map(describe_site, self._sites())),
+            places=places,
+            turn_s=turn_s,
+            busy=busy,
+            rss_bytes=rss_bytes(),
+        )
+
+    def _wait_until_watched(self) -> None:
+        """Spend nothing more until the profile knows from its small sizes whether that is worth it.
+        From then on, it stops the run if necessary.
+        """
+        if self._is_watched:
+            return
+        with watchdog.paused():
+            while not self._is_watched:
+                sleep(_WAITING_POLL_S)
 
     def _sites(self) -> list[CallSite]:
         return [] if self._run is None or self._run.shared is None else self._run.shared.calls.sites
@@ -195,18 +238,21 @@ class SampledSimulation:
         run.timeline.add_computation(rank, stack, seconds)
         if run.shared is not None:
             run.shared.sampled_s += seconds
-            self._is_stopping |= run.shared.sampled_s > _MAX_TURN_SHARE * self._request.max_cpu_s
+            if run.shared.sampled_s > self._request.long_turn_s:
+                self._wait_until_watched()
         else:  # a formation goes on at once, but its messages queue behind this work
             run.networks[rank].cpu.spend(run.loop.now, seconds)
 
-    def _note_memory(self, stack: Stack, rss_bytes: int, growth_bytes: int) -> None:
+    def _note_memory(self, stack: Stack, used_bytes: int, growth_bytes: int) -> None:
         rank = self._run.running_rank() if self._run is not None and stack else None
         if rank is not None and abs(growth_bytes) > _MIN_ALLOCATED_BYTES:
             self._allocated_bytes[rank][stack] += max(0, growth_bytes)
             self._held_bytes[rank] += growth_bytes
             self._peak_bytes[rank] = max(self._peak_bytes[rank], self._held_bytes[rank])
-        if rss_bytes > self._request.max_bytes:
+        if used_bytes > self._request.max_bytes:
             self._end("out-of-memory")
+        if used_bytes > self._request.much_bytes:
+            self._wait_until_watched()
         if process_time() > self._request.max_cpu_s:
             self._end("stopped")
 
