@@ -30,6 +30,7 @@ from benchmarks.pairs import (
     now_beside_then,
     side_by_side,
 )
+from benchmarks.programs import LARGE_PROGRAMS, SMALL_PROGRAMS
 
 ASKED_TRANSFERS_PER_S = 1.5e8
 
@@ -145,6 +146,7 @@ SMALL: Benchmarks = {
         Figure(f"ring-pipelined, 6,000 ranks: wall ÷ {BASE}", NO_WORSE, "s"),
     ],
     **SMALL_FORMATIONS,
+    **SMALL_PROGRAMS,
     recording: [Figure("CPU with every span kept ÷ without", "<= 1.05", "s")],
     noisy_ring: [
         Figure("98,304 in virtual time, noisy ring ÷ 150M transfers/s", ">= 1", "transfers/s"),
@@ -154,6 +156,7 @@ SMALL: Benchmarks = {
 LARGE: Benchmarks = {
     **LONG_COMMANDS,
     **LARGE_FORMATIONS,
+    **LARGE_PROGRAMS,
     main_job: [
         Figure(f"the demo's run: wall ÷ {BASE}", NO_WORSE, "s"),
         Figure(f"the demo's formation: wall ÷ {BASE}", NO_WORSE, "s"),
