@@ -29,7 +29,7 @@ from emucoll.harness.runtime.script.messages import (
 )
 from emucoll.harness.runtime.script.recording import Meeting, Verdict
 from emucoll.harness.runtime.script.roster import Roster
-from emucoll.harness.runtime.script.sampling import BULK, Fitted, Site, predicts, refute
+from emucoll.harness.runtime.script.sampling import BULK, FROM_GUESS, Fitted, Site, predicts, refute
 
 _FROM_ONE = ("broadcast", "scatter", "send", "recv")
 _TO_ROOT = ("gather", "gather_object", "reduce")
@@ -271,9 +271,12 @@ class Collectives:
             self._resolve(operation, None, Verdict(Trust.GUESSED, reason))
             return True
         fitted = self._predicted(operation) or site.fit(self._roster, is_object_as_tensor)
+        verdict = fitted.verdict
         if not fitted.evidence.is_confirmed:
             source = operation.contributors.tolist() if call.op in _FROM_ONE else []
             wanted = fitted.evidence.wanted if call.op == "recv" or not source else []
+            if wanted and site.remains_a_guess:
+                wanted, verdict = [], Verdict(Trust.GUESSED, FROM_GUESS)
             if not call.needs_no_rule and site.start_ranks(
                 [*source, *wanted], self._roster, call.stack
             ):
@@ -281,7 +284,7 @@ class Collectives:
             if fitted.model is None and is_object_as_tensor:
                 raise Unanswerable(next(iter(operation.calls)), call, source[0])
             fitted = fitted._replace(model=site.fit(self._roster, is_object_as_tensor, True).model)
-        self._resolve(operation, fitted.model, fitted.verdict)
+        self._resolve(operation, fitted.model, verdict)
         return True
 
     def _unblock_ring(self, operation: Operation) -> bool:

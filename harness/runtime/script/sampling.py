@@ -16,9 +16,14 @@ from emucoll.harness.runtime.script.recording import Verdict
 from emucoll.harness.runtime.script.roster import Roster
 
 _MAX_ROUNDS, _RANKS_PER_ROUND = 8, 4
+_MOST_SAMPLES_OF_A_GUESS = 12
+"""With so many samples, the models of all regular contributions in the tests of the fit are right.
+Further ones only confirm a model.
+"""
 BULK = "It carries weights or gradients, which absent ranks are given as copies."
 _IRREGULAR = "The real ranks' contributions follow no rule that emucoll knows."
 _UNCONFIRMED = "Too few ranks could run to confirm a rule for the others."
+FROM_GUESS = "The real ranks may have computed their contributions from a guessed answer."
 
 
 class Fitted(NamedTuple):
@@ -72,6 +77,14 @@ class Site:
     def forget_fit(self) -> None:
         """Note that samples or contributors have been replaced, and not just added."""
         self._fitted = None
+
+    @property
+    def remains_a_guess(self) -> bool:
+        """True if further samples are not worth their ranks. An answer is no better than the
+        answers from which its contributions were computed, even if its rule is confirmed.
+        """
+        has_enough = len(self.samples) >= _MOST_SAMPLES_OF_A_GUESS
+        return has_enough and Trust.GUESSED in self.trusts.values()
 
     def start_ranks(self, wanted: list[int], roster: Roster, stack: Stack) -> bool:
         """Start some of the wanted ranks if that may still help, and return whether any started."""

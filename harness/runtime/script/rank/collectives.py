@@ -121,7 +121,7 @@ class _Exchange:
             is_async=self._is_async,
             timeout_s=self._route.timeout_s,
         )
-        call.guards_files = op == "barrier" and (FILES.has_own_misses or FILES.has_rank_files)
+        call.guards_files = op == "barrier" and FILES.needs_more_ranks(self._stack)
         if op == "all_to_all":
             call.sent_bytes = self._bytes_by_member(inputs, collective.splits)
             call.expected_bytes = self._bytes_by_member(outputs, collective.output_splits)

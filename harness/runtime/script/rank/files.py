@@ -19,6 +19,7 @@ from emucoll.harness.runtime.layer import interception
 from emucoll.harness.runtime.layer.checkpoints import RealFiles, read_written
 from emucoll.harness.runtime.layer.layer import Kind, Layer
 from emucoll.harness.runtime.layer.names import NUMBER, is_hidden, without_numbers
+from emucoll.harness.runtime.script.last_call import is_last_call
 from emucoll.harness.runtime.script.lines import is_users_own, is_worth_naming
 from emucoll.harness.runtime.script.messages import (
     FileUse,
@@ -41,6 +42,8 @@ _LOCAL = ("/tmp", "/var/tmp", "/dev/shm", "/run")
 _SYSTEM = ("/proc", "/sys", "/dev", "/etc", "/usr", "/lib", "/lib64", "/bin", "/sbin")
 _CODE = (".py", ".pyc", ".pyi", ".so")
 _METADATA = (".dist-info", ".egg-info")
+_SHARD = ".distcp"
+"""The ending of a rank's file in a distributed checkpoint."""
 _IMPORTLIB, _IMPORT_DEPTH = f"{os.sep}importlib", 5
 """A search for an installed package counts as an import, if importlib is among so many callers."""
 
@@ -65,7 +68,7 @@ class RankFiles:
         self.uses: defaultdict[tuple[Stack, bool], FileUse] = defaultdict(FileUse)
         """By stack, and by whether the files are local."""
         self.has_rank_files = False
-        """True once a rank has written a file whose name may hold its number."""
+        """True once the rank has written a file from which those of absent ranks may be fitted."""
         self.latest_shard: FileUse | None = None
         """The counts of the line that has last written a file of a distributed checkpoint."""
         self._occurrences: dict[str, int] = {}
@@ -153,7 +156,7 @@ class RankFiles:
         use = self.use_of(path)
         use.opens += 1
         self.note_new_file(path)
-        if path.endswith(".distcp"):
+        if path.endswith(_SHARD):
             self.latest_shard = use
         if is_created:
             use.creates += 1
@@ -168,6 +171,8 @@ class RankFiles:
             self._occurrences[path] = self._counts[pattern := without_numbers(path)]
             self._counts[pattern] += 1
         self.new_files.append(NewFile(path, self._occurrences[path], self.layer.clock))
+        if path.endswith(_SHARD):
+            return  # the checkpoint's metadata describes those of all ranks, so they need no rule
         last_parts = os.sep.join(path.split(os.sep)[-2:])
         self.has_rank_files |= LINK.rank > 0 and LINK.rank in map(int, NUMBER.findall(last_parts))
 
@@ -180,6 +185,13 @@ class RankFiles:
             self._hidden_looks.add(look)
         if self._place(path) != "system":
             self.layer.note_look(kind, path)
+
+    def needs_more_ranks(self, barrier: Stack) -> bool:
+        """Return whether the usual number of real ranks should start before a barrier returns."""
+        if self.has_rank_files:
+            return True  # even after the script's end, because a later run fits files to theirs
+        has_used_files = self.has_own_misses or self.latest_shard is not None
+        return has_used_files and not is_last_call(barrier)
 
     def count_miss(self) -> None:
         """Count a look for a file or for shared memory."""
