@@ -167,12 +167,12 @@ class Coordinator:
         """
         roster, failures = self._roster, {first: failed}
         busy = [rank for rank in roster.running if rank != first and not roster.is_blocked(rank)]
-        links = {self._server.ranks[rank].link: rank for rank in busy}
+        links = {self._server.ranks[rank].link.fileno(): rank for rank in busy}
         give_up_at = time.monotonic() + _OTHER_FAILURES_S
         while links and (ready := wait(list(links), max(0.0, give_up_at - time.monotonic()))):
             for link in [link for link in links if link in ready]:
                 try:
-                    message: Message | None = link.recv()
+                    message: Message | None = self._server.ranks[links[link]].link.recv()
                 except (EOFError, OSError):
                     message = None
                 if isinstance(message, Failed):

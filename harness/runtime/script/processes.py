@@ -10,12 +10,12 @@ import sys
 import tempfile
 import time
 from contextlib import suppress
-from multiprocessing.connection import Connection
 from typing import Any
 
 import psutil
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.runtime.script.channel import Channel
 from emucoll.harness.runtime.script.lines import OWN_FOLDERS
 from emucoll.harness.runtime.script.messages import (
     DUMP_SIGNAL,
@@ -47,7 +47,7 @@ _LONGEST_SOCKET_PARENT = 59
 class RankProcess:
     """The coordinator's handle on one real rank."""
 
-    def __init__(self, pid: int, link: Connection, output: int, dump: int) -> None:
+    def __init__(self, pid: int, link: Channel, output: int, dump: int) -> None:
         self.pid, self.link, self.output, self._dump = pid, link, output, dump
         self._process = psutil.Process(pid)
         self.rss_bytes, self.cpu_s, self.is_idle = 0, 0.0, False
@@ -153,7 +153,7 @@ class ForkServer:
             theirs.close()
             os.close(their_output)
         os.set_blocking(output, False)
-        self.ranks[request.rank] = RankProcess(pid, Connection(link.detach()), output, dump)
+        self.ranks[request.rank] = RankProcess(pid, Channel(link), output, dump)
 
     def exit_status(self, rank: int) -> int:
         """Return the status of a rank that has died. A signal gives its negative number."""

@@ -44,7 +44,11 @@ def read(tensors: Tensors) -> Array:
     """Return the elements of all these tensors. Types that NumPy lacks become float32."""
     if tensors[0].layout != torch.strided:
         raise NotEmulated("Collectives of sparse tensors are not emulated.")
-    flat = torch.cat([tensor.data.reshape(-1) for tensor in as_one(tensors)])
+    tensors = as_one(tensors)
+    if len(tensors) == 1:
+        flat = torch.cat([tensors[0].data.reshape(-1)])
+    else:  # a scatter has a tensor for each rank, so this loop is left to C++
+        flat = torch._C._nn.flatten_dense_tensors(tensors).data
     is_short_float = flat.is_floating_point() and flat.element_size() < 4
     array: Array = as_numpy(flat.float() if is_short_float else flat)
     return array

@@ -118,15 +118,19 @@ class _StackCache:
 
     def current(self) -> Stack:
         """Return what `current_stack` would. Equal stacks are the same object."""
+        return self.of(sys._getframe(1))
+
+    def of(self, innermost: FrameType | None) -> Stack:
+        """Return what `stack_of` would."""
         path: list[int] = []
-        frame: FrameType | None = sys._getframe(1)
+        frame = innermost
         while frame is not None:
             path += (id(frame.f_code), frame.f_lasti)
             frame = frame.f_back
         if (stack := self._by_path.get(key := tuple(path))) is None:
-            stack = current_stack()
+            stack = stack_of(innermost)
             stack = self._by_path[key] = self._unique.setdefault(stack, stack)
-            self._codes += (each.f_code for each, _ in traceback.walk_stack(sys._getframe()))
+            self._codes += (each.f_code for each, _ in traceback.walk_stack(innermost))
         return stack
 
 

@@ -24,7 +24,7 @@ from emucoll.harness.runtime.script.rank.marks import (
     trust_of,
 )
 
-CPU, _META = torch.device("cpu"), torch.device("meta")
+CPU, META = torch.device("cpu"), torch.device("meta")
 _COPY, _MOVE = torch.ops.aten.copy_.default, torch.ops.aten._to_copy.default
 _TINY_ELEMENTS = 1024
 _REFUSED_BYTES = re.compile(r"you tried to allocate (\d+) bytes")
@@ -90,6 +90,11 @@ def _has_own_dispatch(kind: Any) -> bool:
     return kind is not FakeTensor and kind.__torch_dispatch__ is not plain
 
 
+@cache
+def _is_higher_order(kind: Any) -> bool:
+    return issubclass(kind, torch._ops.HigherOrderOperator)  # an abstract class is slow to test
+
+
 class GpuMode(TorchDispatchMode):  # type: ignore[misc]
     """Sees every operator of a thread, including those that C++ calls."""
 
@@ -105,7 +110,7 @@ class GpuMode(TorchDispatchMode):  # type: ignore[misc]
         keywords = keywords or {}
         if any(map(_has_own_dispatch, types)):
             return NotImplemented  # a wrapper such as DTensor comes back with its inner tensors
-        if isinstance(operator, torch._ops.HigherOrderOperator):
+        if _is_higher_order(operator.__class__):
             return self._run_higher_order(operator, arguments, keywords)
         if (traits := _traits(operator)).is_collective:
             THREAD.sees_collective = True
@@ -149,7 +154,7 @@ class GpuMode(TorchDispatchMode):  # type: ignore[misc]
                     storage = storage_of(tensor)
                     # Only `copy_` can write from a GPU into a tensor that is not on it.
                     may_stay = operator is _COPY or not _is_unplaced(storage)
-                    gpu = None if may_stay and _is_among(storage, inputs) else origin.gpu
+                    gpu = None if may_stay and storage in inputs else origin.gpu
                     mark(storage, gpu=gpu, trust=origin.trust, random=origin.is_random)
         return result
 
@@ -169,17 +174,23 @@ class GpuMode(TorchDispatchMode):  # type: ignore[misc]
 
 def _origin(traits: _Traits, inputs: list[Any], device: Any) -> Origin:
     """`inputs` are the storages of an operator's tensors, and `device` is the one that it names."""
-    marks = [each for storage in inputs if (each := getattr(storage, "emucoll_marks", None))]
-    gpu, is_unplaced = None, False
+    gpu, trust, is_random = None, Trust.EXACT, traits.is_random
+    is_unplaced = not inputs and not THREAD.is_in_factory  # C++ code makes a new tensor
+    for storage in inputs:
+        marks = getattr(storage, "emucoll_marks", None)
+        if marks is None:
+            continue
+        if gpu is None:
+            gpu = marks.gpu
+        is_unplaced |= marks.is_unplaced
+        if traits.reads_values:
+            trust = max(trust, marks.trust)
+            is_random |= marks.is_random
     if device is not None and device.type == "cuda":
         gpu = GPU.index if device.index is None else device.index
-    elif not THREAD.wants_host:
-        gpu = next((source.gpu for source in marks if source.gpu is not None), None)
-        is_made_in_cpp = not inputs and not THREAD.is_in_factory
-        is_unplaced = is_made_in_cpp or any(source.is_unplaced for source in marks)
-    read = marks if traits.reads_values else []
-    trust = max((source.trust for source in read), default=Trust.EXACT)
-    is_random = traits.is_random or any(source.is_random for source in read)
+        is_unplaced = False
+    elif THREAD.wants_host:
+        gpu, is_unplaced = None, False
     return Origin(gpu, trust, is_random, is_unplaced)
 
 
@@ -188,7 +199,8 @@ def _mark_results(traits: _Traits, inputs: list[Any], result: Any, origin: Origi
     if traits.reveals_values:
         LINK.has_read(trust)
     for tensor in tensors_in((result,)):
-        if not _is_among(storage := storage_of(tensor), inputs):
+        storage = storage_of(tensor)
+        if storage not in inputs:
             mark(storage, gpu=gpu, trust=trust, random=is_random, unplaced=is_unplaced)
 
 
@@ -197,7 +209,7 @@ def _forget_placeholders(tensor: Any, sources: list[Any]) -> None:
     marks, storage = marks_of(tensor), storage_of(tensor)
     is_placeholder = marks is not None and marks.trust == Trust.PLACEHOLDER
     if marks and is_placeholder and tensor.nbytes == storage.nbytes():
-        marks.trust = marks.trust if _is_among(storage, sources) else Trust.EXACT
+        marks.trust = marks.trust if storage in sources else Trust.EXACT
 
 
 def _is_unplaced(storage: Any) -> bool:
@@ -205,14 +217,10 @@ def _is_unplaced(storage: Any) -> bool:
     return marks is not None and marks.is_unplaced
 
 
-def _is_among(storage: Any, storages: list[Any]) -> bool:
-    return any(storage is other for other in storages)
-
-
 def _run_on_host(operator: Any, arguments: Any, keywords: Any) -> Any:
     if operator is _MOVE and (moved := placeholders.move_to_host(operator, arguments, keywords)):
         return moved.result
-    is_meta = keywords.get("device") == _META or any(t.is_meta for t in tensors_in(arguments[:1]))
+    is_meta = keywords.get("device") == META or any(t.is_meta for t in tensors_in(arguments[:1]))
     numbers = (abs(value) for value in arguments if type(value) is int)  # as in `arange(n)`
     if is_meta or placeholders.count_elements(arguments) + sum(numbers) <= _TINY_ELEMENTS:
         return dispatch_again(operator, arguments, keywords)

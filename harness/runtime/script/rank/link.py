@@ -2,13 +2,14 @@
 
 import itertools
 import os
+import socket
 import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
-from multiprocessing.connection import Connection
 from typing import NoReturn
 
+from emucoll.harness.runtime.script.channel import Channel
 from emucoll.harness.runtime.script.messages import (
     Elapsed,
     Failed,
@@ -42,7 +43,7 @@ class Link:
     """Ends the rank as `--until` does."""
     before_request: Callable[[Request], None]
     after_reply: Callable[[Request, Reply], None]
-    _connection: Connection
+    _connection: Channel
 
     def __init__(self) -> None:
         self.trust = Trust.EXACT
@@ -62,7 +63,8 @@ class Link:
 
     def connect(self, rank: int, descriptor: int) -> None:
         """Make this process the given rank."""
-        self.rank, self._pid, self._connection = rank, os.getpid(), Connection(descriptor)
+        self.rank, self._pid = rank, os.getpid()
+        self._connection = Channel(socket.socket(fileno=descriptor))
 
     @property
     def is_rank(self) -> bool:
@@ -76,6 +78,8 @@ class Link:
 
     def has_read(self, trust: Trust) -> None:
         """Note that a value has left the tensors, in which its trust could be followed."""
+        if trust <= self.trust:
+            return
         if trust == Trust.PLACEHOLDER:
             trust, self.placeholder_read = Trust.GUESSED, self.placeholder_read or current_stack()
         self.trust = max(self.trust, trust)

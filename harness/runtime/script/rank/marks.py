@@ -14,6 +14,7 @@ from emucoll.harness.runtime.script.messages import Trust
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _LARGE_BYTES, _RECOUNT_BYTES = 1 << 20, 16 << 20
 _untyped_storage = torch._C.TensorBase.untyped_storage
+_device_of_storage, _CPU = torch._C.StorageBase.device.__get__, torch.device("cpu")
 _mincore = ctypes.CDLL(None).mincore
 _mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)
 
@@ -97,7 +98,8 @@ class Marks:
     def count(self, address: int, nbytes: int) -> None:
         """Bring the GPU's memory up to date with the storage's size."""
         assert self.gpu is not None
-        GPU_MEMORY.add(nbytes - self._counted_bytes, self.gpu)
+        if nbytes != self._counted_bytes:
+            GPU_MEMORY.add(nbytes - self._counted_bytes, self.gpu)
         self._counted_bytes = nbytes
         if nbytes >= _LARGE_BYTES:
             GPU_MEMORY.large[id(self)] = address, nbytes
@@ -114,13 +116,14 @@ def tensors_in(values: Iterable[Any]) -> Iterator[Any]:
     for value in values:
         if isinstance(value, torch.Tensor):
             yield value
-        elif isinstance(value, list | tuple):
+        elif isinstance(value, (list, tuple)):
             yield from tensors_in(value)
 
 
 def storage_of(tensor: Any) -> Any:
     """Return the storage that holds a tensor's elements; None if it has none, or is not real."""
-    while hasattr(type(tensor), "__tensor_flatten__"):  # a wrapper, such as DTensor
+    # A wrapper, such as DTensor, holds other tensors. Looking for a missing attribute is slow.
+    while type(tensor) is not torch.Tensor and hasattr(type(tensor), "__tensor_flatten__"):
         tensor = getattr(tensor, tensor.__tensor_flatten__()[0][0])
     try:
         storage = _untyped_storage(tensor)
@@ -136,7 +139,7 @@ def marks_of(tensor: Any) -> Marks | None:
 
 def gpu_of(tensor: Any) -> int | None:
     """Return the index of the GPU on which the script believes a tensor to be, if any."""
-    marks = marks_of(tensor)
+    marks: Marks | None = getattr(storage_of(tensor), "emucoll_marks", None)
     return None if marks is None else marks.gpu
 
 
@@ -174,7 +177,7 @@ def mark(
     unplaced: bool = False,
 ) -> None:
     """Add marks to a storage. Those that it has already stay."""
-    if storage is None or torch._C.StorageBase.device.__get__(storage).type != "cpu":
+    if storage is None or _device_of_storage(storage) != _CPU:
         return
     if (marks := getattr(storage, "emucoll_marks", None)) is None:
         marks = storage.emucoll_marks = Marks()

@@ -13,11 +13,11 @@ from emucoll.harness.runtime.script.lines import OWN_FOLDERS, is_users_own
 from emucoll.harness.runtime.script.messages import SAMPLE_INTERVAL_S, Sample, Stack
 from emucoll.harness.runtime.script.rank.alarm import Alarm
 from emucoll.harness.runtime.script.rank.frames import (
+    STACKS,
     TRANSPARENT,
     as_script,
     dispatch_again,
     frame_to_charge,
-    stack_of,
     transparent,
 )
 
@@ -67,7 +67,7 @@ class Meter:
 
     def charge_gpu(self, grown_bytes: int) -> None:
         """Charge a rise of the GPU's peak memory to the line that is allocating."""
-        self.samples[stack_of(sys._getframe(1))].grown_gpu_bytes += grown_bytes
+        self.samples[STACKS.of(sys._getframe(1))].grown_gpu_bytes += grown_bytes
 
     def _host_bytes(self) -> int:
         _, resident_pages, file_pages, *_ = os.pread(self._statm, 128, 0).split()
@@ -89,7 +89,7 @@ class Meter:
             spent_s = time.process_time() - self._sampled_at
             self._charge_memory(frame)
             if self._count_time(frame, spent_s):
-                self.samples[stack := stack_of(frame_to_charge(frame))].cpu_s += spent_s
+                self.samples[stack := STACKS.of(frame_to_charge(frame))].cpu_s += spent_s
                 if int(self.cpu_s) > int(self.cpu_s - spent_s):
                     self.on_progress(stack)
         finally:
@@ -128,7 +128,7 @@ class Meter:
         if grown_bytes <= 0 or _is_importing(frame):
             return
         if not _is_emulating(frame):
-            self.samples[stack_of(frame)].grown_bytes += grown_bytes
+            self.samples[STACKS.of(frame)].grown_bytes += grown_bytes
         if self._alarm is not None:
             self._looks_left = _LOOKS_AFTER_GROWTH
             self._alarm.arm()

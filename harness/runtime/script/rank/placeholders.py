@@ -252,7 +252,7 @@ def count_elements(values: Iterable[Any]) -> int:
     for value in values:
         if isinstance(value, torch.Tensor):
             count += value.numel()
-        elif isinstance(value, list | tuple) and value:
+        elif isinstance(value, (list, tuple)) and value:
             count += abs(math.prod(value)) if type(value[0]) is int else count_elements(value)
     return count
 

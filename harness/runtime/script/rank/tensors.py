@@ -4,8 +4,7 @@ import ctypes
 import functools
 import gc
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -18,7 +17,7 @@ from emucoll.harness.runtime.script.rank.frames import (
     as_script,
     transparent,
 )
-from emucoll.harness.runtime.script.rank.kernels import CPU, THREAD, enter_mode
+from emucoll.harness.runtime.script.rank.kernels import CPU, META, THREAD, enter_mode
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.marks import (
     PinnedBytes,
@@ -31,6 +30,9 @@ from emucoll.harness.runtime.script.rank.marks import (
 
 _Base = torch._C.TensorBase
 _parse_to = torch._C._nn._parse_to
+_device_in_cpp = _Base.device.__get__
+_parse_device = functools.cache(torch.device)
+"""Constructing a device is slow, because of `_accept_index_as_device`."""
 _FACTORIES = (
     *("empty", "zeros", "ones", "full", "rand", "randn", "randint"),
     *("empty_like", "zeros_like", "ones_like", "full_like", "rand_like", "randn_like"),
@@ -76,7 +78,10 @@ def install(_replacements: Replacements) -> None:
 
 def _named_device(device: Any) -> Any:
     """C++ cannot look up the current GPU, so a GPU gets its index here."""
-    device = device if isinstance(device, torch.device) else torch.device(device)
+    if type(device) is str:
+        device = _parse_device(device)
+    elif not isinstance(device, torch.device):
+        device = torch.device(device)
     if device.type != "cuda":
         return device
     if device.index is None:
@@ -106,12 +111,13 @@ def _index_default_device() -> None:
     )
 
 
-@contextmanager
-def _asking_for(device: Any) -> Iterator[None]:
-    """A wrapper such as DTensor makes tensors of its own during the call, so calls can nest."""
-    before, THREAD.wants_host = THREAD.wants_host, device.type == "cpu"
+def _call_with_device(function: Callable[..., Any], arguments: Any, keywords: Any) -> Any:
+    """Call a function whose keywords name a device, and tell its operators whether that is the CPU.
+    A wrapper such as DTensor makes tensors of its own during the call, so calls can nest.
+    """
+    before, THREAD.wants_host = THREAD.wants_host, keywords["device"].type == "cpu"
     try:
-        yield
+        return as_script(function, *arguments, **keywords)
     finally:
         THREAD.wants_host = before
 
@@ -127,15 +133,17 @@ def _with_device(factory: Callable[..., Any]) -> Callable[..., Any]:
     def create(*arguments: Any, **keywords: Any) -> Any:
         if keywords.get("pin_memory"):
             return _pinned(create(*arguments, **keywords | {"pin_memory": False}))
-        if keywords.get("device") is None:
+        device = keywords.get("device")
+        if device == META:  # such a tensor has no marks, and FSDP makes one for each rank
+            return as_script(factory, *arguments, **keywords)
+        if device is None:
             before, THREAD.is_in_factory = THREAD.is_in_factory, True
             try:
                 return as_script(factory, *arguments, **keywords)
             finally:
                 THREAD.is_in_factory = before
-        keywords["device"] = device = _named_device(keywords["device"])
-        with _asking_for(device):
-            tensor = as_script(factory, *arguments, **keywords)
+        keywords["device"] = device = _named_device(device)
+        tensor = _call_with_device(factory, arguments, keywords)
         if device.type == "cuda":  # in inference mode, the move may not have made a new tensor
             mark(storage_of(tensor), gpu=device.index)
         return tensor
@@ -185,11 +193,16 @@ def _reading(method: Callable[..., Any]) -> Callable[..., Any]:
 def _parse_to_with_index(*arguments: Any, **keywords: Any) -> Any:
     if arguments and isinstance(arguments[0], torch.Tensor):
         arguments = (arguments[0].device, arguments[0].dtype, *arguments[1:])
-    elif arguments and isinstance(arguments[0], int | str | torch.device):
+    elif arguments and isinstance(arguments[0], (int, str, torch.device)):
         arguments = (_named_device(arguments[0]), *arguments[1:])
     if keywords.get("device") is not None:
         keywords["device"] = _named_device(keywords["device"])
     return _parse_to(*arguments, **keywords)
+
+
+def _is_same_place(target: Any, source: Any) -> bool:
+    """Only GPUs differ by their index."""
+    return bool(target == source or (target.type != "cuda" and target.type == source.type))
 
 
 class _TensorMembers:
@@ -198,7 +211,7 @@ class _TensorMembers:
     @property
     def device(self) -> Any:
         gpu = gpu_of(self)
-        return _Base.device.__get__(self) if gpu is None else torch.device("cuda", gpu)
+        return _device_in_cpp(self) if gpu is None else torch.device("cuda", gpu)
 
     @property
     def is_cuda(self) -> bool:
@@ -235,11 +248,10 @@ class _TensorMembers:
     def to(self, *arguments: Any, copy: bool = False, **keywords: Any) -> Any:
         device, dtype, _, layout = _parse_to_with_index(*arguments, **keywords)
         options = {} if layout is None else {"memory_format": layout}
-        is_other_gpu = device is not None and device.type == "cuda" and device != self.device
-        if device is None or (device.type == self.device.type and not is_other_gpu):
+        if device is None or _is_same_place(device, self.device):
             return as_script(_Base.to, self, dtype=dtype, copy=copy, **options)
-        with _asking_for(device):
-            moved = as_script(_Base.to, self, device=device, dtype=dtype, copy=True, **options)
+        options |= {"device": device, "dtype": dtype, "copy": True}
+        moved = _call_with_device(_Base.to, (self,), options)
         if moved.grad_fn is not None:  # autograd sees no move, so it would not move the gradient
             source = self.device
             moved.grad_fn.register_hook(
@@ -273,11 +285,12 @@ class _TensorMembers:
         if dtype is None:
             name = _Base.type(self)
             return name.replace("torch.", "torch.cuda.") if is_on_gpu(self) else name
+        if isinstance(dtype, torch.dtype):
+            return _Base.type(self, dtype, *arguments, **keywords)
         if (name := getattr(dtype, "legacy_name", dtype)) and str(name).startswith("torch.cuda."):
             return _Base.type(self, name.replace("cuda.", "")).cuda()
-        converted = _Base.type(self, dtype, *arguments, **keywords)
         # A type such as `torch.FloatTensor` names the CPU, too.
-        return converted if isinstance(dtype, torch.dtype) else converted.cpu()
+        return _Base.type(self, dtype, *arguments, **keywords).cpu()
 
     @transparent
     def pin_memory(self: Any, device: Any = None) -> Any:
