@@ -16,7 +16,7 @@ from emucoll.harness.runtime.script.fit.terms import Integers
 DUMP_SIGNAL = signal.SIGRTMIN + 3
 """Makes a rank write its stack, even in the middle of a long call into C++."""
 LINE_BYTES = 256
-"""The start of the file for these stacks, where a rank keeps the user's line that it is at."""
+"""The start of the file for these stacks, where a rank keeps the line at which it computes."""
 SAMPLE_INTERVAL_S = 0.004
 TIME_ERROR = 3.0
 """The factor by which a measured or a simulated time may differ from that on a cluster."""
@@ -185,8 +185,8 @@ class Request:
     """The rank's own time so far."""
     awaits_reply: bool = True
     blocks_main_thread: bool = True
-    heavy_imports: tuple[str, ...] = ()
-    """The slow parts of PyTorch that the rank has imported, and that later ranks will need."""
+    shared_imports: tuple[str, ...] = ()
+    """The rank's slow modules that the fork server can import for later ranks."""
     new_files: list[NewFile] = field(default_factory=list)
     """Those since the rank's previous request."""
 

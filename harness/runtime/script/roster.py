@@ -57,15 +57,22 @@ class Roster:
         self.hosts = spec.host_map
         self.before_reply: Callable[[], None] = lambda: None
         self._server, self._on_start = server, on_start
-        self._imports: dict[str, None] = {}
+        self._imports: dict[int, tuple[str, ...]] = {}
         self._has_replied = False
         self._elapsed: dict[int, Elapsed] = {}
 
     def start(self, rank: int, why: str) -> None:
         """Start a rank. It runs the script from its beginning."""
-        self._server.fork(Fork(rank, tuple(self._imports), is_late=self._has_replied))
+        self._server.fork(Fork(rank, self._common_imports(), is_late=self._has_replied))
         self.recording.ranks[rank], self.waiting[rank] = RankRecording(why, self._has_replied), {}
         self._on_start(rank)
+
+    def _common_imports(self) -> tuple[str, ...]:
+        """Return the modules that all ranks so far can share. If a script configures an import on
+        some ranks only, a new rank may be one of those.
+        """
+        first, *others = self._imports.values() or [()]
+        return tuple(name for name in first if all(name in names for names in others))
 
     def add(self, wanted: Iterable[int], why: str) -> bool:
         """Start as many of these ranks as the memory and the deadline allow. Return whether any."""
@@ -92,7 +99,7 @@ class Roster:
 
     def receive(self, rank: int, request: Request) -> None:
         """Note a request, and the time that has passed before it."""
-        self._imports |= dict.fromkeys(request.heavy_imports)
+        self._imports[rank] = request.shared_imports
         self.recording.ranks[rank].read_trust = request.read_trust
         self.advance(rank, request.elapsed)
         if request.awaits_reply:

@@ -3,7 +3,6 @@
 import itertools
 import os
 import socket
-import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -22,14 +21,11 @@ from emucoll.harness.runtime.script.messages import (
 )
 from emucoll.harness.runtime.script.rank.frames import current_stack
 from emucoll.harness.runtime.script.rank.meter import METER
+from emucoll.harness.runtime.script.rank.shared_imports import SHARED_IMPORTS
 
 OWN_RANKS = (
     "The script starts processes that communicate. Give --script the code that each of them runs, "
     "as you would give it to torchrun."
-)
-_HEAVY_IMPORTS = (
-    *("torch._dynamo", "torch.distributed.tensor"),
-    *("torch.distributed.fsdp", "torch.distributed.checkpoint"),
 )
 exit_process = os._exit
 
@@ -102,7 +98,7 @@ class Link:
         request.serial, request.elapsed = next(self._serials), self.elapsed
         request.trust, request.read_trust = max(request.trust, self.trust), self.trust
         request.blocks_main_thread = threading.current_thread() is threading.main_thread()
-        request.heavy_imports = tuple(name for name in _HEAVY_IMPORTS if name in sys.modules)
+        request.shared_imports = SHARED_IMPORTS.names
         self.before_request(request)
         self.requests[request.stack] += 1
         self.send(request)  # type: ignore[arg-type]

@@ -50,6 +50,7 @@ from emucoll.harness.runtime.script.rank.kernels import enter_mode
 from emucoll.harness.runtime.script.rank.link import LINK, exit_process
 from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY, PinnedBytes
 from emucoll.harness.runtime.script.rank.meter import METER
+from emucoll.harness.runtime.script.rank.shared_imports import SHARED_IMPORTS
 from emucoll.harness.runtime.script.rank.until import Breakpoint
 from emucoll.harness.spec.script import script_file
 from emucoll.source_files import loaded_files
@@ -121,6 +122,7 @@ def _load(stop_at: Breakpoint | None) -> tuple[CodeType, ModuleType]:
 def _execute(stop_at: Breakpoint | None) -> None:
     code, module = _load(stop_at)
     sys.modules["__main__"] = module
+    SHARED_IMPORTS.start_script()
     try:
         exec(code, vars(module))
     except SystemExit as exit_request:

@@ -24,6 +24,7 @@ from emucoll.harness.runtime.script.messages import Fork, Reap
 from emucoll.harness.runtime.script.rank.branches import instrument
 from emucoll.harness.runtime.script.rank.frames import transparent
 from emucoll.harness.runtime.script.rank.link import LINK, exit_process
+from emucoll.harness.runtime.script.rank.shared_imports import SHARED_IMPORTS
 from emucoll.harness.runtime.script.rank.until import Breakpoint
 from emucoll.harness.spec.script import parse_until
 
@@ -46,6 +47,7 @@ def _watch_imports(stop_at: Breakpoint | None) -> None:
     @transparent
     def execute_and_extend(loader: Any, module: ModuleType) -> None:
         exec_module(loader, module)
+        SHARED_IMPORTS.note(module)
         for name in _EXTENSIONS.get(module.__name__, ()):
             importlib.import_module(f"{__package__}.{name}").extend(module)
 
@@ -86,8 +88,7 @@ def serve() -> None:
                 _, status = os.waitpid(request.pid, 0)
                 control.send(pickle.dumps(os.waitstatus_to_exitcode(status)))
                 continue
-            for name in request.imports:
-                importlib.import_module(name)
+            SHARED_IMPORTS.load(request.imports)
             link, output, dump = received[1]
             if (pid := os.fork()) == 0:
                 control.close()
