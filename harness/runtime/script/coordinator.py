@@ -8,13 +8,11 @@ from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import wait
 
-from emucoll.harness.formatting import pluralize
-from emucoll.harness.report.progress import Progress
+from emucoll.harness.report.progress import DRAW_INTERVAL_S, Progress
 from emucoll.harness.runtime.script import failure
 from emucoll.harness.runtime.script.agreement import require_same_splits
 from emucoll.harness.runtime.script.collectives import Collectives
 from emucoll.harness.runtime.script.fit.population import JobShape
-from emucoll.harness.runtime.script.lines import describe_caller, own_location
 from emucoll.harness.runtime.script.messages import (
     Call,
     Failed,
@@ -23,9 +21,9 @@ from emucoll.harness.runtime.script.messages import (
     Joined,
     Message,
     Sleep,
-    Stack,
 )
 from emucoll.harness.runtime.script.processes import ForkServer
+from emucoll.harness.runtime.script.rank_progress import describe_ranks
 from emucoll.harness.runtime.script.recording import Recording
 from emucoll.harness.runtime.script.roster import Roster
 from emucoll.harness.runtime.script.sleepers import Sleepers
@@ -61,7 +59,6 @@ class Coordinator:
         self._sleepers = Sleepers(self._roster)
         self._stores = Stores(self._roster, shape)
         self._files, self._roster.before_reply = files, files.publish
-        self._latest_stack: Stack = ()
         self._unprinted: dict[int, bytes] = {}
         self._printed_lines: dict[int, int] = {}
 
@@ -71,13 +68,16 @@ class Coordinator:
         try:
             for rank, why in first_ranks.items():
                 self._roster.start(rank, why)
-            watched_at, has_advanced = 0.0, False
+            watched_at, shown_at, has_advanced = 0.0, 0.0, False
             while self._roster.running or unlike_ranks.start():
                 for key, _ in self._selector.select(0 if has_advanced else _WATCH_INTERVAL_S):
                     key.data()
                 if time.monotonic() - watched_at > _WATCH_INTERVAL_S:
                     self._watch()
                     watched_at = time.monotonic()
+                if watched_at - shown_at > DRAW_INTERVAL_S:
+                    self._show_progress()
+                    shown_at = watched_at
                 has_advanced = self._roster.is_settled() and self._advance()
                 self._sleepers.wake_overdue()
             self._collectives.require_all_members()
@@ -152,7 +152,7 @@ class Coordinator:
             self._collectives.review_all()
         else:
             self._roster.receive(rank, message)
-            self._latest_stack = message.stack
+            self._server.ranks[rank].forget_line()
             if isinstance(message, Call):
                 self._collectives.receive(rank, message)
             elif isinstance(message, Sleep):
@@ -230,15 +230,7 @@ class Coordinator:
                 r: processes[r].stack() for r in sorted(roster.running, key=roster.is_blocked)
             }
             raise failure.DeadlinePassed(self._spec, stacks, self._recording)
-        self._progress.activity("running the script", self._describe_progress())
 
-    def _describe_progress(self) -> str:
-        roster, processes = self._roster, self._server.ranks
-        calls = pluralize(len(self._recording.ranks[0].events), "collective")
-        parts = [f"{pluralize(len(processes), 'real rank')} and {calls} so far"]
-        if self._latest_stack:
-            parts.insert(0, f"reached {own_location(describe_caller(self._latest_stack))}")
-        busy = next((rank for rank in roster.running if not roster.is_blocked(rank)), None)
-        if busy is not None and (line := processes[busy].latest_line()):
-            parts.append(f"rank {busy} at {line}")
-        return ", ".join(parts)
+    def _show_progress(self) -> None:
+        lines = {rank: process.latest_line() for rank, process in self._server.ranks.items()}
+        self._progress.activity("running the script", describe_ranks(self._roster, lines))

@@ -113,6 +113,15 @@ def own_location(line: LineFields) -> str:
     return line["user_location"] or line["location"]
 
 
+def name_own_and_innermost(stack: Stack) -> str:
+    """Return the user's line, and a package's if that is running for it, as in `train.py:7 in
+    fsdp.py:20`. This reads no source, so a signal handler may call it.
+    """
+    sources = [frame for frame in stack if _is_source(frame.file)]
+    users = [frame for frame in sources if is_users_own(frame.file)]
+    return " in ".join(map(location_of, dict.fromkeys([*users[:1], *sources[:1]])))
+
+
 def name_place(line: LineFields) -> str:
     """Return a line for a sentence, such as `fsdp.py:20 (from train.py:7)`."""
     return ScriptLine(**line).full_location

@@ -75,8 +75,12 @@ class RankProcess:
         self.is_idle, self._window = False, (time.monotonic(), self.cpu_s)
 
     def latest_line(self) -> str:
-        """Return the user's line at which the rank has recently computed; "" if there is none."""
+        """Return where the rank has computed since its latest request; "" if that is not known."""
         return os.pread(self._dump, LINE_BYTES, 0).decode(errors="replace").strip("\0")
+
+    def forget_line(self) -> None:
+        """Note that the rank has gone on from its `latest_line`."""
+        os.pwrite(self._dump, bytes(LINE_BYTES), 0)
 
     def stack(self) -> Stack:
         """Return where the rank's main thread is, or where it has crashed."""

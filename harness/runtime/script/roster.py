@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from emucoll.harness.runtime.script.messages import Elapsed, Fork, Reply, Request
+from emucoll.harness.runtime.script.messages import Elapsed, Fork, Reply, Request, Stack
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import RankRecording, Recording
 from emucoll.harness.spec.run import Spec
@@ -50,6 +50,8 @@ class Roster:
     ) -> None:
         self.recording, self.memory_limit = recording, memory_limit
         self.waiting: dict[int, dict[int, Request]] = {}
+        self.latest_stacks: dict[int, Stack] = {}
+        """The place of each rank's latest request."""
         self.can_grow = not (spec.real or spec.real_ranks)
         """False once a new rank could no longer be given all earlier answers."""
         self._began_at = time.monotonic()
@@ -100,6 +102,7 @@ class Roster:
     def receive(self, rank: int, request: Request) -> None:
         """Note a request, and the time that has passed before it."""
         self._imports[rank] = request.shared_imports
+        self.latest_stacks[rank] = request.stack
         self.recording.ranks[rank].read_trust = request.read_trust
         self.advance(rank, request.elapsed)
         if request.awaits_reply:

@@ -15,7 +15,7 @@ from typing import NoReturn
 import numpy as np
 import torch
 
-from emucoll.harness.runtime.script.lines import is_users_own, location_of
+from emucoll.harness.runtime.script.lines import name_own_and_innermost
 from emucoll.harness.runtime.script.messages import (
     DUMP_SIGNAL,
     LINE_BYTES,
@@ -94,9 +94,8 @@ def run_rank(stop_at: Breakpoint | None, dump_descriptor: int, is_late: bool) ->
 
 
 def _publish_line(descriptor: int, stack: Stack) -> None:
-    if users := [frame for frame in stack if is_users_own(frame.file)] or stack:
-        text = location_of(users[0]).encode(errors="replace")[-LINE_BYTES:]
-        os.pwrite(descriptor, text.ljust(LINE_BYTES, b"\0"), 0)
+    text = name_own_and_innermost(stack).encode(errors="replace")[:LINE_BYTES]
+    os.pwrite(descriptor, text.ljust(LINE_BYTES, b"\0"), 0)
 
 
 def _load(stop_at: Breakpoint | None) -> tuple[CodeType, ModuleType]:

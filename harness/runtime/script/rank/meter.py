@@ -39,7 +39,7 @@ class Meter:
         """The size of the host's tensors that hold placeholders, and so take no memory here."""
         self.samples: defaultdict[Stack, Sample] = defaultdict(Sample)
         self.on_progress: Callable[[Stack], None] = lambda _: None
-        """Is called after each second of the script's CPU time."""
+        """Is called after each second of the process's CPU time."""
         self._sampled_at = 0.0
         self._statm = -1
         self._is_sampling = self._is_collecting = False
@@ -86,12 +86,13 @@ class Meter:
             return
         self._is_sampling = True
         try:
-            spent_s = time.process_time() - self._sampled_at
+            now_s = time.process_time()
+            spent_s = now_s - self._sampled_at
             self._charge_memory(frame)
             if self._count_time(frame, spent_s):
-                self.samples[stack := STACKS.of(frame_to_charge(frame))].cpu_s += spent_s
-                if int(self.cpu_s) > int(self.cpu_s - spent_s):
-                    self.on_progress(stack)
+                self.samples[STACKS.of(frame_to_charge(frame))].cpu_s += spent_s
+            if int(now_s) > int(self._sampled_at):
+                self.on_progress(STACKS.of(frame))
         finally:
             self._sampled_at, self._is_sampling = time.process_time(), False
 
