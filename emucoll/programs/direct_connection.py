@@ -80,7 +80,7 @@ class DirectConnection(StoreConnection, DirectWait):
         thread: Any = getcurrent()
         site, rank = self.site, self.process.rank
         is_plain_main = type(thread) is GreenThread and thread.is_main and thread.loop is None
-        if not is_plain_main or rank.trace.spans is not None:
+        if not is_plain_main or thread.process is not self.process or rank.trace.spans is not None:
             return block(self, site, peer="store")
         # The rest is `block` for the usual case. A real span would add a tenth to the whole run.
         outer_span, outer_phase = rank.youngest, rank.phase

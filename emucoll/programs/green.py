@@ -220,6 +220,17 @@ def current_thread() -> GreenThread | None:
     return running if isinstance(running, GreenThread) else None
 
 
+def require_thread(operation: str) -> GreenThread:
+    """Return the running thread, which is about to block. Raises NotEmulated outside of ranks."""
+    thread = getcurrent()
+    if not isinstance(thread, GreenThread):
+        raise NotEmulated(
+            f"a blocking `{operation}` outside of a rank's threads",
+            "it would stop all ranks of the worker; run coroutines with asyncio.run",
+        )
+    return thread
+
+
 def thread_ident(process: EmulatedProcess) -> int:
     """Return `threading.get_ident()` for the running thread of a rank."""
     running = getcurrent()
@@ -259,13 +270,11 @@ def block(awaitable: Awaitable[T] | DirectWait, site: CallSite, peer: str | None
     """Suspend the running thread as `suspend` does. The time counts for `site`, and in a rank's
     main thread for the phase of its operation.
     """
-    thread = getcurrent()
-    if not isinstance(thread, GreenThread):
+    try:
+        thread = require_thread(site.operation)
+    except NotEmulated:
         _discard(awaitable)
-        raise NotEmulated(
-            f"a blocking `{site.operation}` outside of a rank's threads",
-            "it would stop all ranks of the worker; run coroutines with asyncio.run",
-        )
+        raise
     rank = thread.process.rank
     began_s = rank.clock.now()
     # The phases of a rank add up to its total time, so other threads' waits belong to no phase.

@@ -18,6 +18,7 @@ from typing import Any, NoReturn, TypeVar
 from emucoll.errors import LocalProtocolError, NetworkError, RemoteProtocolError
 from emucoll.hosts import host_name
 from emucoll.programs.environment import MASTER_PORT
+from emucoll.programs.green import require_thread
 from emucoll.programs.process import EmulatedProcess, NotEmulated
 from emucoll.programs.store_arguments import (
     MILLISECOND,
@@ -300,7 +301,10 @@ def call(
     shared = connection.process.shared
     if timeout is None:
         timeout = store._emucoll_timeout
-    connection.lock.acquire()
+    if not connection.lock.acquire(False):
+        # A finalizer that runs between the turns of the ranks would wait for ever.
+        require_thread(operation)
+        connection.lock.acquire()
     try:
         # Two frames up is the caller of the store's method.
         site = connection.site = shared.calls.count_method(operation, sys._getframe(2))

@@ -197,6 +197,13 @@ def call_program(function: Callable[..., object], *arguments: object) -> object:
     """
     try:
         return function(*arguments)
+    except StopIteration as error:
+        thread = current_thread()
+        if thread is None or not thread.is_main:
+            raise
+        # The coroutine that drives the thread would replace it, and lose the program's line.
+        failure = RuntimeError("the program has raised StopIteration")
+        raise failure.with_traceback(error.__traceback__) from None
     except (Exception, SystemExit, Stopped, GreenletExit):
         raise
     except BaseException as error:

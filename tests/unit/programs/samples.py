@@ -286,3 +286,28 @@ async def takes_three(store, rank, world_size):
 
 def yields(store, rank, world_size):
     yield
+
+
+class UsesStoreWhenFreed:
+    def __init__(self, store):
+        self.store, self.cycle = store, self
+
+    def __del__(self) -> None:
+        self.store.set("freed", "1")
+
+
+def leave_a_finalizer(store, rank, world_size):
+    if rank == 0:
+        UsesStoreWhenFreed(store)
+    else:
+        time.sleep(1)
+        # So many objects make emucoll collect the garbage, while rank 0 holds its store.
+        kept = [[] for _ in range(400_000)]
+        time.sleep(1)
+        store.set("go", str(len(kept)))
+    store.wait(["go"])
+
+
+def exhaust_an_iterator(store, rank, world_size):
+    store.add("count", 1)
+    next(iter([]))

@@ -15,6 +15,7 @@ import pytest
 
 from emucoll import api
 from emucoll.programs import watchdog
+from emucoll.programs.process import NotEmulated
 from tests.unit.programs import samples
 
 VIRTUAL = {"world": "virtual", "cluster": "ethernet-64"}
@@ -301,3 +302,17 @@ def test_a_rank_that_never_yields_is_stopped(function, texts, monkeypatch) -> No
 def test_bad_input_is_refused(options, text: str) -> None:
     with pytest.raises(api.UsageError, match=text):
         api.spec(np=4, **options | {"program": f"{samples.__name__}:{options['program']}"})
+
+
+def test_a_finalizer_does_not_wait_for_a_store_that_is_busy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    ignored: list[object] = []
+    monkeypatch.setattr(sys, "unraisablehook", lambda error: ignored.append(error.exc_type))
+    result = run(samples.leave_a_finalizer, np=2, **VIRTUAL)
+    assert result.ok and ignored == [NotEmulated]
+
+
+def test_a_stop_iteration_is_reported_with_its_line() -> None:
+    error = run(samples.exhaust_an_iterator, **VIRTUAL).error
+    assert f"samples.py:{line_of(samples.exhaust_an_iterator, 'next(')}" in repr(error)
