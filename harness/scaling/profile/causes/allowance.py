@@ -186,8 +186,8 @@ class Allowance:
         if turn_s < _CONFIRMING_SHARE * min(foreseen_s, self._request.max_cpu_s):
             return True
         self.reason = (
-            f"That line alone is projected to take {format_duration(foreseen_s)}, for which "
-            f"--budget {self._request.max_cpu_s:g}s leaves too little room."
+            f"One rank's computation is projected to take {format_duration(foreseen_s)}, for "
+            f"which --budget {self._request.max_cpu_s:g}s leaves too little room."
         )
         return False
 
