@@ -42,7 +42,7 @@ class SharedImports:
 
     def __init__(self) -> None:
         self.names: tuple[str, ...] = ()
-        """The modules that this process has imported, and that the server can import alike."""
+        """The modules that this process has imported, and that the server could import for it."""
         self._initial_settings: tuple[list[str], dict[str, str]] | None = None
 
     def start_script(self) -> None:

@@ -157,7 +157,7 @@ class Allowance:
         left_s = self._request.max_cpu_s - cpu_s
         if left_s <= 0:
             return False
-        if status.rss_bytes > self._request.much_bytes and self._will_lack_memory():
+        if status.rss_bytes > self._request.soft_limit_bytes and self._will_lack_memory():
             return False
         if status.busy and status.turn_s > min(_IDENTIFIED_TURN_S, self._request.long_turn_s):
             foreseen_s = self._expected.computing_s.get(status.busy[-1], 0.0)

@@ -33,8 +33,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
         return self.max_cpu_s / 4
 
     @property
-    def much_bytes(self) -> int:
-        """With the usual limit, this is more than ranks need unless they hold data of their own."""
+    def soft_limit_bytes(self) -> int:
+        """The memory above which a run goes on only if it is predicted to fit. A third of the usual
+        limit is 2.7 GiB, and 98,304 ranks without data of their own need about 2 GiB.
+        """
         return self.max_bytes // 3
 
 

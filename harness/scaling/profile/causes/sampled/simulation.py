@@ -251,7 +251,7 @@ class SampledSimulation:
             self._peak_bytes[rank] = max(self._peak_bytes[rank], self._held_bytes[rank])
         if used_bytes > self._request.max_bytes:
             self._end("out-of-memory")
-        if used_bytes > self._request.much_bytes:
+        if used_bytes > self._request.soft_limit_bytes:
             self._wait_until_watched()
         if process_time() > self._request.max_cpu_s:
             self._end("stopped")
