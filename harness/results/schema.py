@@ -414,6 +414,8 @@ class LibraryBootstrap(msgspec.Struct, frozen=True, kw_only=True):
     """The most descriptors that one rank had open at a time."""
     tables: list[LibraryTable]
     """The gathered arrays, in the order of their allocation. That of `--record-bytes` is last."""
+    is_ring_verified: bool = False
+    """Whether the ranks formed one closed ring, in the same order as in small jobs."""
 
 
 class Library(msgspec.Struct, frozen=True, kw_only=True):

@@ -128,6 +128,12 @@ __attribute__((noinline)) void scanCheckIns(volatile struct check_in *all, int c
     if (all[rank].nranks < 0) abort();
 }
 
+/* With "pods", a job of more than 100 ranks falls apart into several closed rings. */
+static int next_rank(int rank, int nranks) {
+  int next = (rank + 1) % nranks;
+  return has("pods") && next % 100 == 0 ? rank / 100 * 100 : next;
+}
+
 static void *serve(void *argument) {
   int listener = (intptr_t)argument, nranks = 1;
   struct check_in *all = NULL, one;
@@ -142,7 +148,8 @@ static void *serve(void *argument) {
   }
   if (has("root-warns")) warn("the root has something to say");
   for (int rank = 0; rank < nranks; rank++)
-    if (!deliver(&all[rank].for_root, &all[(rank + 1) % nranks].for_ring, sizeof(address))) break;
+    if (!deliver(&all[rank].for_root, &all[next_rank(rank, nranks)].for_ring, sizeof(address)))
+      break;
   close(listener);
   free(all);
   return NULL;

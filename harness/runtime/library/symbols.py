@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import printable
 from emucoll.harness.spec.text_files import is_file, is_folder
 
@@ -92,7 +92,8 @@ def check_is_nccl(path: str, defined: set[str], needed: set[str]) -> None:
 def check_roots(path: str, defined: set[str]) -> None:
     """Raise UsageError unless a library with these symbols can have several roots."""
     if SCALABLE_INIT not in defined:
-        raise rejection(path, f"--roots needs {SCALABLE_INIT}, which NCCL has since 2.23")
+        refusal = rejection(path, f"--roots needs {SCALABLE_INIT}, which NCCL has since 2.23")
+        raise UsageError(str(refusal), error_code=ErrorCode.UNSUPPORTED_OPTION)
 
 
 def cuda_version(needed: set[str]) -> int:

@@ -25,8 +25,10 @@ class BootstrapReporter(RunReporter):
     def describe_success(self) -> str:
         assert self.result.library is not None
         ranks = f"{self.all_ranks} of NCCL {self.result.library.version}"
+        if self.spec.allgather == NO_ALLGATHER and self._bootstrap.is_ring_verified:
+            return f"{ranks} formed one ring, and each has the right neighbours. No AllGather ran."
         if self.spec.allgather == NO_ALLGATHER:
-            return f"{ranks} formed the ring. No AllGather ran, so nothing has verified the ring."
+            return f"{ranks} connected. No AllGather ran, so nothing has verified the connections."
         tables = self._bootstrap.tables
         is_verified = any(table.verified_ranks == self.spec.nranks for table in tables)
         verified = " Every gathered byte was correct." if is_verified else ""

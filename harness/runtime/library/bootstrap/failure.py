@@ -18,7 +18,7 @@ from emucoll.harness.runtime.library import logs
 from emucoll.harness.runtime.library.bootstrap import late_ranks, resources
 from emucoll.harness.runtime.library.bootstrap.execute import SPIN_S, Execution, Runner
 from emucoll.harness.runtime.library.bootstrap.protocol import NANOS_PER_S
-from emucoll.harness.runtime.library.bootstrap.sharing import Array
+from emucoll.harness.runtime.library.bootstrap.sharing import SURVEY_RANKS, Array
 from emucoll.harness.runtime.library.bootstrap.waits import Waits
 from emucoll.harness.runtime.library.events import ROOT
 from emucoll.harness.runtime.library.failure import SENT_FROM_OUTSIDE, result_name
@@ -49,6 +49,8 @@ def explain(
         origin, cause = waits.find_origin()
         process = -1 if origin is None else origin
         error, exit_code = _explain_hang(execution, waits, cause), HARNESS
+    elif execution.ended.outcome == "wrong-ring":
+        error, exit_code = _explain_ring(execution), WRONG
     else:
         error = _explain_record(execution) or _explain_stop(execution)
         exit_code = HARNESS if error.code == ErrorCode.HANG else WRONG
@@ -116,6 +118,17 @@ def _explain_hang(execution: Execution, waits: Waits, cause: str) -> RunError:
         cause=_roots_warning(execution) or cause,
         next="Start every rank." if waits.absent else "Look at the stacks of those that wait.",
         waiting=waits.listed(),
+    )
+
+
+def _explain_ring(execution: Execution) -> RunError:
+    ended = execution.ended
+    return RunError(
+        code=ErrorCode.WRONG_DATA,
+        what=f"the ring of {pluralize(execution.job.nranks, 'rank')} is wrong: {ended.what}",
+        cause=f"the library forms a right ring with up to {SURVEY_RANKS[-1]} ranks, but not here",
+        next="Check which address this rank is given as that of its neighbour.",
+        peer=ended.sender if ended.sender >= 0 else None,
     )
 
 

@@ -152,7 +152,7 @@ Outcome: TypeAlias = Literal[
     "rank-crashed",
     # The library has failed.
     "hang", "error", "exit", "crash", "stack-overflow", "spin",
-    "wrong-record", "missing-record", "sent-too-early", "outside-table",
+    "wrong-record", "missing-record", "sent-too-early", "outside-table", "wrong-ring",
     # The program has met one of its limits.
     "unsupported", "not-stopped", "not-shareable", "memory", "address-space", "open-files",
     "missing-function",
@@ -173,7 +173,9 @@ class Ended(_Event, frozen=True, kw_only=True, tag="ended"):
     code: int = 0
     """A result of NCCL, a signal or an exit code."""
     what: str = ""
-    """The function that has returned an error, or the feature that is not supported."""
+    """The function that has returned an error, the feature that is not supported, or what is wrong
+    with the ring.
+    """
     table: int = 0
     slot: int = 0
     sender: int = -1
@@ -220,7 +222,7 @@ ROW = np.dtype(
         for name in (
             *("messages", "bytes", "connections", "chain", "peak_descriptors", "dropped_syns"),
             *("cpu", "in_socket_calls", "first_connect_at", "formed_at", "bootstrapped_at"),
-            *("finished_at", "now", "state", "wait", "awaited"),
+            *("finished_at", "now", "state", "wait", "awaited", "neighbour"),
         )
     ]
 )

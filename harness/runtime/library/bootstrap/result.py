@@ -16,6 +16,7 @@ from emucoll.harness.runtime.library.bootstrap.late_ranks import (
     describe_late_ranks,
 )
 from emucoll.harness.runtime.library.bootstrap.protocol import NANOS_PER_S
+from emucoll.harness.runtime.library.bootstrap.ring import Shape, find_wrong_neighbour
 from emucoll.harness.runtime.library.bootstrap.sharing import Array
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.library.logs import distinct_warnings
@@ -27,6 +28,10 @@ from emucoll.wire.nccl import version_text
 
 WITNESSES = 4
 """The ranks that keep their own copy of a shared table which is not received directly."""
+_NO_RING = (
+    "The connections between the ranks were not verified, because even in small jobs the first "
+    "connection of each rank does not form one ring. Only the AllGathers can verify them."
+)
 
 
 def failed_result(runner: Runner, execution: Execution, arrays: tuple[Array, ...]) -> RunResult:
@@ -37,15 +42,18 @@ def failed_result(runner: Runner, execution: Execution, arrays: tuple[Array, ...
 
 
 def finished_result(
-    runner: Runner, execution: Execution, arrays: tuple[Array, ...]
+    runner: Runner, execution: Execution, arrays: tuple[Array, ...], ring: Shape | None
 ) -> tuple[RunResult, RankTimes]:
     """Return the result, and each rank's seconds by phase."""
     result, ranks, roots = new_result(runner.spec), execution.ranks, execution.roots
     tables = [] if execution.job.stops_at_ring else _describe_tables(execution, arrays)
     result.ok = True
     result.wrong = 0 if tables else None
-    result.library = _describe_library(runner, execution, tables)
+    is_ring_verified = ring is not None and find_wrong_neighbour(execution, ring) is None
+    result.library = _describe_library(runner, execution, tables, is_ring_verified)
     result.warnings = [*logged_warnings(execution.logs), *_verification_warnings(execution, tables)]
+    if not is_ring_verified and not tables:
+        result.warnings.append(RunWarning(code="ring-not-verified", text=_NO_RING))
     result.warnings += _timing_warnings(runner, execution)
     store = execution.rows[-1:]
     result.work = schema.WorkByRole(
@@ -111,7 +119,7 @@ def _describe_tables(execution: Execution, arrays: tuple[Array, ...]) -> list[sc
 
 
 def _describe_library(
-    runner: Runner, execution: Execution, tables: list[schema.LibraryTable]
+    runner: Runner, execution: Execution, tables: list[schema.LibraryTable], is_ring_verified: bool
 ) -> schema.Library:
     nranks = execution.job.nranks
     return schema.Library(
@@ -136,6 +144,7 @@ def _describe_library(
             root_descriptors=int(execution.roots["peak_descriptors"].max()),
             rank_descriptors=int(execution.ranks["peak_descriptors"].max()),
             tables=tables,
+            is_ring_verified=is_ring_verified,
         ),
     )
 

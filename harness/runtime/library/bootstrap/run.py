@@ -62,8 +62,8 @@ def run(spec: Spec, progress: Progress) -> RunResult:
             sharing = find_sharing(runner, roots, record_bytes)
             arrays = sharing.arrays_for(spec.nranks, roots, record_bytes)
             execution = _execute(runner, sharing, arrays, progress)
-            require_success(execution, arrays)
-            result, times = finished_result(runner, execution, arrays)
+            require_success(execution, arrays, sharing.ring)
+            result, times = finished_result(runner, execution, arrays, sharing.ring)
         except LibraryFailed as failure:
             execution, times = failure.execution, {}
             result = failed_result(runner, execution, arrays)

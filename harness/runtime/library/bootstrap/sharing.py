@@ -19,6 +19,7 @@ from emucoll.harness.runtime.library.bootstrap.protocol import (
     Mode,
     Table,
 )
+from emucoll.harness.runtime.library.bootstrap.ring import Shape, find_shape, find_wrong_neighbour
 
 SURVEY_RANKS = (16, 32, 64)
 """Powers of two, which every AllGather can handle. The last is also the size of the rehearsals."""
@@ -73,6 +74,8 @@ class Sharing(NamedTuple):
     """Their messages in one more AllGather, in the largest of these runs."""
     bytes_per_peer: float
     """What a rank sends in the bootstrap for each further rank of the job."""
+    ring: Shape | None
+    """The shape of its ring, or None if the ranks' first connections form none."""
 
     def arrays_for(self, nranks: int, roots: int, record_bytes: int) -> tuple[Array, ...]:
         """Return the arrays of a job with these options."""
@@ -115,7 +118,7 @@ def find_sharing(runner: Runner, roots: int, record_bytes: int) -> Sharing:
     of_records = int(private.ranks["messages"].sum()) - messages[_RANKS]
     middle, large = (float(survey.ranks["bytes"].mean()) for survey in surveys[-2:])
     bytes_per_peer = (large - middle) / (SURVEY_RANKS[-1] - SURVEY_RANKS[-2])
-    return Sharing((arrays[0], *kept), messages, of_records, bytes_per_peer)
+    return Sharing((arrays[0], *kept), messages, of_records, bytes_per_peer, find_shape(surveys))
 
 
 def find_wrong_record(execution: Execution, arrays: tuple[Array, ...]) -> Ended | None:
@@ -129,8 +132,12 @@ def find_wrong_record(execution: Execution, arrays: tuple[Array, ...]) -> Ended 
     return None
 
 
-def require_success(execution: Execution, arrays: tuple[Array, ...]) -> None:
-    """Raise LibraryFailed unless all ranks have finished with the right records."""
+def require_success(
+    execution: Execution, arrays: tuple[Array, ...], ring: Shape | None = None
+) -> None:
+    """Raise LibraryFailed unless all ranks have finished with the right records. If they have
+    gathered none, they must have formed a ring of this shape.
+    """
     if execution.has_finished and not execution.job.stops_at_ring:
         unlike = (
             Ended(outcome="not-shareable", table=index)
@@ -138,8 +145,18 @@ def require_success(execution: Execution, arrays: tuple[Array, ...]) -> None:
             if table.mode == "computed" and execution.ended.tables[index].unlike_copies
         )
         execution.ended = find_wrong_record(execution, arrays) or next(unlike, execution.ended)
+    if ring is not None and _depends_on_ring(execution, arrays):
+        execution.ended = find_wrong_neighbour(execution, ring) or execution.ended
     if not execution.has_finished:
         raise LibraryFailed(execution)
+
+
+def _depends_on_ring(execution: Execution, arrays: tuple[Array, ...]) -> bool:
+    """Return whether the ring decides the outcome of a run, or may explain its failure."""
+    if execution.has_finished:
+        # Right records are better evidence, and allow a library another shape in a large job.
+        return execution.job.stops_at_ring or not any(array.has_records for array in arrays[1:])
+    return execution.ended.outcome in ("hang", "wrong-record")
 
 
 def records_array(record_bytes: int) -> Array:

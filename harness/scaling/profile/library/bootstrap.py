@@ -111,7 +111,7 @@ class BootstrapProfiler(Profiler):
             what = f"at {failure.execution.job.nranks:,} ranks: {failed.error.what}"
             failed.error = replace(failed.error, what=what)
             raise RunFailed(failed) from None
-        largest, _ = finished_result(runner, rings[max(rings)][-1], sharing.arrays)
+        largest, _ = finished_result(runner, rings[max(rings)][-1], sharing.arrays, sharing.ring)
         result.spec = replace(spec, repeat=len(rings[max(rings)]))
         result.kind, result.library, result.warnings = (
             "simulated",
@@ -173,7 +173,7 @@ def _execute(runner: Runner, sharing: Sharing, nranks: int, *, is_ring: bool) ->
     execution = runner.execute(
         job._replace(stops_at_ring=is_ring, samples=is_ring, is_preliminary=False)
     )
-    require_success(execution, arrays)
+    require_success(execution, arrays, sharing.ring)
     return execution
 
 

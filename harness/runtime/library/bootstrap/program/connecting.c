@@ -26,7 +26,9 @@ static void join(struct socket *socket, struct socket *other) {
   other->peer_port = socket->port;
   socket->latency = other->latency = latency_between(socket->process->host, other->process->host);
   socket->process->connections++;
-  socket->process->has_met_rank |= is_rank(other->process);
+  if (!is_rank(other->process)) return;
+  socket->process->has_met_rank = true;
+  if (!socket->process->neighbour) socket->process->neighbour = other->process;
 }
 
 static void end_attempt(struct attempt *attempt, nanos time, int error) {

@@ -89,6 +89,7 @@ struct process {
   nanos first_connect_at, formed_at, bootstrapped_at, finished_at;
   nanos cpu, in_socket_calls; /* counted only for roots */
   bool has_met_rank;
+  struct process *neighbour; /* the first rank that it has connected to */
   struct fiber *fiber; /* its newest thread for a root, and its first for a rank */
   /* The descriptors that a rank has had. They are listed only if ranks may exit. */
   int *opened;
