@@ -13,9 +13,8 @@ from fnmatch import fnmatchcase
 
 from emucoll import api
 from emucoll.harness.report.text import render_full
-from emucoll.harness.scaling.check.failures import ALL_RUNS_GATE
 from emucoll.harness.scaling.check.report import build_report
-from emucoll.harness.scaling.check.schema import GateResult
+from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
 
 TRAILER = "Accept-Regression"
 _METRIC_AND_REASON = re.compile(r"`?(?P<pattern>[\w.*-]+)`?:?\s+(?P<reason>\S.*)")

@@ -26,7 +26,8 @@ from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.report.progress import Callback
 from emucoll.harness.resilience.ft.schema import FuzzResult
 from emucoll.harness.results.schema import RunFailed, RunResult
-from emucoll.harness.scaling.check.defaults import WORKLOAD_OPTIONS, check_subject, default_check
+from emucoll.harness.scaling.check.defaults import OPTIONS as CHECK_OPTIONS
+from emucoll.harness.scaling.check.defaults import check_subject, default_check, with_target
 from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
 from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.scaling.check.spec import CheckSpec
@@ -338,7 +339,7 @@ def check(
     with the stored baseline, and skips measured times unless you set `force`. To use several hosts,
     pass `launcher` and its related options. In place of a file, you can name a workload, such as
     `script="train.py"` with `script_args`, `until`, `real_ranks` and `np`. It gets the default
-    gates, and needs `base`.
+    gates, and needs `base`. You can also give `target`, `budget`, `max_np` and `start_skew`.
 
         result = check("checks/mine.toml", base="main")
         failed = [gate.name for gate in result.gates if gate.verdict == "fail"]
@@ -348,7 +349,7 @@ def check(
     from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
 
     _warn_of_untrusted_code_cache()
-    keys = {"np": "nranks", **{option.key: option.key for option in WORKLOAD_OPTIONS}}
+    keys = {"np": "nranks", **{option.key: option.key for option in CHECK_OPTIONS}}
     named = _with_named_programs(options)
     workload = {keys[name]: value for name, value in named.items() if name in keys}
     hosts = {name: value for name, value in options.items() if name not in keys}
@@ -360,6 +361,7 @@ def check(
             check_spec = default_check(workload)
     else:
         check_spec = file if isinstance(file, CheckSpec) else read_check(str(file))
+        check_spec = with_target(check_spec, workload)
     # A spec of one rank is made only to parse the options about hosts.
     check_spec = check_spec.on_hosts(specs(np=1, **hosts)[0].launch)
     baseline = load_baseline(check_spec, baseline_path(check_spec.file)) if base is None else None

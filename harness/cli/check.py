@@ -15,7 +15,14 @@ from emucoll.harness.results.failures import interrupted_result
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import check_file_writable, save_file
 from emucoll.harness.scaling.check.ci_formats import render_annotations, render_junit
-from emucoll.harness.scaling.check.defaults import WORKLOAD_OPTIONS, check_subject, default_check
+from emucoll.harness.scaling.check.defaults import (
+    OPTIONS,
+    TARGET_OPTIONS,
+    WORKLOAD_OPTIONS,
+    check_subject,
+    default_check,
+    with_target,
+)
 from emucoll.harness.scaling.check.report import build_report
 from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.scaling.check.verdict import explain_verdict, was_interrupted
@@ -26,6 +33,7 @@ from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, SEVERAL_HOSTS
 _EXIT_CODE_BY_VERDICT = {"pass": OK, "fail": WRONG, "inconclusive": UNDECIDED}
 _OPTIONS = {
     "What to check, in place of a file": WORKLOAD_OPTIONS,
+    "How large a job to check": TARGET_OPTIONS,
     "What to compare with": [
         Option(
             "--base REF",
@@ -55,7 +63,7 @@ _OPTIONS = {
         Option("--junit FILE", "Write the result to this file as JUnit XML, for a CI server."),
         Option(
             "--flame-graph FILE",
-            "If your code is profiled, draw its time at 98,304 ranks in this SVG file, with "
+            "If your code is profiled, draw its time at the target in this SVG file, with "
             "colours for what has changed.",
         ),
         Option("--markdown FILE", "Write the result to this file as a table for a pull request."),
@@ -85,7 +93,7 @@ def check(
     The command runs your working tree, and compares the results with those of a git revision or
     with a stored baseline. Gates limit counts, growth, simulated time, computation and memory. Name
     what to run, and default gates apply. Or give a check FILE, which lists your own runs and gates.
-    A program, a formation or an AllGather is also simulated with 98,304 ranks.
+    The default gates also run your code with 98,304 ranks, and a pass says what was verified.
 
         # Compare a program with the branch main, using the default gates.
         emucoll check --program mine:main --base main
@@ -98,8 +106,8 @@ def check(
 
     The exit code is 1 if a gate fails, a run fails, or the working tree does not build. It is 2 if
     the base does not build, or if either version cannot load its own code. It is 4 if the check is
-    inconclusive, because the measurements were too noisy, there was nothing to compare, or emucoll
-    could not finish a script.
+    inconclusive, because the measurements were too noisy, there was nothing to compare, emucoll
+    could not finish a run, or changed code needs a size that did not run.
 
     For a guide, see docs/guides/gate-pull-requests.md.
     """
@@ -123,11 +131,11 @@ def check(
     list_passing |= is_verbose
     invocation.on_failure = report_failure
     progress = invocation.progress
-    workload = {option.key: options.pop(option.key) for option in WORKLOAD_OPTIONS}
+    workload = {option.key: options.pop(option.key) for option in OPTIONS}
     check_subject(file is not None, workload, has_revision=base is not None and not update)
     # Reading the runs imports the user's modules, of which an installed copy may be old or absent.
     with importing_from_working_tree():
-        spec = default_check(workload) if file is None else read_check(file)
+        spec = default_check(workload) if file is None else with_target(read_check(file), workload)
         spec = spec.on_hosts(pop_launch(options))
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     for flag, path in (

@@ -21,6 +21,8 @@ from emucoll.harness.report.terminal import WIDTH, render_text, table_lines, tex
 from emucoll.harness.results.script import CHECKPOINT_CHANGED
 
 MIN_LABEL_COLUMNS = 9
+_MAX_LABEL_COLUMNS = 16
+"""A longer label, such as `PASSED up to 4,096 ranks`, does not widen the column of the others."""
 _WARNINGS_WITH_PATHS = ("unread", "empty")
 
 
@@ -111,9 +113,12 @@ def _lay_out_verdict(
 
 def _statement_lines(statements: Sequence[Statement], width: int | None, prefix: str) -> list[str]:
     lines = []
-    columns = max([MIN_LABEL_COLUMNS, *(len(statement.label) + 1 for statement in statements)])
+    widths = [len(statement.label) + 1 for statement in statements]
+    columns = max([MIN_LABEL_COLUMNS, *(each for each in widths if each <= _MAX_LABEL_COLUMNS)])
     for statement in statements:
         label, margin = prefix + statement.label.ljust(columns), prefix + " " * columns
+        if len(statement.label) >= columns:
+            label += ": "
         if statement.is_command and width is not None:
             lines += fit_command(printable(statement.text), width, label)
         elif statement.text:

@@ -77,7 +77,9 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Check:
     commit(tmp_path, {"train.py": "first()\nsecond()\n"})
 
     def run_check(base: Side, candidate: Side, *arguments: str) -> Ended:
-        def run(trees: SideBySide, runs: Sequence[tuple[Tree, Sequence[str]]]) -> list[RunResult]:
+        def run(
+            trees: SideBySide, runs: Sequence[tuple[Tree, Sequence[str]]], *_: object
+        ) -> list[RunResult]:
             results = []
             for tree, words in runs:
                 nranks = int(words[words.index("-np") + 1])

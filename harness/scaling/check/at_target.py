@@ -1,8 +1,7 @@
-"""Gates on the waiting, the computation and the memory of the user's code at 98,304 ranks.
+"""Gates on the waiting, the computation and the memory of the user's code at the target.
 
-Both revisions are profiled, and so both run the target. The base's projection would not do: it
-cannot know of a cap on a delay that the base has and the candidate removes. Measured seconds decide
-alone only where they differ by more than any noise.
+They compare the profiles of both revisions. Measured seconds decide alone only where they differ by
+more than any noise.
 """
 
 from collections import defaultdict
@@ -14,11 +13,15 @@ from msgspec.structs import replace
 from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import format_duration, format_size
 from emucoll.harness.scaling.check.schema import CheckVerdict, GateResult
-from emucoll.harness.scaling.check.spec import ProfileGates, Run
-from emucoll.harness.scaling.check.target_runs import has_finished, judge_runs, largest_fitted_size
+from emucoll.harness.scaling.check.spec import CheckSpec, ProfileGates, Run
+from emucoll.harness.scaling.check.target_runs import (
+    has_finished,
+    judge_failures,
+    judge_runs,
+    largest_fitted_size,
+)
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
-from emucoll.harness.scaling.profile.size_runs import describe_failure, failure_location
 from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
@@ -47,22 +50,32 @@ class Profiles(NamedTuple):
     base: ProfileResult
     candidate: ProfileResult
 
+    @property
+    def target(self) -> int:
+        """The size that both are about."""
+        assert self.candidate.spec is not None
+        return self.candidate.spec.target
 
-def profile_arguments(run: Run, gates: ProfileGates, max_np: int | None) -> list[str]:
-    """Return the command line that profiles the user's code of a run, with at most `max_np`
-    ranks. Only all gates need the target.
-    """
+
+def profile_arguments(run: Run, check: CheckSpec, runs_target: bool) -> list[str]:
+    """Return the command line that profiles the user's code of a run."""
     spec = run.spec
-    code = run.rules.profile_options(spec)
-    words = ["profile", *code]
-    if gates != "all" or max_np is not None:
-        limit = DEFAULT_TARGET - 1 if max_np is None else max_np
-        words += ["--budget", f"{_QUICK_BUDGETS_S[gates]}s", "--max-np", str(limit)]
+    words = ["profile", *run.rules.profile_options(spec)]
+    if check.target != DEFAULT_TARGET:
+        words += ["--target", str(check.target)]
+    if check.budget_s is not None and (runs_target or check.max_np is not None):
+        words += ["--budget", f"{check.budget_s:g}s"]
+    elif not runs_target:
+        words += ["--budget", f"{_QUICK_BUDGETS_S[check.profile or 'all']}s"]
+    if not runs_target:
+        words += ["--max-np", str(check.max_np or check.target - 1)]
+    if check.start_skew is not None:
+        words += ["--start-skew", check.start_skew]
     # Runs with and without the default cluster then share one profile.
     if spec.cluster not in (None, DEFAULT_CLUSTER):
         cluster = find_cluster(spec.cluster, spec.nranks)
         capacity = int(cluster.profile.values["hosts"].value) * cluster.gpus_per_host
-        if capacity >= DEFAULT_TARGET:  # a smaller cluster cannot show the target
+        if capacity >= check.target:  # a smaller cluster cannot show the target
             words += ["--cluster", spec.cluster]
     return words
 
@@ -78,6 +91,10 @@ def why_unusable(profiles: Profiles) -> str | None:
 
 def judge_profiles(profiles: Profiles, gates: ProfileGates) -> Iterator[GateResult]:
     """Yield the gates' results for profiles that can be compared."""
+    # The figures of a job that fails would only repeat that failure.
+    if gates == "all" and (failure := judge_failures(*profiles)) is not None:
+        yield failure
+        return
     results = [_judge_computation(profiles)]
     if gates == "all":
         results = [_judge_waiting(profiles), *results, _judge_memory(profiles)]
@@ -95,10 +112,7 @@ def judge_profiles(profiles: Profiles, gates: ProfileGates) -> Iterator[GateResu
             yield replace(result, verdict="inconclusive", note=reason)
         else:
             yield result
-    runs = judge_runs(*profiles) if gates == "all" else None
-    # The gates above say more about a run that is as slow as they have projected.
-    has_failed = any(result.verdict == "fail" for result in results)
-    if runs is not None and not (has_failed and runs.verdict == "inconclusive"):
+    if gates == "all" and (runs := judge_runs(*profiles)) is not None:
         yield runs
 
 
@@ -143,7 +157,7 @@ def _result(
         verdict=verdict,
         metric=metric,
         of=profiles.series,
-        nranks=DEFAULT_TARGET,
+        nranks=profiles.target,
         base=base,
         candidate=candidate,
         bound=bound,
@@ -168,10 +182,6 @@ def _judge_waiting(profiles: Profiles) -> GateResult:
     uncovered_s = max(0.0, _sum(base, "cpu") - _sum(candidate, "cpu"))
     bound_s = base_s + uncovered_s + _WAITING_ABOVE_BASE * _sum(base, "wait", "cpu")
     bound_s += _sampling_error_s(candidate)
-    failure = candidate.error
-    if failure and failure.code != ErrorCode.NO_BOTTLENECK and base.error is None:
-        result = _result(profiles, WAITING, (base_s, None, bound_s), fails=True)
-        return replace(result, note=describe_failure(failure), location=failure_location(failure))
     if has_finished(candidate) and base.total_at_target_s is None:
         # The base's sum lacks a cost that kept it from finishing.
         return _result(profiles, WAITING, (None, candidate_s, None), fails=False)
@@ -209,7 +219,7 @@ def _fail_without_figure(
 ) -> GateResult:
     result = _result(profiles, metric, (base_s, None, bound_s), fails=True)
     effect = "will dominate the start-up, but no fit supports a figure"
-    return _blame(result, finding, f"At {DEFAULT_TARGET:,} ranks, {{}} {effect}.")
+    return _blame(result, finding, f"At {profiles.target:,} ranks, {{}} {effect}.")
 
 
 def _judge_computation(profiles: Profiles) -> GateResult:
@@ -266,12 +276,12 @@ def _with_largest_rise(
     )
     if result.metric == MEMORY:
         effect = f"needs {format_size(amount(worst))} in one rank"
-        basis = "measured" if worst.largest_size == DEFAULT_TARGET else "projected"
-        return _blame(result, worst, f"At {DEFAULT_TARGET:,} ranks, {{}} {effect} ({basis}).")
+        basis = "measured" if worst.largest_size == profiles.target else "projected"
+        return _blame(result, worst, f"At {profiles.target:,} ranks, {{}} {effect} ({basis}).")
     totals = [_sum(profile, "wait", "cpu") for profile in (profiles.candidate, profiles.base)]
     text = (
-        f"At {DEFAULT_TARGET:,} ranks, the job would start in {format_duration(totals[0])} instead "
-        f"of {format_duration(totals[1])} ({basis}), and {{}} takes "
+        f"At {profiles.target:,} ranks, the job would start in {format_duration(totals[0])} "
+        f"instead of {format_duration(totals[1])} ({basis}), and {{}} takes "
         f"{format_duration(amount(worst))} of that."
     )
     return _blame(result, worst, text)

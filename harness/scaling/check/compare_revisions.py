@@ -9,7 +9,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.at_target import profile_arguments
 from emucoll.harness.scaling.check.libraries import Libraries
-from emucoll.harness.scaling.check.spec import Run
+from emucoll.harness.scaling.check.spec import CheckSpec, Run
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
     Tree,
@@ -18,7 +18,6 @@ from emucoll.harness.scaling.check.worktrees import (
     working_tree,
 )
 from emucoll.harness.scaling.compare.operands import Pair, Runs
-from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.target_flame_graph import NO_DIFFERENCE, difference_svg
 
 
@@ -76,7 +75,8 @@ def run_revisions(
             def report(tree: Tree, stage: str, share: float) -> None:
                 progress(f"profiling {tree.name}: {stage}", (1 + min(0.98, share)) / 2)
 
-            arguments = profile_arguments(profiled[0], "all", DEFAULT_TARGET - 1)
+            check = CheckSpec(file="", runs=(), gates=(), profile="all")
+            arguments = profile_arguments(profiled[0], check, runs_target=False)
             svg = difference_svg(*side_by_side.profile_in_all_trees(arguments, report))
     warnings = [*libraries.warnings(), *([NO_DIFFERENCE] if profiled and svg is None else [])]
     # Each side is a set of several runs, like the result of a sweep.

@@ -48,21 +48,21 @@ def rotate_cores(
     processes: Sequence[Process],
     interval_s: float = ROTATION_INTERVAL_S,
     on_tick: Callable[[], None] | None = None,
+    core_sets: Sequence[Sequence[int]] = (),
 ) -> None:
     """Pin each process to its own set of cores, and pass the sets on at short intervals until all
     processes have ended, so that a slow core slows all of them equally. Their descendants move with
-    them. `on_tick` is called at each interval. Without it, return at once if there are too few
-    cores to separate the processes.
+    them. `on_tick` is called at each interval. Without it, return at once if the sets are equal, as
+    they are with too few cores.
     """
-    core_sets = partition_cores(len(processes))
-    # With too few cores, all sets are equal.
+    core_sets = core_sets or partition_cores(len(processes))
     are_separate = len(processes) > 1 and core_sets[0] != core_sets[1]
     if not are_separate and on_tick is None:
         return
     while any(process.poll() is None for process in processes):
         if are_separate:
             _pin(processes, core_sets)
-            core_sets.append(core_sets.pop(0))
+            core_sets = [*core_sets[1:], core_sets[0]]
         if on_tick is not None:
             on_tick()
         time.sleep(interval_s)

@@ -3,25 +3,22 @@
 import re
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import USAGE
-from emucoll.harness.formatting import join_words, pluralize
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.records import RunRecord
 from emucoll.harness.scaling.check.schema import (
-    COMPARISON_GATE,
-    EMULATION_GATE,
-    INTERRUPTION_GATE,
+    ALL_RUNS_GATE,
     GateResult,
 )
 from emucoll.harness.scaling.check.worktrees import Tree
-from emucoll.harness.scaling.profile.size_runs import failure_location
 from emucoll.harness.spec.named_files import named_files
 from emucoll.harness.spec.workloads import workload_of
 
-ALL_RUNS_GATE = "every run ends well"
-"""The name of the gate that every check has beside those in its file."""
 BUILD_GATE = "build of the candidate"
 """The name of the only gate of a check whose `build` command fails in the working tree."""
 _MISSING_FEATURE_CODES = {
@@ -81,63 +78,26 @@ def files_missing_in_base(record: RunRecord, base_tree: Tree) -> list[str]:
 
 def judge_no_run_failed(records: Sequence[RunRecord]) -> GateResult:
     """Return the result of the implicit gate that no run of the candidate may fail."""
-    failures = [
-        f"`{' '.join(record.run.words)}`: {record.explain(record.failure)}"
-        for record in records
-        if record.failure is not None
-    ]
-    errors = [record.failure.error for record in records if record.failure and record.failure.error]
-    count = f"{len(failures):,} of {pluralize(len(records), 'run')}"
-    return GateResult(
+    failed = [record for record in records if record.failure is not None]
+    gate = GateResult(
         name=ALL_RUNS_GATE,
         kind="exact",
-        verdict="fail" if failures else "pass",
+        verdict="fail" if failed else "pass",
         metric="failed",
         of="all runs",
-        candidate=len(failures),  # the candidate's value of the metric "failed"
+        candidate=len(failed),  # the candidate's value of the metric "failed"
         bound=0,
-        note=f"{count} failed. The first was {failures[0]}" if failures else None,
-        location=next(filter(None, map(failure_location, errors)), None),
     )
-
-
-def judge_limits(records: Sequence[RunRecord]) -> list[GateResult]:
-    """Return an inconclusive gate if a limit of emucoll has ended a run, and else nothing."""
-    stopped = [(record, record.undecided) for record in records if record.undecided is not None]
-    if not stopped:
-        return []
-    first, result = stopped[0]
-    side = "base" if first.is_undecided_in_base else "candidate"
-    ranks = pluralize(first.run.spec.nranks, "rank")
-    note = f"The {side} did not finish {first.series} with {ranks}. {first.explain(result)}"
-    return [_unfinished(EMULATION_GATE, "all runs", len(stopped), note)]
-
-
-def interrupted() -> GateResult:
-    """Return the result that keeps a check from passing after Ctrl-C."""
-    return _unfinished(
-        INTERRUPTION_GATE, "profiles", 1, "It was interrupted before the gates at the target."
-    )
-
-
-def out_of_time(unmade: Sequence[RunRecord]) -> GateResult:
-    """Return the result that keeps a check from passing if its deadline has left runs unmade."""
-    series = join_words(list(dict.fromkeys(record.series for record in unmade)))
-    note = f"The deadline left no time for runs of {series}. Give a longer --deadline."
-    return _unfinished(EMULATION_GATE, "all runs", len(unmade), note)
-
-
-def _unfinished(name: str, of: str, count: int, note: str) -> GateResult:
-    return GateResult(
-        name=name,
-        kind="exact",
-        verdict="inconclusive",
-        metric="unfinished",
-        of=of,
-        candidate=count,
-        bound=0,
-        note=note,
-    )
+    if not failed:
+        return gate
+    first, result = failed[0], failed[0].failure
+    assert result is not None
+    note = f"The run of {pluralize(first.run.spec.nranks, 'rank')} failed. {first.explain(result)}"
+    if len(failed) > 1:
+        note = f"{len(failed):,} of {pluralize(len(records), 'run')} failed. {note}"
+    locations = (record.run.rules.locate(record.failure) for record in failed if record.failure)
+    location = next(filter(None, locations), None)
+    return replace(gate, note=note, location=location, command=first.run.command())
 
 
 def failed_build(failure: BuildFailed) -> GateResult:
@@ -152,19 +112,6 @@ def failed_build(failure: BuildFailed) -> GateResult:
         bound=0,
         note=failure.reason,
         output=failure.output,
-    )
-
-
-def nothing_compared() -> GateResult:
-    """Return the result that keeps a check from passing without a single comparison."""
-    return GateResult(
-        name=COMPARISON_GATE,
-        kind="exact",
-        verdict="inconclusive",
-        metric="compared",
-        of="all runs",
-        candidate=0,
-        note="Every gate that needs a base was skipped.",
     )
 
 

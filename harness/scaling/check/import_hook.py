@@ -10,12 +10,15 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import module_from_spec, spec_from_file_location
 from types import ModuleType
 from typing import Literal, NamedTuple
 
 RULES_FILE, LOG_SUFFIX = "rules.json", ".log"
+MARKS_MODULE = "emucoll_line_marks"
+"""The name of the copy of `line_marks` beside the hook. There is none if no line is followed."""
 _HOST_MODULES = ("harness.runtime.launch.host", "harness.launch.host")
 """The module that a launcher runs on each host, in the current layout and in that up to 0.2.0."""
 _VERSION_MODULES = ("_version", "__version__", "version")
@@ -253,6 +256,8 @@ def _install(folder: str) -> None:
         if rules.is_in_other_checkout(real := os.path.realpath(entry)):
             counterpart = rules.top + real.removeprefix(rules.working_tree)
             sys.path.insert(sys.path.index(entry), counterpart)
+    if os.path.exists(os.path.join(folder, f"{MARKS_MODULE}.py")):
+        import_module(MARKS_MODULE).install(folder)
     sys.meta_path.insert(0, CheckoutFinder(rules, log))
 
 

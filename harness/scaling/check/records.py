@@ -1,9 +1,10 @@
 """The results that a check has collected for each of its runs."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from emucoll.harness.exit_codes import HARNESS
+from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.metrics import (
     Metric,
@@ -13,7 +14,7 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.script_lines import line_costs
 from emucoll.harness.scaling.check.programs import Calls
 from emucoll.harness.scaling.check.scripts import ScriptLines
-from emucoll.harness.scaling.check.spec import CheckSpec, Run
+from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.spec.series import series_key, series_names
 
 
@@ -42,7 +43,13 @@ class RunRecord:
     """The first result of either side that a limit of emucoll has ended."""
     is_undecided_in_base: bool = False
     refusal: RunResult | None = None
-    """The base's failure at an uneven size, whatever the candidate's result is."""
+    """The base's failure at an uneven or optional size, whatever the candidate's result is."""
+    has_base_worked: bool = False
+    """True if the base has finished the run, whatever the candidate's result is."""
+    is_optional: bool = False
+    """True for a size that was only tried, and that the code may not support."""
+    is_at_target: bool = False
+    """True for a run that the base makes only if the verdict needs it."""
 
     @property
     def has_stopped(self) -> bool:
@@ -60,14 +67,15 @@ class RunRecord:
     def explain(self, failure: RunResult) -> str:
         """Return why a repeat of this run failed."""
         assert failure.error is not None
-        return self.run.rules.explain(failure.error)
+        return as_sentence(self.run.rules.explain(failure.error))
 
     def add(self, base: RunResult | None, candidate: RunResult) -> None:
         """Record one repeat: each side's metrics, or its failure if that is its first. If the
         candidate failed, the base's result is dropped. `base` is None if no revision runs as the
         base.
         """
-        if base is not None and not base.ok and self.run.is_uneven:
+        self.has_base_worked |= bool(self.base) or (base is not None and base.ok)
+        if base is not None and not base.ok and (self.run.is_uneven or self.is_optional):
             self.refusal = self.refusal or base
         if not candidate.ok and not self._is_limit_of_emucoll(candidate, base):
             self.failure = self.failure or candidate
@@ -100,17 +108,17 @@ class RunRecord:
         return has_met_limit(result)
 
 
-def name_runs(spec: CheckSpec) -> list[str]:
+def name_runs(runs: Sequence[Run]) -> list[str]:
     """Return for each run the name of its series, that is, of the runs that differ only in their
     number of ranks. It is the name from the check file; if that is missing or is given to several
     series, a label such as `tcpstore ring` replaces or follows it.
     """
     labels_by_name = {
-        name: series_names(tuple(run.spec for run in spec.runs if run.name == name))
-        for name in {run.name for run in spec.runs}
+        name: series_names(tuple(run.spec for run in runs if run.name == name))
+        for name in {run.name for run in runs}
     }
     names = []
-    for run in spec.runs:
+    for run in runs:
         labels = labels_by_name[run.name]
         label = labels[series_key(run.spec)]
         if run.name is None:

@@ -8,7 +8,12 @@ from emucoll.harness.results.environment import read_environment
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.baselines import compared_metrics, to_baseline_run
-from emucoll.harness.scaling.check.checker import TIMING_REPEATS, Checker, Progress
+from emucoll.harness.scaling.check.change import Change
+from emucoll.harness.scaling.check.check_warnings import collect_warnings, loaded_files
+from emucoll.harness.scaling.check.checker import Checker
+from emucoll.harness.scaling.check.evidence import summarize_evidence
+from emucoll.harness.scaling.check.judging import TIMING_REPEATS
+from emucoll.harness.scaling.check.progress import Progress
 from emucoll.harness.scaling.check.schema import (
     Baseline,
     CheckResult,
@@ -39,7 +44,7 @@ def check(
     """Run the working tree against a base, and judge the gates of `spec`. The base is `revision` if
     given, else `baseline`; without either, nothing is compared. With `force`, measured values are
     compared with a baseline's, even if it was made on another machine. After Ctrl-C during the
-    profiles, the result has the other gates, and `was_interrupted` is true for it.
+    target, the result has the other gates, and `was_interrupted` is true for it.
 
     Raises UsageError for a base that cannot be checked out or built, for runs that neither tree can
     make, and if a tree cannot run its own code.
@@ -47,9 +52,10 @@ def check(
     began = time.monotonic()
     here = working_tree()  # the candidate
     with ExitStack() as stack:
-        trees, base_name = [here], None
+        trees, base_name, change = [here], None, None
         if revision is not None:
             base = stack.enter_context(temporary_worktree(here, revision))
+            change = Change(base, here)
             if any(run.rules.has_private_files for run in spec.runs):
                 share_job_files(here.top, base.top)
             trees, base_name = [base, here], base.name
@@ -59,10 +65,15 @@ def check(
             if baseline.revision is not None:
                 base_name += f" of {baseline.revision[:10]}"
         side_by_side = stack.enter_context(SideBySide(here, trees, spec.runs, spec.measures))
-        checker = Checker(spec, side_by_side, progress, baseline, force)
+        if change is not None:
+            change.coverage.base_marks.write(side_by_side.hook_folder(trees[0]))
+            change.coverage.marks.write(side_by_side.hook_folder(here))
+        checker = Checker(spec, side_by_side, progress, baseline, force, change)
         # This makes the runs. Failed gates are sorted first, then inconclusive ones.
         gates = sorted(checker.evaluate_gates(), key=lambda gate: _VERDICT_ORDER[gate.verdict])
-        warnings = checker.warnings()  # some need the base's files
+        # Some of these need the base's files.
+        warnings = collect_warnings(spec, checker.runs, checker.judge, baseline, force)
+    evidence = summarize_evidence(checker.observed, change)
     return CheckResult(
         kind="measured",
         spec=spec,
@@ -71,14 +82,15 @@ def check(
         warnings=warnings,
         verdict=gates[0].verdict,  # the worst
         gates=gates,
-        target_run=checker.target_run,
-        base_target_run=checker.base_target_run,
-        left_out=checker.left_out,
-        not_checked=checker.describe_unchecked(gates),
+        target_run=checker.observed.target_run,
+        base_target_run=checker.observed.base_target_run,
+        evidence=evidence,
+        left_out=checker.judge.left_out,
+        not_checked=list(checker.describe_unchecked(gates, evidence)),
         difference_svg=checker.difference_svg,
         base=base_name,
         candidate=here.name,
-        loaded=checker.loaded_files(),
+        loaded=loaded_files(checker.runs),
         seconds=time.monotonic() - began,
     )
 
@@ -92,18 +104,18 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
     runs = []
     with SideBySide(here, [here], spec.runs, spec.measures) as side_by_side:
         checker = Checker(spec, side_by_side, progress)
-        checker.libraries.prepare(here, progress)
-        for record in checker.records:
+        checker.runs.libraries.prepare(here, progress)
+        for record in checker.runs.records:
             # Only the runs of time gates have noise, and need several samples.
             for _ in range(BASELINE_REPEATS if record in checker.timed_records else 1):
                 if not record.has_stopped:
-                    checker.run_once(record)
+                    checker.runs.run_once(record)
             while (
                 record.has_retries
                 and not record.has_stopped
                 and len(record.candidate) < TIMING_REPEATS
             ):
-                checker.run_once(record)
+                checker.runs.run_once(record)
             if (failure := record.failure or record.undecided) is not None:
                 reason = record.explain(failure)
                 raise UsageError(f"cannot save a baseline, because a run failed\n{reason}")
@@ -112,11 +124,11 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
         kind="measured",
         environment=read_environment(LOOP),
         ok=True,
-        warnings=checker.warnings(),
+        warnings=collect_warnings(spec, checker.runs, checker.judge, None, force=False),
         revision=here.revision,
         plan_revision=CURRENT_REVISION,
         compared=patterns,
         runs=runs,
-        libraries=checker.libraries.digests[here],
-        variables=users_variables() if checker.libraries.digests[here] else {},
+        libraries=checker.runs.libraries.digests[here],
+        variables=users_variables() if checker.runs.libraries.digests[here] else {},
     )

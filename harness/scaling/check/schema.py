@@ -16,12 +16,18 @@ from emucoll.plans.revisions import FIRST_REVISION
 
 CheckVerdict: TypeAlias = Literal["pass", "fail", "inconclusive"]
 """A gate is inconclusive if noise hides whether it holds, or if there is nothing to compare."""
+ALL_RUNS_GATE = "every run ends well"
+"""The name of the gate that every check has beside those in its file."""
 COMPARISON_GATE = "something is compared with the base"
 """The name of the inconclusive gate that a check gets if it has left out all its comparisons."""
 EMULATION_GATE = "emucoll can finish every run"
 """The name of the inconclusive gate that a check gets if a limit of emucoll has ended a script."""
 INTERRUPTION_GATE = "the check runs to its end"
 """The name of the inconclusive gate that stands for the gates at the target after Ctrl-C."""
+TARGET_GATE = "the candidate finishes the target"
+LOSS_GATE = "the candidate has the runs and gates of the base"
+CHANGE_GATE = "the changed code has run"
+"""The names of the inconclusive gates for other evidence that a pass lacks."""
 
 
 class GateResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,7 +70,26 @@ class GateResult(msgspec.Struct, frozen=True, kw_only=True):
     output: str | None = None
     """If a `build` command failed, the last lines that it printed."""
     location: str | None = None
-    """If your code failed the gate, the `file:line` that failed or added most to the metric."""
+    """If your code failed the gate, the `file:line` that failed or added most to the metric, or
+    else the changed line. For a library, it is a function.
+    """
+    changed_line: str | None = None
+    """The changed line that is nearest to `location`, as `file:line`."""
+    command: str | None = None
+    """If the gate did not pass, a command that shows the cause again in your working tree."""
+
+
+class Evidence(msgspec.Struct, frozen=True, kw_only=True):
+    """What the candidate's runs have shown."""
+
+    largest_n: int
+    """The largest size that the candidate has finished. The target counts only if all of its runs
+    have finished.
+    """
+    verified: list[str]
+    """What was verified in the runs that finished, in sentences."""
+    changed_lines_not_run: list[str]
+    """The changed statements of Python that no rank has executed, as `file:line`."""
 
 
 class LoadedFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,13 +121,17 @@ class CheckResult(Document, kw_only=True, tag="emucoll.check/1"):
     name them.
     """
     target_run: SizeRun | None = None
-    """The candidate's run of 98,304 ranks. It is None if the check could not be made."""
+    """The candidate's run of the target. It is None if the check could not be made."""
     base_target_run: SizeRun | None = None
-    """The same for the base. It is None if the check was not meant to run that size."""
+    """The same for the base. It is None if the check was not meant to run that size, or has failed
+    before.
+    """
+    evidence: Evidence | None = None
+    """What a pass rests on. It is None if the check could not be made."""
     not_checked: list[str] = msgspec.field(default_factory=list)
     """What this check could not have noticed, in sentences."""
     difference_svg: str | None = None
-    """If a program was profiled, a flame graph of its time at 98,304 ranks, in which colours show
+    """If a program was profiled, a flame graph of its time at the target, in which colours show
     what has changed from the base.
     """
     base: str | None = None

@@ -1,12 +1,15 @@
 """The content of a check file: runs, and gates that their results must pass."""
 
+import shlex
 from typing import Literal, TypeAlias
 
 import msgspec
 
 from emucoll.harness.results.metrics import is_count
-from emucoll.harness.scaling.check.workloads import CHECKS, WorkloadCheck
+from emucoll.harness.scaling.check.workloads import WorkloadCheck, rules_of
+from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.spec.launch import Launch, reject_attach
+from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY
 from emucoll.harness.spec.run import Spec, on_hosts
 from emucoll.harness.spec.workload import Workload
 from emucoll.harness.spec.workloads import workload_of
@@ -53,7 +56,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def rules(self) -> WorkloadCheck:
         """How that workload is checked."""
-        return CHECKS[type(self.workload)]
+        return rules_of(self.spec)
 
     @property
     def is_uneven(self) -> bool:
@@ -70,6 +73,22 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     def is_simulated(self) -> bool:
         """True if all of the run's time is simulated, so that its values have no noise."""
         return self.workload.replays_exactly
+
+    def with_size(self, nranks: int) -> "Run":
+        """Return the same run with another number of ranks."""
+        words = list(self.words)
+        words[words.index(RUN_OPTIONS_BY_KEY["nranks"].flag) + 1] = str(nranks)
+        spec = msgspec.structs.replace(self.spec, nranks=nranks)
+        return msgspec.structs.replace(self, words=tuple(words), spec=spec)
+
+    def command(self, nranks: int | None = None, like_profile: bool = False) -> str:
+        """Return the command that repeats the run, perhaps with another number of ranks. In a
+        profile, the computation of a program takes time.
+        """
+        words = list(self.with_size(nranks or self.spec.nranks).words)
+        if like_profile and self.rules.hides_computation and self.is_simulated:
+            words.append("--charge-cpu")
+        return shlex.join(["emucoll", "run", *words])
 
 
 class Gate(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +146,25 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The most ranks that a profile simulates. None: with all gates, it runs the target."""
     last_start_s: float | None = None
     """The time from the end of the builds after which no run is started, if there is a limit."""
+    target: int = DEFAULT_TARGET
+    """The number of ranks of the job that the check is about."""
+    demands_target: bool = False
+    """True if the check is inconclusive unless the candidate finishes that size."""
+    target_runs: tuple[Run, ...] = ()
+    """The runs of the target, for code that is not profiled. The base makes them only if the
+    verdict needs it.
+    """
+    target_gates: tuple[Gate, ...] = ()
+    """The gates on those runs."""
+    budget_s: float | None = None
+    """The value of `--budget`."""
+    start_skew: str | None = None
+    """The value of `--start-skew`."""
+
+    @property
+    def runs_target(self) -> bool:
+        """True if the check runs the target after its other runs."""
+        return bool(self.target_runs) or (self.profile == "all" and self.max_np is None)
 
     @property
     def measures(self) -> bool:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from emucoll.harness.scaling.check.schema import GateResult
+from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
 from emucoll.harness.scaling.profile.schema import NEAR_TIMEOUT, ProfileResult, SizeRun
 from emucoll.harness.scaling.profile.verdict import (
     describe_job_failure,
@@ -29,59 +29,81 @@ def largest_fitted_size(profile: ProfileResult) -> int:
     return max(profile.spec.n) if profile.spec is not None and profile.simulated_sizes else 0
 
 
-def judge_runs(series: str, base: ProfileResult, candidate: ProfileResult) -> GateResult | None:
-    """Return the gate that the candidate works wherever the base does. There is none if neither
-    has run the target, and nothing else has failed.
-    """
-    assert candidate.spec is not None
-    target, run = candidate.spec.target, candidate.target_run
-    gate = GateResult(
+def is_broken_run(gate: GateResult) -> bool:
+    """Return whether a gate says that the candidate does not work at some size."""
+    return gate.verdict == "fail" and (gate.name == ALL_RUNS_GATE or gate.metric == FAILURES)
+
+
+def failure_gate(series: str, nranks: int, note: str, location: str | None) -> GateResult:
+    """Return the failed gate of a candidate that does not work where the base does."""
+    return replace(
+        _passed_gate(series, nranks), verdict="fail", candidate=1, note=note, location=location
+    )
+
+
+def _passed_gate(series: str, nranks: int) -> GateResult:
+    return GateResult(
         name=f"{FAILURES} of {series}",
         kind="exact",
         verdict="pass",
         metric=FAILURES,
         of=series,
-        nranks=target,
+        nranks=nranks,
         base=0,
         candidate=0,
         bound=0,
     )
-    failed = replace(gate, verdict="fail", candidate=1)
-    if _has_new_failure(base, candidate):
-        failure = candidate.fails[0]
-        return replace(
-            failed, note=describe_job_failure(failure, target), location=failure.location
-        )
-    works_in_base = {other.n for other in base.other_runs if other.outcome == "finished"}
-    for other in candidate.other_runs:
-        is_broken = other.outcome == "failed" or not other.is_expected
-        if other.n in works_in_base and is_broken:
-            note = describe_unfinished(other)
-            return replace(failed, nranks=other.n, note=note, location=other.location)
-    if has_finished(candidate):
-        return gate
-    if run is None or base.target_run is None or not has_finished(base):
-        return None
-    leads = bool(candidate.findings) and candidate.findings[0].location == run.location
-    # Work that the small sizes have predicted is judged by the other gates. It may be harmless,
-    # such as a millisecond in each rank, which emucoll has to spend for one rank after another.
-    is_worse = not run.is_expected and (leads or _has_needed_more(run, base.target_run))
-    note = f"The base has finished {target:,} ranks. {describe_unfinished(run)}"
-    if not is_worse:
-        return replace(
-            failed, verdict="inconclusive", note=f"{note} That may be a limit of emucoll."
-        )
-    return replace(failed, note=note, location=run.location)
 
 
-def _has_new_failure(base: ProfileResult, candidate: ProfileResult) -> bool:
-    if any(not failure.is_projected for failure in candidate.fails):
-        # A failure that was seen is new even if the base is projected to fail later.
-        return all(failure.is_projected for failure in base.fails)
+def judge_failures(series: str, base: ProfileResult, candidate: ProfileResult) -> GateResult | None:
+    """Return a failed gate if a run of the candidate has failed, and the base's has not."""
+    assert candidate.spec is not None
+    target = candidate.spec.target
+    broken = [run for run in candidate.other_runs if run.outcome == "failed"]
+    # A failure that was seen is new even if the base is projected to fail later.
+    if _has_seen_failure(candidate) and not _has_seen_failure(base):
+        failure, ended = candidate.fails[0], candidate.target_run
+        nranks = broken[0].n if broken and ended and ended.outcome != "failed" else target
+        return failure_gate(series, nranks, describe_job_failure(failure, target), failure.location)
+    works_in_base = {run.n for run in base.other_runs if run.outcome == "finished"}
+    works_in_base.update(base.simulated_sizes)
+    for run in broken:
+        if run.n in works_in_base or (base.ok and not candidate.ok and run.n.bit_count() == 1):
+            return failure_gate(series, run.n, describe_unfinished(run), run.location)
+    return None
+
+
+def _has_seen_failure(profile: ProfileResult) -> bool:
+    return any(not failure.is_projected for failure in profile.fails)
+
+
+def judge_runs(series: str, base: ProfileResult, candidate: ProfileResult) -> GateResult | None:
+    """Return the gate that the candidate finishes wherever the base does, for profiles without a
+    new failure. There is none if the change is not to blame for an unfinished target.
+    """
+    assert candidate.spec is not None
+    target, run = candidate.spec.target, candidate.target_run
     # Noise can take a projection past a timeout that the base is close to. The gates on the time
     # tell that from a real rise.
     is_close = any(warning.code == NEAR_TIMEOUT for warning in base.warnings)
-    return bool(candidate.fails) and not base.fails and not is_close
+    if candidate.fails and not base.fails and not is_close:
+        failure = candidate.fails[0]
+        return failure_gate(series, target, describe_job_failure(failure, target), failure.location)
+    works_in_base = {other.n for other in base.other_runs if other.outcome == "finished"}
+    for other in candidate.other_runs:
+        if other.n in works_in_base and not other.is_expected:
+            return failure_gate(series, other.n, describe_unfinished(other), other.location)
+    if has_finished(candidate):
+        return _passed_gate(series, target)
+    if run is None or run.is_expected or base.target_run is None or not has_finished(base):
+        # Work that the small sizes have predicted is judged by the other gates. It may be harmless,
+        # such as a millisecond in each rank, which emucoll has to spend for one rank after another.
+        return None
+    leads = bool(candidate.findings) and candidate.findings[0].location == run.location
+    if not leads and not _has_needed_more(run, base.target_run):
+        return None
+    note = f"The base has finished {target:,} ranks. {describe_unfinished(run)}"
+    return failure_gate(series, target, note, run.location)
 
 
 def _has_needed_more(unfinished: SizeRun, finished: SizeRun) -> bool:
@@ -92,15 +114,20 @@ def _has_needed_more(unfinished: SizeRun, finished: SizeRun) -> bool:
     )
 
 
-def describe_unseen(base: ProfileResult, candidate: ProfileResult, command: str) -> Iterator[str]:
-    """Yield what the candidate's profile has not seen. `command` runs the target."""
-    run = candidate.target_run
-    if run is not None and run.outcome in ("too-slow", "not-tried"):
+def describe_unseen(
+    base: ProfileResult, candidate: ProfileResult, command: str | None
+) -> Iterator[str]:
+    """Yield what the candidate's profile has not seen. `command` runs the target, if the profile
+    was not meant to.
+    """
+    assert candidate.spec is not None
+    target = candidate.spec.target
+    if command is not None:
         yield (
-            f"{describe_unfinished(run)} The candidate's figures for that size are projected from "
-            f"at most {largest_finished(candidate):,} ranks. To run it, use `{command}`."
+            f"The figures for {target:,} ranks are projected from at most "
+            f"{largest_finished(candidate):,} ranks. To run the target, use `{command}`."
         )
-    if base.fails and candidate.fails and run is not None:
-        yield f"{describe_job_failure(candidate.fails[0], run.n)} The base would fail, too."
+    if base.fails and candidate.fails and command is not None:
+        yield f"{describe_job_failure(candidate.fails[0], target)} The base would fail, too."
     yield from candidate.unseen_branches
     yield from (warning.text for warning in candidate.warnings if warning.code == NEAR_TIMEOUT)

@@ -1,14 +1,11 @@
 """Says what a check has not checked, so that a pass is not taken for more than it is."""
 
-import shlex
 from collections.abc import Iterator, Sequence
 
 from emucoll.harness.formatting import join_words
 from emucoll.harness.scaling.check.at_target import COMPUTATION, MEMORY, WAITING
 from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec
-from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
-from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY
 
 
 def describe_unchecked(spec: CheckSpec, gates: Sequence[GateResult]) -> Iterator[str]:
@@ -38,20 +35,10 @@ def describe_unchecked(spec: CheckSpec, gates: Sequence[GateResult]) -> Iterator
             "The figures at the target are projected from smaller simulations. Code that runs only "
             "in larger jobs was not seen. With `profile = true`, the check runs the target."
         )
-    elif COMPUTATION not in metrics and largest < DEFAULT_TARGET:  # a profile says so itself
+    elif COMPUTATION not in metrics and largest < spec.target and not spec.runs_target:
         text = f"No run had more than {largest:,} ranks. Larger jobs may have other problems."
-        if has_few_large_sizes:
-            yield f"{text} To check them, use -np."
+        if spec.has_default_gates:
+            yield f"{text} Without -np and --max-np, the check runs {spec.target:,} ranks."
         else:
-            yield f"{text} To run the target, use `{_target_command(spec, largest)}`."
-
-
-def _target_command(spec: CheckSpec, largest: int) -> str:
-    """Return the command of the largest run, with the target as its size."""
-    words = list(next(run.words for run in spec.runs if run.spec.nranks == largest))
-    size_flag = RUN_OPTIONS_BY_KEY["nranks"].flag
-    words[words.index(size_flag) + 1] = str(DEFAULT_TARGET)
-    if spec.last_start_s is not None:  # the run's share of the check's deadline would be too short
-        position = words.index("--deadline")
-        del words[position : position + 2]
-    return shlex.join(["emucoll", "run", *words])
+            run = next(run for run in spec.runs if run.spec.nranks == largest)
+            yield f"{text} To run the target, use `{run.command(spec.target)}`."

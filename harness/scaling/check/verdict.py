@@ -2,7 +2,8 @@
 JSON, JUnit and the annotations all use these sentences.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import (
@@ -16,17 +17,65 @@ from emucoll.harness.formatting import (
 from emucoll.harness.report.model import Statement, labelled
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.scaling.check.schema import (
+    CHANGE_GATE,
     COMPARISON_GATE,
     EMULATION_GATE,
     INTERRUPTION_GATE,
+    LOSS_GATE,
+    TARGET_GATE,
     CheckResult,
     GateResult,
 )
-from emucoll.harness.scaling.check.target_runs import FAILURES
+from emucoll.harness.scaling.check.target_runs import FAILURES, is_broken_run
 
 _OUTCOMES = {"pass": "passed", "fail": "failed", "inconclusive": "could not be decided"}
 _LONG_S = 7200
 """From this time on, a value is given in hours."""
+
+
+class _Missing(NamedTuple):
+    outcome: str
+    code: ErrorCode
+    advice: str
+
+
+_MISSING_EVIDENCE = {
+    INTERRUPTION_GATE: _Missing(
+        "The check was interrupted before the target was judged.",
+        ErrorCode.INTERRUPTED,
+        "Run the check again. With --max-np, it is quicker.",
+    ),
+    EMULATION_GATE: _Missing(
+        "emucoll could not finish some runs, so it cannot judge them.",
+        ErrorCode.UNDECIDED,
+        "Give a longer --deadline. For a script, you can also use --until or fewer ranks. "
+        "`emucoll run` shows the whole error.",
+    ),
+    COMPARISON_GATE: _Missing(
+        "Nothing could be compared with the base.",
+        ErrorCode.NOTHING_TO_COMPARE,
+        "The warnings name what the base lacks. If your change only adds or renames that code, "
+        "add --inconclusive pass.",
+    ),
+    TARGET_GATE: _Missing(
+        "The candidate did not finish the target.",
+        ErrorCode.UNDECIDED,
+        "If the run lacked time, give it a larger --budget. To accept a pass for a smaller job, "
+        "use --max-np.",
+    ),
+    LOSS_GATE: _Missing(
+        "emucoll can check less of the candidate than of the base.",
+        ErrorCode.UNDECIDED,
+        "Test that part in another way. To merge the change without it, add --inconclusive pass.",
+    ),
+    CHANGE_GATE: _Missing(
+        "Some changed code runs only with another size or on another rank.",
+        ErrorCode.UNDECIDED,
+        "Give --target a size that reaches the code, or run a script with --real-ranks. To merge "
+        "the code untested, add --inconclusive pass.",
+    ),
+}
+"""What a check says for each of the gates of `evidence`."""
 
 
 def build_verdict(
@@ -35,24 +84,54 @@ def build_verdict(
     """Return the verdict, what is known about the gates that the report lists, and the advice.
     `sides` says what was compared.
     """
-    # An inconclusive check is ok if the user lets it pass.
-    label = "PASSED" if result.ok else "UNCLEAR"
-    if result.verdict == "fail":
-        label = "FAILED"
-    notes = []
+    label = _label(result)
+    statements = [Statement(label, _describe_outcome(result), is_failure=not result.ok)]
+    details: list[Statement] = []
     for gates in group_by_line(listed_gates):
-        if len(gates) > 1:
-            notes.append(describe_line(gates))
-        elif gates[0].note:
-            notes.append(f"{gates[0].name}: {gates[0].note}")
-    statements = [
-        Statement(label, _describe_outcome(result), is_failure=label != "PASSED"),
-        *labelled("detail", notes),
-    ]
+        text = describe_line(gates) if len(gates) > 1 else _describe_note(gates[0])
+        details += [Statement("", text)] if text else []
+        if (command := _most_telling(gates).command) is not None:
+            details.append(Statement("repeat", command, is_command=True))
+    is_first = True
+    for detail in details:
+        statements.append(detail._replace(label=detail.label or ("detail" if is_first else "")))
+        is_first = detail.is_command
     statements += [Statement("ran", sides), *labelled("limits", result.not_checked)]
     if result.error is not None and result.error.next is not None:
         statements.append(Statement("next", result.error.next))
     return statements
+
+
+def _label(result: CheckResult) -> str:
+    """Return the heading. Only a pass for the whole target is a plain PASSED, with a green tick."""
+    if result.verdict == "fail":
+        return "FAILED"
+    if not result.ok:
+        return "UNCLEAR"
+    if result.verdict == "inconclusive":
+        return "PASSED on request"
+    evidence, spec = result.evidence, result.spec
+    if evidence is None or spec is None or evidence.largest_n >= spec.target:
+        return "PASSED"
+    has_finished = result.target_run is not None and result.target_run.outcome == "finished"
+    return "PASSED" if has_finished else f"PASSED up to {pluralize(evidence.largest_n, 'rank')}"
+
+
+def _describe_note(gate: GateResult) -> str:
+    """Return what is known about a gate beyond its row in the table."""
+    note = f"{gate.note or ''} {_describe_change(gate)}".strip()
+    is_self_contained = gate.nranks is None or gate.metric.startswith("target.")
+    return note if is_self_contained or not note else f"{gate.name}: {note}"
+
+
+def _describe_change(gate: GateResult) -> str:
+    if gate.changed_line is None or gate.verdict != "fail":
+        return ""
+    if gate.changed_line == gate.location and gate.location in (gate.note or ""):
+        return "That line is part of the change."
+    is_function = gate.location is not None and not gate.location.rpartition(":")[2].isdecimal()
+    function = f"Look at the function {gate.location}. " if is_function else ""
+    return f"{function}The nearest changed line is {gate.changed_line}."
 
 
 def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
@@ -66,7 +145,9 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
             next="Fix the build. No run was started.",
         )
     if was_interrupted(result):
-        code, advice = ErrorCode.INTERRUPTED, "Run the check again. With --max-np, it is quicker."
+        _, code, advice = _MISSING_EVIDENCE[INTERRUPTION_GATE]
+    elif any(map(is_broken_run, result.gates)):
+        code, advice = ErrorCode.GATE_FAILED, "Fix the failure, and run the check again."
     elif result.verdict == "fail":
         code = ErrorCode.GATE_FAILED
         update = ", and save a new baseline with --update" if has_baseline else ""
@@ -74,24 +155,8 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
         if result.base is None:
             file = "the check's file" if result.spec is None else result.spec.file
             advice = f"Fix what made the gates fail. If a limit is too strict, raise it in {file}."
-    elif _has_met_limit(result):
-        code = ErrorCode.UNDECIDED
-        advice = (
-            "Give a longer --deadline. For a script, you can also use --until or fewer ranks. "
-            "`emucoll run` shows the whole error."
-        )
-    elif _has_compared_nothing(result):
-        code = ErrorCode.NOTHING_TO_COMPARE
-        advice = (
-            "The warnings name what the base lacks. If your change only adds or renames that code, "
-            "add --inconclusive pass."
-        )
-    elif worst_gate.metric == FAILURES:
-        code = ErrorCode.UNDECIDED
-        advice = (
-            "Run the target by itself, with the command above. To accept the projection, add "
-            "--inconclusive pass."
-        )
+    elif missing := [gate.name for gate in result.gates if gate.name in _MISSING_EVIDENCE]:
+        _, code, advice = _MISSING_EVIDENCE[missing[0]]
     elif worst_gate.kind == "projection":
         code = ErrorCode.TOO_NOISY
         advice = (
@@ -110,53 +175,54 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
 
 
 def _describe_outcome(result: CheckResult) -> str:
-    total = len(result.gates)
-    gates = pluralize(total, "gate")
-    not_noisy = (COMPARISON_GATE, EMULATION_GATE, INTERRUPTION_GATE)
-    verdicts = [gate.verdict for gate in result.gates if gate.name not in not_noisy]
-    failed, noisy = verdicts.count("fail"), verdicts.count("inconclusive")
-    sentences = [f"{failed:,} of {gates} failed."] if failed else []
-    if noisy:
-        more = "One more" if noisy == 1 else f"{noisy:,} more"
-        subject = more if failed else f"No gate failed, but {noisy:,} of {gates}"
-        unclear = (gate for gate in result.gates if gate.verdict == "inconclusive")
-        if any(gate.kind == "projection" or gate.metric == FAILURES for gate in unclear):
-            sentences.append(f"{subject} could not be decided.")
-        else:
-            sentences.append(f"{subject} {'was' if noisy == 1 else 'were'} too noisy to decide.")
-    if _has_met_limit(result):
-        sentences.append("emucoll could not finish some runs, so it cannot judge them.")
-    if _has_compared_nothing(result):
-        sentences.append("Nothing could be compared with the base.")
-    if was_interrupted(result):
-        sentences.append("The check was interrupted before the gates at the target were judged.")
-        if not failed and not noisy:
-            sentences.append(f"The {pluralize(total - 1, 'other gate')} passed.")
-    if not sentences:
-        sentences.append("The only gate passed." if total == 1 else f"All {gates} passed.")
+    sentences = [*_describe_gates(result)]
+    sentences += (
+        _MISSING_EVIDENCE[gate.name].outcome
+        for gate in result.gates
+        if gate.name in _MISSING_EVIDENCE
+    )
+    evidence = result.evidence
+    if evidence is not None and evidence.largest_n and result.verdict != "fail":
+        ran = f"The candidate ran with up to {pluralize(evidence.largest_n, 'rank')}."
+        if result.verdict != "pass":
+            sentences.append(ran)
+        else:  # any other heading has the size already
+            sentences[:0] = (
+                [ran, *evidence.verified] if _label(result) == "PASSED" else evidence.verified
+            )
     if result.left_out:
         skipped = pluralize(result.left_out, "comparison")
         sentences.append(f"emucoll skipped {skipped} for which the base has no value.")
-    runs = [run for run in (result.target_run, result.base_target_run) if run is not None]
-    if len(runs) == 2 and all(run.outcome != "finished" for run in runs):
-        if all(run.outcome == "failed" for run in runs):
-            sentences.insert(0, f"Both revisions fail with {runs[0].n:,} ranks.")
-        elif runs[0].outcome != "failed":
-            sentences.insert(0, f"emucoll could not run {runs[0].n:,} ranks for either revision.")
     return " ".join(sentences)
+
+
+def _describe_gates(result: CheckResult) -> Iterator[str]:
+    total = len(result.gates)
+    gates = pluralize(total, "gate")
+    judged = [gate for gate in result.gates if gate.name not in _MISSING_EVIDENCE]
+    failed = sum(gate.verdict == "fail" for gate in judged)
+    unclear = [gate for gate in judged if gate.verdict == "inconclusive"]
+    broken = next(filter(is_broken_run, judged), None)
+    if broken is not None:
+        size = "" if broken.nranks is None else f" with {pluralize(broken.nranks, 'rank')}"
+        place = "" if broken.location is None else f" at {broken.location}"
+        yield f"The candidate fails{size}{place}."
+    if failed > (broken is not None):
+        yield f"{failed:,} of {gates} failed."
+    if unclear:
+        more = "One more" if len(unclear) == 1 else f"{len(unclear):,} more"
+        subject = more if failed else f"No gate failed, but {len(unclear):,} of {gates}"
+        if any(gate.kind == "projection" for gate in unclear):
+            yield f"{subject} could not be decided."
+        else:
+            yield f"{subject} {'was' if len(unclear) == 1 else 'were'} too noisy to decide."
+    if len(judged) == total and not failed and not unclear:
+        yield "The only gate passed." if total == 1 else f"All {gates} passed."
 
 
 def was_interrupted(result: CheckResult) -> bool:
     """Return whether Ctrl-C has left the check without its gates at the target."""
     return any(gate.name == INTERRUPTION_GATE for gate in result.gates)
-
-
-def _has_met_limit(result: CheckResult) -> bool:
-    return any(gate.name == EMULATION_GATE for gate in result.gates)
-
-
-def _has_compared_nothing(result: CheckResult) -> bool:
-    return any(gate.name == COMPARISON_GATE for gate in result.gates)
 
 
 def group_by_line(gates: Sequence[GateResult]) -> list[list[GateResult]]:
@@ -169,22 +235,32 @@ def group_by_line(gates: Sequence[GateResult]) -> list[list[GateResult]]:
     return list(groups.values())
 
 
-def describe_line(gates: Sequence[GateResult]) -> str:
-    """Return one paragraph about a line that fails all these gates.
-
-    Their notes describe the same fault, so only the one that says most is shown. That of a gate at
-    the target has the cause and the remedy, and that of a `law` gate has the growth.
+def _most_telling(gates: Sequence[GateResult]) -> GateResult:
+    """Return the gate whose note says most about a fault. That of a gate at the target has the
+    cause and the remedy, and that of a `law` gate has the growth.
     """
-    best = max(gates, key=lambda gate: (gate.metric.startswith("target."), gate.kind == "law"))
+    return max(gates, key=lambda gate: (gate.metric.startswith("target."), gate.kind == "law"))
+
+
+def describe_line(gates: Sequence[GateResult]) -> str:
+    """Return one paragraph about a line that fails all these gates."""
+    best = _most_telling(gates)
     metrics = join_words(list(dict.fromkeys(gate.metric for gate in gates)))
-    return one_line(f"{best.location} fails {len(gates):,} gates, on {metrics}. {best.note or ''}")
+    return one_line(
+        f"{best.location} fails {len(gates):,} gates, on {metrics}. {best.note or ''} "
+        f"{_describe_change(best)}"
+    )
 
 
 def describe_gate(gate: GateResult) -> str:
     """Return a gate's result as sentences on one line, for readers who do not see the table."""
     outcome = f"The gate '{gate.name}' {_OUTCOMES[gate.verdict]}"
-    if gate.nranks is None:  # emucoll's own gates have no size, and their notes say everything
-        return one_line(f"{outcome}. {gate.note or ''}")
+    repeat = "" if gate.command is None else f"To repeat it, use `{gate.command}`."
+    note = f"{gate.note or ''} {_describe_change(gate)} {repeat}"
+    if gate.note and (gate.nranks is None or gate.metric == FAILURES):  # the note says everything
+        return one_line(note)
+    if gate.nranks is None:
+        return f"{outcome}."
     limit = "the fastest allowed growth is" if gate.kind == "law" else "the limit is"
     values = {"the base has": gate.base, "the candidate has": gate.candidate, limit: gate.bound}
     clauses = [
@@ -193,7 +269,7 @@ def describe_gate(gate: GateResult) -> str:
         if value is not None
     ]
     ranks = pluralize(gate.nranks, "rank")
-    return one_line(f"{outcome} at {ranks}. {as_sentence(join_words(clauses))} {gate.note or ''}")
+    return one_line(f"{outcome} at {ranks}. {as_sentence(join_words(clauses))} {note}")
 
 
 def format_value(gate: GateResult, value: float | str | None) -> str:

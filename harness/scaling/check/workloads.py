@@ -3,11 +3,10 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from emucoll.errors import UsageError
 from emucoll.harness.formatting import as_sentence, join_words, pluralize
 from emucoll.harness.results.schema import RunError, RunResult
-from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
-from emucoll.harness.scaling.profile.size_runs import uneven_sizes
+from emucoll.harness.scaling.check import library_defaults
+from emucoll.harness.scaling.profile.size_runs import failure_location, uneven_sizes
 from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, has_own_lines
 from emucoll.harness.spec.emulated import FormationWorkload, PlanWorkload
 from emucoll.harness.spec.library import LibraryWorkload
@@ -16,17 +15,39 @@ from emucoll.harness.spec.program import ProgramWorkload
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 from emucoll.harness.spec.script import ScriptWorkload
 from emucoll.harness.spec.workload import Workload
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.loading import is_path
 
 _SIMULATED = {"world": "virtual", "cluster": DEFAULT_CLUSTER}
 _COUNTS = ["ranks.requests", "ranks.connections"]
 _UNEVEN = {"name": "uneven sizes", "np": uneven_sizes(ranks_per_host=8)}
 """These runs are a series of their own, since their remainders would spoil a fit."""
-_LAST_RANK = 4095
+SCRIPT_SIZES = (300, 512, 4096)
+"""Each run costs seconds of imports, so there are too few sizes for a law. A smaller one can still
+judge a change if a larger one does not fit.
+"""
+_ABOVE_BASE = {"above-base": "10%"}
+_SCRIPT_COUNT_GATES = [
+    {"exact": "script.collectives", **_ABOVE_BASE, "slack": 8},
+    {"exact": "script.groups", **_ABOVE_BASE, "slack": 8},
+    {"exact": "script.collective_bytes", **_ABOVE_BASE, "slack": "1MiB"},
+    {"exact": "script.gpu_bytes", **_ABOVE_BASE, "slack": "64MiB"},
+    {"exact": "store.requests", **_ABOVE_BASE, "slack": 2, "per-rank": True},
+    {"exact": "storage.moved_bytes", **_ABOVE_BASE, "slack": "1MiB", "per-rank": True},
+    {"exact": "storage.calls", **_ABOVE_BASE, "slack": 32, "per-rank": True},
+]
+"""The slack lets a small script add a barrier, a few groups or a buffer, but nothing that it does
+for each rank.
+"""
+_SCRIPT_MEMORY_GATE = {"time": "script.peak_rss_bytes", **_ABOVE_BASE, "slack": "64MiB"}
 
 
 def _with_detail(what: str, detail: str | None) -> str:
     return what if detail is None else f"{what.rstrip('.')}: {detail}"
+
+
+def _failed_line(result: RunResult) -> str | None:
+    return None if result.error is None else failure_location(result.error)
 
 
 class WorkloadCheck(NamedTuple):
@@ -34,12 +55,20 @@ class WorkloadCheck(NamedTuple):
 
     default_check: Callable[[Mapping[str, Any]], dict[str, Any]]
     """Returns the content of a check file for the options of a check that has none."""
+    check_at_target: Callable[[Mapping[str, Any], int], dict[str, Any] | None] = lambda *_: None
+    """Returns the same for the runs of a target, unless a profile makes them."""
+    verified: Callable[[Sequence[Spec]], Iterable[str]] = lambda _: ()
+    """Says what the candidate's finished runs have verified."""
     profile_options: Callable[[Spec], list[str]] = lambda _: []
     """Returns the options that name the user's code for `profile`, if that has lines."""
     unchecked: Callable[[Sequence[Spec], Sequence[RunResult]], Iterable[str]] = lambda *_: ()
     """Says what the runs cannot show, given the candidate's results of the successful ones."""
     explain: Callable[[RunError], str] = lambda error: _with_detail(error.what, error.evidence)
     """Says why a run has failed."""
+    locate: Callable[[RunResult], str | None] = _failed_line
+    """Returns the line or the function at which a run has failed."""
+    promises_target: bool = False
+    """Whether a default check is inconclusive if neither revision can finish the target."""
     preloaded: tuple[str, ...] = ()
     """Slow modules that are imported once for all runs, if reading the runs has imported them."""
     hides_computation: bool = False
@@ -75,94 +104,67 @@ def _for_program(given: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _for_script(given: Mapping[str, object]) -> dict[str, Any]:
-    # Each run costs seconds of imports, so there are too few sizes for a law. The smaller one can
-    # still judge a change if the larger one does not fit. The slack lets a small script add a
-    # barrier or a few groups, but nothing that it does for each rank.
-    above_base = {"above-base": "10%"}
     return {
         "repeat": 8,
-        "runs": [{"nranks": "300,512,4096", **given}],
+        "runs": [{"nranks": list(SCRIPT_SIZES), **given}],
         "gates": [
-            {"exact": "script.collectives", **above_base, "slack": 8},
-            {"exact": "script.groups", **above_base, "slack": 8},
-            {
-                "exact": ["script.collective_bytes", "script.gpu_bytes"],
-                **above_base,
-                "slack": "1MiB",
-            },
-            {"exact": "store.requests", **above_base, "slack": 2, "per-rank": True},
-            {"exact": "storage.moved_bytes", **above_base, "slack": "1MiB", "per-rank": True},
-            {"exact": "storage.calls", **above_base, "slack": 32, "per-rank": True},
+            *_SCRIPT_COUNT_GATES,
             {"time": ["script.cpu_s", "total_s"], "above-base": "30%"},
-            {"time": "script.peak_rss_bytes", **above_base},
+            _SCRIPT_MEMORY_GATE,
         ],
     }
+
+
+def _script_at_target(given: Mapping[str, object], target: int) -> dict[str, Any]:
+    return {
+        "runs": [{**given, "np": target}],
+        "gates": [
+            *_SCRIPT_COUNT_GATES,
+            {"time": "script.cpu_s", "above-base": "50%", "slack": "1s"},
+            {"time": "total_s", **_ABOVE_BASE, "slack": "1s"},
+            _SCRIPT_MEMORY_GATE,
+        ],
+    }
+
+
+def _is_profiled(given: Mapping[str, str]) -> bool:
+    return is_path(given.get("formation", "")) or has_own_lines(given.get("allgather"))
+
+
+def _has_unprofiled_part(given: Mapping[str, str]) -> bool:
+    """Return whether a schedule or only built-in algorithms are checked."""
+    has_schedule = "allgather" in given and not has_own_lines(given["allgather"])
+    return has_schedule or not _is_profiled(given)
 
 
 def _for_algorithms(given: Mapping[str, str]) -> dict[str, Any]:
     # A ring's AllGather would take most of the time, and hide what the formation does.
     workload = {"allgather": "none", **given}
     counts = ["messages", "bytes", "connections", "requests"]
-    is_profiled = is_path(given.get("formation", "")) or has_own_lines(given.get("allgather"))
-    # The computation and the memory of other code show only over sockets.
-    needs_sockets = not is_profiled or (
-        "allgather" in given and not has_own_lines(given["allgather"])
-    )
+    # The computation and the memory of code without a profile show only over sockets.
     time_gate = {"time": ["ranks.cpu_s", "rss_bytes_per_rank"], "above-base": "30%"}
     runs = [
         {**workload, **_SIMULATED, "name": "simulated", "np": "16..256"},
         {**workload, **_SIMULATED, **_UNEVEN},
         {**workload, "name": "over sockets", "np": 256},
     ]
-    allgather = given.get("allgather", "")
-    if is_path(allgather) and not has_own_lines(allgather):  # no profile runs a schedule's target
-        runs.append({**workload, **_SIMULATED, "name": "target", "np": DEFAULT_TARGET})
     return {
-        "profile": is_profiled,
+        "profile": _is_profiled(given),
         "runs": runs,
         "gates": [
             {"exact": counts, "of": "simulated", "above-base": "10%"},
             {"law": counts, "of": "simulated", "at-most": "base"},
             {"projection": "total_s", "above-base": "10%"},
-            *([time_gate] if needs_sockets else []),
+            *([time_gate] if _has_unprofiled_part(given) else []),
         ],
     }
 
 
-def _for_library(given: Mapping[str, str]) -> dict[str, Any]:
-    if "build" not in given:
-        raise UsageError("--library needs --build, since each revision has to build its own")
-    counts = ["channels", "allgathers", "record_bytes", "gpu_calls", "device_bytes"]
-    counts += ["chain", "root_descriptors", "warnings*"]
-    bootstrap = {**given, "real": "bootstrap"}
-    one = {**given, "real": "one"}
-    return {
-        "runs": [
-            {**given, "name": "all ranks", "np": 16},
-            {**one, "name": "at scale", "np": "1024..16384"},
-            # All ranks of the last host need the memory of the job's size, so it is smaller.
-            {**one, "name": "last rank", "np": _LAST_RANK + 1, "real-ranks": _LAST_RANK},
-            {**bootstrap, "name": "bootstrap", "np": 1024},
-            {**given, "name": "partial host", "np": 12, "ranks-per-host": "8,4"},
-            {**bootstrap, "name": "uneven size", "np": 1000},
-            {**bootstrap, "name": "root", "np": 16384, "allgather": "none"},
-        ],
-        "gates": [
-            {
-                "exact": [
-                    "messages",
-                    "bytes",
-                    "connections",
-                    *(f"library.{name}" for name in counts),
-                ]
-            },
-            {"law": ["library.gpu_calls", "ranks.bytes"], "of": "at scale", "at-most": "base"},
-            {"time": "library.cpu_s", "of": "at scale"},
-            {"time": "library.peak_rss_bytes", "of": "at scale", "above-base": "2%"},
-            {"time": "formation_s", "of": "root"},
-            {"time": "root.cpu_s", "of": "root", "above-base": "100%"},
-        ],
-    }
+def _algorithms_at_target(given: Mapping[str, str], target: int) -> dict[str, Any] | None:
+    if not _has_unprofiled_part(given):
+        return None
+    run = {"allgather": "none", **given, **_SIMULATED, "name": "simulated", "np": target}
+    return {"runs": [run], "gates": [{"projection": "total_s", **_ABOVE_BASE}]}
 
 
 def _program_options(spec: Spec) -> list[str]:
@@ -205,44 +207,57 @@ def _unchecked_in_scripts(specs: Sequence[Spec], results: Sequence[RunResult]) -
     yield "The times leave out imports and GPU kernels."
 
 
-def _unchecked_in_library(specs: Sequence[Spec], _: Sequence[RunResult]) -> Iterator[str]:
-    """Say with how many real ranks each part of a library has run."""
-    together = [spec for spec in specs if spec.real != "one"]
-    parts = {
-        "the root and the formation of the ring": together,
-        "the bootstrap's AllGathers": [spec for spec in together if spec.allgather != NO_ALLGATHER],
-        "the rest of the initialization": [spec for spec in together if spec.real == "all"],
-    }
-    sizes = (
-        f"{max((spec.nranks for spec in runs), default=0):,} for {part}"
-        for part, runs in parts.items()
-    )
-    text = f"The most real ranks that ran together were {join_words(list(sizes))}."
-    if len(together) < len(specs):
-        text += " In the other runs of the library, only one rank was real, and its root was not."
-    yield f"{text} No collective ran."
+def _verified_in_algorithms(specs: Sequence[Spec]) -> Iterator[str]:
+    yield "Each rank was connected to its two neighbours in one ring."
+    if any(spec.allgather != NO_ALLGATHER for spec in specs):
+        yield "Each rank received the blocks of all ranks."
 
 
-_EMULATED = WorkloadCheck(_for_algorithms, _algorithm_options)
+def _verified_in_program(_: Sequence[Spec]) -> Iterator[str]:
+    yield "Every rank returned without an error, a timeout or a hang."
+
+
+def _verified_in_script(specs: Sequence[Spec]) -> Iterator[str]:
+    ranks = "The chosen ranks" if specs[0].real_ranks else "The first, the last and other ranks"
+    end = "to its end" if specs[0].until is None else f"until {specs[0].until}"
+    yield f"{ranks} ran the script {end} without an error, and their collectives matched."
+
+
+_EMULATED = WorkloadCheck(
+    _for_algorithms,
+    _algorithms_at_target,
+    _verified_in_algorithms,
+    _algorithm_options,
+    promises_target=True,
+)
 _LIBRARY = WorkloadCheck(
-    _for_library,
-    unchecked=_unchecked_in_library,
+    library_defaults.small_check,
+    library_defaults.check_at_target,
+    library_defaults.verified,
+    unchecked=library_defaults.unchecked,
     # The evidence is only a log, which says less than the cause.
     explain=lambda error: _with_detail(error.what, error.cause or error.evidence),
     is_built=True,
-    deadline="8min",
+    deadline="15min",
     may_outgrow_machine=True,
 )
 CHECKS: dict[type[Workload], WorkloadCheck] = {
     FormationWorkload: _EMULATED,
     PlanWorkload: _EMULATED,
     ProgramWorkload: WorkloadCheck(
-        _for_program, _program_options, preloaded=("torch.distributed",), hides_computation=True
+        _for_program,
+        verified=_verified_in_program,
+        profile_options=_program_options,
+        promises_target=True,
+        preloaded=("torch.distributed",),
+        hides_computation=True,
     ),
     LibraryWorkload: _LIBRARY,
     BootstrapWorkload: _LIBRARY,
     ScriptWorkload: WorkloadCheck(
         _for_script,
+        _script_at_target,
+        _verified_in_script,
         unchecked=_unchecked_in_scripts,
         explain=_explain_in_sentences,
         has_slow_runs=True,
@@ -251,3 +266,8 @@ CHECKS: dict[type[Workload], WorkloadCheck] = {
         has_private_files=True,
     ),
 }
+
+
+def rules_of(spec: Spec) -> WorkloadCheck:
+    """Return how the workload of a run is checked."""
+    return CHECKS[type(workload_of(spec))]

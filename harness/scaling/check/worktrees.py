@@ -37,6 +37,7 @@ from emucoll.harness.scaling.check.core_swapping import (
     partition_cores,
     rotate_cores,
 )
+from emucoll.harness.scaling.check.diff import SOURCE_ENDINGS
 from emucoll.harness.scaling.check.forkserver_client import ForkServer
 from emucoll.harness.scaling.check.git import git, last_line
 from emucoll.harness.scaling.check.loaded_files import ImportAudit
@@ -61,7 +62,6 @@ _PRELOADED = (
 """Modules that nearly every run imports. They are imported once for all runs."""
 _PRELOADED_WITHOUT_WORKERS = (*_PRELOADED[:2], "emucoll.harness.runtime.library.run")
 """The same if no run has ranks in emucoll's worker processes."""
-_SOURCE_ENDINGS = (".py", ".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".cuh")
 _OWN_WORKTREE = re.compile(r"worktree (?P<parent>.*/emucoll-(?P<pid>\d+)-\w+)/[^/]+")
 """Matches a worktree that this module made, as `git worktree list` prints it, with its path and the
 id of the process that made it.
@@ -205,14 +205,30 @@ class SideBySide:
             for server in itertools.chain(*self._servers.values()):
                 server.end()
 
-    def run(self, runs: Sequence[tuple[Tree, Sequence[str]]]) -> list[RunResult]:
+    def hook_folder(self, tree: Tree) -> Path:
+        """Return the folder of a tree's import hook."""
+        return self._hook_folders[tree]
+
+    def run(
+        self, runs: Sequence[tuple[Tree, Sequence[str]]], on_progress: OnProgress | None = None
+    ) -> list[RunResult]:
         """Make all runs, each a tree and the arguments of `emucoll run`, at the same time, and
         return their results in order. The runs exchange their cores, so that the machine's speed
         and other load affect all of them equally. Raises UsageError if a tree has not run its own
         code.
         """
-        results = self._execute([(tree, ("run", *words)) for tree, words in runs], RunResult)
+        commands = [(tree, ("run", *words)) for tree, words in runs]
+        results = self._execute(commands, RunResult, on_progress)
         self._audit_imports([tree for tree, _ in runs], results)
+        return results
+
+    def profile(
+        self, commands: Sequence[tuple[Tree, Sequence[str]]], on_progress: OnProgress
+    ) -> list[ProfileResult]:
+        """Make profiles of unequal length, each a tree and a command line. They share all cores."""
+        results = self._execute(commands, ProfileResult, on_progress, shares_cores=True)
+        for tree, _ in commands:
+            self.imports[tree].read_logs(self._hook_folders[tree])
         return results
 
     def profile_in_all_trees(
@@ -242,11 +258,14 @@ class SideBySide:
         runs: Sequence[tuple[Tree, Sequence[str]]],
         kind: type[Result],
         on_progress: OnProgress | None = None,
+        shares_cores: bool = False,
     ) -> list[Result]:
         trees = [tree for tree, _ in runs]
         with ExitStack() as stack:
             pending = []
             servers, core_sets = self._idle_servers(trees), partition_cores(len(runs))
+            if shares_cores:
+                core_sets = partition_cores(1) * len(runs)
             for server, cores, (tree, arguments) in zip(servers, core_sets, runs, strict=True):
                 words = with_located_script(arguments, self.imports[tree].rules)
                 with postpone_signals():
@@ -260,8 +279,9 @@ class SideBySide:
                     on_progress(trees[slowest], *steps[slowest])
 
             # The runs' processes descend from the servers.
-            interval_s = LONG_INTERVAL_S if kind is ProfileResult else ROTATION_INTERVAL_S
-            rotate_cores(servers, interval_s, report_slowest_run if on_progress else None)
+            interval_s = ROTATION_INTERVAL_S if on_progress is None else LONG_INTERVAL_S
+            on_tick = report_slowest_run if on_progress else None
+            rotate_cores(servers, interval_s, on_tick, core_sets)
             return [run.result(kind) for run in pending]
 
     def _audit_imports(self, trees: Sequence[Tree], results: Sequence[RunResult]) -> None:
@@ -392,9 +412,7 @@ def count_changed_files(tree: Tree) -> int:
         return 0
     lines = git(tree.folder, "status", "--porcelain").splitlines()
     # git marks untracked entries with "??", and ends folders with "/".
-    return sum(
-        not line.startswith("??") or line.endswith((*_SOURCE_ENDINGS, "/")) for line in lines
-    )
+    return sum(not line.startswith("??") or line.endswith((*SOURCE_ENDINGS, "/")) for line in lines)
 
 
 @contextmanager

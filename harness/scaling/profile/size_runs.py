@@ -28,7 +28,9 @@ def is_timeout_or_limit(error: RunError) -> bool:
 def failure_location(error: RunError) -> str | None:
     """Return the line of the user's code that has raised an error, or where ranks hang."""
     frames = _FRAME.findall("\n".join(error.traceback))
-    own_frames = [frame for frame in frames if is_own_file(frame[0])]
+    # A frame of Cython has the path from which its package was built.
+    in_python = (frame for frame in frames if not frame[0].endswith((".pyx", ".pxd", ".pxi")))
+    own_frames = [frame for frame in in_python if is_own_file(frame[0])]
     if frames:
         file, line = (own_frames or frames)[-1]
         return f"{short_path(file)}:{line}"

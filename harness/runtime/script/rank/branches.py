@@ -10,6 +10,7 @@ import builtins
 import re
 from collections.abc import Callable, Iterator
 from copy import deepcopy
+from importlib.machinery import SourceFileLoader
 from types import CodeType
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -168,7 +169,8 @@ def instrument(path: str, module: str, stop_at: Breakpoint | None) -> CodeType |
             step_loops.add_calls(tree, path)
     if tree is None:
         return None
-    return compile(ast.fix_missing_locations(tree), path, "exec", dont_inherit=True)
+    # A check follows the changed lines through the loader.
+    return SourceFileLoader(module, path).source_to_code(ast.fix_missing_locations(tree), path)
 
 
 setattr(builtins, _NOTE, _note)

@@ -9,6 +9,7 @@ import sys
 import threading
 from contextlib import suppress
 from functools import partial
+from importlib.machinery import SourceFileLoader
 from types import CodeType, ModuleType
 from typing import NoReturn
 
@@ -109,7 +110,7 @@ def _load(stop_at: Breakpoint | None) -> tuple[CodeType, ModuleType]:
     else:
         name, path = file.stem, os.path.abspath(file)
         sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
-        code = compile(file.read_bytes(), path, "exec", dont_inherit=True)
+        code = SourceFileLoader(name, path).source_to_code(file.read_bytes(), path)
         sys.argv = [script, *LINK.job.arguments]
     module.__file__ = path
     if stop_at is not None:

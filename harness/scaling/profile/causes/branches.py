@@ -106,7 +106,7 @@ def mark_blocks_at_import() -> set[tuple[str, int]]:
             for node in ast.walk(mark):
                 ast.copy_location(node, block[index])
             block.insert(index, mark)
-        return compile(tree, file, "exec", dont_inherit=True)
+        return loader.source_to_code(tree, file)  # through which a check follows changed lines
 
     SourceFileLoader.get_code = get_marked_code  # type: ignore[assignment, method-assign]
     return entered

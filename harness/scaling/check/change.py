@@ -1,0 +1,176 @@
+"""What a check knows about the change: which lines have run, and which is nearest to a failure."""
+
+import ast
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from emucoll.harness.runtime.conditions import ORDERINGS
+from emucoll.harness.scaling.check.coverage import Changed, Coverage, Unreached
+from emucoll.harness.scaling.check.diff import NATIVE_ENDINGS, FileDiff, may_lift_limit, read_diff
+from emucoll.harness.scaling.check.statements import Module, name_of
+from emucoll.harness.scaling.check.worktrees import Tree
+
+_MAX_CONDITION = 80
+_NATIVE_FUNCTION = re.compile(r"([A-Za-z_][\w:]*)\s*\(")
+_NATIVE_COMMENT = re.compile(r"\s*(//|/?\*[*\s]|$)")
+
+
+class ChangedLine(NamedTuple):
+    """A line of the candidate that differs from the base."""
+
+    location: str
+    function: str | None = None
+    """In C or C++, the function around it."""
+
+
+class Change:
+    """The difference between the base and the candidate."""
+
+    def __init__(self, base: Tree, candidate: Tree) -> None:
+        assert base.revision is not None
+        self._folder = candidate.folder
+        self._diffs = read_diff(base.top, base.revision, candidate.top)
+        self.coverage = Coverage(self._diffs, candidate.top)
+        self.may_lift_limit = may_lift_limit(self._diffs)
+
+    def _location(self, path: Path, line: int) -> str:
+        return f"{os.path.relpath(path, self._folder)}:{line}"
+
+    def location_of(self, changed: Changed) -> str:
+        """Return a changed statement as `file:line`."""
+        return self._location(changed.module.path, changed.line)
+
+    def lines_not_run(self) -> list[str]:
+        """Return the changed statements of Python that no process has executed, as `file:line`."""
+        coverage = self.coverage
+        not_run = (changed for changed in coverage.changed if not coverage.has_run(changed))
+        return list(dict.fromkeys(map(self.location_of, not_run)))
+
+    def unreached(self, has_run_target: bool) -> list[Unreached]:
+        """Return the changed statements that another size or rank would reach. Code that only
+        raises an error does not count, unless a threshold below the target may lead there.
+        """
+        return [
+            unreached
+            for unreached in self.coverage.unreached()
+            if not unreached.changed.statement.leads_to_error
+            or (not has_run_target and _is_threshold(unreached))
+        ]
+
+    def suggested_sizes(self) -> Iterator[int]:
+        """Yield the sizes at and beside the numbers in the conditions before unreached code."""
+        for _, module, condition in self.unreached(has_run_target=True):
+            for number in module.numbers_in(condition.subject):
+                yield from (number, number + 1, number - 1)
+
+    def describe(self, unreached: Unreached) -> str:
+        """Return why a changed statement has not run."""
+        changed, module, condition = unreached
+        text = ast.unparse(condition.subject)
+        if len(text) > _MAX_CONDITION:
+            text = f"{text[:_MAX_CONDITION]}…"
+        outcome = f"was never {str(condition.wanted).lower()}"
+        if isinstance(condition.node, ast.stmt):
+            outcome = "never led there"
+        place = self._location(module.path, condition.subject.lineno)
+        return (
+            f"The changed line {self.location_of(changed)} did not run, because `{text}` at "
+            f"{place} {outcome} with the sizes and the ranks that ran."
+        )
+
+    def has_line(self, location: str | None) -> bool:
+        """Return whether `file:line` is part of a changed statement."""
+        path, line = self._parse(location)
+        return any(
+            module.path == path and line in statement.lines
+            for module, statement, _ in self.coverage.changed
+        )
+
+    def _parse(self, location: str | None) -> tuple[Path | None, int]:
+        file, _, line = (location or "").rpartition(":")
+        if not line.isdecimal():  # the name of a function
+            return None, 0
+        return Path(os.path.normpath(self._folder / file)), int(line)
+
+    def nearest_line(self, location: str | None, is_native: bool) -> ChangedLine | None:
+        """Return the changed line that most likely explains a failure at `location`, which is a
+        line, a function of a library, or unknown.
+        """
+        if is_native:
+            lines = list(self._native_lines())
+            named = (line for line in lines if line.function and line.function in (location or ""))
+            return next(named, next(iter(lines), None))
+        path, line = self._parse(location)
+        distance = _Distance(path, line)
+        executed = filter(self.coverage.has_run, self.coverage.changed)
+        if (nearest := min(executed, key=distance.of, default=None)) is not None:
+            return ChangedLine(self.location_of(nearest))
+        # The change has only removed or moved lines, or is not in Python.
+        hunks = [(diff.new, hunk) for diff in self._diffs if diff.new for hunk in diff.hunks]
+        hunks.sort(key=lambda each: (each[0] != path, abs(each[1].start - line)))
+        return next(
+            (ChangedLine(self._location(new, hunk.start or 1)) for new, hunk in hunks), None
+        )
+
+    def _native_lines(self) -> Iterator[ChangedLine]:
+        """Yield the first line of each hunk that changes C or C++, beginning with the largest."""
+        hunks = [
+            (diff.new, hunk) for diff in self._diffs if _is_native(diff) for hunk in diff.hunks
+        ]
+        for path, hunk in sorted(hunks, key=lambda each: -len(each[1].added + each[1].removed)):
+            if path is not None and not all(map(_NATIVE_COMMENT.match, hunk.added + hunk.removed)):
+                function = _NATIVE_FUNCTION.search(hunk.heading)
+                yield ChangedLine(self._location(path, hunk.start or 1), function and function[1])
+
+
+def _is_native(diff: FileDiff) -> bool:
+    return diff.new is not None and diff.new.suffix in NATIVE_ENDINGS
+
+
+def _is_threshold(unreached: Unreached) -> bool:
+    """Return whether a condition compares with a number that is too large to be a sanity check."""
+    subject = unreached.condition.subject
+    is_ordering = any(isinstance(node, ORDERINGS) for node in ast.walk(subject))
+    return is_ordering and any(number > 2 for number in unreached.module.numbers_in(subject))
+
+
+class _Distance:
+    """Orders changed statements by how directly they can affect one line."""
+
+    def __init__(self, path: Path | None, line: int) -> None:
+        self._path, self._line = path, line
+        statements = [] if path is None else Module(path).statements
+        here = next((each for each in reversed(statements) if line in each.lines), None)
+        function = None if here is None else here.function
+        self._function = None if function is None else function.name
+        self._in_line = set() if here is None else here.names
+        self._in_file = {name for each in statements for name in each.names}
+        self._in_function = self._in_file
+        if function is not None:
+            self._in_function = set(filter(None, map(name_of, ast.walk(function))))
+
+    def of(self, changed: Changed) -> tuple[int, bool, int]:
+        """Return a key that is lowest for the nearest statement."""
+        statement, is_same_file = changed.statement, changed.module.path == self._path
+        function = None if statement.function is None else statement.function.name
+        provides = {function}
+        if function is None:
+            stored = (part for part in statement.parts if isinstance(part, ast.Name))
+            provides = {part.id for part in stored if isinstance(part.ctx, ast.Store)}
+        is_same_function = is_same_file and function == self._function
+        relations = [
+            is_same_file and self._line in statement.lines,
+            bool(provides & self._in_line),
+            is_same_function and changed.line < self._line,
+            bool(provides & self._in_function) or self._function in statement.names,
+            is_same_function or bool(provides & self._in_file),
+            is_same_file,
+            True,
+        ]
+        # Defining or importing something does less than the statements that use it.
+        is_definition = isinstance(statement.node, ast.FunctionDef | ast.Import | ast.ImportFrom)
+        gap = abs(changed.line - self._line) if is_same_file else 0
+        return relations.index(True), is_definition, gap
