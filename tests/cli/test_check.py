@@ -114,7 +114,9 @@ def test_a_change_that_makes_more_work(check: Checking, repository: Path, tmp_pa
     assert "| store.requests | small |" in markdown.read_text()
     assert markdown.read_text().startswith(f"❌ **FAILED**: {told.error['what']}\n")
     assert told.error["next"] in markdown.read_text()
-    assert told.err.count("::error title=emucoll check::") == len(failed)
+    # All gates have one cause, which is the changed line.
+    [location] = {gate["location"] for gate in failed.values()}
+    assert told.err.count("::error title=emucoll check::") == 1 and location in told.err
 
 
 @pytest.mark.ci
@@ -122,7 +124,8 @@ def test_a_change_without_more_work_passes(check: Checking, repository: Path) ->
     changed(repository, "beyond", "after")
     told = check("--base", "HEAD")
     assert told.exit_code == 0
-    assert "# PASSED   All 10 gates passed." in told.out.decode().splitlines()
+    words = " ".join(told.out.decode().replace("#", "").split())
+    assert "PASSED up to " in words and "All 10 gates passed." in words
 
 
 @pytest.mark.ci

@@ -200,6 +200,66 @@ def test_smaller_size_judges_a_candidate_whose_larger_size_does_not_fit(check: C
     assert not_passed(ended)["script.collective_bytes"]["nranks"] == 512
 
 
+def above(nranks: int, large: Side) -> Side:
+    return lambda n: large(n) if n > nranks else broadcasts(n)
+
+
+RAISES = above(4096, failed(1, ErrorCode.RANK_RAISED))
+TOO_LARGE = above(4096, failed(2, ErrorCode.DOES_NOT_FIT))
+
+
+@pytest.mark.parametrize(
+    ("base", "candidate", "options", "exit_code", "largest_n"),
+    [
+        (broadcasts, broadcasts, (), 0, 98304),
+        (broadcasts, RAISES, (), 1, 4096),
+        (TOO_LARGE, RAISES, (), 1, 4096),
+        (broadcasts, TOO_LARGE, (), 4, 4096),
+        (TOO_LARGE, TOO_LARGE, (), 0, 4096),
+        (RAISES, RAISES, (), 0, 4096),
+        (TOO_LARGE, TOO_LARGE, ("--target", "98304"), 4, 4096),
+        (broadcasts, RAISES, ("--target", "1024"), 0, 1024),
+        (broadcasts, RAISES, ("--max-np", "1000"), 0, 1000),
+        (broadcasts, RAISES, ("-np", "64"), 0, 64),
+        (broadcasts, above(4096, gathers), (), 1, 98304),
+        (broadcasts, above(4096, lambda _: ran(20.0)), (), 1, 98304),
+    ],
+)
+def test_pass_needs_the_target_unless_the_base_lacks_it_too(
+    check: Check,
+    tmp_path: Path,
+    base: Side,
+    candidate: Side,
+    options: tuple[str, ...],
+    exit_code: int,
+    largest_n: int,
+) -> None:
+    ended = check(base, candidate, *DEFAULT, *options, "--markdown", "comment.md")
+    assert (ended.exit_code, ended.document["evidence"]["largest_n"]) == (exit_code, largest_n)
+    comment = (tmp_path / "comment.md").read_text()
+    is_full_pass = exit_code == 0 and largest_n == ended.document["spec"]["target"]
+    assert comment.startswith("✅") == is_full_pass
+    if exit_code == 0 and not is_full_pass:
+        assert comment.startswith(f"**PASSED up to {largest_n:,} ranks**")
+
+
+def test_runs_are_not_repeated_after_a_certain_failure(check: Check) -> None:
+    sizes: list[int] = []
+
+    def counted(n: int) -> RunResult:
+        sizes.append(n)
+        return gathers(n)
+
+    assert (check(broadcasts, counted).exit_code, sizes) == (1, [300, 512, 4096])
+
+
+def test_base_runs_the_target_only_if_the_verdict_needs_it(check: Check) -> None:
+    assert check(RAISES, broadcasts).document["base_target_run"]["outcome"] == "not-tried"
+    slow = above(4096, lambda _: ran(20.0))
+    ended = check(slow, slow)
+    assert (ended.exit_code, ended.document["base_target_run"]["outcome"]) == (0, "finished")
+
+
 def test_line_of_until_must_be_the_same_code(check: Check, tmp_path: Path) -> None:
     numbers = dict.fromkeys(("cpu_s", "import_cpu_s", "emulation_cpu_s"), 0.0)
     sizes: dict[str, Any] = {"peak_rss_bytes": 0, "peak_gpu_bytes": 0, **numbers}

@@ -9,7 +9,13 @@ from typing import NamedTuple
 
 from emucoll.harness.runtime.conditions import ORDERINGS
 from emucoll.harness.scaling.check.coverage import Changed, Coverage, Unreached
-from emucoll.harness.scaling.check.diff import NATIVE_ENDINGS, FileDiff, may_lift_limit, read_diff
+from emucoll.harness.scaling.check.diff import (
+    NATIVE_ENDINGS,
+    PROSE_ENDINGS,
+    FileDiff,
+    may_lift_limit,
+    read_diff,
+)
 from emucoll.harness.scaling.check.statements import Module, name_of
 from emucoll.harness.scaling.check.worktrees import Tree
 
@@ -48,6 +54,17 @@ class Change:
         coverage = self.coverage
         not_run = (changed for changed in coverage.changed if not coverage.has_run(changed))
         return list(dict.fromkeys(map(self.location_of, not_run)))
+
+    def may_affect_runs(self) -> bool:
+        """Return whether the change does more than edit prose and add lines that never ran."""
+        if any(map(self.coverage.has_run, self.coverage.changed)):
+            return True
+        return any(
+            hunk.removed or path.suffix != ".py"
+            for diff in self._diffs
+            if (path := diff.new or diff.old) is not None and path.suffix not in PROSE_ENDINGS
+            for hunk in diff.hunks
+        )
 
     def unreached(self, has_run_target: bool) -> list[Unreached]:
         """Return the changed statements that another size or rank would reach. Code that only

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from emucoll.harness.formatting import join_words, pluralize
+from emucoll.harness.scaling.check.added_sizes import run_large_uneven_size, run_suggested_sizes
 from emucoll.harness.scaling.check.baselines import load_as_base
 from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.change import Change
@@ -37,8 +38,6 @@ from emucoll.harness.scaling.profile.size_runs import failed_run
 
 _SMALL_RUNS_SHARE = 0.2
 """About the share of a check's time that its small runs take, if the target follows."""
-_MAX_ADDED_SIZES, _MAX_ADDED_RANKS = 6, 4096
-"""How many further sizes are tried in order to reach changed code, and how large they may be."""
 
 
 class Checker:
@@ -87,10 +86,10 @@ class Checker:
         try:
             results = self._with_gates_at_target(results)
             if self._spec.has_default_gates and not _has_failed(results):
+                self._run_added_sizes()
+            if not _has_failed(results) and not self.runs.has_crashed():
                 self.runs.expect((MIN_PAIRS - 1) * len(self.timed_records), 1.0)
                 results += self.judge.judge_deferred()
-            if self._spec.has_default_gates and not _has_failed(results):
-                self._run_sizes_for_change()
         except KeyboardInterrupt:  # the target takes most of the time, and the rest is complete
             self.observed.was_interrupted = True
             results = [each for each in results if each not in self.judge.constant_rises]
@@ -109,12 +108,9 @@ class Checker:
         runs.expect(len(runs.records) + repeats, _SMALL_RUNS_SHARE if has_later_stages else 1.0)
         runs.make_each_run()
         reject_impossible_runs(runs.records, runs.side_by_side.trees[0])
-        if spec.has_default_gates and self._has_crashed():
+        if spec.has_default_gates and any(record.failure for record in runs.records):
             return []
         return self.judge.judge_all(spec.gates, runs.records, may_defer=bool(spec.target_runs))
-
-    def _has_crashed(self) -> bool:
-        return any(record.failure for record in self.runs.records)
 
     def _with_gates_at_target(self, results: list[GateResult]) -> list[GateResult]:
         spec, runs, judge, change = self._spec, self.runs, self.judge, self._change
@@ -127,7 +123,7 @@ class Checker:
                     "Your code was not profiled, because that needs --base."
                 )
             return results
-        if spec.has_default_gates and self._has_crashed():
+        if spec.has_default_gates and any(record.failure for record in runs.records):
             return [result for result in results if result not in judge.constant_rises]
         at_target: list[GateResult] = []
         profiles = LargeProfiles(spec, runs, change, self.observed, self._stages)
@@ -153,27 +149,15 @@ class Checker:
         has_base = self.runs.base is not None
         self.observed.note_target(run, base_run if has_base else None, record.run.command())
 
-    def _run_sizes_for_change(self) -> None:
-        """Try the small sizes that the conditions before unreached changed code suggest, such as a
-        single rank. These runs only have to work.
-        """
+    def _run_added_sizes(self) -> None:
         runs, change = self.runs, self._change
-        if change is None or not runs.records or self._has_crashed():
+        can_compare = runs.records and not any(each.has_stopped for each in runs.records)
+        if change is None or not can_compare or runs.records[0].run.rules.is_built:
             return
-        tried = {spec.nranks for spec in self.observed.finished}
-        largest = min(_MAX_ADDED_RANKS, max(tried, default=0))
-        for _ in range(_MAX_ADDED_SIZES):
-            change.coverage.marks.read()
-            sizes = (n for n in change.suggested_sizes() if n not in tried and 1 <= n <= largest)
-            if (nranks := next(sizes, None)) is None or self._has_crashed():
-                return
-            tried.add(nranks)
-            run = runs.records[0].run.with_size(nranks)
-            record = RunRecord(run, "sizes that changed code asks for", is_optional=True)
-            runs.records.append(record)
-            runs.run_once(record)
-            if record.refusal is not None:
-                runs.skip_refused(record)
+        self._stages.begin(0.2 if self.judge.deferred else 0.9)
+        if self._spec.runs_target:
+            run_large_uneven_size(runs, change, self.observed)
+        run_suggested_sizes(runs, change, self.observed)
 
     def _note_gaps(self) -> None:
         """Report the runs and the comparisons that did not come about."""

@@ -11,10 +11,14 @@ from emucoll.harness.scaling.check.git import git, list_files
 
 NATIVE_ENDINGS = (".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".cuh")
 SOURCE_ENDINGS = (".py", *NATIVE_ENDINGS)
-_PROSE_ENDINGS = (".md", ".rst")
+PROSE_ENDINGS = (".md", ".rst")
 _HUNK = re.compile(r"@@ -(\d+)(?:,\d+)? \+(\d+)(?:,\d+)? @@ ?(.*)")
-_LIMIT = re.compile(r"(?<![-<>])[<>](?![<>])|\b(min|max|clip|clamp|islice)\b|\[:|\d\d")
-"""Matches what a limit is written with: a comparison, a cap, a slice, or a number from 10 on."""
+_LIMIT = re.compile(
+    r"(?<![-<>])[<>](?![<>])|\b(min|max|clip|clamp|islice)\b|\[:|\b([2-9]|\d[\d_.e])"
+)
+"""Matches what a limit is written with: a comparison, a cap, a slice, or a number but 0 and 1."""
+_TEXT = re.compile(r"""(["'])(?!\d+\1)[^{"']*\1|#.*""")
+"""Matches a comment, or a string that is no number and has no expression in it."""
 _MIN_SHARED_LINES = 0.5
 """The share of its lines that a renamed file keeps. git uses the same."""
 
@@ -65,9 +69,9 @@ def may_lift_limit(diffs: list[FileDiff]) -> bool:
     on a delay. Small runs of the base cannot show what such a line saves.
     """
     return any(
-        _LIMIT.search(line.partition("#")[0])
+        _LIMIT.search(_TEXT.sub("", line))
         for diff in diffs
-        if diff.old is not None and diff.old.suffix not in _PROSE_ENDINGS
+        if diff.old is not None and diff.old.suffix not in PROSE_ENDINGS
         for hunk in diff.hunks
         for line in hunk.removed
     )

@@ -63,7 +63,7 @@ class LargeProfiles:
         }
         results: list[GateResult] = []
         for index, record in enumerate(reversed(records.values())):
-            profiles = self._profile(record, runs_target, 1 / (len(records) - index))
+            profiles = self._profile(record, runs_target, 0.85 / (len(records) - index))
             self._note(record, profiles, runs_target)
             if why_unusable(profiles) is None:
                 self._pairs.append(profiles)

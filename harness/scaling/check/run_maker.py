@@ -41,6 +41,7 @@ class RunMaker:
         ]
         self.unavailable_series: set[str] = set()
         self.warnings_about_files: dict[str, RunWarning] = {}
+        self.has_refused_size = False
         self.runs_made = 0
         self._expected_runs = range(len(self.records))
         self._last_start_at = math.inf
@@ -118,7 +119,7 @@ class RunMaker:
         for batch in batches:
             if batch[0] not in self.records:
                 continue
-            if self._spec.has_default_gates and self._has_failed_for_certain():
+            if self._spec.has_default_gates and self.has_crashed():
                 self._drop(batch)
             elif self.runs_made and self.is_out_of_time():
                 too_late += self._drop(batch)
@@ -135,7 +136,8 @@ class RunMaker:
         series = join_words(list(dict.fromkeys(record.series for record in records)))
         self._observed.unfinished.append(f"The deadline left no time for runs of {series}.")
 
-    def _has_failed_for_certain(self) -> bool:
+    def has_crashed(self) -> bool:
+        """Return whether a run of the candidate has failed at a size that the base accepts."""
         return any(record.failure and not record.refusal for record in self.records)
 
     def _skip_refused_sizes(self) -> None:
@@ -151,6 +153,7 @@ class RunMaker:
         """Drop a size at which the base fails, and say so."""
         assert record.refusal is not None and record.refusal.error is not None
         self._drop([record])
+        self.has_refused_size = True
         who = "Both revisions fail" if record.has_stopped else "The base fails"
         self._observed.limits.append(
             f"{who} with {pluralize(record.run.spec.nranks, 'rank')}, so that size was not "

@@ -76,10 +76,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     def with_size(self, nranks: int) -> "Run":
         """Return the same run with another number of ranks."""
-        words = list(self.words)
-        words[words.index(RUN_OPTIONS_BY_KEY["nranks"].flag) + 1] = str(nranks)
+        flag = RUN_OPTIONS_BY_KEY["nranks"].flag
+        position = self.words.index(flag)
+        words = (flag, str(nranks), *self.words[:position], *self.words[position + 2 :])
         spec = msgspec.structs.replace(self.spec, nranks=nranks)
-        return msgspec.structs.replace(self, words=tuple(words), spec=spec)
+        return msgspec.structs.replace(self, words=words, spec=spec)
 
     def command(self, nranks: int | None = None, like_profile: bool = False) -> str:
         """Return the command that repeats the run, perhaps with another number of ranks. In a

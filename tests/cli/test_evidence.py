@@ -1,0 +1,123 @@
+"""A default check passes only with evidence. The targets are small, so that the tests are quick."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import pytest
+
+from tests.cli.command import Commands, Ended
+from tests.repositories import commit, write
+
+pytestmark = [pytest.mark.timeout(600)]
+
+Check: TypeAlias = Callable[..., Ended]
+BASE = """\
+import time
+from datetime import timedelta
+
+
+def main(store, rank, world_size):
+    store.set(f"a/{rank}", "10.0.0.1")
+    store.get(f"a/{(rank + 1) % world_size}")
+"""
+TARGET = ("--target", 2048, "--budget", "15s")
+
+
+@pytest.fixture
+def check(emucoll: Commands, tmp_path: Path) -> Check:
+    def run_check(candidate: str, *options: object, base: str = BASE) -> Ended:
+        commit(top := tmp_path / "repository", {"mine.py": base})
+        write(top, {"mine.py": candidate})
+        words = ("--program", "mine:main", "--base", "main", "--markdown", tmp_path / "comment.md")
+        with emucoll.start("check", *words, *options, "--json", cwd=top) as running:
+            return running.end(within_s=500)
+
+    return run_check
+
+
+def not_passed(ended: Ended) -> list[dict[str, Any]]:
+    return [gate for gate in ended.document["gates"] if gate["verdict"] != "pass"]
+
+
+@pytest.mark.full
+def test_harmless_change_passes_without_the_base_at_the_target(
+    check: Check, tmp_path: Path
+) -> None:
+    alone = "    if world_size == 1:\n        store.set('alone', '1')\n"
+    logging = "    if time.timezone > 10**6:\n        print(rank)\n"
+    ended = check(BASE.replace("a/", "address/") + alone + logging, *TARGET)
+    assert ended.exit_code == 0, ended.error
+    evidence = ended.document["evidence"]
+    assert (evidence["largest_n"], evidence["changed_lines_not_run"]) == (2048, ["mine.py:11"])
+    assert ended.document["base_target_run"]["outcome"] == "not-tried"
+    headline = (tmp_path / "comment.md").read_text().splitlines()[0]
+    assert headline.startswith("✅") and "2,048 ranks" in headline
+    assert evidence["verified"] and all(text in headline for text in evidence["verified"])
+
+
+@pytest.mark.full
+def test_smaller_claim_has_no_tick_and_needs_the_changed_code_to_run(
+    check: Check, tmp_path: Path
+) -> None:
+    assert check(BASE + "    pass\n", "--max-np", 128).exit_code == 0
+    assert (tmp_path / "comment.md").read_text().startswith("**PASSED up to 128 ranks**")
+    base = BASE + "    if world_size > 4096:\n        time.sleep(1)\n"
+    ended = check(base.replace("sleep(1)", "sleep(rank)"), "--max-np", 128, base=base)
+    assert (ended.exit_code, not_passed(ended)[0]["location"]) == (4, "mine.py:9")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "added",
+    [
+        "    bytes([rank // 4])\n",
+        # Only a job with several pods, of which the last is partly filled, has such a rank.
+        "    range(max(1, world_size // 512))[rank // 512]\n",
+    ],
+    ids=["overflow", "remainder"],
+)
+def test_crash_is_one_failure_with_a_command_that_repeats_it(
+    check: Check, emucoll: Commands, tmp_path: Path, added: str
+) -> None:
+    ended = check(BASE + added, "--target", 2048, "--budget", "3s")
+    [gate] = not_passed(ended)
+    assert (ended.exit_code, gate["location"], gate["changed_line"]) == (
+        1,
+        "mine.py:8",
+        "mine.py:8",
+    )
+    assert "reviewers" not in ended.error["next"]
+    assert emucoll(*gate["command"].split()[1:], cwd=tmp_path / "repository").exit_code == 1
+
+
+@pytest.mark.full
+def test_unfinished_target_is_inconclusive_even_if_the_base_is_as_slow(check: Check) -> None:
+    slow = BASE + "    for _ in range(200):\n        store.add('count', 1)\n"
+    ended = check(slow + "    pass\n", "--target", 32768, "--budget", "10s", base=slow)
+    assert (ended.exit_code, ended.document["target_run"]["outcome"]) == (4, "too-slow")
+    assert ended.document["evidence"]["largest_n"] < 32768
+    assert "--budget" in ended.error["next"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("count", "exit_code"), [(1, 0), (40, 1)])
+def test_constant_fails_only_if_it_costs_time(check: Check, count: int, exit_code: int) -> None:
+    base = BASE + "    time.sleep(1)\n"
+    added = f"    for _ in range({count}):\n        store.add('count', 1)\n"
+    assert check(base + added, *TARGET, base=base).exit_code == exit_code
+
+
+@pytest.mark.full
+def test_removed_cap_needs_the_base_at_the_target(check: Check) -> None:
+    base = BASE + "    time.sleep(min(rank, 1600) / 1000)\n"
+    ended = check(BASE + "    time.sleep(rank / 1000)\n", *TARGET, base=base)
+    assert (ended.exit_code, ended.document["base_target_run"]["outcome"]) == (1, "finished")
+
+
+@pytest.mark.ci
+def test_start_skew_gates_a_timeout(check: Check) -> None:
+    base = BASE + "    store.wait(['a/0'], timedelta(seconds=60))\n"
+    candidate = base.replace("60", "5")
+    ended = check(candidate, *TARGET, "--start-skew", "ranks:0=20s", base=base)
+    assert (ended.exit_code, not_passed(ended)[0]["location"]) == (1, "mine.py:8")

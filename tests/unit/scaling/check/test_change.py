@@ -1,0 +1,164 @@
+"""What a check knows about a change: its lines, which of them have run, and why others have not."""
+
+import difflib
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from emucoll.harness.scaling.check.change import Change
+from emucoll.harness.scaling.check.worktrees import SideBySide, temporary_worktree, working_tree
+from tests.repositories import commit, write
+
+MAIN = "import sys\nimport mine\nmine.main(*map(int, sys.argv[1:]))\n"
+BASE = """\
+LARGE = 4096
+
+
+def plan(rank):
+    return rank
+
+
+def main(rank, world_size, verbose=False):
+    if world_size > LARGE:
+        plan(rank)
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@contextmanager
+def changed(base: dict[str, str], candidate: dict[str, str], *words: object) -> Iterator[Change]:
+    """Commit the base, write the candidate, and run Python in it with the hook of a check."""
+    if base:
+        commit(Path.cwd(), {"main.py": MAIN, **base})
+    write(Path.cwd(), candidate)
+    here = working_tree()
+    with temporary_worktree(here, "main") as old, SideBySide(here, [here]) as trees:
+        change = Change(old, here)
+        change.coverage.marks.write(trees.hook_folder(here))
+        environment = {**os.environ, "PYTHONPATH": str(trees.hook_folder(here))}
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        subprocess.run([sys.executable, *map(str, words)], env=environment, check=True)
+        change.coverage.marks.read()
+        yield change
+
+
+@pytest.mark.parametrize(
+    ("added", "blocked_by"),
+    [
+        ("if world_size > 100_000:\n        plan(0)", "world_size > 100000"),
+        ("if world_size > 1 and rank == 5:\n        plan(0)", "rank == 5"),
+        ("if not world_size <= LARGE:\n        plan(0)", "world_size <= LARGE"),
+        ("if world_size <= LARGE:\n        return\n    plan(0)", "world_size <= LARGE"),
+        ("for pod in range(world_size // 3072):\n        plan(0)", "range(world_size // 3072)"),
+        ("if world_size > 1 and verbose:\n        plan(0)", None),
+        ("if verbose and world_size > LARGE:\n        plan(0)", None),
+        ("if world_size > LARGE or rank == 0:\n        if verbose:\n            plan(0)", None),
+        ("if rank is None:\n        plan(0)", None),
+        ("if len(str(rank)) > 5:\n        plan(0)", None),
+        ("if rank >= world_size:\n        raise ValueError(rank)", None),
+    ],
+)
+def test_only_a_size_or_a_rank_makes_code_unreached(added: str, blocked_by: str | None) -> None:
+    source = f"{BASE}    {added}\n"
+    with changed({"mine.py": BASE}, {"mine.py": source}, "main.py", 0, 8) as change:
+        assert change.lines_not_run()[-1] == f"mine.py:{source.count(chr(10))}"
+        reasons = [change.describe(each) for each in change.unreached(has_run_target=True)]
+    assert len(reasons) == (blocked_by is not None)
+    assert all(f"`{blocked_by}`" in reason for reason in reasons)
+
+
+def test_function_is_unreached_if_only_a_large_job_calls_it() -> None:
+    base = {"mine.py": BASE.replace("    return rank", "    import far\n    return far.far(rank)")}
+    base["far.py"] = "def far(rank):\n    return rank\n"
+    candidate = {"far.py": "def far(rank):\n    return rank + 1\n"}
+    with changed(base, candidate, "main.py", 0, 8) as change:
+        [unreached] = change.unreached(has_run_target=False)
+        assert "far.py:2 did not run" in change.describe(unreached)
+        assert 4097 in change.suggested_sizes()
+    with changed({}, {}, "main.py", 0, 5000) as change:
+        assert (change.lines_not_run(), change.unreached(has_run_target=False)) == ([], [])
+
+
+def test_guard_counts_only_below_the_target() -> None:
+    source = f"{BASE}    if world_size > LARGE:\n        raise ValueError\n"
+    with changed({"mine.py": BASE}, {"mine.py": source}, "main.py", 0, 8) as change:
+        assert change.unreached(has_run_target=False) and not change.unreached(has_run_target=True)
+
+
+def test_comments_layout_and_a_new_name_change_no_statement() -> None:
+    commit(Path.cwd(), {"mine.py": BASE})
+    Path("mine.py").unlink()
+    source = BASE.replace("    plan(rank)", "    plan(  # only in large jobs\n rank,\n)")
+    with changed({}, {"ours.py": source}, "-c", "import ours; ours.main(0, 8)") as change:
+        assert change.lines_not_run() == []
+
+
+def test_lines_that_ran_are_those_that_pythons_tracer_sees() -> None:
+    """The whole of a module from the standard library is new."""
+    source = Path(difflib.__file__).read_text()
+    use = "import mine; list(mine.ndiff(['one', 'two', 'n'], ['ore', 'tree', 'n']))"
+    traced = f"""
+import sys
+lines = set()
+def trace(frame, event, _):
+    if frame.f_code.co_filename.endswith("mine.py"):
+        lines.add(frame.f_lineno)
+        return trace
+sys.settrace(trace)
+{use}
+sys.settrace(None)
+print(*lines)
+"""
+    with changed({"README": ""}, {"mine.py": source}, "-c", use) as change:
+        assert not list(Path.cwd().glob("__pycache__/mine*")), "marked code was cached"
+        output = subprocess.run([sys.executable, "-c", traced], capture_output=True, check=True)
+        seen = set(map(int, output.stdout.split()))
+        statements = change.coverage.changed
+        ran = [each.line for each in statements if change.coverage.has_run(each)]
+        assert ran == [each.line for each in statements if seen & set(each.statement.lines)]
+        assert 100 < len(ran) < len(statements) - 100
+
+
+def test_nearest_changed_line_is_the_one_that_the_failing_function_uses() -> None:
+    base = {
+        "mine.py": "import pods\ndef main(rank, n):\n    pods.log()\n    wait(n)\n"
+        "def wait(n):\n    count = pods.count(n)\n    return count\n",
+        "pods.py": "def log():\n    return 1\ndef unused():\n    return 1\n"
+        "def count(n):\n    return 1\n",
+    }
+    candidate = {"pods.py": base["pods.py"].replace("return 1", "return 2")}
+    with changed(base, candidate, "main.py", 0, 8) as change:
+        assert change.nearest_line("mine.py:7", is_native=False) == ("pods.py:6", None)
+        assert change.nearest_line("mine.py:3", is_native=False) == ("pods.py:2", None)
+        assert change.has_line("pods.py:6") and not change.has_line("mine.py:7")
+
+
+def test_changed_line_of_a_library_has_its_function() -> None:
+    source = "static int first(int n) {\n  return n;\n}\n\nvoid* root(void* args) {\n  loop();\n}\n"
+    candidate = source.replace("return n", "return n + 0").replace("loop();", "scan();\n  loop();")
+    with changed({"boot.cc": source}, {"boot.cc": candidate}, "-c", "") as change:
+        assert change.nearest_line("root", is_native=True) == ("boot.cc:6", "root")
+        assert change.nearest_line("first", is_native=True) == ("boot.cc:2", "first")
+
+
+@pytest.mark.parametrize(
+    ("line", "may_lift_limit"),
+    [
+        ("delay = min(rank, cap)", True),
+        ("CAP_S = 5", True),
+        ("host = '10.0.0.2'", False),
+        ("key = f'a/{rank}'  # > 99", False),
+    ],
+)
+def test_removed_line_may_have_been_a_limit(line: str, may_lift_limit: bool) -> None:
+    with changed({"mine.py": f"{line}\n"}, {"mine.py": "pass\n"}, "-c", "") as change:
+        assert change.may_lift_limit == may_lift_limit
