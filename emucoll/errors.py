@@ -39,6 +39,8 @@ class ErrorCode(StrEnum):
     # The code under test is at fault.
     WRONG_DATA = "wrong-data"
     WRONG_ALGORITHM = "wrong-algorithm"
+    WRONG_RING = "wrong-ring"
+    OVERWRITTEN_KEY = "overwritten-key"
     RANK_RAISED = "rank-raised"
     COLLECTIVE_MISMATCH = "collective-mismatch"
     CONNECTION_CLOSED = "connection-closed"
@@ -170,17 +172,24 @@ class PreflightRefused(UsageError):
 
 
 class AlgorithmError(UsageError):
-    """A rank of the user's algorithm did something wrong in a dry run, before any process was
-    started. Its exit code is that of a rank that fails in a run.
+    """A rank of the user's algorithm did something wrong in a dry run, or in a simulation that is
+    a part of a larger command. Its exit code is that of a rank that fails in a run.
     """
 
     error_code = ErrorCode.WRONG_ALGORITHM
 
     def __init__(
-        self, what: str, evidence: str, line: str, rank: int, peer: int | None, nranks: int
+        self,
+        what: str,
+        evidence: str,
+        line: str,
+        rank: int,
+        peer: int | None,
+        nranks: int,
+        code: str = ErrorCode.WRONG_ALGORITHM,
     ) -> None:
         """`line` is the place to look at, as FILE:LINE."""
-        super().__init__(what, evidence, line, rank, peer, nranks)
+        super().__init__(what, evidence, line, rank, peer, nranks, code, error_code=ErrorCode(code))
         self.nranks = nranks
         self.what, self.evidence, self.line, self.rank, self.peer = what, evidence, line, rank, peer
 

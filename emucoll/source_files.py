@@ -7,6 +7,7 @@ module or runs any of its code.
 """
 
 import ast
+import inspect
 import os
 import re
 import sys
@@ -17,6 +18,7 @@ from functools import cache
 from importlib.machinery import PathFinder
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
+from types import FrameType
 from typing import Any, NamedTuple
 
 _PACKAGE = os.path.dirname(os.path.abspath(__file__))
@@ -28,6 +30,7 @@ _IN_PACKAGES = re.compile(r".*/(?:site|dist)-packages/(.+)")
 _CONFIGURATIONS = (".toml", ".yaml", ".yml", ".py")
 """An argument with another ending, such as `.json`, may well be a file that the script writes."""
 _IMPORT_FUNCTIONS = ("import_module", "__import__")
+_CAN_AWAIT = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
 class _Location(NamedTuple):
@@ -44,6 +47,26 @@ def is_users_file(file: str) -> bool:
     if file.startswith(_OWN_FILES):
         return False
     return not file.startswith(_STANDARD_LIBRARY) or "site-packages" in file
+
+
+_is_users_file = cache(is_users_file)
+
+
+def awaiting_frames(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield the frames of a running coroutine and of those that await it. The frames beyond them
+    are the event loop's, or those of another rank that has resumed this one.
+    """
+    while frame is not None and frame.f_code.co_flags & _CAN_AWAIT:
+        yield frame
+        frame = frame.f_back
+
+
+def awaiting_line() -> tuple[str, int] | None:
+    """Return the file and the line at which the user's code awaits the calling coroutine."""
+    for frame in awaiting_frames(sys._getframe(1)):
+        if _is_users_file(frame.f_code.co_filename):
+            return frame.f_code.co_filename, frame.f_lineno
+    return None
 
 
 def is_installed(path: str, module_name: str) -> bool:

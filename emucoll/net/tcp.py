@@ -33,6 +33,7 @@ from emucoll.net.waits import (
     wait_readable,
     wait_writable,
 )
+from emucoll.source_files import awaiting_line
 
 SCRATCH_BYTES = 256 * 1024
 """The most bytes that `recv_some` returns. With smaller reads, the kernel's TCP memory fills up."""
@@ -202,6 +203,8 @@ class TcpNetwork:
         """The receive buffer of accepted connections; None lets the kernel tune it, as
         NCCL does.
         """
+        self.notes_lines = False
+        """Whether connections get `opened_at`. Reading the stack costs each rank 400 bytes."""
         self._family = socket.AF_INET6 if ":" in source else socket.AF_INET
         self.dispatcher = Dispatcher(self.epoll, self.channels, self.counters, after_dispatch)
 
@@ -300,7 +303,10 @@ class TcpNetwork:
         except BaseException:
             sock.close()
             raise
-        return self._channel_type(self, sock, fd, False)
+        channel = self._channel_type(self, sock, fd, False)
+        if self.notes_lines:
+            channel.opened_at = awaiting_line()
+        return channel
 
     async def _finish_connect(
         self, sock: socket.SocketType, address: Address, deadline_s: float

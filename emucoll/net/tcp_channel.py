@@ -70,6 +70,7 @@ class TcpChannel(Pollable):
         "_registered",
         "_sock",
         "bound",
+        "opened_at",
     )
 
     def __init__(self, network: Sockets, sock: socket.SocketType, fd: int, readable: bool) -> None:
@@ -86,6 +87,8 @@ class TcpChannel(Pollable):
         self._readable = readable
         self._gone = self._registered = False
         self.bound = SEND_BOUND_BYTES
+        self.opened_at: tuple[str, int] | None = None
+        """The file and the line of the user's code that has connected, if that was noted."""
         network.channels[fd] = self
 
     # -- sending
@@ -333,6 +336,16 @@ class TcpChannel(Pollable):
     def peer_address(self) -> Address:
         """Return the peer's address. Raises OSError if the connection has ended."""
         return Address(*self._sock.getpeername())
+
+    def leads_to(self, other: "TcpChannel") -> bool:
+        """Return whether this end and `other` are the two ends of one open connection."""
+        own, far = self._sock, other._sock
+        try:
+            return bool(
+                own.getpeername() == far.getsockname() and far.getpeername() == own.getsockname()
+            )
+        except OSError:
+            return False
 
     # -- lending the descriptor to a `Borrower`
 

@@ -40,6 +40,7 @@ class VirtualChannel(Pollable):
         "causes",
         "latency_s",
         "network",
+        "opened_at",
         "peer",
         "unread",
     )
@@ -52,6 +53,8 @@ class VirtualChannel(Pollable):
         self.latency_s = latency_s
         self.peer: VirtualChannel = self
         """The other end. The attribute is deleted when both ends are closed."""
+        self.opened_at: tuple[str, int] | None = None
+        """The file and the line of the user's code that has connected, if that was noted."""
         self.bound = SEND_BOUND_BYTES
         self.causes: deque[Piece | None] | None = None
         """What caused each message that is on its way to this end, in order; None where causes are

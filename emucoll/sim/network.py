@@ -27,6 +27,7 @@ from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.path import Path, Piece, What
 from emucoll.sim.process import Serial as Serial
 from emucoll.sim.sleep import sleep_until
+from emucoll.source_files import awaiting_line
 
 FIRST_PORT, LAST_PORT = 1024, 65_535
 """The ports that the listeners of one address get, in ascending order."""
@@ -76,6 +77,8 @@ class VirtualWorld:
         """The number of connection requests that each listener dropped because its backlog was
         full.
         """
+        self.notes_lines = False
+        """Whether connections get `opened_at`. Reading the stack costs each rank 400 bytes."""
         self.max_descriptors: float = math.inf
         self.on_too_many_descriptors: Callable[[VirtualNetwork], None] = lambda network: None
         """Called when a process holds more than `max_descriptors`."""
@@ -179,6 +182,8 @@ class VirtualNetwork:
         if connecting.error is not None:
             raise connecting.error
         assert connecting.channel is not None
+        if self.world.notes_lines:
+            connecting.channel.opened_at = awaiting_line()
         return connecting.channel
 
     def woken(self, path: Path, cause: Piece | None) -> None:

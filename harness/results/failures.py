@@ -15,11 +15,13 @@ def error_from_exception(error: EmucollError) -> RunError:
     following lines are the evidence. A list of items that begin with "- " continues the first line.
     """
     if isinstance(error, AlgorithmError):
+        is_dry_run = error.error_code == ErrorCode.WRONG_ALGORITHM
+        finder = "a dry run without a network" if is_dry_run else "a simulation"
         return RunError(
             code=error.error_code,
             what=error.what,
             evidence=error.evidence,
-            cause="a dry run without a network found a mistake in the algorithm",
+            cause=f"{finder} found a mistake in the algorithm",
             next=f"Look at {error.line}.",
             rank=error.rank,
             peer=error.peer,

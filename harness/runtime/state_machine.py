@@ -192,7 +192,7 @@ class LimitReached:
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """All surviving ranks of a program have returned, but the run does not pass."""
+    """The ranks have produced a wrong result: a ring, or the return values of a program."""
 
     weight: ClassVar = BlameWeight.BROKEN
     error: RunError
@@ -207,9 +207,11 @@ class Interruption:
     stage: Stage
 
 
-Failure: TypeAlias = RankFailure | HarnessFailure | ProcessLoss | HostLoss | UsageMistake
+Failure: TypeAlias = (
+    RankFailure | HarnessFailure | ProcessLoss | HostLoss | UsageMistake | Rejection
+)
 """The troubles that the controller reports as events."""
-Trouble: TypeAlias = Failure | DeadlineMissed | Standstill | LimitReached | Rejection | Interruption
+Trouble: TypeAlias = Failure | DeadlineMissed | Standstill | LimitReached | Interruption
 """The reason why a run did not finish."""
 
 Event: TypeAlias = ProcessEvent | Failure | TimeUp | DeadlineReached | Interrupted
@@ -261,7 +263,14 @@ class RunStateMachine:
                 return self._end_run()
             case DeadlineReached():
                 return self._on_deadline()
-            case RankFailure() | HarnessFailure() | ProcessLoss() | HostLoss() | UsageMistake():
+            case (
+                RankFailure()
+                | HarnessFailure()
+                | ProcessLoss()
+                | HostLoss()
+                | UsageMistake()
+                | Rejection()
+            ):
                 return self._on_failure(event)
             case TimeUp():  # the wait for further failures, or for the workers' reports, is over
                 return self._end_run() if self.stage is Stage.DIAGNOSING else []

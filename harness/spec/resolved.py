@@ -105,6 +105,11 @@ class Resolved:
         """Return whether the plan has a barrier for the ranks of each host."""
         return any(isinstance(step, Barrier) for step in self.plan.steps)
 
+    @property
+    def has_users_formation(self) -> bool:
+        """Whether the formation's class is the user's, also if a plan has brought it."""
+        return not type(self.plan.formation).__module__.startswith("emucoll.")
+
     def job(
         self,
         *,

@@ -270,8 +270,7 @@ def test_a_ring_that_is_wired_wrongly_is_no_fault_of_the_data(
     (tmp_path / "mine.py").write_text(MINE)
     ended = emucoll("run", "-np", 16, "--formation", "mine:Turned", "--json", cwd=tmp_path)
     assert ended.exit_code == 1
-    assert ended.document["wrong"] > 16 * 15 / 2
-    assert "The formation has probably not connected each rank to" in ended.error["cause"]
+    assert ended.error["code"] == "wrong-ring"
 
 
 def test_an_allgather_that_is_none(emucoll: Commands, tmp_path: Path) -> None:

@@ -78,7 +78,7 @@ def test_a_formation_can_be_profiled_without_an_allgather(emucoll: Commands) -> 
 
 
 @pytest.mark.parametrize("world", [(), VIRTUAL], ids=["loopback", "virtual"])
-def test_a_formation_alone_verifies_nothing(emucoll: Commands, world: tuple[str, ...]) -> None:
+def test_a_formation_alone_verifies_no_block(emucoll: Commands, world: tuple[str, ...]) -> None:
     ended = emucoll("run", "-np", 8, "--allgather", "none", *world, "--json")
     result = ended.document
     assert (result["allgathers"], result["wrong"], result["work"]["ranks"]["messages"]) == (
@@ -86,7 +86,7 @@ def test_a_formation_alone_verifies_nothing(emucoll: Commands, world: tuple[str,
         None,
         48,
     )
-    assert "not-verified" in ended.warnings
+    assert "not-verified" not in ended.warnings
 
 
 def test_repeats(emucoll: Commands, tmp_path: Path) -> None:

@@ -212,7 +212,7 @@ def test_the_controller_ignores_clients_without_the_token(
             [hello(TOKEN, "worker 7")],  # and there is no such
             [m.encode(failed)],
             [m.encode(m.Broken(kind="usage", what="a lie"))],
-            [m.encode(m.Formed(addresses=b"", seconds=0.0))],
+            [m.encode(m.Formed(seconds=0.0))],
             [m.encode(m.Stop())],
             [b""],
             [HTTP],

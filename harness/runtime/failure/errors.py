@@ -181,14 +181,6 @@ def explain_wrong_data(run: RunResult, placement: Placement) -> RunError:
     [worker] = [index for index, share in enumerate(placement.shares) if first.rank in share]
     cause = f"Rank {first.peer} sent wrong bytes, or they were corrupted on their way from it."
     remedy = f"Look at rank {first.peer}."
-    bring_ups = max(1, len(run.restarts))  # `run.wrong` counts the blocks of all bring-ups
-    transfers = sum(gather.transfers or 0 for gather in run.allgathers) * bring_ups
-    if (run.wrong or 0) > transfers / 2:
-        cause = (
-            f"Most of the {transfers:,} blocks are wrong. The formation has probably not connected "
-            "each rank to rank - 1 and rank + 1 (mod n), or has swapped these two neighbours."
-        )
-        remedy = "Look at the Ring that the formation returns."
     corruptions = [] if run.spec is None else run.spec.faults(RankCorrupt)
     if injected := injected_cause(fault for fault in corruptions if fault.rank == first.peer):
         cause, remedy = f"Rank {first.peer} sent wrong bytes. {injected}", REMOVE_FAULTS

@@ -137,6 +137,8 @@ class Groups:
         call of `new_group`, by phase. `attempt` counts the earlier bring-ups of these ranks.
         """
         self.vectorize: VectorizeGather | None = None
+        self.check_ring: Callable[[Rank, Job, Ring], None] = lambda rank, job, ring: None
+        """Gets each member that has formed. Over sockets, the group's AllGathers check its ring."""
         self._spec, self._plan, self._group_plan = resolved.spec, resolved.plan, resolved.groups
         self._host_map = resolved.extent.host_map
         self._runs_host_barrier = self._plan.has_addresses(resolved.extent, self._spec.steps)
@@ -259,6 +261,7 @@ class Groups:
                 ring = await group_plan.formation.form(rank, job)
             else:  # a split finds its neighbours through the parent's connections
                 ring = await form_split(rank, job, membership.members, parent.p2p, parent.addresses)
+            self.check_ring(rank, job, ring)
             with rank.span("listen"):
                 # Like the parent, a group holds its ring and the plan's further listeners open.
                 listeners = (rank.network.listen() for _ in self._plan.listeners)

@@ -22,7 +22,8 @@ from emucoll.harness.runtime.ranks.allgather_progress import gathered_share
 from emucoll.harness.runtime.ranks.coroutine_gathers import CoroutineGathers
 from emucoll.harness.runtime.ranks.fault_injection import InjectedFault, KillingChannel, RankFaults
 from emucoll.harness.runtime.ranks.groups import Groups, Parent
-from emucoll.harness.runtime.rpc.messages import AllGatherResults, GroupResults, Setup
+from emucoll.harness.runtime.ranks.ring_ends import is_checkable, unmatched_ends
+from emucoll.harness.runtime.rpc.messages import AllGatherResults, GroupResults, RingReport, Setup
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.net.base import Address, Listener
 from emucoll.net.delay import LateChannel
@@ -155,6 +156,7 @@ class Initialization:
             setup.attempt,
         )
         self.rings: list[Ring | None] = [None] * setup.count
+        self.is_ring_checked = True
         self._job: Job | None = None
 
     def start(self, job: Job, group_ids: tuple[UniqueId, ...]) -> None:
@@ -192,15 +194,16 @@ class Initialization:
         ring = self.rings[slot]
         return () if ring is None else (ring.listener, *self._extra_listeners[slot])
 
-    def published_addresses(self) -> bytes:
-        """Return the addresses of all ranks' listeners, 28 bytes each; zeros for external ranks."""
+    def report_ring(self) -> RingReport:
+        """Return the listeners and the connections of the ranks that have formed over sockets."""
         packed, zeros = bytearray(), bytes(ADDRESS_BYTES * len(self.plan.published))
         for listeners in map(self._listeners_of, range(len(self.rings))):
             for listener in listeners:
                 packed += pack_address(listener.address)
             if not listeners:
                 packed += zeros
-        return bytes(packed)
+        ends = unmatched_ends(self.rings, self._setup.first) if self._spec.nranks > 1 else []
+        return RingReport(addresses=bytes(packed), unmatched_ends=ends)
 
     def make_tables(self, addresses: bytes | None, first_rank: int, ranks: int) -> None:
         """Prepare the records against which the AllGathers are verified.
@@ -306,6 +309,7 @@ class Initialization:
             name = self._resolved.formation_name
             raise UsageError(f"formation {name} returned {ring!r}: expected a Ring")
         self.rings[rank.slot] = ring
+        self.is_ring_checked &= is_checkable(ring)
         if self.plan.listeners:
             with rank.span("bootstrap.listen"):
                 extra_listeners = tuple(rank.network.listen() for _ in self.plan.listeners)

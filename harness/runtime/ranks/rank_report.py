@@ -76,4 +76,5 @@ def report_ranks(
         started_at=started_at,
         began=began,
         program=program,
+        is_ring_checked=initialization.is_ring_checked,
     )

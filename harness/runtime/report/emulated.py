@@ -28,7 +28,7 @@ _MILD_WARNINGS = (
     *("start-window", "saturated-both-ways", "no-barrier"),
     *("backlog_store", "backlog_root", "store-not-kept", "not-compiled"),
 )
-_WARNINGS_IN_VERDICT = ("steps", "not-verified")
+_WARNINGS_IN_VERDICT = ("steps",)
 """The warnings that the verdict of a successful run makes needless."""
 
 
@@ -117,9 +117,12 @@ class RunReporter:
         gathers, ranks = self.result.allgathers, self.all_ranks
         if not self.workload.forms_ring:
             return f"{ranks} finished."
+        verified = "emucoll verified each rank's neighbours."
+        if any(warning.code == "not-verified" for warning in self.result.warnings):
+            verified = "The ring was not verified."
         if not gathers:
-            return f"{ranks} formed the ring. No AllGather ran, so nothing has verified the ring."
-        verified = "No block was verified."
+            return f"{ranks} formed the ring. {verified} No AllGather ran."
+        verified += " No block was verified."
         if self.verified_blocks:
             blocks = pluralize(self.verified_blocks, "block")
             verified = f"emucoll verified every byte of the {blocks} that arrived."

@@ -16,7 +16,6 @@ from emucoll.harness.spec.layouts import short_sizes
 from emucoll.harness.spec.library_plan import MAX_REACH, LibraryPlan
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
-from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.releases import substitution_text
 from emucoll.plans.revisions import CORRECTIONS, FIRST_REVISION
 from emucoll.wire.nccl import layout_of_size
@@ -103,9 +102,14 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
             "counts are valid for a cluster, but the CPU times are not."
         )
         yield "in-ring-order", text
-    if not gathers and outcome.trouble is None and workload_of(spec).has_metric("wrong"):
-        text = "No AllGather ran, so nothing has checked that each rank has the right neighbours."
+    if not all(report.is_ring_checked for report in outcome.finished.values()):
+        text = (
+            "The formation returns objects of its own in place of connections, so emucoll could "
+            "not check that each rank has the right neighbours."
+        )
         yield "not-verified", text
+    elif spec.external_ranks and not gathers and outcome.trouble is None:
+        yield "not-verified", "No AllGather ran, so the external ranks' neighbours are unchecked."
     if placement.window is not None:
         text = (
             f"Only {pluralize(placement.window, 'rank')} per worker joined the ring at any one "

@@ -8,7 +8,7 @@ module knows nothing of sockets.
 
 import operator
 from functools import reduce
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -22,7 +22,7 @@ from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.rpc.host_messages import HostMessage
 from emucoll.harness.spec.run import Spec
 
-PROTOCOL = 12
+PROTOCOL = 13
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """
@@ -224,18 +224,40 @@ class Progress(Message, frozen=True, kw_only=True, tag="progress"):
     """The share of the AllGathers' work that is done, from 0 to 1."""
 
 
-class Formed(Message, frozen=True, kw_only=True, tag="formed"):
-    """All ranks of the worker have formed. `addresses` are those of each rank's listeners in the
-    plan's order (`Plan.published`), 28 bytes each, for verification only.
+RingSide: TypeAlias = Literal["next", "prev"]
+
+
+class RingEnd(msgspec.Struct, frozen=True, array_like=True):
+    """A rank's end of a connection of the ring."""
+
+    rank: int
+    side: RingSide
+    own: str
+    far: str
+    """`HOST:PORT` of this end and of the other. Both are empty if the rank has closed it."""
+    line: str | None
+    """The line of the user's code at which the rank has opened it."""
+
+
+class RingReport(Message, frozen=True, kw_only=True, tag="ring"):
+    """What the controller needs to check the ring. A worker sends it before `Formed`, or else when
+    the run hangs. `addresses` are those of each rank's listeners in the plan's order
+    (`Plan.published`), 28 bytes each, and zeros for a rank that has not formed.
     """
 
     addresses: bytes
+    unmatched_ends: list[RingEnd]
+
+
+class Formed(Message, frozen=True, kw_only=True, tag="formed"):
+    """All ranks of the worker have formed."""
+
     seconds: float
 
 
 class Records(Message, frozen=True, kw_only=True, tag="records"):
-    """What the ranks of all workers have published (`Formed`), in rank order. `addresses` is None
-    if no record holds an address.
+    """What the ranks of all workers have published (`RingReport`), in rank order. `addresses` is
+    None if no record holds an address.
     """
 
     addresses: bytes | None
@@ -344,6 +366,8 @@ class Finished(Message, frozen=True, kw_only=True, tag="finished"):
     dropped: list[str]
     """Why connections of unexpected clients were rejected: the first few of `dropped_count`."""
     dropped_count: int
+    is_ring_checked: bool = True
+    """False if a formation has returned objects of its own that hide the connections."""
     program: ProgramReport | None = None
     spans: "Spans | None" = None
     series: dict[str, list[float]] = {}

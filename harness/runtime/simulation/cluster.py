@@ -15,6 +15,7 @@ import numpy as np
 from emucoll.errors import EmucollError
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
 from emucoll.formation.tcpstore import TcpStoreRing
+from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.results.schema import FullQueue
 from emucoll.harness.runtime.failure.accept_queues import fullest_queues
 from emucoll.harness.runtime.outcome import Outcome
@@ -23,9 +24,11 @@ from emucoll.harness.runtime.ranks.state import (
     rank_failure_report,
     waiting_ranks,
 )
+from emucoll.harness.runtime.simulation.ring_check import VirtualRingCheck
 from emucoll.harness.runtime.state_machine import (
     HarnessFailure,
     RankFailure,
+    Rejection,
     Stage,
     Trouble,
 )
@@ -37,7 +40,7 @@ from emucoll.harness.spec.resolved import Resolved
 from emucoll.net.base import Address
 from emucoll.net.kernel_limits import STORE_BACKLOG
 from emucoll.net.waits import DirectTask
-from emucoll.rank import Job, Rank
+from emucoll.rank import Job, Rank, Ring
 from emucoll.servers.root import RootServer
 from emucoll.servers.root_state import state_of_root
 from emucoll.servers.store import StoreServer
@@ -88,6 +91,7 @@ class SimulatedCluster:
         self.store_handshake_s = spec.handshake_s + sum(pauses_s)
         """A store that is paused must not take the silence of its clients for their fault."""
         self.world = self.world_type(self.loop, setting.costs, jitter, links, path)
+        self.world.notes_lines = resolved.has_users_formation
         # Timing. The trace has no CPU times, since this thread's say nothing about a rank's.
         self.trace = Unmetered(spec.nranks, self.loop.time)
         self._root_spans: SpanLog | None = None
@@ -125,6 +129,7 @@ class SimulatedCluster:
         """The number of ranks that have finished, or that a program has lost for good."""
         self.formed = 0
         """The number of ranks that have formed the ring."""
+        self._ring_check = VirtualRingCheck(spec.nranks)
         self._failed: asyncio.Future[None] = self.loop.create_future()
 
     def may_do_without_ranks(self) -> bool:
@@ -298,6 +303,12 @@ class SimulatedCluster:
             if self.spec.leave is not None:
                 self.outcome.waiting[WORKER] = waiting_ranks(self.ranks, self.trace, self.totals)
             self.fail(RankFailure(WORKER, rank_failure_report(rank, error), self.loop.time()))
+
+    def check_ring(self, rank: Rank, job: Job, ring: Ring) -> None:
+        """End the run if a rank that has formed is not connected to its neighbours in `job`."""
+        error = self._ring_check.find_mistake(rank, job, ring, self.name_of)
+        if error is not None and self.outcome.trouble is None:
+            self.fail(Rejection(error, WRONG))
 
     def note_formed(self, count: int = 1) -> None:
         """Count ranks that have formed the ring. With the last one the AllGathers' stage begins."""

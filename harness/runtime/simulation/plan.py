@@ -116,6 +116,7 @@ class VectorizedInitialization(Initialization):
         self.vectorized_peers = VectorizedPeers(cluster, self._tagged_apart)
         self.start(job, cluster.group_ids)
         self._make_tables()
+        self._groups.check_ring = cluster.check_ring
         if strategy.vectorizes_groups:
             self._groups.vectorize = self._park_in_group
         self._barriers: VectorizedBarriers | None = None
@@ -260,10 +261,12 @@ class VectorizedInitialization(Initialization):
         return times
 
     async def _publish_addresses(self, rank: Rank) -> None:
-        """Write the listeners' addresses of a rank that has formed into the expected records, and
-        count the rank as formed. Vectorized AllGathers have no records.
+        """Check the ring of a rank that has formed, write its listeners' addresses into the
+        expected records, and count it as formed. Vectorized AllGathers have no records.
         """
-        listeners = self._listeners_of(rank.slot)
+        ring, listeners = self.rings[rank.slot], self._listeners_of(rank.slot)
+        assert ring is not None
+        self._cluster.check_ring(rank, self.job, ring)
         for gather in self.plan.gathers:
             if gather.phase not in self._vectorized_phases:
                 table = self._gather_calls[gather.phase].table

@@ -7,7 +7,8 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from emucoll.errors import HarnessError
+from emucoll.errors import ErrorCode, HarnessError
+from emucoll.harness.runtime.failure.wrong_ring import as_exception
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.result.assemble import OUTSIDE
 from emucoll.harness.runtime.simulation.groups import KindFigures
@@ -88,7 +89,9 @@ def group_phases(kinds: Sequence[KindFigures]) -> tuple[dict[str, float], dict[s
 
 
 def time_all_ranks(task: Task) -> Times:
-    """Simulate the communicator of all ranks in full. Raises HarnessError if that fails."""
+    """Simulate the communicator of all ranks in full. Raises AlgorithmError if its ring is wrong,
+    and HarnessError if it fails otherwise.
+    """
     spec = msgspec.structs.replace(task.spec, groups=(), group_init=None)
     resolved = with_calibrated_phases(resolve(spec), task.setting.init_s)
     leads_s: list[float] = []
@@ -103,6 +106,8 @@ def time_all_ranks(task: Task) -> Times:
             allgather_s = _time_after_last_start(simulator, resolved.plan.gathers[-1].phase)
 
     result = run_on_cluster(resolved, task.setting, on_success=note_ends)
+    if result.error is not None and result.error.code == ErrorCode.WRONG_RING:
+        raise as_exception(result.error, spec.nranks)
     if not result.ok or result.total_s is None:
         reason = "the reason is unknown" if result.error is None else result.error.what
         raise HarnessError(

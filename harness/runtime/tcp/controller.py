@@ -16,6 +16,7 @@ import numpy as np
 import zmq.asyncio
 
 from emucoll.errors import HarnessError
+from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.report.live.board import current_board
 from emucoll.harness.results.storage import Rendezvous
 from emucoll.harness.results.vitals import Vitals
@@ -25,6 +26,7 @@ from emucoll.harness.runtime.external.endpoints import (
     external_store,
 )
 from emucoll.harness.runtime.failure.program import is_timeout
+from emucoll.harness.runtime.failure.wrong_ring import find_wrong_end
 from emucoll.harness.runtime.outcome import BringUp, Outcome, Placement
 from emucoll.harness.runtime.processes.children import Process
 from emucoll.harness.runtime.processes.forkserver import RUN_MODULES
@@ -48,6 +50,7 @@ from emucoll.harness.runtime.state_machine import (
     Joined,
     ProcessLoss,
     RankFailure,
+    Rejection,
     Reported,
     RunStateMachine,
     Stage,
@@ -127,8 +130,7 @@ class Controller(Supervisor):
         self._workers_holding_results: set[str] = set()
         """On several hosts, the workers that are done and send their results once all are."""
         self._ready_servers: dict[str, messages.ServerReady] = {}
-        self._addresses: dict[str, bytes] = {}
-        """The packed addresses of the ranks' listeners, by worker."""
+        self._ring_reports: dict[str, messages.RingReport] = {}
         self._interrupt_count = 0
         self.interrupted_late = False
         """True if the user interrupted the run after all was done, so that the outcome doesn't show
@@ -278,8 +280,10 @@ class Controller(Supervisor):
                 self._handle_event(IsReady(name))
             case messages.Progress():
                 self._handle_progress(name, message)
+            case messages.RingReport():
+                self._ring_reports[name] = message
+                self._check_ring()
             case messages.Formed():  # all ranks of this worker have their place in the ring
-                self._addresses[name] = message.addresses
                 self.outcome.formed_s[name] = message.seconds
                 self.outcome.formation_s = max(self.outcome.formation_s or 0.0, message.seconds)
                 self._handle_event(AllFormed(name))
@@ -319,6 +323,14 @@ class Controller(Supervisor):
                 self._handle_event(failure(message.what))
             case _:
                 self._site.rpc.ignored_messages += 1
+
+    def _check_ring(self) -> None:
+        """Fail the run if all workers have reported their part of the ring, and it is wrong."""
+        if len(self._ring_reports) < len(self._workers):
+            return
+        reports = [self._ring_reports[name] for name in self._workers]
+        if (error := find_wrong_end(reports, self.spec.nranks)) is not None:
+            self._handle_event(Rejection(error, WRONG))
 
     def _handle_progress(self, name: str, progress: messages.Progress) -> None:
         """Keep and show a worker's progress. If libnccl's root or PyTorch's store is to be killed
@@ -379,7 +391,7 @@ class Controller(Supervisor):
         outcome.earlier.append(BringUp(outcome.formation_s, list(outcome.finished.values())))
         outcome.formation_s = None
         outcome.finished, outcome.progress, outcome.waiting = {}, {}, {}
-        self._addresses = {}
+        self._ring_reports = {}
         self._attempt += 1
         self._magic, self._comm_id = secrets.randbits(64), secrets.token_hex(4)
         self._send_setups()
@@ -554,4 +566,4 @@ class Controller(Supervisor):
         """
         if not any(gather.addresses for gather in self._resolved.plan.gathers):
             return None
-        return b"".join(self._addresses[name] for name in self._workers)
+        return b"".join(self._ring_reports[name].addresses for name in self._workers)

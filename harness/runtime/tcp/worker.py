@@ -103,6 +103,7 @@ class Worker:
             self._trace.spans = SpanLog(setup.count)
         self._series = TimeSeries(self._series_columns)
         self._network = make_network(setup.source, self._spec.hop_delay_s, self._trace.to_loop)
+        self._network.notes_lines = resolved.has_users_formation
         self._clock = TcpClock()
         self._loop = asyncio.get_running_loop()  # looking it up costs a system call
         self._admission_phase = self._trace.phase(ADMISSION)
@@ -218,6 +219,8 @@ class Worker:
             case messages.DumpStacks():
                 self.send_stacks()
             case messages.Dump():  # the run hangs: report whom each rank waits for
+                if self._formed_count < self._own_rank_count:
+                    self._rpc.send(self._initialization.report_ring())
                 self._rpc.send(waiting_ranks(self._ranks, self._trace, self._totals_s))
             case _:
                 raise AssertionError(f"unexpected {type(message).__name__}")
@@ -259,7 +262,7 @@ class Worker:
         initial_ranks = (self._setup.window or self._setup.count) + leader_count
         self._admit_first(min(initial_ranks, self._own_rank_count))
         if not self._own_rank_count:  # all are external, so no rank will send this
-            self._rpc.send(self._formed_message())
+            self._report_formed()
 
     def _begin_allgathers(self) -> None:
         """Release the ranks that wait for all others to form, and count the traffic from here."""
@@ -363,7 +366,7 @@ class Worker:
             self._finish()
         else:  # ranks of other workers may still need the threads and servers of these
             self._returned_at = self._clock.now()
-            self._rpc.send(self._formed_message())
+            self._report_formed()
 
     def _since_start_s(self) -> float:
         """Return the seconds since the ranks were started."""
@@ -375,14 +378,14 @@ class Worker:
         """
         self._formed_count += 1
         if self._formed_count == self._own_rank_count:
-            self._rpc.send(self._formed_message())
+            self._report_formed()
         self._admit_next_rank()
         return self._all_formed.wait(rank.span("bootstrap.barrier", peer="all"))
 
-    def _formed_message(self) -> messages.Formed:
-        return messages.Formed(
-            addresses=self._initialization.published_addresses(), seconds=self._since_start_s()
-        )
+    def _report_formed(self) -> None:
+        formed = messages.Formed(seconds=self._since_start_s())
+        self._rpc.send(self._initialization.report_ring())
+        self._rpc.send(formed)
 
     def _prepare_records(self, addresses: bytes | None, first_rank: int) -> None:
         """Prepare the records against which the AllGathers are verified, and report to be ready.

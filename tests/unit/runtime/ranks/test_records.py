@@ -8,7 +8,7 @@ import pytest
 
 from emucoll.collectives.table import RecordTable
 from emucoll.harness.runtime.outcome import Placement
-from emucoll.harness.runtime.rpc.messages import Records
+from emucoll.harness.runtime.rpc.messages import Records, RingReport
 from emucoll.harness.runtime.tcp.controller import Controller
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
@@ -23,7 +23,8 @@ def test_addresses_are_records(record_bytes: int) -> None:
     async def main() -> bytes | None:
         controller = Controller(resolved, Placement(SHARES, None), lambda _: None, lambda _: None)
         for index in reversed(range(12)):  # in whatever order they came
-            controller._addresses[f"worker {index}"] = b"%02d" % index
+            report = RingReport(addresses=b"%02d" % index, unmatched_ends=[])
+            controller._ring_reports[f"worker {index}"] = report
         return controller._published_addresses()
 
     expected = b"".join(b"%02d" % index for index in range(12))
@@ -43,7 +44,8 @@ def test_after_few_steps_a_worker_gets_the_addresses_that_it_needs(
         controller = Controller(resolved, Placement(shares, None), lambda _: None, lambda _: None)
         controller._site = SimpleNamespace(rpc=SimpleNamespace(send=sent.__setitem__))
         for index, share in enumerate(shares):
-            controller._addresses[f"worker {index}"] = b"".join(addresses[r] for r in share)
+            report = RingReport(addresses=b"".join(addresses[r] for r in share), unmatched_ends=[])
+            controller._ring_reports[f"worker {index}"] = report
         controller._send_records()
 
     asyncio.run(main())
