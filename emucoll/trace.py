@@ -18,6 +18,7 @@ from time import monotonic, thread_time
 from typing import Any, Protocol
 
 from emucoll.spans import SpanLog
+from emucoll.wire.tcpstore import Request
 
 LOOP = "loop"
 """The phase for CPU time that belongs to no rank: that of the event loop."""
@@ -50,6 +51,11 @@ class Strangers(list[str]):
 
 class Trace:
     """The phases and counters of `count` ranks that share one thread."""
+
+    on_store_request: Callable[[int, Request, object], None] | None = None
+    """An optional function that gets a rank's number, its request to the store and the reply. The
+    rank's own code is on the stack. A formation reports only its writes, and no replies.
+    """
 
     def __init__(self, count: int, now: Callable[[], float] = monotonic) -> None:
         """`now` reads the ranks' clock, in seconds."""

@@ -19,6 +19,8 @@ from emucoll.wire.tcpstore import (
     LENGTH_BYTES,
     NUMBER_BYTES,
     STOP_WAITING,
+    Op,
+    Request,
     add_request,
     decode_number,
     get_request,
@@ -168,11 +170,15 @@ class StoreClient:
     async def set(self, key: bytes, value: bytes) -> None:
         """Store a value under a key. The store does not answer."""
         self._rank.trace.requests += 1
+        if (note := self._rank.trace.on_store_request) is not None:
+            note(self._rank.rank, Request(Op.SET, (key,), (value,)), None)
         await self.channel.send(set_request(key, value))
 
     async def add(self, key: bytes, delta: int) -> int:
         """Add `delta` to the number under a key and return the new total."""
         self._rank.trace.requests += 1
+        if (note := self._rank.trace.on_store_request) is not None:
+            note(self._rank.rank, Request(Op.ADD, (key,), (), delta), None)
         await self.channel.send(add_request(key, delta))
         return decode_number(await self.channel.recv(NUMBER_BYTES))
 

@@ -321,6 +321,9 @@ def call(
         except (NetworkError, RemoteProtocolError, LocalProtocolError) as error:
             failure = pytorch_class(DistNetworkError)(str(error))
         else:
+            rank = connection.process.rank
+            if request is not None and rank.trace.on_store_request is not None:
+                rank.trace.on_store_request(rank.rank, request, result)
             if on_end is not None:
                 on_end(result)
             return result

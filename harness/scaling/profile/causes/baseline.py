@@ -170,7 +170,8 @@ def simulate_uneven_sizes(experiments: Experiments, baseline: Baseline) -> list[
         baseline.uneven_meters.append(meter)
         try:
             with experiments.budget.paused():
-                experiments.run(n, meter=meter, cost_s=2 + 4 * baseline.traces[next_larger].cost_s)
+                cost_s = 2 + 4 * baseline.traces[next_larger].cost_s
+                experiments.run(n, meter=meter, cost_s=cost_s, watches_keys=True)
             runs.append(SizeRun(n=n, outcome="finished"))
         except GivenUp as stop:
             if not experiments.was_interrupted:
@@ -190,9 +191,10 @@ def _run(experiments: Experiments, n: int, meter: TimeMeter | None) -> Trace:
     experiments.report(f"simulating {n:,} ranks")
     if _is_required(experiments, n):
         with experiments.budget.paused():
-            return experiments.run(n, meter=meter)
+            return experiments.run(n, meter=meter, watches_keys=True)
     # A prediction may be a little too low, and giving up would waste what was simulated.
-    return experiments.run(n, meter=meter, cost_s=experiments.budget.left_s(1.4 * BUDGET_SHARE))
+    cost_s = experiments.budget.left_s(1.4 * BUDGET_SHARE)
+    return experiments.run(n, meter=meter, cost_s=cost_s, watches_keys=True)
 
 
 def _simulate_size(experiments: Experiments, baseline: Baseline, n: int) -> None:

@@ -13,9 +13,17 @@ from emucoll.errors import AlgorithmError, ErrorCode
 from emucoll.harness.exit_codes import USAGE, WRONG
 from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.results.schema import RunError
+from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.signals import record_signals
 from emucoll.harness.scaling.profile.budget import Budget
+from emucoll.harness.scaling.profile.causes.key_writes import (
+    Collision,
+    CollisionLog,
+    KeyHabits,
+    SmallJobLog,
+)
 from emucoll.harness.scaling.profile.causes.meters import Meter
+from emucoll.harness.scaling.profile.causes.overwrites import MAX_SMALL_JOB
 from emucoll.harness.scaling.profile.causes.traced_formation import TracedFormation
 from emucoll.harness.scaling.profile.causes.traced_program import TracedProgram
 from emucoll.harness.scaling.profile.causes.traced_run import Limits, Trace, TracedRun
@@ -61,6 +69,9 @@ class Experiments:
         """What the user's code is called. The names of its phases begin with this, too."""
         self.pauses: frozenset[Site] = frozenset()
         """The sleeps with which ranks poll, once they are known."""
+        self.key_habits = KeyHabits()
+        self.collisions: dict[int, list[Collision]] = {}
+        """By size, from the runs that have watched the keys of a job that is not small."""
         self.has_own_tracer = False
         self.may_be_interrupted = False
         """Whether enough sizes have finished for an answer, should the user press Ctrl-C."""
@@ -104,9 +115,10 @@ class Experiments:
         meter: Meter | None = None,
         cost_s: float = math.inf,
         events: float = math.inf,
+        watches_keys: bool = False,
     ) -> Trace:
-        """Simulate `n` ranks for at most `cost_s` and `events`. Raises GivenUp and
-        SimulationFailed.
+        """Simulate `n` ranks for at most `cost_s` and `events`. With `watches_keys`, add to
+        `key_habits` or `collisions`. Raises GivenUp and SimulationFailed.
         """
         self._check_signals()
         if self._uncollected_events > _EVENTS_PER_COLLECTION:
@@ -128,7 +140,7 @@ class Experiments:
             pauses=self.pauses,
             limits=Limits(cost_s=cost_s, events=events),
         )
-        outcome = run.run()
+        outcome = self._run_watching_keys(run) if watches_keys else run.run()
         self._uncollected_events += run.loop.events
         if outcome.trouble is not None:
             failure = SimulationFailed.of(run.spec, outcome)
@@ -159,6 +171,19 @@ class Experiments:
             cost_s=run.cost_s,
             timeouts=run.loop.timeouts,
         )
+
+    def _run_watching_keys(self, run: TracedRun) -> Outcome:
+        n = run.spec.nranks
+        # Where -np has left no small size, the smallest one has to stand in.
+        is_small = n <= MAX_SMALL_JOB or (n == min(self.spec.n) and not self.key_habits.own)
+        log = SmallJobLog() if is_small else CollisionLog()
+        run.trace.on_store_request = log.note
+        outcome = run.run()
+        if isinstance(log, SmallJobLog):
+            log.add_to(self.key_habits)
+        else:
+            self.collisions[n] = log.collisions(has_finished=outcome.trouble is None)
+        return outcome
 
     def attempt(
         self,

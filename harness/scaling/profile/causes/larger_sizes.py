@@ -1,9 +1,16 @@
 """Adds to the small sizes what they cannot show: the target, uneven sizes, thresholds, timeouts,
-and the branches that never ran.
+overwritten keys, and the branches that never ran.
 """
 
+from collections import defaultdict
+from itertools import chain
+
+from msgspec.structs import replace
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.results.program import ProgramCall
-from emucoll.harness.results.schema import JobFailure, RunWarning
+from emucoll.harness.results.schema import JobFailure, RunError, RunWarning
 from emucoll.harness.scaling.profile.causes.allowance import expect
 from emucoll.harness.scaling.profile.causes.baseline import Baseline, simulate_uneven_sizes
 from emucoll.harness.scaling.profile.causes.branches import (
@@ -15,6 +22,7 @@ from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.corrections import Corrections
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.memory import Allocation
+from emucoll.harness.scaling.profile.causes.overwrites import KeyJudge
 from emucoll.harness.scaling.profile.causes.ranking import Ranking
 from emucoll.harness.scaling.profile.causes.slow_lines import (
     find_race,
@@ -27,10 +35,16 @@ from emucoll.harness.scaling.profile.causes.threshold import ThresholdSearch
 from emucoll.harness.scaling.profile.causes.timeouts import ProjectedTimeouts, project_timeouts
 from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
 from emucoll.harness.scaling.profile.simulate import SimulationFailed
-from emucoll.harness.scaling.profile.size_runs import failed_run, is_timeout_or_limit
+from emucoll.harness.scaling.profile.size_runs import (
+    describe_failure,
+    failed_run,
+    is_timeout_or_limit,
+)
 
 _SEARCH_SHARE = 0.3
 """The share of the budget for the sizes above a threshold."""
+_CONSEQUENCES = (ErrorCode.HANG, ErrorCode.WRONG_RING)
+"""How a run fails far from the line at which a rank's value was lost."""
 
 
 class LargerSizes:
@@ -89,6 +103,7 @@ class LargerSizes:
             if self._target_run is None:
                 target_run.cancel("The profile was interrupted.")
                 self._note_target(target_run)
+        self._judge_keys()
         if self._fails or is_refuted:
             return
         if timeouts.expiring is not None and not self._has_finished_target():
@@ -178,6 +193,35 @@ class LargerSizes:
     def _note_failure(self, run: SizeRun) -> None:
         size = "" if run.n == self._target else f"It fails with {run.n:,} ranks already. "
         self._fails.append(JobFailure(what=f"{size}{run.reason}", location=run.location))
+
+    def _judge_keys(self) -> None:
+        """Report the largest size at which ranks have overwritten a key that was not theirs."""
+        experiments = self._experiments
+        is_program = not experiments.spec.workload.forms_ring
+        judge = KeyJudge(experiments.key_habits, experiments.entry, is_program)
+        by_size = defaultdict(list, experiments.collisions)
+        for n, observation in self._observations.items():
+            by_size[n] = [*by_size[n], *observation.collisions]
+        overwrites: dict[int, RunError] = {}
+        for n, collisions in by_size.items():
+            if (error := judge.find_overwrite(collisions)) is not None:
+                overwrites[n] = error
+        if overwrites:
+            self._note_overwrites(overwrites)
+        else:
+            self._warnings += judge.warn_of_undecided(chain(*by_size.values()))
+
+    def _note_overwrites(self, overwrites: dict[int, RunError]) -> None:
+        """Put an overwritten key first, and in place of a failure that is its usual consequence."""
+        failure, other_fails, self._fails = self.failure, self._fails, []
+        if failure and failure.n in overwrites and failure.plain_error.code in _CONSEQUENCES:
+            error, consequence = overwrites[failure.n], describe_failure(failure.plain_error)
+            error = replace(error, cause=f"{error.cause} The run then failed. {consequence}")
+            spec = self._experiments.spec.virtual_run_spec(failure.n)
+            self.failure, other_fails = SimulationFailed.with_error(spec, error, WRONG), []
+        largest = max(overwrites)
+        self._note_failure(failed_run(largest, overwrites[largest]))
+        self._fails += other_fails
 
     def _run_for_branches(self) -> None:
         """Only a few ranks have counted their lines, so another may have taken a branch."""

@@ -7,6 +7,7 @@ import msgspec
 
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunError
+from emucoll.harness.scaling.profile.causes.key_writes import Collision
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.programs.calls import CallSite
 from emucoll.sim.causes.trail import Line
@@ -86,6 +87,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     only_ranks: list[tuple[Line, int]] = []
     """The lines at which a single rank computes, with that rank."""
     calls: list[ProgramCall] = []
+    collisions: list[Collision] = []
     memory: MemoryOfRank | None = None
     entered_blocks: list[tuple[str, int]] = []
     """The file and the first line of each block of `branches` that has run."""

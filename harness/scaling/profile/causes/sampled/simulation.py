@@ -21,6 +21,7 @@ from emucoll.harness.runtime.ranks.program import ProgramRanks, describe_site
 from emucoll.harness.runtime.simulation.progress import describe_places
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.validation import validate_run
+from emucoll.harness.scaling.profile.causes.key_writes import CollisionLog
 from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Ending,
     MemoryOfRank,
@@ -138,6 +139,7 @@ class SampledSimulation:
         self._is_watched = self._is_asked = False
         self._sampler = CpuSampler(self._charge, self._note_memory)
         self._run: _Run | None = None
+        self._keys = CollisionLog()
         self._allocated_bytes: dict[int, Counter[Stack]] = defaultdict(Counter)
         self._held_bytes: Counter[int] = Counter()
         self._peak_bytes: Counter[int] = Counter()
@@ -158,6 +160,7 @@ class SampledSimulation:
             is_loaded = True
             validate_run(resolved)
             run = _Run(resolved, replace(setting_of(spec, cluster), limits=cluster.limits))
+            run.trace.on_store_request = self._keys.note
             run.on_end = self._end_with_outcome
             run.on_lack_of_memory = partial(self._end, "out-of-memory")
             run.timeline, self._run = Timeline(run.loop, self._is_polling), run
@@ -289,6 +292,7 @@ class SampledSimulation:
             busy=_at_retried_call(self._sampler.busiest_stack(), retried),
             only_ranks=[(refined((line,))[-1], rank) for line, rank in only_ranks.items()],
             calls=list(map(describe_site, self._sites())),
+            collisions=self._keys.collisions(has_finished=ending == "finished"),
             memory=memory,
             cpu_s=process_time(),
             peak_rss_bytes=peak_rss_bytes(),

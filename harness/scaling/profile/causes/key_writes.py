@@ -1,0 +1,275 @@
+"""Records which ranks write to which keys of the store, and from which lines.
+
+Small jobs show what a line means to do (`KeyHabits`). Large jobs show where two ranks have met at
+one key (`CollisionLog`). `overwrites.py` compares the two.
+"""
+
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import NamedTuple, TypeAlias
+from zlib import crc32
+
+from emucoll.harness.scaling.profile.causes.users_lines import (
+    Owner,
+    line_of,
+    owner_of,
+    running_line,
+)
+from emucoll.programs.calls import STARTED_AT
+from emucoll.programs.process import CURRENT
+from emucoll.sim.causes.trail import Line
+from emucoll.source_files import awaiting_frames
+from emucoll.wire.tcpstore import Op, Request
+
+Stack: TypeAlias = tuple[Line, ...]
+"""The user's lines that have led to a write, the outermost first. A helper that writes for several
+callers has a stack for each.
+"""
+MAX_SHARDS = 4096
+"""`append` and `compare_set` destroy no value, and code spreads them over a fixed number of keys on
+purpose. Such keys are shared in large jobs only. So a line that already shares keys among this many
+ranks is taken to mean it. The number is a judgement: more shards than a store has use for, and
+fewer than the 15 or 16 bits at which an id wraps around.
+"""
+_MAX_PATTERNS = 16
+"""The most collisions that are kept for two lines. Hashed keys may each have another pattern."""
+_WRITES = frozenset({Op.SET, Op.MULTI_SET, Op.APPEND, Op.COMPARE_SET, Op.ADD})
+# A global is faster to look up than the member of an enum.
+_ADD, _COMPARE_SET, _DELETE_KEY = Op.ADD, Op.COMPARE_SET, Op.DELETE_KEY
+_BITS = 24
+"""The width of a packed rank. A simulation of more ranks would need 100 GiB."""
+_NO_RANK = _MASK = (1 << _BITS) - 1
+_DELETED, _COUNTER = 1 << 32, 2 << 32
+"""Stand in place of a value's checksum, which has 32 bits."""
+
+
+def pattern_of(key: bytes) -> bytes:
+    """Return a key without its decimal and hexadecimal digits. That tells apart the kinds of key
+    that one line writes, as in a loop or a `multi_set`.
+    """
+    return key.translate(None, b"0123456789abcdef")
+
+
+@dataclass(slots=True)
+class WriteSite:
+    """One operation at one stack, and which ranks have made it in one run."""
+
+    index: int
+    stack: Stack
+    op: Op
+    lowest_rank: int = _NO_RANK
+    second_rank: int = _NO_RANK
+    """The two lowest ranks that write here."""
+    shared_from: int = _NO_RANK
+    """The lowest rank with which one of the site's keys has a second writer."""
+
+
+class Collision(NamedTuple):
+    """Two ranks have written different values to one key."""
+
+    key: str
+    """The key's bytes, decoded as Latin-1."""
+    sites: tuple[WriteSite, WriteSite]
+    ranks: tuple[int, int]
+    """The earlier and the later writer."""
+
+
+class _Sites:
+    """Finds the site of a request of the running rank."""
+
+    def __init__(self) -> None:
+        self.all: list[WriteSite] = []
+        self._by_stack: dict[tuple[Stack, Op], WriteSite] = {}
+        self._by_instructions: dict[int, WriteSite] = {}
+
+    def find(self, op: Op, caller: FrameType) -> WriteSite:
+        """Return the site of the request that `caller` makes."""
+        # A program's thread has a stack of its own, but a formation runs on top of the event loop.
+        frames = _thread_frames if CURRENT.get() is not None else awaiting_frames
+        started_at = STARTED_AT.get()
+        # This runs for every write, and the numbers of lines take long to compute.
+        path: list[int] = [op, 0 if started_at is None else started_at[1]]
+        for frame in frames(caller):
+            path += id(frame.f_code), frame.f_lasti
+        instructions = hash(tuple(path))
+        site = self._by_instructions.get(instructions)
+        if site is None:
+            own = [
+                each for each in frames(caller) if owner_of(each.f_code.co_filename) is Owner.USER
+            ]
+            # Each line counts once, so that a deeper recursion has the same stack.
+            stack = tuple(dict.fromkeys(map(running_line, own)))[::-1]
+            if not stack and started_at is not None:  # as after `pool.submit(store.set, ...)`
+                stack = (line_of(*started_at),)
+            site = self._by_instructions[instructions] = self._site_of(stack, op)
+        return site
+
+    def _site_of(self, stack: Stack, op: Op) -> WriteSite:
+        if (stack, op) not in self._by_stack:
+            self.all.append(WriteSite(len(self.all), stack, op))
+            self._by_stack[stack, op] = self.all[-1]
+        return self._by_stack[stack, op]
+
+
+def _thread_frames(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _is_write(request: Request) -> bool:
+    # Adding 0 is a way to poll.
+    return request.op in _WRITES and (request.op is not _ADD or request.number != 0)
+
+
+@dataclass
+class KeyHabits:
+    """What the lines of the user's code do with their keys in small jobs."""
+
+    own: dict[Stack, set[bytes]] = field(default_factory=lambda: defaultdict(set))
+    """For each stack that writes, the patterns of which several ranks had a key for themselves."""
+    several_writers: set[Stack] = field(default_factory=set)
+    shared: dict[frozenset[Stack], set[bytes]] = field(default_factory=lambda: defaultdict(set))
+    """The patterns of the keys that different ranks have written from one stack, or from two."""
+
+
+class SmallJobLog:
+    """Keeps every writer of every key of one small job."""
+
+    def __init__(self) -> None:
+        self._sites = _Sites()
+        self._writers: dict[bytes, dict[Stack, set[int]]] = defaultdict(lambda: defaultdict(set))
+        self._checkers: dict[bytes, set[int]] = defaultdict(set)
+        self._checked_first: set[bytes] = set()
+
+    def note(self, rank: int, request: Request, _reply: object) -> None:
+        """See Trace.on_store_request."""
+        if request.op is Op.CHECK:
+            for key in request.keys:
+                self._checkers[key].add(rank)
+        elif _is_write(request):
+            stack = self._sites.find(request.op, sys._getframe(1)).stack
+            for key in request.keys:
+                if key not in self._writers and rank in self._checkers.get(key, ()):
+                    self._checked_first.add(key)
+                self._writers[key][stack].add(rank)
+
+    def add_to(self, habits: KeyHabits) -> None:
+        """Add what this job has shown."""
+        ranks_by_pattern: dict[Stack, dict[bytes, set[int]]] = defaultdict(lambda: defaultdict(set))
+        for key, writers in self._writers.items():
+            pattern = pattern_of(key)
+            # In `if not store.check([key]): store.set(key, ...)`, timing decides how many write.
+            is_race = key in self._checked_first and len(self._checkers[key]) > 1
+            for stack, ranks in writers.items():
+                ranks_by_pattern[stack][pattern] |= ranks
+                for other_stack, other_ranks in writers.items():
+                    if is_race or len(ranks | other_ranks) > 1:
+                        habits.shared[frozenset((stack, other_stack))].add(pattern)
+        for stack, patterns in ranks_by_pattern.items():
+            habits.own[stack] |= {pattern for pattern in patterns if len(patterns[pattern]) > 1}
+            if len(set().union(*patterns.values())) > 1:
+                habits.several_writers.add(stack)
+
+
+class CollisionLog:
+    """Finds the keys of a large job that two ranks write with different values. It cannot know yet
+    which of them are meant to be shared, so it keeps an example of each kind.
+    """
+
+    def __init__(self) -> None:
+        self._sites = _Sites()
+        self._keys: dict[bytes, int] = {}
+        """For each key: its value's checksum, the site and the rank of the latest write, and its
+        lowest writer. They are packed into one integer, since a tuple takes three times the memory.
+        """
+        self._examples: dict[tuple[int, int], dict[bytes, Collision]] = defaultdict(dict)
+        self._lost_claims: dict[int, list[Collision]] = defaultdict(list)
+        """By rank, the calls of `compare_set` that it has lost and not made up for."""
+
+    def note(self, rank: int, request: Request, reply: object) -> None:
+        """See Trace.on_store_request."""
+        op, keys, values, _ = request
+        if op is _DELETE_KEY and (entry := self._keys.get(keys[0])) is not None:
+            self._keys[keys[0]] = (_DELETED << 3 * _BITS) | (entry % (1 << 3 * _BITS))
+        if not _is_write(request):
+            return
+        site = self._sites.find(op, sys._getframe(1))
+        if rank < site.second_rank and rank != site.lowest_rank:
+            site.lowest_rank, site.second_rank = sorted((site.lowest_rank, rank))
+        if op is _ADD:
+            self._write(site, rank, keys[0], _COUNTER)
+        elif op is _COMPARE_SET:
+            self._compare_set(site, rank, keys[0], values[1], has_won=reply == values[1])
+        else:
+            for key, value in zip(keys, values, strict=True):
+                self._write(site, rank, key, crc32(value))
+
+    def _write(self, site: WriteSite, rank: int, key: bytes, checksum: int) -> None:
+        lowest_rank = rank
+        if (entry := self._keys.get(key)) is not None:
+            lowest_rank = min(rank, entry & _MASK)
+            collision = self._meet(entry, site, rank, key, checksum)
+            # A `compare_set` that wins has named the value that it replaces.
+            if collision is not None and site.op is not Op.COMPARE_SET:
+                self._keep(collision)
+        self._keys[key] = ((checksum << _BITS | site.index) << _BITS | rank) << _BITS | lowest_rank
+
+    def _meet(
+        self, entry: int, site: WriteSite, rank: int, key: bytes, checksum: int
+    ) -> Collision | None:
+        """Note that a rank writes to a key that has an `entry`. Return the collision, if any."""
+        lowest_rank, earlier_rank = entry & _MASK, entry >> _BITS & _MASK
+        if earlier_rank == rank:
+            return None
+        earlier_site = self._sites.all[entry >> 2 * _BITS & _MASK]
+        if rank != lowest_rank:
+            for each in (site, earlier_site):
+                each.shared_from = min(each.shared_from, max(rank, lowest_rank))
+        if entry >> 3 * _BITS in (checksum, _DELETED):
+            return None
+        return Collision(key.decode("latin-1"), (earlier_site, site), (earlier_rank, rank))
+
+    def _compare_set(
+        self, site: WriteSite, rank: int, key: bytes, value: bytes, has_won: bool
+    ) -> None:
+        if has_won:
+            self._write(site, rank, key, crc32(value))
+            if rank in self._lost_claims:  # it has tried again, perhaps with the next free key
+                self._lost_claims[rank] = [
+                    lost
+                    for lost in self._lost_claims[rank]
+                    if lost.sites[1] is not site and pattern_in(lost) != pattern_of(key)
+                ]
+        elif (entry := self._keys.get(key)) is not None:
+            lost = self._meet(entry, site, rank, key, crc32(value))
+            self._keys[key] = entry & ~_MASK | min(rank, entry & _MASK)
+            is_election = site.shared_from <= MAX_SHARDS
+            if lost is not None and not is_election and lost not in self._lost_claims[rank]:
+                self._lost_claims[rank].append(lost)
+
+    def _keep(self, collision: Collision) -> None:
+        """Keep the example with the lowest ranks, which the smallest job would show."""
+        earlier, later = collision.sites
+        examples, pattern = self._examples[earlier.index, later.index], pattern_in(collision)
+        known = examples.get(pattern)
+        if known is None and len(examples) >= _MAX_PATTERNS:
+            return
+        if known is None or max(collision.ranks) < max(known.ranks):
+            examples[pattern] = collision
+
+    def collisions(self, has_finished: bool) -> list[Collision]:
+        """Return the examples. Until a run has finished, a rank may still make up for a loss."""
+        if has_finished:
+            for claims in self._lost_claims.values():
+                for lost in claims:
+                    self._keep(lost)
+        return [each for examples in self._examples.values() for each in examples.values()]
+
+
+def pattern_in(collision: Collision) -> bytes:
+    """Return the pattern of a collision's key."""
+    return pattern_of(collision.key.encode("latin-1"))
