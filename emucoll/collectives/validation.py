@@ -10,20 +10,21 @@ from collections.abc import Iterator
 from emucoll.collectives.schedule import NEXT, PREV, Part, Schedule, Traffic, Transfer
 
 MOST_CHECKED = 1 << 17
-"""The largest number of rounds of a schedule that is checked; a longer one is taken as it is, since
-the check would take too long.
-"""
+"""The most rounds that are checked for a run that is cut short. They take about a second."""
 
 
-def mistakes(schedule: Schedule, n: int, record_bytes: int) -> Iterator[str]:
+def mistakes(
+    schedule: Schedule, n: int, record_bytes: int, is_cut_short: bool = False
+) -> Iterator[str]:
     """Yield a message for each mistake in the schedule for `n` ranks with blocks of `record_bytes`
-    bytes. After a mistake that makes the rest meaningless, the check stops.
+    bytes. After a mistake that makes the rest meaningless, the check stops. A run that
+    `is_cut_short` claims no complete AllGather, so it does not wait for the check of a long one.
     """
     rounds = schedule.rounds(n)
     if not isinstance(rounds, int) or rounds < 0:
         yield f"rounds({n}) is {rounds!r}: expected 0 or more"
         return
-    if rounds > MOST_CHECKED or n == 1:
+    if n == 1 or (is_cut_short and rounds > MOST_CHECKED):
         return
     lines = (NEXT, PREV, *schedule.peers(n))
     # Lanes do not wait for each other, so a lane may send only what it has received itself.

@@ -4,6 +4,7 @@ change.
 """
 
 from emucoll.collectives import ALLGATHERS, CoroutineAllGather
+from emucoll.collectives.schedule import Schedule
 from emucoll.collectives.validation import mistakes
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.formation import FORMATIONS
@@ -16,6 +17,7 @@ from emucoll.harness.runtime.external.endpoints import (
 from emucoll.harness.runtime.external.libnccl import find_library
 from emucoll.harness.runtime.external.torch_store import require_torch
 from emucoll.harness.runtime.ranks.fault_injection import RankFaults
+from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.spec.faults import ServerKill, WorkerKill
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
@@ -24,6 +26,7 @@ from emucoll.plans.gloo import REQUESTS_PER_MEMBER
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.new_group import BARRIER_REQUESTS
 from emucoll.plans.steps import RING
+from emucoll.source_files import is_users_file
 
 MAX_STORE_REQUESTS = 20_000_000
 """So many requests take about ten minutes, over sockets as in virtual time."""
@@ -74,14 +77,14 @@ def _check_user_algorithms(resolved: Resolved) -> None:
         schedule = gather.schedule
         if isinstance(schedule, CoroutineAllGather) or schedule in ALLGATHERS.values():
             continue
+        is_cut_short = gather.limited and resolved.spec.steps is not None
         try:
-            mistake = next(mistakes(schedule, job_size.nranks, gather.record_bytes), None)
+            found = mistakes(schedule, job_size.nranks, gather.record_bytes, is_cut_short)
+            mistake = next(found, None)
         except Exception as error:  # the user's code may raise anything
-            raise UsageError(
-                f"AllGather {schedule.name}: {describe_failure('its formulas', error)}"
-            ) from error
+            raise _wrong_schedule(schedule, describe_failure("its formulas", error)) from error
         if mistake is not None:
-            raise UsageError(f"AllGather {schedule.name}: {mistake}")
+            raise _wrong_schedule(schedule, mistake)
     for local in plan.locals:
         try:
             iterations = local.work.total_iterations(job_size)
@@ -94,6 +97,15 @@ def _check_user_algorithms(resolved: Resolved) -> None:
                 f"local work {local.work.name}: iterations are {iterations!r}: expected a whole "
                 "number"
             )
+
+
+def _wrong_schedule(schedule: Schedule, mistake: str) -> UsageError:
+    """Return the error for a mistake, with the line at which the user defines the steps."""
+    text = f"AllGather {schedule.name}: {mistake}"
+    code = getattr(schedule.exchanges, "__code__", None)
+    if code is not None and is_users_file(code.co_filename):
+        text += f"\nLook at {short_path(code.co_filename)}:{code.co_firstlineno}."
+    return UsageError(text, error_code=ErrorCode.WRONG_ALGORITHM)
 
 
 def _check_server_options(resolved: Resolved) -> None:
