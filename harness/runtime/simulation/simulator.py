@@ -310,7 +310,9 @@ class VirtualRun(SimulatedCluster):
         super().rank_failed(rank, error)
         trouble = self.outcome.trouble
         if is_first and isinstance(trouble, RankFailure) and self._program is not None:
-            self.outcome.stacks = self._collect_stacks() if is_timeout(trouble.report) else {}
+            self.outcome.stacks = {}
+            if is_timeout(trouble.report):
+                self._record_stacks_and_keys()
 
     def _crash(self, rank: Rank) -> None:
         """End the process of a rank that has not finished: the kernel resets its connections."""
@@ -369,6 +371,9 @@ class VirtualRun(SimulatedCluster):
         """Record which peer each rank waits for, and the store's keys that clients wait for."""
         self.create_ranks()
         self.outcome.waiting[WORKER] = waiting_ranks(self.ranks, self.trace, self.totals)
+        self._record_stacks_and_keys()
+
+    def _record_stacks_and_keys(self) -> None:
         self.outcome.stacks = self._collect_stacks()
         if self.store is not None:
             self.outcome.stuck_keys = self.store.state.stuck_waits()[:MAX_STUCK_KEYS]

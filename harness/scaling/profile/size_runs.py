@@ -27,6 +27,10 @@ def is_timeout_or_limit(error: RunError) -> bool:
 
 def failure_location(error: RunError) -> str | None:
     """Return the line of the user's code that has raised an error, or where ranks hang."""
+    # An error without advice of its own, such as that of a schedule, has it in its evidence.
+    advised = _ADVISED_LINE.fullmatch(error.next or error.evidence or "")
+    if advised is not None and error.code == ErrorCode.TIMEOUT:  # another rank has caused it
+        return advised[1]
     frames = _FRAME.findall("\n".join(error.traceback))
     own_frames = [frame for frame in frames if is_own_file(frame[0])]
     if frames:
@@ -35,7 +39,6 @@ def failure_location(error: RunError) -> str | None:
     for place in error.stacks.places if error.stacks else ():
         if place.is_users:
             return f"{place.file}:{place.line}"
-    advised = _ADVISED_LINE.fullmatch(error.next or "")
     return None if advised is None else advised[1]
 
 
