@@ -154,7 +154,7 @@ class Checker:
         can_compare = runs.records and not any(each.has_stopped for each in runs.records)
         if change is None or not can_compare or runs.records[0].run.rules.is_built:
             return
-        self._stages.begin(0.2 if self.judge.deferred else 0.9)
+        self._stages.begin(0.15 if self.judge.deferred else 0.9)
         if self._spec.runs_target:
             run_large_uneven_size(runs, change, self.observed)
         run_suggested_sizes(runs, change, self.observed)
@@ -213,7 +213,7 @@ class Checker:
         made = replace(self._spec, runs=tuple(record.run for record in records))
         if not (made.has_default_gates and _has_failed(gates)):
             yield from describe_unchecked(made, gates)
-        elif made.runs_target and observed.target_command is None:
+        elif made.runs_target and self.difference_svg is None and observed.target_command is None:
             yield f"The check stopped at this failure, before {made.target:,} ranks ran."
         if made.has_default_gates and any(map(is_broken_run, gates)):
             return  # nobody will mistake that for more than it is

@@ -17,8 +17,9 @@ _LIMIT = re.compile(
     r"(?<![-<>])[<>](?![<>])|\b(min|max|clip|clamp|islice)\b|\[:|\b([2-9]|\d[\d_.e])"
 )
 """Matches what a limit is written with: a comparison, a cap, a slice, or a number but 0 and 1."""
-_TEXT = re.compile(r"""(["'])(?!\d+\1)[^{"']*\1|#.*""")
-"""Matches a comment, or a string that is no number and has no expression in it."""
+_TEXT = re.compile(r""""[^"]*"|'[^']*'|#.*""")
+_CODE_IN_TEXT = re.compile(r"\{[^}]*\}|^.\d+.$")
+"""Matches an expression in a string, or a string that is a number."""
 _MIN_SHARED_LINES = 0.5
 """The share of its lines that a renamed file keeps. git uses the same."""
 
@@ -69,7 +70,7 @@ def may_lift_limit(diffs: list[FileDiff]) -> bool:
     on a delay. Small runs of the base cannot show what such a line saves.
     """
     return any(
-        _LIMIT.search(_TEXT.sub("", line))
+        _LIMIT.search(_TEXT.sub(lambda text: " ".join(_CODE_IN_TEXT.findall(text[0])), line))
         for diff in diffs
         if diff.old is not None and diff.old.suffix not in PROSE_ENDINGS
         for hunk in diff.hunks

@@ -155,7 +155,5 @@ def describe_missing(
         )
     if not any(gate.verdict == "fail" for gate in gates) and evidence.changed_lines_not_run:
         lines = evidence.changed_lines_not_run
-        yield (
-            f"No rank executed {pluralize(len(lines), 'changed line')}: "
-            f"{name_some(lines, _MAX_NAMED_LINES)}."
-        )
+        noun = "line" if len(lines) == 1 else "lines"
+        yield f"No rank executed the changed {noun} {name_some(lines, _MAX_NAMED_LINES)}."

@@ -92,12 +92,12 @@ class LargeProfiles:
         if not runs_target or not self._spec.has_default_gates or self._change.may_lift_limit:
             self._stages.begin(share)
             return Profiles(record.series, *side_by_side.profile_in_all_trees(arguments, report))
-        self._stages.begin(0.8 * share)  # the rest is kept for the base
+        self._stages.begin(share)
         projecting = profile_arguments(record.run, self._spec, runs_target=False)
         commands = [(runs.base, projecting), (runs.candidate, arguments)]
         profiles = Profiles(record.series, *side_by_side.profile(commands, report))
         if self._needs_base_at_target(profiles):
-            self._stages.begin(share)
+            self._stages.begin(0.6 * share)
             [base] = side_by_side.profile([(runs.base, arguments)], report)
             profiles = profiles._replace(base=base)
         return profiles

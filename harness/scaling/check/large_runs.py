@@ -56,7 +56,7 @@ class LargeRuns:
         runs = self._spec.target_runs
         for index, (run, series) in enumerate(zip(runs, name_runs(runs), strict=True)):
             record = RunRecord(run, series, is_at_target=True)
-            self._stages.begin(1 / (len(runs) - index + 3))  # the base and the repeats follow
+            self._stages.begin(1 / (len(runs) - index + 2))  # the base and the repeats follow
             if series in self._runs.unavailable_series:
                 reason = f"It cannot make the runs '{series}' with this code."
                 skipped = SizeRun(n=run.spec.nranks, outcome="not-tried", reason=reason)
@@ -75,7 +75,7 @@ class LargeRuns:
 
     def _run_base(self, record: RunRecord) -> RunResult | None:
         assert self._runs.base is not None
-        self._stages.begin(0.25)
+        self._stages.begin(0.15)
         return self._runs.run_alone(record, self._runs.base) if self._has_time_for(record) else None
 
     def _evaluate(self, record: RunRecord) -> list[GateResult]:

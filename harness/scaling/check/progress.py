@@ -14,12 +14,11 @@ class Stages:
 
     def __init__(self, progress: Progress) -> None:
         self._progress = progress
-        self._done = self._start = 0.0
-        self._end = 1.0
+        self._done = self._start = self._end = 0.0
 
     def begin(self, share_of_rest: float) -> None:
-        """Begin a stage that is expected to take this share of the remaining time."""
-        self._start, self._end = self._done, self._done + share_of_rest * (1 - self._done)
+        """End the last stage, and begin one that should take this share of the remaining time."""
+        self._start, self._end = self._end, self._end + share_of_rest * (1 - self._end)
 
     def report(self, detail: str, share: float) -> None:
         """Show that this share of the stage is done."""

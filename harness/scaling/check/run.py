@@ -105,6 +105,8 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
     with SideBySide(here, [here], spec.runs, spec.measures) as side_by_side:
         checker = Checker(spec, side_by_side, progress)
         checker.runs.libraries.prepare(here, progress)
+        repeats = (BASELINE_REPEATS - 1) * len(checker.timed_records)
+        checker.runs.expect(len(spec.runs) + repeats, 1.0)
         for record in checker.runs.records:
             # Only the runs of time gates have noise, and need several samples.
             for _ in range(BASELINE_REPEATS if record in checker.timed_records else 1):

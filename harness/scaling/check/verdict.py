@@ -86,16 +86,14 @@ def build_verdict(
     """
     label = _label(result)
     statements = [Statement(label, _describe_outcome(result), is_failure=not result.ok)]
-    details: list[Statement] = []
     for gates in group_by_line(listed_gates):
-        text = describe_line(gates) if len(gates) > 1 else _describe_note(gates[0])
-        details += [Statement("", text)] if text else []
-        if (command := _most_telling(gates).command) is not None:
-            details.append(Statement("repeat", command, is_command=True))
-    is_first = True
-    for detail in details:
-        statements.append(detail._replace(label=detail.label or ("detail" if is_first else "")))
-        is_first = detail.is_command
+        best = _most_telling(gates)
+        details = [
+            Statement("detail", describe_line(gates) if len(gates) > 1 else _describe_note(best)),
+            Statement("change", _describe_change(best)),
+            Statement("repeat", best.command or "", is_command=True),
+        ]
+        statements += [detail for detail in details if detail.text]
     statements += [Statement("ran", sides), *labelled("limits", result.not_checked)]
     if result.error is not None and result.error.next is not None:
         statements.append(Statement("next", result.error.next))
@@ -119,18 +117,18 @@ def _label(result: CheckResult) -> str:
 
 def _describe_note(gate: GateResult) -> str:
     """Return what is known about a gate beyond its row in the table."""
-    note = f"{gate.note or ''} {_describe_change(gate)}".strip()
-    is_self_contained = gate.nranks is None or gate.metric.startswith("target.")
-    return note if is_self_contained or not note else f"{gate.name}: {note}"
+    if gate.note is None or gate.nranks is None or gate.metric.startswith("target."):
+        return gate.note or ""
+    return f"{gate.name}: {gate.note}"
 
 
 def _describe_change(gate: GateResult) -> str:
-    if gate.changed_line is None or gate.verdict != "fail":
+    if gate.verdict != "fail" or gate.location is None:
         return ""
-    if gate.changed_line == gate.location and gate.location in (gate.note or ""):
-        return "That line is part of the change."
-    is_function = gate.location is not None and not gate.location.rpartition(":")[2].isdecimal()
+    is_function = not gate.location.rpartition(":")[2].isdecimal()
     function = f"Look at the function {gate.location}. " if is_function else ""
+    if gate.changed_line is None:
+        return function.strip()
     return f"{function}The nearest changed line is {gate.changed_line}."
 
 
@@ -246,10 +244,7 @@ def describe_line(gates: Sequence[GateResult]) -> str:
     """Return one paragraph about a line that fails all these gates."""
     best = _most_telling(gates)
     metrics = join_words(list(dict.fromkeys(gate.metric for gate in gates)))
-    return one_line(
-        f"{best.location} fails {len(gates):,} gates, on {metrics}. {best.note or ''} "
-        f"{_describe_change(best)}"
-    )
+    return one_line(f"{best.location} fails {len(gates):,} gates, on {metrics}. {best.note or ''}")
 
 
 def describe_gate(gate: GateResult) -> str:

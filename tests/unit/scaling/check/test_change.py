@@ -155,7 +155,7 @@ def test_changed_line_of_a_library_has_its_function() -> None:
     [
         ("delay = min(rank, cap)", True),
         ("CAP_S = 5", True),
-        ("host = '10.0.0.2'", False),
+        ("put(f'{key}', '10.0.0.2')", False),
         ("key = f'a/{rank}'  # > 99", False),
     ],
 )
