@@ -88,6 +88,8 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     """The lines of the traceback, if your own code raised an exception. emucoll's own frames are
     left out.
     """
+    function: str | None = None
+    """The function of a real library that warned of the failure, or in which it crashed or hung."""
 
 
 class Document(msgspec.Struct, kw_only=True, tag_field="schema"):

@@ -119,7 +119,7 @@ def test_forming_the_ring(emucoll: Commands, suite: str, nranks: int) -> None:
     # A rank connects to the root and to its neighbour, and the root connects to each rank.
     assert (traffic(result)[1], traffic(result, "root")[1]) == (2 * nranks, nranks)
     assert result["simulation"]["peak_rss_bytes"] < 8 << 30
-    assert result["wrong"] is None
+    assert result["wrong"] is None and result["library"]["bootstrap"]["is_ring_verified"]
 
 
 @pytest.mark.full
@@ -181,7 +181,8 @@ def test_profile_of_a_stagger_that_begins_above_256_ranks(emucoll: Commands) -> 
 
 
 def test_refusals(emucoll: Commands, tmp_path: Path) -> None:
-    assert "2.23" in run(emucoll, "-np", 16, "--roots", 2).error["what"]
+    error = run(emucoll, "-np", 16, "--roots", 2).error
+    assert (error["code"], "2.23" in error["what"]) == ("unsupported-option", True)
     assert run(emucoll, "-np", 16, "--allgather", "ring").error["code"] == "unsupported-option"
     too_large = run(emucoll, "-np", 98304, "--record-bytes", "1GiB").error
     assert too_large["code"] == "does-not-fit"

@@ -82,6 +82,32 @@ def test_a_crash_only_at_scale_stays_undecided(emucoll: Commands, tmp_path: Path
 
 
 @pytest.mark.full
+def test_the_last_host_clears_the_impersonation(emucoll: Commands, tmp_path: Path) -> None:
+    env = planted(tmp_path, after="if (rank > 500) abort();")
+    options = "-np", 1000, "--ranks-per-host", 2, "--real-ranks", 999
+    assert "impersonation is not the cause" in failed(emucoll, 1, *options, env=env)["next"]
+
+
+@pytest.mark.full
+def test_a_field_that_changes_on_a_late_host_leaves_it_undecided(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    own_pod = "if (number == 1) record[300] = rank / 512;"
+    env = planted(tmp_path, on_record=own_pod, after="if (rank > 512) abort();")
+    options = "-np", 1000, "--ranks-per-host", 2, "--real-ranks", 999
+    assert "byte 1200 of the records" in failed(emucoll, 1, *options, env=env)["next"]
+
+
+@pytest.mark.full
+def test_the_last_rank_does_not_wait_for_its_turn_at_the_root(emucoll: Commands) -> None:
+    """NCCL 2.22.3 would sleep for 12 s, which looks like a hang. The number of hosts is odd."""
+    options = "-np", 12002, "--ranks-per-host", 2, "--real-ranks", 12001
+    ended = emucoll("run", "--library", debian_nccl(), *options, "--json")
+    assert (ended.exit_code, ended.warnings) == (0, {})
+    assert "looking for the cause" not in ended.err
+
+
+@pytest.mark.full
 def test_a_field_that_receivers_verify(emucoll: Commands, tmp_path: Path) -> None:
     error = failed(emucoll, 2, *ONE_REAL, env=planted(tmp_path, on_record=VERIFIED_RACK))
     assert "initializes with 66 real ranks" in error["cause"]
@@ -155,8 +181,10 @@ def test_the_default_gates_skip_what_cannot_be_impersonated(tmp_path: Path) -> N
     top = tmp_path / "nccl"
     commit(top, {source.name: source.read_text() for source in SOURCES.glob("*.c")})
     command = "check", "--library", "small.a", "--build", BUILD_COMMAND, "--base", "HEAD", "--json"
-    with Commands(tmp_path).start(*command, "--inconclusive", "pass", cwd=top) as running:
+    options = "--inconclusive", "pass", "--max-np", 4096
+    with Commands(tmp_path).start(*command, *options, cwd=top) as running:
         ended = running.end(550)
     assert ended.exit_code == 0, ended.error
-    assert "--real one were skipped" in ended.document["not_checked"][0]
+    skipped = " ".join(ended.document["not_checked"])
+    assert all(f"'{name}' were skipped" in skipped for name in ("at scale", "several roots"))
     assert {"bootstrap", "root"} <= {gate["of"] for gate in ended.document["gates"]}

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.runtime.library import events
+from emucoll.harness.runtime.library.communicators import verify
 from emucoll.harness.runtime.library.events import ROOT, Call, rank_name
 from emucoll.harness.runtime.library.idleness import wait_until_idle
 from emucoll.harness.runtime.library.layout import lay_out
@@ -31,6 +32,7 @@ _BLAME_ORDER = (
     "impersonator",
     "not-loaded",
     "missing-function",
+    "cut-off-rank",
     "not-impersonated",
     "wrong-data",
     "exit",
@@ -65,6 +67,8 @@ class LibraryController:
         self._processes = self.layout.processes
         self._seen = Observation()
         self._troubles: list[Trouble] = []
+        self._dialing: set[str] = set()
+        """The ranks that have tried to connect to an impersonated one."""
         self._has_news = asyncio.Event()
         self._answers: dict[str, events.Event] = {}
         self._awaited: set[str] = set()
@@ -102,7 +106,8 @@ class LibraryController:
                 self.on_trouble(Trouble(kind="error", process=name, code=event.result))
             case events.Exited():
                 self.on_trouble(Trouble(kind="exit", process=name, code=event.code))
-            case events.DialedImpersonated():
+            case events.DialedImpersonated() if name not in self._dialing:
+                self._dialing.add(name)
                 detail = (
                     "the library connects to ranks on other hosts, but emucoll impersonates those "
                     "only in the ring"
@@ -122,7 +127,7 @@ class LibraryController:
         """Run to the end or to the first trouble. `on_loaded` gets the process ids once the library
         is loaded, and no rank calls it before that has returned.
         """
-        seen = self._seen
+        seen, began = self._seen, time.monotonic()
         try:
             async with asyncio.timeout(self._spec.deadline_s):
                 await self._load()
@@ -133,7 +138,11 @@ class LibraryController:
         except TimeoutError:
             self.on_trouble(Trouble(kind="deadline"))
         except _Stopped:
+            await self._wait_for_host(time.monotonic() - began)
             await asyncio.sleep(_GRACE_S)
+        if self.impersonator is not None:
+            seen.irregular_fields = set(self.impersonator.irregular_fields)
+            seen.is_gathering = not self.impersonator.is_verified.is_set()
         if self._troubles:
             seen.trouble = min(self._troubles, key=lambda trouble: _BLAME_ORDER.index(trouble.kind))
             if self.impersonator is not None:
@@ -147,7 +156,19 @@ class LibraryController:
         if seen.trouble is None or seen.trouble.kind != "host-lost":
             logs = await self._ask_those_left(reading, events.Log, _LOG_TIMEOUT_S)
             seen.logs = {name: log.text for name, log in logs.items()}
+        verify(self._spec, seen)
         return seen
+
+    async def _wait_for_host(self, timeout_s: float) -> None:
+        """Once a rank has dialed an impersonated one, let the others of its host get as far. Their
+        logs together may show that they have the wrong peers.
+        """
+        host = set(map(rank_name, self.layout.in_whole_job))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while len(self._troubles) == len(self._dialing) and not host <= self._dialing:
+                    self._has_news.clear()
+                    await self._has_news.wait()
 
     async def _load(self) -> None:
         hosts = self._spec.host_map

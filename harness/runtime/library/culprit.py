@@ -2,6 +2,9 @@
 
 It looks for a small job that fails in the same mode, and repeats that job with all ranks real. If
 it then works, only the impersonation can be at fault.
+
+If no small job fails, the size is what matters. The real records of a late host then show whether
+the extrapolation is still right that far from its sample. If it is, the library is at fault.
 """
 
 from collections.abc import Callable
@@ -12,10 +15,13 @@ from msgspec.structs import replace
 from emucoll.errors import EmucollError
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.runtime.library.bootstrap.run import run as run_bootstrap
+from emucoll.harness.runtime.library.communicators import find_other_tree
 from emucoll.harness.runtime.library.failure import explain, was_killed
 from emucoll.harness.runtime.library.idleness import IDLE_S
-from emucoll.harness.runtime.library.layout import SAMPLE_HOSTS
+from emucoll.harness.runtime.library.layout import SAMPLE_HOSTS, lay_out
 from emucoll.harness.runtime.library.observation import Observation
+from emucoll.harness.spec.groups import Grid
+from emucoll.harness.spec.library import kinds_to_make
 from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.run import Spec
 
@@ -40,28 +46,78 @@ def may_be_impersonation(spec: Spec, seen: Observation) -> bool:
         # ranks could not clear the library either, because they do not verify what they receive.
         return len(seen.streamed) <= 1
     has_begun = bool(seen.idle_usage)
-    is_suspect = trouble.kind in ("error", "exit", "deadline", "idle")
+    is_suspect = trouble.kind in ("error", "exit", "deadline", "idle", "wrong-result")
     return has_begun and is_suspect and not was_killed(trouble)
 
 
 def find_culprit(spec: Spec, seen: Observation, observe: Callable[[Spec], Observation]) -> Finding:
     """Return who is at fault for the failure in `seen`. `observe` makes a run."""
-    small = replace(spec, out=None, deadline_s=min(spec.deadline_s, _DEADLINE_S))
     if not seen.stages:
-        small = replace(small, groups=())  # the failure came before them
-    # Groups are made for one size of the job.
-    sizes = _small_sizes(spec) if not small.groups else [spec.nranks]
-    if sizes[-1] > 2 * _THRESHOLDS[-1]:
+        spec = replace(spec, groups=())  # the failure came before them
+    if not (jobs := _small_jobs(spec)):
         return _unknown("the groups need a job of this size")
-    try:
-        for nranks in sizes:
-            small = replace(small, nranks=nranks, real_ranks=_ranks_like(spec, nranks))
-            one = seen if nranks == spec.nranks else observe(small)
+    harmless_fields: set[tuple[int, int]] = set()
+    for small in jobs:
+        try:
+            one = seen if small.nranks == spec.nranks else observe(small)
             if one.trouble is not None:
                 return _compare_with_all_real(small, one, observe)
-    except EmucollError as error:
-        return _unknown(f"a run of {small.nranks} ranks could not be made ({error})")
-    return _unknown(f"--real one works with up to {sizes[-1]} ranks")
+        except EmucollError as error:
+            return _unknown(f"a run of {small.nranks} ranks could not be made ({error})")
+        harmless_fields |= one.irregular_fields
+    return _judge_large_job(spec, seen, harmless_fields, jobs[-1].nranks)
+
+
+def _judge_large_job(
+    spec: Spec, seen: Observation, harmless_fields: set[tuple[int, int]], working_size: int
+) -> Finding:
+    """Return who is at fault for a failure that no small job has. `harmless_fields` are irregular
+    in those, too, as a field is that depends on the size of the job.
+    """
+    assert seen.trouble is not None
+    works = f"--real one works with up to {working_size} ranks"
+    # A library may switch to another protocol in a large job, and then wait or fail in it.
+    if seen.is_gathering or not seen.streamed or seen.trouble.kind in ("deadline", "idle"):
+        return _unknown(works)
+    if not lay_out(spec).beyond_sample:
+        return _unknown(f"{works}. With --real-ranks {spec.nranks - 1}, they may be able to")
+    for allgather, offset in sorted(seen.irregular_fields - harmless_fields):
+        return _unknown(
+            f"{works}, and the field at byte {offset} of the records of AllGather {allgather} "
+            "does not grow linearly beyond that"
+        )
+    text = (
+        f"The impersonation is not the cause, because {works}, and it predicts the real records "
+        f"of the host of rank {spec.real_ranks[0]} as well as it does there."
+    )
+    return Finding("library", text)
+
+
+def has_usual_trees(spec: Spec, observe: Callable[[Spec], Observation]) -> bool:
+    """Return whether smaller jobs work, and link their hosts as NCCL's releases do."""
+    for small in _small_jobs(replace(spec, groups=())):
+        if small.nranks == spec.nranks:
+            return False
+        seen = observe(small)
+        if seen.trouble is not None or find_other_tree(small, seen) is not None:
+            return False
+    return True
+
+
+def _small_jobs(spec: Spec) -> list[Spec]:
+    """Return the jobs to try, which are none if the groups cannot be made in a small one."""
+    small = replace(spec, out=None, deadline_s=min(spec.deadline_s, _DEADLINE_S))
+    kinds = kinds_to_make(spec)
+    grid = [kind for kind in kinds if isinstance(kind, Grid)]
+    if len(grid) < len(kinds):  # other groups are made for one size of the job
+        return [small] if spec.nranks <= 2 * _THRESHOLDS[-1] else []
+    jobs = []
+    for nranks in _small_sizes(spec):
+        groups = tuple(replace(kind, count=nranks // kind.size) for kind in grid)
+        jobs.append(
+            replace(small, nranks=nranks, real_ranks=_ranks_like(spec, nranks), groups=groups)
+        )
+    return jobs
 
 
 def _small_sizes(spec: Spec) -> list[int]:
@@ -100,7 +156,7 @@ def _compare_with_all_real(
     if trouble.kind == "idle":
         return _unknown(f"{spec.nranks} real ranks also wait or sleep for more than {IDLE_S} s")
     what = explain(all_real, seen, trouble)[0].what
-    if trouble.kind not in ("error", "exit") or was_killed(trouble):
+    if trouble.kind not in ("error", "exit", "wrong-result") or was_killed(trouble):
         return _unknown(f"a run of {spec.nranks} real ranks did not finish either ({what})")
     text = f"The impersonation is not the cause, because with --real all -np {spec.nranks}, {what}."
     return Finding("library", text)

@@ -70,6 +70,14 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
             code, exit_code = ErrorCode.WRONG_DATA, WRONG
             what = f"{name} forwarded data that differs from what it had received, in {seen.doing}"
             advice = f"If this AllGather is not meant to be a ring, use {other_modes}."
+        case "wrong-result":
+            code, exit_code = ErrorCode.WRONG_DATA, WRONG
+            what = f"the communicator of {name} is wrong: {trouble.detail}"
+            cause = next(iter(logs.read_warnings(seen.logs.get(name or "", ""))), None)
+        case "cut-off-rank":
+            code, exit_code = ErrorCode.WRONG_DATA, WRONG
+            what = f"{name} sent a wrong record: {trouble.detail}"
+            cause = "the number of a rank has passed through a variable of 16 bits"
         case "error":
             code, exit_code = ErrorCode.LIBRARY_ERROR, WRONG
             warnings = logs.read_warnings(seen.logs.get(name or "", ""))
@@ -141,7 +149,8 @@ def _error(
     advice: str,
 ) -> RunError:
     """Return an error whose evidence is the end of the log of `process`."""
-    lines = logs.last_lines(seen.logs.get(process or "", ""))
+    log = seen.logs.get(process or "", "")
+    lines = logs.last_lines(log)
     evidence = [f"the last lines of the log of {process}:", *map(printable, lines)]
     return RunError(
         code=code,
@@ -151,4 +160,5 @@ def _error(
         next=advice,
         rank=None if process is None else rank_of(process),
         phase=seen.doing,
+        function=logs.find_failed_function(log),
     )

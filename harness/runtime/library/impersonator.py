@@ -25,7 +25,7 @@ from emucoll.harness.results.schema import LibraryAllGather
 from emucoll.harness.runtime.library.events import rank_name
 from emucoll.harness.runtime.library.layout import Layout
 from emucoll.harness.runtime.library.observation import Trouble
-from emucoll.harness.runtime.library.records import NotExtrapolable, Ranks, Records
+from emucoll.harness.runtime.library.records import CutOffRank, NotExtrapolable, Ranks, Records
 from emucoll.wire.address import Address
 from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES, SocketType, UniqueId, frame, pack_hello
 
@@ -34,6 +34,8 @@ _ADDRESS = re.compile(rb"\x02\x00(?P<port>..)\x7f\x00\x00\x01", re.DOTALL)
 """A `sockaddr_in` of 127.0.0.1."""
 _ANSWER_BYTES = (28, 128)
 """The size of a ring listener's address, and so of the root's answer, up to NCCL 2.22 and later."""
+_PID_MASK = (1 << 22) - 1
+"""A rank checks in from an address that ends in its process id. See `standin/sockets.c`."""
 _PIECE_BYTES = 1 << 20
 """About how much of a stream is made, sent or compared at once."""
 _BATCH_BYTES = 1 << 16
@@ -68,6 +70,8 @@ class Impersonator:
         self._all_have_sent = threading.Barrier(len(self._started), action=self._extrapolate)
         self.allgathers: list[LibraryAllGather] = []
         """Those that the measured rank has begun."""
+        self.irregular_fields: list[tuple[int, int]] = []
+        """See `Observation.irregular_fields`."""
         self.is_verified = threading.Event()
         """Set while all that the measured rank has to pass on has come, and was right."""
         self.is_verified.set()
@@ -99,22 +103,26 @@ class Impersonator:
         return thread
 
     def _accept_check_ins(self) -> None:
+        ranks = {pid: rank for rank, pid in self._pids.items()}
         for _ in self._started:
-            with self._root.accept()[0] as peer:
+            peer, (address, _) = self._root.accept()
+            with peer:
                 _receive(peer, HELLO_BYTES)
                 check_in = _receive(peer, _receive_length(peer))
-            self._in_thread(partial(self._serve_rank, check_in))
+            rank = ranks.get(int.from_bytes(socket.inet_aton(address)) & _PID_MASK)
+            if rank is None:
+                raise NotExtrapolable("a rank's first connection is not its check-in at the root")
+            self._in_thread(partial(self._serve_rank, rank, check_in))
 
-    def _serve_rank(self, check_in: bytes) -> None:
+    def _serve_rank(self, rank: int, check_in: bytes) -> None:
         """Close the ring around a rank, and then take part in its AllGathers."""
-        # In every release a check-in begins with the rank, and has two addresses: where the root
-        # answers, and the rank's ring listener. The check-in may have further fields.
+        # In every release a check-in has two addresses: where the root answers, and the rank's ring
+        # listener. Its other fields are for a real root, which `--real bootstrap` has.
         addresses = list(_ADDRESS.finditer(check_in))
-        rank = int.from_bytes(check_in[:4], "little")
-        if len(addresses) != 2 or rank not in self._started:
+        if len(addresses) != 2:
             raise NotExtrapolable(
-                f"the library's {len(check_in)}-byte check-in at the root does not hold a rank and "
-                "two addresses"
+                f"the library's {len(check_in)}-byte check-in at the root does not hold two "
+                "addresses"
             )
         reply, ring = addresses
         room = len(check_in) - ring.start()
@@ -201,6 +209,13 @@ class Impersonator:
             detail = f"in AllGather {len(self.allgathers) + 1}, {reason}"
             self._on_trouble(Trouble(kind="not-impersonated", detail=detail))
             raise _Ended from None
+        except CutOffRank as wrong:
+            rank, field = wrong.args
+            detail = f"in AllGather {len(self.allgathers) + 1}, {field}"
+            self._on_trouble(Trouble(kind="cut-off-rank", process=rank_name(rank), detail=detail))
+            raise _Ended from None
+        for offset in self._records.irregular_offsets:
+            self.irregular_fields.append((len(self.allgathers) + 1, offset))
 
 
 class _Stream:

@@ -16,6 +16,8 @@ TroubleKind: TypeAlias = Literal[
     "idle",
     "not-impersonated",
     "wrong-data",
+    "wrong-result",
+    "cut-off-rank",
     "host-lost",
     "impersonator",
     "interrupted",
@@ -59,6 +61,14 @@ class Observation(msgspec.Struct, kw_only=True):
     """With `--real one`, whether the first AllGather was complete. The library has then formed its
     ring, so a failure may lie in code that `--real bootstrap` does not reach.
     """
+    is_gathering: bool = False
+    """With `--real one`, whether the run ended within an AllGather."""
+    irregular_fields: set[tuple[int, int]] = set()
+    """With `--real one`, the counts and indexes that the real rank's host has otherwise than the
+    sample hosts suggest. Each is the number of an AllGather and an offset in its record.
+    """
+    has_other_trees: bool = False
+    """With `--real one`, whether the library links its hosts otherwise than NCCL's releases."""
     isolation_failure: str | None = None
     """Why the processes had no network of their own."""
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from emucoll.harness.runtime.library import events
 from emucoll.harness.runtime.library.build import PROGRAM, Build
 from emucoll.harness.runtime.library.environment import process_environment
+from emucoll.harness.runtime.library.logs import LOG_GAP
 from emucoll.harness.runtime.library.stacks import name_frames
 from emucoll.memory_file import create_memory_file
 
@@ -157,7 +158,7 @@ def read_log(log: int) -> str:
     size, half = os.fstat(log).st_size, MAX_LOG_BYTES // 2
     if size <= MAX_LOG_BYTES:
         return os.pread(log, size, 0).decode(errors="replace")
-    gap = f"\nemucoll: {size - MAX_LOG_BYTES} bytes are left out here\n".encode()
+    gap = f"\nemucoll: {size - MAX_LOG_BYTES} {LOG_GAP}\n".encode()
     return (os.pread(log, half, 0) + gap + os.pread(log, half, size - half)).decode(
         errors="replace"
     )

@@ -23,11 +23,15 @@ _AF_INET, _LOOPBACK_WORD = 2, 0x0100007F
 """How a `sockaddr_in` of 127.0.0.1 begins: the low half of one word, and the next word."""
 _SMALL = 4096
 """A field below this on three hosts is taken for a count or an index, and not for a hash."""
-_WORD_BYTES = 4
+_WORD_BYTES, _HALF_BYTES = 4, 2
 
 
 class NotExtrapolable(Exception):
     """The sample's records do not show what those of other hosts would be."""
+
+
+class CutOffRank(Exception):
+    """A real record has only the low 16 bits of a rank. The arguments are its sender and a text."""
 
 
 class Records:
@@ -38,7 +42,7 @@ class Records:
     ) -> None:
         """`real` has the records of the real ranks, and `pids` their process ids. They are on the
         first two or three hosts of `gpus` ranks, and on that of the `measured` rank. Raises
-        NotExtrapolable.
+        NotExtrapolable and CutOffRank.
         """
         ranks = sorted(real)
         sample = [rank for rank in ranks if rank < SAMPLE_HOSTS * gpus]
@@ -67,17 +71,51 @@ class Records:
         is_address = (words[:, :-1] & 0xFFFF == _AF_INET) & (words[:, 1:] == _LOOPBACK_WORD)
         self._address_words = np.flatnonzero(is_address.all(axis=0))
         self._step[:, self._address_words] = 0  # the family must stay, and the port may
-        if len(hosts) > 2:
-            self._check_third_host(
-                hosts, np.reshape([pids[r] for r in sample], (len(hosts), gpus, 1))
+        self.irregular_offsets: list[int] = []
+        """Where the real records of a later host have other counts or indexes than predicted."""
+        if len(hosts) < SAMPLE_HOSTS:
+            return
+        sample_pids = np.reshape([pids[rank] for rank in sample], (len(hosts), gpus, 1))
+        self._check_third_host(hosts, sample_pids)
+        if measured not in sample:
+            as_sent = words.reshape(hosts.shape)
+            self._check_ranks_of_own_host(as_sent)
+            self.irregular_offsets = self._compare_own_host(as_sent, sample_pids)
+
+    def _compare_own_host(self, hosts: Words, pids: npt.NDArray[np.int64]) -> list[int]:
+        """Return the offsets of the small numbers that the sample predicts wrongly. The number of
+        a rank is left out: the prediction is right then, and the real record is not.
+        """
+        predicted = hosts[0] + np.uint32(self._own_host) * (hosts[1] - hosts[0])
+        is_irregular = _is_small(hosts, pids) & (predicted != self._of_own_host)
+        is_irregular &= ~_is_rank(hosts.astype(np.int64))
+        return [int(word) * _WORD_BYTES for word in np.flatnonzero(is_irregular.any(axis=0))]
+
+    def _check_ranks_of_own_host(self, hosts: Words) -> None:
+        """Raise CutOffRank if a field that holds a rank on the sample hosts has only the low bits
+        of one on the measured rank's host. It may be half a word, or have been one on its way.
+        """
+        halves = hosts.view(np.uint16).astype(np.int64)
+        own = self._of_own_host.view(np.uint16).astype(np.int64)
+        expected = halves[0] + self._own_host * self._gpus
+        expected_high, expected_low = np.divmod(expected, 1 << 16)
+        # The next half is the field's high one if it is zero in the sample, and else another field.
+        own_high = np.zeros_like(own)
+        own_high[:, :-1] = np.where(halves[:, :, 1:].any(axis=0), 0, own[:, 1:])
+        is_cut_off = _is_rank(halves) & (own == expected_low) & (own_high != expected_high)
+        for gpu, half in np.argwhere(is_cut_off)[:1]:
+            sent = int(own_high[gpu, half] << 16 | own[gpu, half])
+            raise CutOffRank(
+                self._own_host * self._gpus + int(gpu),
+                f"the field at byte {half * _HALF_BYTES} of its {self.record_bytes} bytes is "
+                f"{sent:#x} instead of rank {expected[gpu, half]} ({expected[gpu, half]:#x})",
             )
 
     def _check_third_host(self, hosts: Words, pids: npt.NDArray[np.int64]) -> None:
         """Raise NotExtrapolable if a small number does not grow by a fixed step."""
         values = hosts.view(np.int32).astype(np.int64)
-        is_small = (np.abs(values) < _SMALL).all(axis=0) & (values != pids).any(axis=0)
         is_linear = values[2] - values[1] == values[1] - values[0]
-        for gpu, word in np.argwhere(is_small & ~is_linear)[:1]:
+        for gpu, word in np.argwhere(_is_small(hosts, pids) & ~is_linear)[:1]:
             first, second, third = values[:, gpu, word]
             raise NotExtrapolable(
                 f"the field at byte {word * _WORD_BYTES} of the {self.record_bytes}-byte record "
@@ -105,3 +143,16 @@ class Records:
         lengths = np.full((len(words), 1), self.record_bytes, np.uint32)
         framed = np.hstack([lengths, words]).view(np.uint8)
         return framed[:, : _WORD_BYTES + self.record_bytes].tobytes()
+
+
+def _is_small(hosts: Words, pids: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+    """Return which words of each GPU's record are counts or indexes on the sample hosts."""
+    values = hosts.view(np.int32).astype(np.int64)
+    return np.asarray((np.abs(values) < _SMALL).all(axis=0) & (values != pids).any(axis=0))
+
+
+def _is_rank(values: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+    """Return which fields of each GPU's record name the same GPU of its host in the sample."""
+    hosts, gpus, _ = values.shape
+    first_ranks = np.arange(hosts).reshape(-1, 1, 1) * gpus
+    return np.asarray((values[0] < gpus) & (values - first_ranks == values[0]).all(axis=0))

@@ -92,14 +92,10 @@ def save_with_logs(
 
 
 def _check_impersonation(spec: Spec, seen: Observation, measured: list[int]) -> Trouble | None:
-    """Return trouble if NCCL has not taken the impersonated ranks for the job that was meant."""
+    """Return trouble if the library has ignored the impersonated ranks."""
     name = rank_name(measured[0])
     if spec.real == "one" and not seen.streamed:
         detail = "the library initialized without an AllGather with the impersonated ranks"
-        return Trouble(kind="not-impersonated", process=name, detail=detail)
-    found = logs.read_host_count(seen.logs.get(name, ""))
-    if spec.real == "one" and found not in (None, spec.host_map.count):
-        detail = f"NCCL finds {found} hosts in the ranks' records instead of {spec.host_map.count}"
         return Trouble(kind="not-impersonated", process=name, detail=detail)
     return None
 
@@ -300,6 +296,12 @@ def _library_warnings(library: schema.Library, seen: Observation, spec: Spec) ->
             "cluster's. Unset NCCL_NET and NCCL_NET_PLUGIN."
         )
         warnings.append(RunWarning(code="other-network", text=text))
+    if seen.has_other_trees:
+        text = (
+            "The links between hosts in the library's trees were not verified, because they differ "
+            "from NCCL's double binary tree in small jobs, too. --real all verifies any tree."
+        )
+        warnings.append(RunWarning(code="other-trees", text=text))
     if not library.timers:
         text = "The library does not log `Init timings`. NCCL has logged them since release 2.22."
         warnings.append(RunWarning(code="no-timers", text=text))

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from functools import cache
 from typing import TypeAlias
 
 import msgspec
@@ -16,7 +17,13 @@ from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import Pids, prepare_directory, save_logs, save_pids
 from emucoll.harness.runtime.library import supervisor, symbols
 from emucoll.harness.runtime.library.build import prepare
-from emucoll.harness.runtime.library.culprit import Finding, find_culprit, may_be_impersonation
+from emucoll.harness.runtime.library.communicators import SYMPTOMS, find_other_tree
+from emucoll.harness.runtime.library.culprit import (
+    Finding,
+    find_culprit,
+    has_usual_trees,
+    may_be_impersonation,
+)
 from emucoll.harness.runtime.library.environment import environment_warnings, rank_variables
 from emucoll.harness.runtime.library.events import ROOT, rank_name
 from emucoll.harness.runtime.library.layout import lay_out
@@ -48,6 +55,8 @@ def run(spec: Spec, progress: Progress, watch: Watch = nullcontext) -> RunResult
         build = prepare(spec.library, progress.note)
         if (spec.roots or 1) > 1:
             symbols.check_roots(spec.library, symbols.read_symbols(build.library, dynamic=True)[0])
+        if spec.groups and spec.group_init == "split":
+            symbols.check_split(spec.library, symbols.read_symbols(build.library, dynamic=True)[0])
         if spec.out is not None:
             prepare_directory(spec.out)
         variables = rank_variables(spec, topology)
@@ -83,6 +92,7 @@ def _observe(
     finding, if there is one, says why the impersonation is not blamed.
     """
 
+    @cache
     def observe_small(spec: Spec) -> Observation:
         progress.note(f"looking for the cause with --real {spec.real} -np {spec.nranks}")
         require_room(spec, read_machine(), spec.nranks, "this machine")
@@ -91,6 +101,12 @@ def _observe(
         return _supervise(small, Silent(), nullcontext)
 
     seen = _supervise(replace(job, ends_when_idle=job.spec.real == "one"), progress, watch)
+    if job.spec.real == "one" and (seen.trouble is None or seen.trouble.kind in SYMPTOMS):
+        other_tree = find_other_tree(job.spec, seen)
+        if other_tree is not None and has_usual_trees(job.spec, observe_small):
+            seen.trouble = other_tree
+        else:
+            seen.has_other_trees = other_tree is not None
     if not may_be_impersonation(job.spec, seen):
         return seen, None
     assert seen.trouble is not None
@@ -99,6 +115,12 @@ def _observe(
         process = seen.trouble.process
         seen.trouble = Trouble(kind="not-impersonated", process=process, detail=finding.text)
         return seen, None
+    if finding.culprit == "unknown" and seen.trouble.kind == "wrong-result":
+        # The rank itself has not complained, so there is no failure but that of the comparison.
+        process, detail = seen.trouble.process, seen.trouble.detail
+        detail = f"the communicator of {process} is wrong: {detail}"
+        seen.trouble = Trouble(kind="not-impersonated", process=process, detail=detail)
+        return seen, finding
     if finding.culprit == "unknown" and seen.trouble.kind == "idle":
         progress.note("the library may only have slept, so it runs again until the deadline")
         seen = _supervise(job, progress, watch)

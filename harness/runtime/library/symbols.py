@@ -92,8 +92,17 @@ def check_is_nccl(path: str, defined: set[str], needed: set[str]) -> None:
 def check_roots(path: str, defined: set[str]) -> None:
     """Raise UsageError unless a library with these symbols can have several roots."""
     if SCALABLE_INIT not in defined:
-        refusal = rejection(path, f"--roots needs {SCALABLE_INIT}, which NCCL has since 2.23")
-        raise UsageError(str(refusal), error_code=ErrorCode.UNSUPPORTED_OPTION)
+        raise _unsupported(path, f"--roots needs {SCALABLE_INIT}, which NCCL has since 2.23")
+
+
+def check_split(path: str, defined: set[str]) -> None:
+    """Raise UsageError unless a library with these symbols can split, or wraps one that may."""
+    if "ncclGetUniqueId" in defined and "ncclCommSplit" not in defined:
+        raise _unsupported(path, "a split needs ncclCommSplit, which NCCL has since 2.18")
+
+
+def _unsupported(path: str, reason: str) -> UsageError:
+    return UsageError(str(rejection(path, reason)), error_code=ErrorCode.UNSUPPORTED_OPTION)
 
 
 def cuda_version(needed: set[str]) -> int:

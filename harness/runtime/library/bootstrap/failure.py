@@ -68,7 +68,21 @@ def explain(
     lines = [*filter(None, [error.evidence]), *_evidence(runner, execution, process)]
     rank = process if 0 <= process < execution.job.nranks else None
     evidence = "\n".join(lines) or None
+    error = replace(error, function=_failed_function(runner, execution, process))
     return replace(error, what=what, evidence=evidence, rank=rank, phase=_PHASE), exit_code
+
+
+def _failed_function(runner: Runner, execution: Execution, process: int) -> str | None:
+    """Return the function that has warned, beginning with the roots, or else that on the stack."""
+    roots = [name for name in execution.logs if name.startswith(ROOT)]
+    for name in (*roots, execution.name_of(process)):
+        if function := logs.find_failed_function(execution.logs.get(name, "")):
+            return function
+    for stack in sorted(execution.ended.stacks, key=lambda stack: stack.process != process):
+        names = runner.program.library_functions(stack.frames)
+        if "end_run" not in names and (function := logs.telling_function(names)):
+            return function
+    return None
 
 
 def _mention_missing_ranks(execution: Execution, error: RunError) -> RunError:

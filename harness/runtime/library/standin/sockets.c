@@ -1,4 +1,5 @@
-/* Wraps libc's socket calls, for two purposes. Results and errno are always libc's.
+/* Wraps libc's socket calls, for two purposes. Results and errno are libc's, except where a
+ * comment says how a rank among impersonated ones is helped.
  *
  * Waiting: NCCL spins on non-blocking calls while it waits for a peer. After a few calls that found
  * nothing to do, the thread sleeps in poll instead. So hundreds of ranks can share two cores, and a
@@ -7,6 +8,7 @@
  * Counting: every connection begins with a hello of 12 bytes, a magic number and the connection's
  * purpose. On bootstrap connections each message then follows its length. That is all that is known
  * here of NCCL's protocol. */
+#undef _FORTIFY_SOURCE /* it would define poll, which is wrapped here */
 #include "standin.h"
 
 #include <errno.h>
@@ -227,16 +229,66 @@ static bool is_impersonated(const struct sockaddr *address) {
          ip <= 0x7fffffff;
 }
 
+static bool has_connected;
+
+/* NCCL staggers its check-ins to spare the root, and the last of 98,304 ranks sleeps for up to
+ * 98 s. The impersonator needs no such care, and a sleep is no part of a rank's CPU time. */
+static bool skips_sleep(void) { return host.is_impersonating && is_main_thread() && !has_connected; }
+
+EXPORT int nanosleep(const struct timespec *duration, struct timespec *left) {
+  FIND_NEXT(nanosleep);
+  return skips_sleep() ? 0 : next(duration, left);
+}
+
+EXPORT int usleep(useconds_t duration) {
+  FIND_NEXT(usleep);
+  return skips_sleep() ? 0 : next(duration);
+}
+
+/* A rank's first connection is its check-in. It comes from 127.128.0.0 plus the process id, so the
+ * impersonator knows the rank without knowing the layout of the message. */
+static void identify_check_in(int fd) {
+  if (!host.is_impersonating || __atomic_exchange_n(&has_connected, true, __ATOMIC_RELAXED)) return;
+  struct sockaddr_in own = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(0x7f800000 | getpid())};
+  bind(fd, (struct sockaddr *)&own, sizeof own);
+}
+
 EXPORT int connect(int fd, __CONST_SOCKADDR_ARG any_address, socklen_t size) {
   FIND_NEXT(connect);
   const struct sockaddr *address = any_address.__sockaddr__;
   if (address->sa_family == AF_INET || address->sa_family == AF_INET6) {
     track(fd, true);
+    identify_check_in(fd);
     /* The RAS thread dials other hosts too, but the initialization does not wait for it. */
     if (is_impersonated(address) && is_main_thread())
       standin_send("{\"event\":\"dialed-impersonated\"}");
   }
   return next(fd, any_address, size);
+}
+
+/* Linux refuses more slots than a process may open files, even if they are unused. NCCL's proxy
+ * has one for each rank of the job, and its thread ends on that error. A host of such a job has a
+ * higher limit than this machine may have, so only the used slots are passed on. */
+static int poll_used_slots(__typeof__(poll) *next, struct pollfd *slots, nfds_t count,
+                           int timeout_ms) {
+  struct pollfd *used = calloc(count, sizeof *used);
+  if (!used) return -1;
+  nfds_t used_count = 0;
+  for (nfds_t index = 0; index < count; index++)
+    if (slots[index].fd >= 0) used[used_count++] = slots[index];
+  int ready = next(used, used_count, timeout_ms);
+  used_count = 0;
+  for (nfds_t index = 0; index < count; index++)
+    slots[index].revents = slots[index].fd >= 0 ? used[used_count++].revents : 0;
+  free(used);
+  return ready;
+}
+
+EXPORT int poll(struct pollfd *slots, nfds_t count, int timeout_ms) {
+  FIND_NEXT(poll);
+  int ready = next(slots, count, timeout_ms);
+  if (ready >= 0 || errno != EINVAL || !host.is_impersonating) return ready;
+  return poll_used_slots(next, slots, count, timeout_ms);
 }
 
 EXPORT int accept(int fd, __SOCKADDR_ARG address, socklen_t *size) {

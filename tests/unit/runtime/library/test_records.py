@@ -8,7 +8,7 @@ from hashlib import sha256
 import numpy as np
 import pytest
 
-from emucoll.harness.runtime.library.records import NotExtrapolable, Records
+from emucoll.harness.runtime.library.records import CutOffRank, NotExtrapolable, Records
 
 GPUS, MEASURED, SAMPLE = 4, 1, 12
 PIDS = {rank: 100 + 7 * rank + rank * rank for rank in range(200)}
@@ -93,3 +93,30 @@ def test_a_field_with_the_jobs_size_has_what_each_rank_was_told() -> None:
 def test_records_that_cannot_be_extrapolated(make: Callable[[int], bytes], reason: str) -> None:
     with pytest.raises(NotExtrapolable, match=reason):
         records(make)
+
+
+def records_of_late_host(make: Callable[[int], bytes], first: int) -> Records:
+    real = {rank: make(rank) for rank in (*range(SAMPLE), *range(first, first + GPUS))}
+    return Records(real, GPUS, first + 1, PIDS)
+
+
+@pytest.mark.parametrize(
+    ("make", "first_wrong"),
+    [
+        (lambda rank: struct.pack("<iI", rank, rank & 0xFFFF), 65_536),
+        (lambda rank: struct.pack("<ii", rank, (rank + 32_768) % 65_536 - 32_768), 32_768),
+        (lambda rank: struct.pack("<iHH", rank, rank & 0xFFFF, 7), 65_536),
+        (lambda rank: struct.pack("<iHH", rank, 7, rank & 0xFFFF), 65_536),
+    ],
+)
+def test_a_rank_of_16_bits_in_a_record(make: Callable[[int], bytes], first_wrong: int) -> None:
+    assert records_of_late_host(make, first_wrong - GPUS).irregular_offsets == []
+    with pytest.raises(CutOffRank, match=f"instead of rank {first_wrong}"):
+        records_of_late_host(make, first_wrong)
+
+
+def test_a_late_host_shows_which_small_fields_were_predicted_wrongly() -> None:
+    def make(rank: int) -> bytes:
+        return struct.pack("<iii", rank, rank // 4096, rank // GPUS) + sha256(b"%d" % rank).digest()
+
+    assert records_of_late_host(make, 98_300).irregular_offsets == [4]
