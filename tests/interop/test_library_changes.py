@@ -63,6 +63,31 @@ def test_a_wrong_allgather_fails_with_its_rank(run: Runs, fault: str, nranks: in
     assert ended.error["rank"] == max(nranks, 64) - 3
 
 
+@pytest.mark.parametrize("options", [(), ("--allgather", "none")])
+def test_several_closed_rings_fail_with_a_rank(run: Runs, options: tuple[str, ...]) -> None:
+    assert run("pods", 96, *options).document["library"]["bootstrap"]["is_ring_verified"]
+    ended = run("pods", 256, *options)
+    assert (ended.exit_code, ended.error["code"]) == (1, "wrong-data")
+    assert (ended.error["rank"], ended.error["peer"]) == (99, 0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("change", "function"), [("root-scans", "scanCheckIns"), ("crash", "misbehave")]
+)
+def test_the_default_check_names_a_function(
+    emucoll: Commands, tmp_path: Path, change: str, function: str
+) -> None:
+    sources = {source.name: source.read_text() for source in SOURCES.glob("*.c")}
+    top = tmp_path / "repository"
+    commit(top, {**sources, "b.sh": BUILD_COMMAND, ".gitignore": "*.[oa]"})
+    write(top, {"b.sh": f"FLAGS='-DCHANGES=\"{change}\"'\n{BUILD_COMMAND}"})
+    options = "--library", "small.a", "--build", "sh b.sh", "--base", "HEAD", "--json"
+    with emucoll.start("check", *options, cwd=top, env={"SMALL_NCCL_FROM": "100"}) as running:
+        gates = running.end(850).document["gates"]
+    assert {gate["location"] for gate in gates if gate["verdict"] == "fail"} == {function}
+
+
 @pytest.mark.full
 def test_a_rank_of_16_bits_fails_only_above_65536(run: Runs) -> None:
     assert run("log-steps 16-bit-rank", 65536, "--allgather", "none").exit_code == 0

@@ -24,6 +24,7 @@ from emucoll.harness.scaling.check.gates import MIN_PAIRS
 from emucoll.harness.scaling.check.judging import Judge, select_runs
 from emucoll.harness.scaling.check.large_profiles import LargeProfiles
 from emucoll.harness.scaling.check.large_runs import LargeRuns
+from emucoll.harness.scaling.check.library_functions import blame_function
 from emucoll.harness.scaling.check.progress import Progress, Stages
 from emucoll.harness.scaling.check.records import RunRecord
 from emucoll.harness.scaling.check.run_maker import RunMaker
@@ -90,6 +91,7 @@ class Checker:
             if not _has_failed(results) and not self.runs.has_crashed():
                 self.runs.expect((MIN_PAIRS - 1) * len(self.timed_records), 1.0)
                 results += self.judge.judge_deferred()
+            results = blame_function(results, self._spec, self.runs, self._stages)
         except KeyboardInterrupt:  # the target takes most of the time, and the rest is complete
             self.observed.was_interrupted = True
             results = [each for each in results if each not in self.judge.constant_rises]

@@ -58,6 +58,8 @@ class LargeRuns:
             record = RunRecord(run, series, is_at_target=True)
             self._stages.begin(1 / (len(runs) - index + 2))  # the base and the repeats follow
             if series in self._runs.unavailable_series:
+                if (run.spec.roots or 1) > 1:
+                    continue  # an older library has only one root, and has run the target with it
                 reason = f"It cannot make the runs '{series}' with this code."
                 skipped = SizeRun(n=run.spec.nranks, outcome="not-tried", reason=reason)
                 self._observed.note_target(skipped, None, run.command())

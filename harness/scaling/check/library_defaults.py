@@ -2,9 +2,9 @@
 
 `small_check` and `check_at_target` return the content of a check file. The small runs are made in
 the order of the list, by both revisions at the same time, until one fails. Their gates are judged
-in order, too. A time gate that seems to pass gets its repeats only after the target.
-A rise of a count that is the same for each rank
-at two or more sizes of a series is decided by the times at the target (see `constant_rises`).
+in order, too. A time gate that seems to pass gets its repeats only after the target. A rise of a
+count that is the same for each rank at two or more sizes of a series is decided by the times at the
+target (see `constant_rises`).
 
 The candidate then makes the runs of the target, one after the other. Their time gates compare the
 lowest of up to three values, without a confidence interval. If such a run has the name of a small
@@ -14,6 +14,7 @@ deadlines and `--start-skew`, and drops the small runs above `--target` or `--ma
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from emucoll.errors import UsageError
@@ -21,77 +22,117 @@ from emucoll.harness.formatting import join_words
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 
-_LAST_RANK = 4095
+_GROUPS = Path(__file__).with_name("library_groups.json")
+"""A split of 15 ranks into groups of odd sizes. They reach across hosts, their keys are not in the
+order of the ranks, one has a single rank, and two ranks are in none.
+"""
+_RING = {"real": "bootstrap", "allgather": NO_ALLGATHER}
+_RING_SIZES = "256,4096,16384"
+_ROOTS = 7
+"""It leaves a remainder at each of the default sizes."""
+_GPUS = 8
+_TRAFFIC = ["ranks.messages", "ranks.connections"]
+_TEN_PERCENT = {"above-base": "10%"}
+"""That allows a new field in a record, but not another AllGather, which adds a quarter or so."""
+_COUNT_GATES: list[dict[str, Any]] = [
+    {"exact": ["library.warnings*", "library.allgathers", "library.channels"]},
+    {"exact": "library.chain", **_TEN_PERCENT, "slack": 16},
+    # A quarter of Linux's usual limit. One descriptor that leaks for every 256 ranks exceeds it.
+    {"exact": "library.root_descriptors", "slack": 256},
+]
+"""The gates on all runs."""
+
+
+def _gates_on_one_rank(series: str) -> list[dict[str, Any]]:
+    work = [*_TRAFFIC, "ranks.bytes", "library.record_bytes", "library.gpu_calls"]
+    return [
+        {"exact": work, "of": series, **_TEN_PERCENT, "slack": 16},
+        {"exact": "library.device_bytes", "of": series, **_TEN_PERCENT, "slack": "16MiB"},
+    ]
 
 
 def small_check(given: Mapping[str, str]) -> dict[str, Any]:
     """Return the runs and the gates below the target."""
     if "build" not in given:
         raise UsageError("--library needs --build, since each revision has to build its own")
-    counts = ["channels", "allgathers", "record_bytes", "gpu_calls", "device_bytes"]
-    counts += ["chain", "warnings*"]
-    bootstrap = {**given, "real": "bootstrap"}
-    one = {**given, "real": "one"}
+    bootstrap, one = {"real": "bootstrap"}, {"real": "one"}
+    runs: list[dict[str, Any]] = [
+        {"name": "all ranks", "np": "1,2,16"},
+        {"name": "partial host", "np": 12, "ranks-per-host": "8,4"},
+        {"name": "odd size", **bootstrap, "np": "63,1001", "ranks-per-host": 7},
+        {"name": "bootstrap", **bootstrap, "np": "128,1024"},
+        {"name": "split", "np": 15, "ranks-per-host": 3, "groups": str(_GROUPS)},
+        {"name": "few roots", "np": 8, "roots": 3},
+        {"name": "several roots", **_RING, "np": _RING_SIZES, "roots": _ROOTS},
+        {"name": "root", **_RING, "np": _RING_SIZES},
+        {"name": "last rank", **one, "np": 4096, "real-ranks": 4095},
+        {"name": "at scale", **one, "np": "1024..16384"},
+    ]
+    root_traffic = ["root.messages", "root.connections"]
     return {
-        "runs": [
-            {**given, "name": "all ranks", "np": 16},
-            {**one, "name": "at scale", "np": "1024..16384"},
-            # All ranks of the last host need the memory of the job's size, so it is smaller.
-            {**one, "name": "last rank", "np": _LAST_RANK + 1, "real-ranks": _LAST_RANK},
-            {**bootstrap, "name": "bootstrap", "np": 1024},
-            {**given, "name": "partial host", "np": 12, "ranks-per-host": "8,4"},
-            {**bootstrap, "name": "uneven size", "np": 1000},
-            {**bootstrap, "name": "root", "np": 16384, "allgather": "none"},
-        ],
+        "runs": [{**given, **run} for run in runs],
         "gates": [
-            {
-                "exact": [
-                    "messages",
-                    "bytes",
-                    "connections",
-                    *(f"library.{name}" for name in counts),
-                ]
-            },
-            {"exact": "library.root_descriptors", "slack": 64},
+            *_COUNT_GATES,
+            *(
+                {"exact": _TRAFFIC, "of": name, **_TEN_PERCENT}
+                for name in ("odd size", "bootstrap")
+            ),
+            # The bootstrap's records are small, so a new field is a large share of them.
+            {"exact": "ranks.bytes", "of": "bootstrap", "above-base": "100%"},
+            {"exact": root_traffic, "of": "root", **_TEN_PERCENT},
+            *_gates_on_one_rank("at scale"),
             {"law": ["library.gpu_calls", "ranks.bytes"], "of": "at scale", "at-most": "base"},
+            {"time": "root.cpu_s", "of": "root", "above-base": "100%", "slack": "100ms"},
             {"time": "library.cpu_s", "of": "at scale"},
-            {"time": "library.peak_rss_bytes", "of": "at scale", "above-base": "2%"},
-            {"time": "formation_s", "of": "root"},
-            {"time": "root.cpu_s", "of": "root", "above-base": "100%"},
+            {"time": "library.peak_rss_bytes", "of": "at scale", "above-base": "5%"},
         ],
     }
 
 
 def check_at_target(given: Mapping[str, str], target: int) -> dict[str, Any]:
     """Return the runs and the gates at the target."""
-    whole_hosts = target - target % 8
+    ring: dict[str, Any] = {**_RING, "np": target}
+    if target % _GPUS:
+        ring["ranks-per-host"] = f"{_GPUS},{_GPUS}"  # a list allows a last host that is not full
+    # Each rank of the last host needs the time and the memory of the job's size. Two are enough to
+    # run the code within a host, and take no longer than one on two cores.
+    gpus = 2 if target % 2 == 0 else 1
+    last = {"real": "one", "np": target, "real-ranks": target - 1, "ranks-per-host": gpus}
+    runs: list[dict[str, Any]] = [
+        {"name": "root", **ring},
+        {"name": "last rank", **last, "groups": f"host={gpus},rail={target // gpus}"},
+        {"name": "several roots", **ring, "roots": _ROOTS},
+    ]
     return {
-        "runs": [
-            {**given, "name": "root", "real": "bootstrap", "np": target, "allgather": "none"},
-            {
-                **given,
-                "name": "at scale",
-                "real": "one",
-                "np": whole_hosts,
-                "real-ranks": whole_hosts - 1,
-            },
-        ],
+        "runs": [{**given, **run} for run in runs],
         "gates": [
-            {"exact": "library.warnings*"},
-            {"exact": "library.root_descriptors", "slack": 64},
-            {"time": "formation_s", "of": "root"},
-            {"time": "library.cpu_s", "of": "at scale", "above-base": "50%"},
-            {"time": "library.peak_rss_bytes", "of": "at scale"},
+            *_COUNT_GATES,
+            *({"time": "formation_s", "of": name} for name in ("root", "several roots")),
+            *_gates_on_one_rank("last rank"),
+            {"time": "library.cpu_s", "of": "last rank", "above-base": "50%", "slack": "1s"},
+            {"time": "library.peak_rss_bytes", "of": "last rank", "slack": "16MiB"},
         ],
     }
 
 
 def verified(specs: Sequence[Spec]) -> Iterator[str]:
     """Say what these finished runs have verified."""
-    if rings := [spec.nranks for spec in specs if spec.real == "bootstrap"]:
-        yield f"{max(rings):,} real ranks formed their ring."
-    if alone := [spec.nranks for spec in specs if spec.real == "one"]:
-        yield f"One real rank initialized in a job of {max(alone):,} ranks."
+    bootstraps = [spec for spec in specs if spec.real == "bootstrap"]
+    if bootstraps:
+        nranks = max(spec.nranks for spec in bootstraps)
+        roots = max(spec.roots or 1 for spec in bootstraps if spec.nranks == nranks)
+        with_roots = f", with one root and with {roots}" if roots > 1 else ""
+        yield f"{nranks:,} real ranks formed their ring{with_roots}."
+    if gathering := {spec.nranks for spec in bootstraps if spec.allgather != NO_ALLGATHER}:
+        odd = max((nranks for nranks in gathering if nranks % 2), default=None)
+        sizes = [f"{nranks:,}" for nranks in sorted({max(gathering), odd or max(gathering)})]
+        yield f"{join_words(sizes)} real ranks ran the bootstrap's AllGathers."
+    if alone := [spec for spec in specs if spec.real == "one"]:
+        spec = max(alone, key=lambda each: each.nranks)
+        who = "The last rank" if spec.nranks - 1 in spec.real_ranks else "One real rank"
+        yield f"{who} initialized in a job of {spec.nranks:,} ranks."
+    if splits := [spec.nranks for spec in specs if spec.real == "all" and spec.groups]:
+        yield f"{max(splits):,} real ranks split their communicator."
 
 
 def unchecked(specs: Sequence[Spec], _: Sequence[RunResult]) -> Iterator[str]:
@@ -108,5 +149,5 @@ def unchecked(specs: Sequence[Spec], _: Sequence[RunResult]) -> Iterator[str]:
     )
     text = f"The most real ranks that ran together were {join_words(list(sizes))}."
     if len(together) < len(specs):
-        text += " In the other runs of the library, only one rank was real, and its root was not."
+        text += " In the other runs of the library, only one host was real, and its root was not."
     yield f"{text} No collective ran."

@@ -237,6 +237,7 @@ _LIBRARY = WorkloadCheck(
     unchecked=library_defaults.unchecked,
     # The evidence is only a log, which says less than the cause.
     explain=lambda error: _with_detail(error.what, error.cause or error.evidence),
+    locate=lambda result: None if result.error is None else result.error.function,
     is_built=True,
     deadline="15min",
     may_outgrow_machine=True,
