@@ -57,7 +57,8 @@ def small_check(given: Mapping[str, str]) -> dict[str, Any]:
         raise UsageError("--library needs --build, since each revision has to build its own")
     bootstrap, one = {"real": "bootstrap"}, {"real": "one"}
     runs: list[dict[str, Any]] = [
-        {"name": "all ranks", "np": "1,2,16"},
+        {"name": "single rank", "np": 1},
+        {"name": "all ranks", "np": "2,16"},
         {"name": "partial host", "np": 12, "ranks-per-host": "8,4"},
         {"name": "odd size", **bootstrap, "np": "63,1001", "ranks-per-host": 7},
         {"name": "bootstrap", **bootstrap, "np": "128,1024"},
