@@ -9,6 +9,7 @@ from emucoll.harness.scaling.calibrate.host_profile import as_toml, to_host_mach
 from emucoll.harness.spec.profiles.loader import Value
 from tests.cli.command import Commands
 from tests.cli.in_process import in_process, refusal
+from tests.cli.test_wrong_ring import DIALS, RINGS
 from tests.unit.scaling.validate.test_predict import COSTS
 
 POINT = {
@@ -52,6 +53,18 @@ LOOPS = [
         *("duplicate_gpu", "node_numbering"),
     )
 ]
+
+
+@pytest.mark.full
+def test_a_projection_checks_the_ring(emucoll: Commands, tmp_path: Path, calibration: Path) -> None:
+    (tmp_path / "rings.py").write_text(RINGS)
+    formation = ("--formation", "rings:SplitsLargeJobs")
+    flags = ("--calibration", calibration, "--out", tmp_path / "mine.json", "--json")
+    emucoll("validate", *QUICK, *formation, *flags, cwd=tmp_path)
+    where = ("--cluster", "h100-roce-98k", "--validation", "mine.json", "--json")
+    ended = emucoll("project", *formation, "-np", 512, *where, cwd=tmp_path)
+    assert (ended.exit_code, ended.error["code"]) == (1, "wrong-ring")
+    assert ended.error["next"] == f"Look at {DIALS}."
 
 
 @pytest.mark.full
