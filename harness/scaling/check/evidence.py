@@ -48,6 +48,11 @@ class Observed:
     """The runs and the gates that only the base has had, in sentences."""
     limits: list[str] = field(default_factory=list)
     """Whatever else was left out, in sentences. It does not change the verdict."""
+    unverified: dict[str, str] = field(default_factory=dict)
+    """Why the ring of the `base` or the `candidate` could not be verified."""
+    old_failures: list[str] = field(default_factory=list)
+    """Why the candidate is wrong at the target although it finishes, if the base is wrong too."""
+    has_checked_keys: bool = False
     has_compared_nothing: bool = False
     was_interrupted: bool = False
 
@@ -82,8 +87,11 @@ def judge_evidence(spec: CheckSpec, observed: Observed, change: Change | None) -
     if not gates and (notes := list(_missing_target(spec, observed))):
         gate = _gate(TARGET_GATE, notes)
         gates.append(replace(gate, command=observed.target_command))
-    if observed.lost:
-        gates.append(_gate(LOSS_GATE, observed.lost))
+    lost = list(observed.lost)
+    if spec.has_default_gates and observed.unverified.keys() == {"candidate"}:
+        lost.append(observed.unverified["candidate"])
+    if lost:
+        gates.append(_gate(LOSS_GATE, lost))
     # Code that has not run is no news if a run is missing. A check file chooses its sizes itself.
     if change is not None and spec.has_default_gates and not gates:
         gates += _judge_change(change, observed)
@@ -93,6 +101,7 @@ def judge_evidence(spec: CheckSpec, observed: Observed, change: Change | None) -
 def _missing_target(spec: CheckSpec, observed: Observed) -> Iterator[str]:
     run, base_run = observed.target_run, observed.base_target_run
     if _has_finished(run):
+        yield from observed.old_failures if spec.demands_target else ()
         return
     if _has_finished(base_run):
         yield f"The base has finished {run.n:,} ranks. {describe_unfinished(run)}"
@@ -133,9 +142,11 @@ def summarize_evidence(observed: Observed, change: Change | None) -> Evidence:
         for rules in dict.fromkeys(map(rules_of, finished))
         for sentence in rules.verified([spec for spec in finished if rules_of(spec) == rules])
     ]
+    if observed.has_checked_keys:
+        verified.append("No rank overwrote a key of another rank.")
     return Evidence(
         largest_n=max((spec.nranks for spec in finished), default=0),
-        verified=verified,
+        verified=[] if "candidate" in observed.unverified else verified,
         changed_lines_not_run=[] if change is None else change.lines_not_run(),
     )
 
@@ -153,6 +164,10 @@ def describe_missing(
             f"{describe_unfinished(run)} The base {base}. To try it by itself, use "
             f"`{observed.target_command}`."
         )
+    if has_passed:
+        yield from observed.old_failures
+    if has_passed and "candidate" in observed.unverified:
+        yield observed.unverified["candidate"]
     if not any(gate.verdict == "fail" for gate in gates) and evidence.changed_lines_not_run:
         lines = evidence.changed_lines_not_run
         noun = "line" if len(lines) == 1 else "lines"

@@ -10,7 +10,7 @@ from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.builds import BuildFailed
-from emucoll.harness.scaling.check.records import RunRecord
+from emucoll.harness.scaling.check.records import RunRecord, is_refused
 from emucoll.harness.scaling.check.schema import (
     ALL_RUNS_GATE,
     GateResult,
@@ -46,7 +46,7 @@ def reject_impossible_runs(records: Sequence[RunRecord], base_tree: Tree) -> Non
     for record in records:
         failure, base_failure = record.failure, record.base_failure
         # If a baseline has the run, it was valid once, so rejecting it is a regression.
-        if failure is not None and failure.exit_code == USAGE and not record.base:
+        if failure is not None and is_refused(failure) and not record.base:
             raise UsageError(f"one of the check's runs cannot start\n{record.explain(failure)}")
         if base_failure and not _is_new_run(record, base_failure, base_tree):
             raise UsageError(

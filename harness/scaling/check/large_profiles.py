@@ -30,9 +30,10 @@ from emucoll.harness.scaling.check.target_runs import (
     judge_failures,
 )
 from emucoll.harness.scaling.check.worktrees import Tree
-from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
+from emucoll.harness.scaling.profile.schema import SHARED_KEY, ProfileResult, SizeRun
 from emucoll.harness.scaling.profile.target_flame_graph import difference_svg
-from emucoll.harness.scaling.profile.verdict import largest_finished
+from emucoll.harness.scaling.profile.verdict import describe_job_failure, largest_finished
+from emucoll.harness.scaling.profile.wording import has_warning
 
 _NOTICEABLE_SHARE = 0.1
 """The share of the total time by which the gate on the waiting lets it rise."""
@@ -134,7 +135,13 @@ class LargeProfiles:
         if runs_target and run is not None:
             has_run = base_run is not None and base.spec is not None and base.spec.runs_target
             observed.note_target(run, base_run if has_run else None, command)
+            if has_finished(candidate) and candidate.fails and base.fails:
+                failure = describe_job_failure(candidate.fails[0], target)
+                observed.old_failures.append(f"{failure} The base would fail, too.")
         if self._spec.profile == "all" and reason is None:
+            observed.has_checked_keys = not candidate.fails and not has_warning(
+                candidate, SHARED_KEY
+            )
             observed.limits += describe_unseen(base, candidate, None if runs_target else command)
 
     def _with_command(

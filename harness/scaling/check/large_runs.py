@@ -12,7 +12,6 @@ from statistics import median
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.metrics import Metric, extract_metrics, is_count
 from emucoll.harness.results.schema import RunResult
@@ -20,7 +19,7 @@ from emucoll.harness.scaling.check.change import Change
 from emucoll.harness.scaling.check.evidence import Observed
 from emucoll.harness.scaling.check.judging import Judge
 from emucoll.harness.scaling.check.progress import Stages
-from emucoll.harness.scaling.check.records import RunRecord, name_runs
+from emucoll.harness.scaling.check.records import RunRecord, is_refused, name_runs
 from emucoll.harness.scaling.check.run_maker import RunMaker
 from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec
@@ -149,7 +148,7 @@ def _describe(record: RunRecord, result: RunResult) -> SizeRun:
     if result.ok or result.error is None:
         return run
     run = replace(run, outcome="failed", reason=record.explain(result))
-    if result.exit_code == USAGE:
+    if is_refused(result):
         return replace(run, outcome="not-tried" if result.kind is None else "too-slow")
     if has_met_limit(result) or result.error.code == ErrorCode.DEADLINE:
         run = replace(run, outcome="too-slow")

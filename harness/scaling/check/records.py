@@ -3,7 +3,8 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from emucoll.harness.exit_codes import HARNESS
+from emucoll.errors import ErrorCode
+from emucoll.harness.exit_codes import HARNESS, USAGE
 from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.metrics import (
@@ -106,6 +107,12 @@ class RunRecord:
             # A deadline or a lost process counts against the change unless both sides end so.
             return other_side is not None and other_side.exit_code == HARNESS
         return has_met_limit(result)
+
+
+def is_refused(result: RunResult) -> bool:
+    """Return whether emucoll would not make a run. A wrong schedule has the same exit code."""
+    code = None if result.error is None else result.error.code
+    return result.exit_code == USAGE and code != ErrorCode.WRONG_ALGORITHM
 
 
 def name_runs(runs: Sequence[Run]) -> list[str]:

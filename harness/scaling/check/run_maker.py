@@ -98,6 +98,10 @@ class RunMaker:
         if result.ok and tree is self.candidate:
             self._observed.finished.append(record.run.spec)
         for warning in result.warnings:
+            if warning.code == "not-verified":
+                self._observed.unverified["candidate" if tree is self.candidate else "base"] = (
+                    warning.text
+                )
             # It must reach the user even if the check ends early.
             if warning.code == CHECKPOINT_CHANGED:
                 remark(warning.text, warning.code)

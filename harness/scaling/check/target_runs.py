@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
-from emucoll.harness.scaling.profile.schema import NEAR_TIMEOUT, ProfileResult, SizeRun
+from emucoll.harness.scaling.profile.schema import NEAR_TIMEOUT, SHARED_KEY, ProfileResult, SizeRun
 from emucoll.harness.scaling.profile.verdict import (
     describe_job_failure,
     describe_unfinished,
@@ -130,4 +130,4 @@ def describe_unseen(
     if base.fails and candidate.fails and command is not None:
         yield f"{describe_job_failure(candidate.fails[0], target)} The base would fail, too."
     yield from candidate.unseen_branches
-    yield from (warning.text for warning in candidate.warnings if warning.code == NEAR_TIMEOUT)
+    yield from (each.text for each in candidate.warnings if each.code in (NEAR_TIMEOUT, SHARED_KEY))

@@ -19,6 +19,8 @@ TARGET_NOT_SIMULATED = "target-not-played"
 """The code of the warning that the target was extrapolated from smaller simulations."""
 NEAR_TIMEOUT = "near-timeout"
 """The code of the warning that a wait takes more than half of its timeout."""
+SHARED_KEY = "shared-key"
+"""The code of the warning that ranks overwrite a key in large jobs, perhaps on purpose."""
 
 ScarceResource: TypeAlias = Literal[
     "cpu", "wait", "storage", "memory", "gpu-memory", "connections", "bytes", "requests"

@@ -16,6 +16,7 @@ from emucoll.harness.scaling.profile.causes.key_writes import (
     pattern_in,
 )
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
+from emucoll.harness.scaling.profile.schema import SHARED_KEY
 from emucoll.sim.causes.trail import Line
 from emucoll.source_files import is_own_file
 from emucoll.wire.tcpstore import Op
@@ -65,7 +66,7 @@ class KeyJudge:
                     f"In a large job, {self._describe(collision)}. Small jobs do not show whether "
                     f"{self._location(collision.sites[1])} means to share that key."
                 )
-                return [RunWarning(code="shared-key", text=text)]
+                return [RunWarning(code=SHARED_KEY, text=text)]
         return []
 
     def _are_known_to_share(self, collision: Collision) -> bool:
