@@ -21,6 +21,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from heapq import nsmallest
 from typing import Any, Final, Generic, TypeVar
+from zlib import crc32
 
 from emucoll.errors import RemoteProtocolError
 from emucoll.wire.tcpstore import (
@@ -174,6 +175,13 @@ class StoreState(Generic[Client]):
             waiters = self._waiting.get(key)
             if waiters is not None and waiters.pop(client, 0) and not waiters:
                 del self._waiting[key]
+
+    def content_hashes(self) -> tuple[int, int, int]:
+        """Return the number of keys, and a hash each of the keys and of the values. The hashes do
+        not depend on the order, or on which key has which value.
+        """
+        values = self._values
+        return len(values), sum(map(_hash, values)), sum(map(_hash, values.values()))
 
     def stuck_waits(self) -> list[tuple[bytes, int]]:
         """Return the keys for which clients wait, with the number of clients, the highest number
@@ -513,3 +521,8 @@ def _parse_number(key: bytes, value: bytes | bytearray) -> int:
 def _wrap_i64(number: int) -> int:
     """Return the sum of two i64 as it overflows in two's complement."""
     return (number + (1 << 63)) % (1 << 64) - (1 << 63)
+
+
+def _hash(data: bytes | bytearray) -> int:
+    # A CRC is linear, so changes that exchange bits between two values could cancel in its sum.
+    return crc32(data) ** 2 % 0xFFFF_FFFB

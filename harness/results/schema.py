@@ -364,6 +364,16 @@ class Repeat(msgspec.Struct, frozen=True, kw_only=True):
     """With `--library`, the mean CPU time of a real rank."""
 
 
+class StoreContent(msgspec.Struct, frozen=True, kw_only=True):
+    """What the store held at the end of a run."""
+
+    keys: int
+    """The number of keys."""
+    keys_hash: int
+    values_hash: int
+    """A hash of the values, which does not depend on which key has which."""
+
+
 class Simulation(msgspec.Struct, frozen=True, kw_only=True):
     """What a run in virtual time cost on this machine. These numbers are measured, not
     simulated.
@@ -551,6 +561,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     """In virtual time, a hash of the ranks' phase times and of what they sent. Repeating a run with
     the same seed gives the same hash.
     """
+    store_content: StoreContent | None = None
+    """In virtual time, what your program or formation has left in the store."""
     simulation: Simulation | None = None
     """In virtual time, what the simulation itself cost."""
     hosts: list[Host] = []

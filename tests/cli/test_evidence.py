@@ -121,3 +121,35 @@ def test_start_skew_gates_a_timeout(check: Check) -> None:
     candidate = base.replace("60", "5")
     ended = check(candidate, *TARGET, "--start-skew", "ranks:0=20s", base=base)
     assert (ended.exit_code, not_passed(ended)[0]["location"]) == (1, "mine.py:8")
+
+
+QUICK = ("--target", 2048, "--budget", "3s")
+
+
+@pytest.mark.full
+def test_shorter_timeout_is_mentioned_without_a_skew(check: Check) -> None:
+    base = BASE + "    store.wait(['a/1'], timedelta(seconds=100))\n"
+    ended = check(base.replace("100", "5"), "--max-np", 128, base=base)
+    assert ended.exit_code == 0 and "--start-skew" in ended.document["not_checked"][0]
+
+
+@pytest.mark.ci
+def test_short_host_in_the_middle_is_tried(check: Check) -> None:
+    added = "    import os\n    assert int(os.environ['LOCAL_RANK']) == rank % 8\n"
+    [gate] = not_passed(check(BASE + added, *QUICK))
+    assert gate["location"] == "mine.py:9" and "--ranks-per-host" in gate["command"]
+
+
+@pytest.mark.full
+def test_values_that_differ_only_in_large_jobs_are_no_pass(check: Check) -> None:
+    base = BASE + "    store.set(f'offset/{rank}', str(rank * 7))\n"
+    ended = check(base.replace("rank * 7", "rank * 7 & 4095"), *QUICK, base=base)
+    [gate] = not_passed(ended)
+    assert (ended.exit_code, gate["changed_line"]) == (4, "mine.py:8")
+
+
+@pytest.mark.full
+def test_calls_that_shared_globals_hide_are_no_pass(check: Check) -> None:
+    once = "    if not DONE:\n        DONE.append(1)\n        store.get('a/0')\nDONE = []\n"
+    ended = check(BASE + once, "--max-np", 128)
+    assert ended.exit_code == 4 and "get at mine.py:10" in not_passed(ended)[0]["note"]

@@ -12,7 +12,14 @@ from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.saving import lock_directory
-from emucoll.harness.results.schema import Memory, RunResult, RunWarning, Simulation, WorkByRole
+from emucoll.harness.results.schema import (
+    Memory,
+    RunResult,
+    RunWarning,
+    Simulation,
+    StoreContent,
+    WorkByRole,
+)
 from emucoll.harness.results.storage import prepare_directory
 from emucoll.harness.runtime.failure.accept_queues import add_full_queues, blame_full_queue
 from emucoll.harness.runtime.outcome import Placement
@@ -33,6 +40,7 @@ from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequen
 from emucoll.harness.spec.profiles.loader import bundled_names
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.loading import is_path
 from emucoll.plans.revisions import FIRST_LOOP_COSTS_S, FIRST_REVISION
 
 MIN_BYTES_PER_RANK = 2048
@@ -218,6 +226,9 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     }
     result.kind = "simulated"
     result.trace_hash = None if simulator.setting.times_only else simulator.digest()
+    if simulator.store is not None and (spec.program is not None or is_path(spec.formation)):
+        keys, keys_hash, values_hash = simulator.store.state.content_hashes()
+        result.store_content = StoreContent(keys=keys, keys_hash=keys_hash, values_hash=values_hash)
     result.workers, result.saturated, result.memory = None, None, Memory()
     result.phases = [
         msgspec.structs.replace(phase, kind="simulated", cpu_s=None)

@@ -16,7 +16,7 @@ from emucoll.harness.scaling.check.diff import (
     may_lift_limit,
     read_diff,
 )
-from emucoll.harness.scaling.check.statements import Module, name_of
+from emucoll.harness.scaling.check.statements import Module, evaluate, name_of
 from emucoll.harness.scaling.check.worktrees import Tree
 
 _MAX_CONDITION = 80
@@ -82,6 +82,39 @@ class Change:
         for _, module, condition in self.unreached(has_run_target=True):
             for number in module.numbers_in(condition.subject):
                 yield from (number, number + 1, number - 1)
+
+    def boundary_sizes(self, ranks_per_host: int) -> Iterator[int]:
+        """Yield the sizes at which changed arithmetic on the size or the rank comes out even: whole
+        multiples of its divisors, in ranks and in hosts, and the limits of 8 and 16 bits.
+        """
+        modules, changed = self.coverage.known_modules(), self.coverage.changed
+        constants = {name: value for each in modules for name, value in each.constants.items()}
+        executed = [each for each in changed if self.coverage.has_run(each)]
+        statements = [(each.module, each.statement) for each in executed]
+        # A new value of a constant changes the statements that use it.
+        defined = constants.keys() & {
+            name
+            for each in executed
+            if each.statement.parent is None
+            for name in each.statement.names
+        }
+        statements += [
+            (module, statement)
+            for module in (modules if defined else ())
+            for statement in module.statements
+            if statement.names & defined
+        ]
+        for module, statement in statements:
+            if module.counts_bits(statement):
+                yield from (1 << 8, 1 << 16)
+            for divisor in module.divisors_in(statement):
+                if (number := evaluate(divisor, constants) or 0) > ranks_per_host:
+                    yield from (number, number * ranks_per_host)
+
+    def loop_not_run(self) -> str | None:
+        """Return a changed line that would communicate for each rank of the job, but never has."""
+        healthy = (each for each in self.coverage.changed if not each.statement.leads_to_error)
+        return next(map(self.location_of, filter(self.coverage.has_loop_not_run, healthy)), None)
 
     def describe(self, unreached: Unreached) -> str:
         """Return why a changed statement has not run."""

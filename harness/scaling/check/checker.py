@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from emucoll.harness.formatting import join_words, pluralize
-from emucoll.harness.scaling.check.added_sizes import run_large_uneven_size, run_suggested_sizes
+from emucoll.harness.scaling.check.added_runs import AddedRuns
 from emucoll.harness.scaling.check.baselines import load_as_base
 from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.change import Change
@@ -27,7 +27,7 @@ from emucoll.harness.scaling.check.large_runs import LargeRuns
 from emucoll.harness.scaling.check.progress import Progress, Stages
 from emucoll.harness.scaling.check.records import RunRecord
 from emucoll.harness.scaling.check.run_maker import RunMaker
-from emucoll.harness.scaling.check.schema import Baseline, Evidence, GateResult
+from emucoll.harness.scaling.check.schema import SAME_EFFECT_GATE, Baseline, Evidence, GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.check.target_runs import is_broken_run
 from emucoll.harness.scaling.check.unchecked import describe_unchecked
@@ -84,9 +84,13 @@ class Checker:
             self.runs.libraries.prepare(self.runs.base, self._progress)
         results = self._judge_small_runs()
         try:
+            if (added := self._added_runs([])) is not None:  # constant rises are still open
+                self._stages.begin(0.05)
+                added.before_target()
             results = self._with_gates_at_target(results)
-            if self._spec.has_default_gates and not _has_failed(results):
-                self._run_added_sizes()
+            if (added := self._added_runs(results)) is not None:
+                self._stages.begin(0.1)
+                results += added.after_target()
             if not _has_failed(results) and not self.runs.has_crashed():
                 self.runs.expect((MIN_PAIRS - 1) * len(self.timed_records), 1.0)
                 results += self.judge.judge_deferred()
@@ -149,15 +153,15 @@ class Checker:
         has_base = self.runs.base is not None
         self.observed.note_target(run, base_run if has_base else None, record.run.command())
 
-    def _run_added_sizes(self) -> None:
-        runs, change = self.runs, self._change
-        can_compare = runs.records and not any(each.has_stopped for each in runs.records)
-        if change is None or not can_compare or runs.records[0].run.rules.is_built:
-            return
-        self._stages.begin(0.15 if self.judge.deferred else 0.9)
-        if self._spec.runs_target:
-            run_large_uneven_size(runs, change, self.observed)
-        run_suggested_sizes(runs, change, self.observed)
+    def _added_runs(self, results: Sequence[GateResult]) -> AddedRuns | None:
+        """Return the further runs of a default check, unless its verdict is clear already."""
+        spec, runs, change = self._spec, self.runs, self._change
+        if change is None or not spec.has_default_gates or spec.runs[0].rules.is_built:
+            return None
+        can_compare = runs.records and all(each.base and each.candidate for each in runs.records)
+        if not can_compare or self.judge.is_settled or _has_failed(results):
+            return None
+        return AddedRuns(spec, runs, self.judge, change, self.observed)
 
     def _note_gaps(self) -> None:
         """Report the runs and the comparisons that did not come about."""
@@ -191,7 +195,7 @@ class Checker:
         located = {result.of: result.location for result in failed if result.location}
         completed = []
         for result in results:
-            if result.verdict == "fail":
+            if result.verdict == "fail" or result.name == SAME_EFFECT_GATE:
                 location = result.location
                 if self._spec.has_default_gates:
                     location = location or located.get(

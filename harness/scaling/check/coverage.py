@@ -17,7 +17,7 @@ from emucoll.harness.scaling.check import line_marks
 from emucoll.harness.scaling.check.diff import FileDiff
 from emucoll.harness.scaling.check.git import git
 from emucoll.harness.scaling.check.import_hook import MARKS_MODULE
-from emucoll.harness.scaling.check.line_marks import FLAGS_SUFFIX, MARKS_FILE, key_of
+from emucoll.harness.scaling.check.line_marks import FLAGS_SUFFIX, MARKS_FILE, key_of, key_of_value
 from emucoll.harness.scaling.check.statements import (
     Condition,
     Function,
@@ -61,9 +61,14 @@ class Marks:
 
     def add(self, module: Module, node: ast.stmt | ast.expr | None) -> None:
         """Ask for a note on a statement or a condition."""
+        if node is not None:
+            self.add_key(module, key_of(node))
+
+    def add_key(self, module: Module, key: str) -> None:
+        """Ask for a note on whatever has this key in `line_marks`."""
         flags = self._flags.setdefault(module.path, {})
-        if node is not None and key_of(node) not in flags:
-            flags[key_of(node)] = self._count
+        if key not in flags:
+            flags[key] = self._count
             self._count += 2
 
     def write(self, folder: Path) -> None:
@@ -82,7 +87,11 @@ class Marks:
 
     def has_seen(self, module: Module, node: ast.stmt | ast.expr, outcome: bool = False) -> bool:
         """Return whether a statement has run, or a condition has had this outcome."""
-        flag = self._flags[module.path][key_of(node)] + outcome
+        return self.is_set(module, key_of(node), outcome)
+
+    def is_set(self, module: Module, key: str, outcome: bool = False) -> bool:
+        """Return whether the note with this key was taken."""
+        flag = self._flags[module.path][key] + outcome
         return any(self._values[flag : flag + 1])
 
 
@@ -122,6 +131,8 @@ class Coverage:
         for changed in _without_equal(new, old):
             self.marks.add(module, changed.statement.node)
             self._mark_way_to(module, changed.statement, changed.statement.conditions)
+            for call in module.calls_for_each_rank(changed.statement):
+                self.marks.add_key(module, key_of_value(call))
         for changed in _without_equal(old, new):
             self.base_marks.add(changed.module, changed.statement.node)
 
@@ -164,6 +175,16 @@ class Coverage:
     def has_run(self, changed: Changed) -> bool:
         """Return whether any process of the candidate has executed a statement."""
         return self.marks.has_seen(changed.module, changed.statement.node)
+
+    def has_loop_not_run(self, changed: Changed) -> bool:
+        """Return whether a statement would communicate for each rank, but never has."""
+        module, statement, _ = changed
+        calls = module.calls_for_each_rank(statement)
+        return not all(self.marks.is_set(module, key_of_value(call)) for call in calls)
+
+    def known_modules(self) -> list[Module]:
+        """Return the changed files, and those that call changed functions."""
+        return list(self._modules.values())
 
     def unreached(self) -> Iterator[Unreached]:
         """Yield the statements that have not run because of the job's size or the rank."""

@@ -176,7 +176,8 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
         return spec
     for table in content["runs"]:
         budget_s = spec.budget_s or TIME.parse(str(table.get("deadline", LONG_BUDGET_S)))
-        table["deadline"] = f"{budget_s:g}s"
+        if "world" not in table:  # the deadline of a simulation is in virtual time
+            table["deadline"] = f"{budget_s:g}s"
     large = _parse(spec, content)
     return replace(spec, target_runs=large.runs, target_gates=large.gates)
 

@@ -2,8 +2,8 @@
 
 It is not enough that no gate has failed. The candidate must also have finished the size that the
 check claims, it must have had every run and every gate that the base had, and no changed code may
-be left that only another size or rank would reach. The stages of a check only report what they have
-seen, in `Observed`.
+be left that only another size or rank would reach, or that has another effect only in large jobs.
+The stages of a check only report what they have seen, in `Observed`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,6 +19,7 @@ from emucoll.harness.scaling.check.schema import (
     EMULATION_GATE,
     INTERRUPTION_GATE,
     LOSS_GATE,
+    SAME_EFFECT_GATE,
     TARGET_GATE,
     Evidence,
     GateResult,
@@ -52,6 +53,8 @@ class Observed:
     """Why the ring of the `base` or the `candidate` could not be verified."""
     old_failures: list[str] = field(default_factory=list)
     """Why the candidate is wrong at the target although it finishes, if the base is wrong too."""
+    differs_when_large: str | None = None
+    """What the candidate does differently from the base, although only in large jobs."""
     has_checked_keys: bool = False
     has_compared_nothing: bool = False
     was_interrupted: bool = False
@@ -92,6 +95,8 @@ def judge_evidence(spec: CheckSpec, observed: Observed, change: Change | None) -
         lost.append(observed.unverified["candidate"])
     if lost:
         gates.append(_gate(LOSS_GATE, lost))
+    if observed.differs_when_large is not None:
+        gates.append(_gate(SAME_EFFECT_GATE, [observed.differs_when_large]))
     # Code that has not run is no news if a run is missing. A check file chooses its sizes itself.
     if change is not None and spec.has_default_gates and not gates:
         gates += _judge_change(change, observed)
@@ -117,6 +122,12 @@ def _judge_change(change: Change, observed: Observed) -> Iterator[GateResult]:
         if len(unreached) > 1:
             note += f" The same holds for {pluralize(len(unreached) - 1, 'other line')}."
         yield replace(_gate(CHANGE_GATE, [note]), location=location, changed_line=location)
+    elif (line := change.loop_not_run()) is not None:
+        note = (
+            f"The changed line {line} communicates in a loop over the job's size, but no rank "
+            "has run it, so its cost is unknown."
+        )
+        yield replace(_gate(CHANGE_GATE, [note]), location=line, changed_line=line)
 
 
 def _gate(name: str, notes: Sequence[str]) -> GateResult:

@@ -25,6 +25,11 @@ def key_of(node: ast.stmt | ast.expr) -> str:
     return f"{type(node).__name__}:{place}"
 
 
+def key_of_value(node: ast.expr) -> str:
+    """Return what identifies an expression of which only the evaluation is noted."""
+    return f"value of {key_of(node)}"
+
+
 class _Marker(ast.NodeTransformer):
     """Adds the notes without calling a function, which a profile would take for the user's.
 
@@ -40,6 +45,10 @@ class _Marker(ast.NodeTransformer):
         if not isinstance(node, ast.stmt | ast.expr) or not hasattr(node, "lineno"):
             return node
         flag = self._flags.get(key_of(node))
+        if isinstance(node, ast.expr) and key_of_value(node) in self._flags:
+            note = _parse_at(f"{_FLAGS}.__setitem__({self._flags[key_of_value(node)]}, 1)", node)
+            assert isinstance(note, ast.Expr)
+            node = ast.copy_location(ast.BoolOp(ast.Or(), [note.value, node]), node)
         if flag is None:
             return node
         if isinstance(node, ast.stmt):

@@ -11,7 +11,7 @@ from emucoll.harness.results.metrics import (
     Metric,
     extract_metrics,
 )
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import RunResult, StoreContent
 from emucoll.harness.results.script_lines import line_costs
 from emucoll.harness.scaling.check.programs import Calls
 from emucoll.harness.scaling.check.scripts import ScriptLines
@@ -45,6 +45,8 @@ class RunRecord:
     is_undecided_in_base: bool = False
     refusal: RunResult | None = None
     """The base's failure at an uneven or optional size, whatever the candidate's result is."""
+    stores: tuple[StoreContent, StoreContent] | None = None
+    """What the base and the candidate have left in the store."""
     has_base_worked: bool = False
     """True if the base has finished the run, whatever the candidate's result is."""
     is_optional: bool = False
@@ -88,6 +90,8 @@ class RunRecord:
                 self.is_undecided_in_base = candidate.ok
             return
         self.latest = candidate
+        if base is not None and base.store_content and candidate.store_content:
+            self.stores = base.store_content, candidate.store_content
         for lines, result in zip(self.script_lines, (base, candidate), strict=True):
             if result is not None and result.ok and result.script is not None:
                 lines.append(line_costs(result.script))

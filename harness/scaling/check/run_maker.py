@@ -157,11 +157,12 @@ class RunMaker:
         """Drop a size at which the base fails, and say so."""
         assert record.refusal is not None and record.refusal.error is not None
         self._drop([record])
-        self.has_refused_size = True
+        self.has_refused_size |= not record.is_optional
+        hosts = " on hosts of different sizes" if "--ranks-per-host" in record.run.words else ""
         who = "Both revisions fail" if record.has_stopped else "The base fails"
         self._observed.limits.append(
-            f"{who} with {pluralize(record.run.spec.nranks, 'rank')}, so that size was not "
-            f"compared. {describe_failure(record.refusal.error)}"
+            f"{who} with {pluralize(record.run.spec.nranks, 'rank')}{hosts}, so that size was "
+            f"not compared. {describe_failure(record.refusal.error)}"
         )
 
     def _skip_if_not_available(self, record: RunRecord) -> None:

@@ -27,6 +27,7 @@ INTERRUPTION_GATE = "the check runs to its end"
 TARGET_GATE = "the candidate finishes the target"
 LOSS_GATE = "the candidate has the runs and gates of the base"
 CHANGE_GATE = "the changed code has run"
+SAME_EFFECT_GATE = "the change has the same effect in large jobs"
 """The names of the inconclusive gates for other evidence that a pass lacks."""
 
 

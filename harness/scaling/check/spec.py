@@ -82,6 +82,10 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         spec = msgspec.structs.replace(self.spec, nranks=nranks)
         return msgspec.structs.replace(self, words=words, spec=spec)
 
+    def with_options(self, *words: str) -> "Run":
+        """Return the same run with further arguments, which `spec` does not reflect."""
+        return msgspec.structs.replace(self, words=(*self.words, *words))
+
     def command(self, nranks: int | None = None, like_profile: bool = False) -> str:
         """Return the command that repeats the run, perhaps with another number of ranks. In a
         profile, the computation of a program takes time.

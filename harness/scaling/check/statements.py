@@ -3,8 +3,10 @@ that a rank has to pass to get there.
 """
 
 import ast
+import operator
+import re
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -14,6 +16,9 @@ from emucoll.harness.runtime.conditions import SIZE_OR_RANK, Dependence
 
 Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 _LEAVING = (ast.Return, ast.Continue, ast.Break, ast.Raise)
+_COMMUNICATES = re.compile(r"(store|client|comm|dist|distributed|group|pg)$", re.IGNORECASE)
+"""The usual names of the objects and the modules whose functions talk to other processes."""
+_ARITHMETIC = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul}
 _LONG_LIST = 64
 """A comparison of a list's length with a smaller number is not taken for a limit on the size."""
 
@@ -118,9 +123,8 @@ class Module:
         match node:
             case ast.If(test=test) | ast.While(test=test):
                 return self._parts_of(test, block is node.body, first_of(block))
-            case ast.For(iter=ast.Call(func=ast.Name(id="range"), args=operands) as subject):
-                if block is node.body and any(map(self._dependence.holds_for, operands)):
-                    return (Condition(node, True, subject, first_of(block)),)
+            case ast.For(iter=subject) if block is node.body and self._is_range_of_size(subject):
+                return (Condition(node, True, subject, first_of(block)),)
             case ast.Match(subject=subject) if self._dependence.holds_for(subject):
                 return (Condition(node, True, subject, first_of(block)),)
         return ()
@@ -147,17 +151,70 @@ class Module:
                 conditions += self._parts_of(choice.test, in_body, None)
         return conditions
 
+    def calls_for_each_rank(self, statement: Statement) -> Iterator[ast.Call]:
+        """Yield a statement's calls of a store or a group in a loop over the job's size."""
+        is_in_loop = any(isinstance(each.node, ast.For) for each in statement.conditions)
+        loops = [part for part in statement.parts if isinstance(part, ast.comprehension)]
+        if is_in_loop or any(self._is_range_of_size(loop.iter) for loop in loops):
+            for part in statement.parts:
+                match part:
+                    case ast.Call(func=ast.Attribute(value=owner)):
+                        if _COMMUNICATES.search(name_of(owner) or ""):
+                            yield part
+
+    def _is_range_of_size(self, node: ast.expr) -> bool:
+        is_range = isinstance(node, ast.Call) and name_of(node.func) == "range"
+        return is_range and any(map(self._dependence.holds_for, ast.iter_child_nodes(node)))
+
+    def divisors_in(self, statement: Statement) -> Iterator[ast.expr]:
+        """Yield what a statement divides the size or the rank by."""
+        for part in statement.parts:
+            match part:
+                case ast.BinOp(number, ast.FloorDiv() | ast.Mod() | ast.Div(), divisor) | ast.Call(
+                    ast.Name("divmod"), [number, divisor]
+                ) if self._dependence.holds_for(number):
+                    yield divisor
+
+    def counts_bits(self, statement: Statement) -> bool:
+        """Return whether a statement asks how many bits the size or the rank needs."""
+        is_of_size = any(map(self._dependence.holds_for, statement.parts))
+        return is_of_size and not statement.names.isdisjoint(("bit_length", "log2"))
+
+    @cached_property
+    def constants(self) -> dict[str, int]:
+        """The whole numbers that the file has named."""
+        constants: dict[str, int] = {}
+        for node in self.tree.body:
+            match node:
+                case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value):
+                    if value is not None and (number := evaluate(value, constants)) is not None:
+                        constants[name] = number
+        return constants
+
     def numbers_in(self, expression: ast.expr) -> Iterator[int]:
         """Yield the whole numbers in an expression, also those that the file has named."""
-        names = set(map(name_of, ast.walk(expression)))
-        values = [
-            node.value
-            for node in self.tree.body
-            if isinstance(node, ast.Assign) and name_of(node.targets[0]) in names
-        ]
-        for node in (*ast.walk(expression), *values):
-            if isinstance(node, ast.Constant) and type(node.value) is int:
-                yield node.value
+        for node in ast.walk(expression):
+            if (
+                isinstance(node, ast.expr)
+                and (number := evaluate(node, self.constants)) is not None
+            ):
+                yield number
+
+
+def evaluate(node: ast.expr, constants: Mapping[str, int]) -> int | None:
+    """Return the value of simple arithmetic on whole numbers, and None for other expressions."""
+    if isinstance(node, ast.Constant):
+        return node.value if type(node.value) is int else None
+    if not isinstance(node, ast.BinOp):
+        return constants.get(name_of(node) or "")
+    left, right = evaluate(node.left, constants), evaluate(node.right, constants)
+    if left is None or right is None:
+        return None
+    if isinstance(node.op, ast.LShift) or (isinstance(node.op, ast.Pow) and left == 2):
+        factor = left if isinstance(node.op, ast.LShift) else 1
+        return factor << right if 0 <= right < 64 else None
+    calculate = _ARITHMETIC.get(type(node.op))
+    return None if calculate is None else int(calculate(left, right))
 
 
 def name_of(node: ast.AST) -> str | None:

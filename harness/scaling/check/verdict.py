@@ -22,6 +22,7 @@ from emucoll.harness.scaling.check.schema import (
     EMULATION_GATE,
     INTERRUPTION_GATE,
     LOSS_GATE,
+    SAME_EFFECT_GATE,
     TARGET_GATE,
     CheckResult,
     GateResult,
@@ -69,10 +70,16 @@ _MISSING_EVIDENCE = {
         "Test that part in another way. To merge the change without it, add --inconclusive pass.",
     ),
     CHANGE_GATE: _Missing(
-        "Some changed code runs only with another size or on another rank.",
+        "Changed code that depends on the size or the rank did not run.",
         ErrorCode.UNDECIDED,
-        "Give --target a size that reaches the code, or run a script with --real-ranks. To merge "
-        "the code untested, add --inconclusive pass.",
+        "Make the runs reach that code, for example with --target or --real-ranks. To merge it "
+        "untested, add --inconclusive pass.",
+    ),
+    SAME_EFFECT_GATE: _Missing(
+        "The change has an effect that only large jobs show.",
+        ErrorCode.UNDECIDED,
+        "Check what the changed lines compute for high ranks. If the difference is intended, add "
+        "--inconclusive pass.",
     ),
 }
 """What a check says for each of the gates of `evidence`."""
@@ -123,7 +130,7 @@ def _describe_note(gate: GateResult) -> str:
 
 
 def _describe_change(gate: GateResult) -> str:
-    if gate.verdict != "fail" or gate.location is None:
+    if gate.location is None or gate.name == CHANGE_GATE:
         return ""
     is_function = not gate.location.rpartition(":")[2].isdecimal()
     function = f"Look at the function {gate.location}. " if is_function else ""

@@ -94,6 +94,29 @@ def test_guard_counts_only_below_the_target() -> None:
         assert change.unreached(has_run_target=False) and not change.unreached(has_run_target=True)
 
 
+@pytest.mark.parametrize(
+    ("added", "sizes"),
+    [
+        ("world_size // POD + 1", {320, 2560}),
+        ("divmod(rank, 1 << 10)", {1024, 8192}),
+        ("(world_size - 1).bit_length()", {256, 65536}),
+        ("rank % 8, LARGE // POD", set()),
+    ],
+)
+def test_changed_arithmetic_has_its_boundaries(added: str, sizes: set[int]) -> None:
+    base = f"POD = 20 * 16\n{BASE}"
+    with changed({"mine.py": base}, {"mine.py": f"{base}    {added}\n"}, "main.py", 0, 8) as change:
+        assert set(change.boundary_sizes(ranks_per_host=8)) == sizes
+
+
+@pytest.mark.parametrize(("restarts", "location"), [(0, "mine.py:12"), (1, None)])
+def test_loop_over_all_ranks_has_to_run(restarts: int, location: str | None) -> None:
+    loop = f"[store.get(peer) for _ in range({restarts}) for peer in range(world_size)]"
+    source = f"{BASE}    store = {{}}\n    {loop}\n"
+    with changed({"mine.py": BASE}, {"mine.py": source}, "main.py", 0, 8) as change:
+        assert change.loop_not_run() == location
+
+
 def test_comments_layout_and_a_new_name_change_no_statement() -> None:
     commit(Path.cwd(), {"mine.py": BASE})
     Path("mine.py").unlink()
