@@ -3,14 +3,15 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from emucoll.harness.exit_codes import HARNESS
+from emucoll.errors import ErrorCode
+from emucoll.harness.exit_codes import HARNESS, USAGE
 from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.metrics import (
     Metric,
     extract_metrics,
 )
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import RunResult, StoreContent
 from emucoll.harness.results.script_lines import line_costs
 from emucoll.harness.scaling.check.programs import Calls
 from emucoll.harness.scaling.check.scripts import ScriptLines
@@ -44,6 +45,8 @@ class RunRecord:
     is_undecided_in_base: bool = False
     refusal: RunResult | None = None
     """The base's failure at an uneven or optional size, whatever the candidate's result is."""
+    stores: tuple[StoreContent, StoreContent] | None = None
+    """What the base and the candidate have left in the store."""
     has_base_worked: bool = False
     """True if the base has finished the run, whatever the candidate's result is."""
     is_optional: bool = False
@@ -87,6 +90,8 @@ class RunRecord:
                 self.is_undecided_in_base = candidate.ok
             return
         self.latest = candidate
+        if base is not None and base.store_content and candidate.store_content:
+            self.stores = base.store_content, candidate.store_content
         for lines, result in zip(self.script_lines, (base, candidate), strict=True):
             if result is not None and result.ok and result.script is not None:
                 lines.append(line_costs(result.script))
@@ -106,6 +111,12 @@ class RunRecord:
             # A deadline or a lost process counts against the change unless both sides end so.
             return other_side is not None and other_side.exit_code == HARNESS
         return has_met_limit(result)
+
+
+def is_refused(result: RunResult) -> bool:
+    """Return whether emucoll would not make a run. A wrong schedule has the same exit code."""
+    code = None if result.error is None else result.error.code
+    return result.exit_code == USAGE and code != ErrorCode.WRONG_ALGORITHM
 
 
 def name_runs(runs: Sequence[Run]) -> list[str]:
