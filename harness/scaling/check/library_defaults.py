@@ -20,6 +20,7 @@ from typing import Any
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import join_words
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.spec.options.option import TIME
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 
 _GROUPS = Path(__file__).with_name("library_groups.json")
@@ -56,14 +57,18 @@ def small_check(given: Mapping[str, str]) -> dict[str, Any]:
     if "build" not in given:
         raise UsageError("--library needs --build, since each revision has to build its own")
     bootstrap, one = {"real": "bootstrap"}, {"real": "one"}
+    # These runs take seconds, so a hang need not use up the deadline of a large one.
+    all_real = {"real": "all", "deadline": f"{TIME.parse(given['deadline']) / 3:g}s"}
     runs: list[dict[str, Any]] = [
-        {"name": "single rank", "np": 1},
-        {"name": "all ranks", "np": "2,16"},
-        {"name": "partial host", "np": 12, "ranks-per-host": "8,4"},
+        # A simulated hang shows at once, while real processes wait for their deadline.
         {"name": "odd size", **bootstrap, "np": "63,1001", "ranks-per-host": 7},
         {"name": "bootstrap", **bootstrap, "np": "128,1024"},
-        {"name": "split", "np": 15, "ranks-per-host": 3, "groups": str(_GROUPS)},
-        {"name": "few roots", "np": 8, "roots": 3},
+        {"name": "few roots", **bootstrap, "np": 256, "roots": _ROOTS},
+        {"name": "single rank", **all_real, "np": 1},
+        {"name": "all ranks", **all_real, "np": "2,16"},
+        {"name": "partial host", **all_real, "np": 12, "ranks-per-host": "8,4"},
+        {"name": "split", **all_real, "np": 15, "ranks-per-host": 3, "groups": str(_GROUPS)},
+        {"name": "real roots", **all_real, "np": 8, "roots": 3},
         {"name": "several roots", **_RING, "np": _RING_SIZES, "roots": _ROOTS},
         {"name": "root", **_RING, "np": _RING_SIZES},
         {"name": "last rank", **one, "np": 4096, "real-ranks": 4095},

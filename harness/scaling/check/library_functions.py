@@ -17,7 +17,7 @@ from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.spec.run import NO_ALLGATHER
 
 _METRICS = ("library.cpu_s", "root.cpu_s", "formation_s")
-_SIZES, _LARGEST_SIZE = "2048..16384", 16384
+_SIZES, _LARGEST_SIZE = "1024..16384", 16384
 _MIN_SHARE_OF_RISE = 1 / 3
 """A function that explains less of a gate's rise may only have had more samples by chance."""
 
