@@ -59,6 +59,10 @@ class ScriptCollective(ScriptLine, frozen=True, kw_only=True):
     """Why the answer is not exact."""
     seconds: float | None = None
     """The simulated time of these calls on the cluster, for the real rank that made the most."""
+    overflows: bool = False
+    """True if a result is too large for its type because the group has so many ranks, and no test
+    of the script for infinity, such as a `GradScaler`'s, has found that.
+    """
 
 
 class ScriptStoreCall(ScriptLine, frozen=True, kw_only=True):

@@ -28,6 +28,7 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     groups: int = 0
     collectives: int = 0
     collective_bytes: int = 0
+    overflows: int = 0
     requests: int = 0
     storage_bytes: int = 0
     storage_calls: int = 0
@@ -41,6 +42,7 @@ SCRIPT_QUANTITY_BY_COUNT = {
     "script.groups": Quantity("groups", attrgetter("groups")),
     "script.collectives": Quantity("calls", attrgetter("collectives")),
     "script.collective_bytes": Quantity("bytes", attrgetter("collective_bytes")),
+    "script.overflows": Quantity("overflows", attrgetter("overflows")),
     "store.requests": Quantity("requests", attrgetter("requests")),
     "storage.moved_bytes": Quantity("bytes", attrgetter("storage_bytes")),
     "storage.calls": Quantity("calls", attrgetter("storage_calls")),
@@ -70,8 +72,14 @@ def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
     for groups in script.groups:
         yield _cost(groups, "new_group", groups.seconds, groups=groups.count)
     for call in script.collectives:
-        nbytes = call.calls * call.bytes
-        yield _cost(call, call.op, call.seconds, collectives=call.calls, collective_bytes=nbytes)
+        yield _cost(
+            call,
+            call.op,
+            call.seconds,
+            collectives=call.calls,
+            collective_bytes=call.calls * call.bytes,
+            overflows=int(call.overflows),
+        )
     for request in script.store_calls:
         yield _cost(request, request.op, request.seconds, requests=request.requests)
     for row in script.storage:

@@ -331,3 +331,14 @@ def test_python_checks_a_script_without_a_file(
 def test_wrong_option_points_to_the_right_command(arguments: tuple[str, ...]) -> None:
     error = in_process(arguments[0], "--json", *arguments[1:]).error
     assert "--script" in (error["next"] or error["evidence"])
+
+
+def test_an_overflow_at_the_target_fails_unless_the_base_has_it(check: Check) -> None:
+    def counts_in_half(n: int) -> RunResult:
+        return ran(collectives=[collective("all_reduce", 3, 2, overflows=n > 65_504)])
+
+    ended = check(broadcasts, counts_in_half)
+    ((metric, gate),) = not_passed(ended).items()
+    assert (ended.exit_code, metric, gate["location"]) == (1, "script.overflows", "lib.py:3")
+    assert "too large for its type" in gate["note"]
+    assert check(counts_in_half, counts_in_half).exit_code == 0

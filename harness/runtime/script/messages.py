@@ -405,6 +405,8 @@ class Finished:
     """Its calls of `new_group` that have split the default group's communicator."""
     overflow: Stack | None
     """The first reduction whose result has not fitted into its type."""
+    unnoticed_overflows: set[Stack] = field(default_factory=set)
+    """Those that the size of their group has caused, and that the script has not noticed."""
     placeholder_read: Stack | None = None
     """The first place at which the script has read values that were not computed."""
     groups: dict[KindKey, CreatedGroups]

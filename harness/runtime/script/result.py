@@ -169,7 +169,14 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
             "Their contents were guessed from the files of real ranks."
         )
         yield RunWarning(code="guessed-files", text=text)
-    if overflow := next((ending.overflow for ending in finished if ending.overflow), None):
+    if wrong := next((call for call in script.collectives if call.overflows), None):
+        text = (
+            f"The result of the reduction at {wrong.full_location} overflows its type among "
+            f"{wrong.group_size:,} ranks, and the script goes on with it. Use a wider type, or "
+            "divide first."
+        )
+        yield RunWarning(code="overflow", text=text)
+    elif overflow := next((ending.overflow for ending in finished if ending.overflow), None):
         text = f"The result of the reduction at {name_caller(overflow)} overflows its type."
         yield RunWarning(code="overflow", text=text)
     calls = script.calls
@@ -285,6 +292,8 @@ def _collectives(
             )
             if verdict.trust > _ANSWERS.index(row.answer):
                 row = replace(row, answer=_ANSWERS[verdict.trust], reason=verdict.reason)
+            if record.finished and event.stack in record.finished.unnoticed_overflows:
+                row = replace(row, overflows=True)
             if cluster is not None:
                 seconds[key] = seconds.get(key, 0.0) + cluster.event_s(event)
                 row = replace(row, seconds=max(row.seconds or 0.0, seconds[key]))

@@ -119,6 +119,8 @@ def _describe_rise(rise: LineChange, base_at: str, candidate_at: str) -> str:
         short_seconds(value) if rise.unit else f"{value:,.0f}"
         for value in (rise.base, rise.candidate)
     )
+    if rise.quantity == "overflows":
+        return f"In {rise.function}, the result of {rise.operation} is too large for its type."
     is_plain = rise.operation in ("computation", "new_group")
     what = rise.quantity if is_plain else f"{rise.quantity} of {rise.operation}"
     return f"In {rise.function}, the {what} went from {base}{base_at} to {candidate}{candidate_at}."

@@ -31,6 +31,7 @@ _SCRIPT_COUNT_GATES = [
     {"exact": "script.collectives", **_ABOVE_BASE, "slack": 8},
     {"exact": "script.groups", **_ABOVE_BASE, "slack": 8},
     {"exact": "script.collective_bytes", **_ABOVE_BASE, "slack": "1MiB"},
+    {"exact": "script.overflows", "above-base": "0%"},
     {"exact": "script.gpu_bytes", **_ABOVE_BASE, "slack": "64MiB"},
     {"exact": "store.requests", **_ABOVE_BASE, "slack": 2, "per-rank": True},
     {"exact": "storage.moved_bytes", **_ABOVE_BASE, "slack": "1MiB", "per-rank": True},

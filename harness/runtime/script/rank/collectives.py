@@ -12,6 +12,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from emucoll.harness.runtime.script.fit.search import HELD_OUT
 from emucoll.harness.runtime.script.messages import MESSAGE_OPS, Call, Grew, Reply, Trust
 from emucoll.harness.runtime.script.rank import buffers, combine, placeholders, rules, transfers
 from emucoll.harness.runtime.script.rank.files import FILES
@@ -29,6 +30,7 @@ from emucoll.harness.runtime.script.rank.marks import (
 )
 from emucoll.harness.runtime.script.rank.objects import CURRENT, EVENTS, GATHERS, ObjectCall
 from emucoll.harness.runtime.script.rank.operators import OPERATORS, Collective, Tensors
+from emucoll.harness.runtime.script.rank.overflows import OVERFLOWS
 from emucoll.harness.runtime.script.rank.routes import (
     Route,
     connect_peers,
@@ -233,9 +235,13 @@ class _Exchange:
         trust = reply.trust
         if call.op == "recv" and reply.known and len(values) < len(own):
             values = np.concatenate([values, buffers.read(outputs)[len(values) :]])
-        elif reduction and trust < Trust.GUESSED and buffers.overflows(values, outputs[0].dtype):
-            # The few ranks that a fitted rule may have missed would not prevent this.
-            trust, LINK.overflow = Trust.EXACT, LINK.overflow or self._stack
+        elif reduction and buffers.overflows(values, outputs[0].dtype):
+            if _overflows_by_size(call, reply, contributions, reduction, outputs[0].dtype):
+                OVERFLOWS.add(self._stack, outputs[0].dtype)
+                LINK.overflow = LINK.overflow or self._stack
+            if trust < Trust.GUESSED:
+                # The few ranks that a fitted rule may have missed would not prevent this.
+                trust, LINK.overflow = Trust.EXACT, LINK.overflow or self._stack
         buffers.write(outputs, values, trust)
         if self._within is not None:
             LINK.has_read(trust)
@@ -271,6 +277,23 @@ class _Exchange:
         buffer = memoryview(buffers.as_numpy(buffers.as_one(outputs)[0]))
         for position, blob in enumerate(within.gathered):
             buffer[position * padded_bytes : position * padded_bytes + len(blob)] = blob
+
+
+def _overflows_by_size(
+    call: Call, reply: Reply, contributions: combine.Tensors, reduction: str, dtype: Any
+) -> bool:
+    """Return whether a reduction is known to overflow only because its group is so large."""
+    if not reply.known or call.trust >= Trust.GUESSED:
+        return False
+    values = contributions.reduced(reduction)
+    if reply.trust >= Trust.GUESSED:
+        if len(reply.known) <= HELD_OUT:
+            return False
+        # A count that travels with gradients is no guess, although they are.
+        values = values[contributions.are_alike()]
+    # What a few ranks overflow already, as a checksum does, the script's author has seen.
+    among_few = contributions.of_real_ranks().reduced(reduction)
+    return buffers.overflows(values, dtype) and not buffers.overflows(among_few, dtype)
 
 
 def _mark_as_placeholders(tensors: Tensors, keeps_values: bool) -> None:

@@ -1,5 +1,6 @@
 """Computes a collective's result from the real contributions and the model of the absent ones."""
 
+import copy
 import functools
 from collections.abc import Iterator
 
@@ -54,6 +55,20 @@ class Tensors:
             return result
         count = len(self._members)
         return result / count if result.dtype.kind == "f" else result // count
+
+    def of_real_ranks(self) -> "Tensors":
+        """Return the contributions of a group that has only the real members, of which there must
+        be one.
+        """
+        real = copy.copy(self)
+        real._members = self._members[~self._is_absent]
+        real._is_absent = np.zeros(len(real._members), dtype=bool)
+        return real
+
+    def are_alike(self) -> Array:
+        """Return for each element whether all real ranks have contributed the same value."""
+        alike: Array = self.of_real_ranks().reduced("min") == self.of_real_ranks().reduced("max")
+        return alike
 
 
 def _reduce(operation: str, rows: Array, counts: Integers) -> Array:

@@ -51,6 +51,7 @@ from emucoll.harness.runtime.script.rank.kernels import enter_mode
 from emucoll.harness.runtime.script.rank.link import LINK, exit_process
 from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY, PinnedBytes
 from emucoll.harness.runtime.script.rank.meter import METER
+from emucoll.harness.runtime.script.rank.overflows import OVERFLOWS
 from emucoll.harness.runtime.script.rank.shared_imports import SHARED_IMPORTS
 from emucoll.harness.runtime.script.rank.until import Breakpoint
 from emucoll.harness.spec.script import script_file
@@ -173,6 +174,7 @@ def _finish(stopped_at: Stack | None) -> NoReturn:
             branches=branches.SEEN,
             splits=groups.GROUPS.splits,
             overflow=LINK.overflow,
+            unnoticed_overflows=OVERFLOWS.unnoticed,
             placeholder_read=LINK.placeholder_read,
             groups=groups.GROUPS.created,
             file_uses=dict(FILES.uses),

@@ -1,0 +1,37 @@
+"""What harms a script only in a large job, although each of its ranks ends well."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.interop.script_runs import Scripts
+
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+
+
+def test_only_unnoticed_overflows_of_large_groups_count(tmp_path: Path) -> None:
+    body = """
+        def add_up(*values, dtype=torch.float16):
+            dist.all_reduce(total := torch.tensor(values, dtype=dtype, device="cuda"))
+            return total
+        weight = torch.nn.Parameter(torch.ones(1, device="cuda"))
+        scaler, optimizer = torch.amp.GradScaler(init_scale=512), torch.optim.SGD([weight])
+        scaler.scale(weight.sum()).backward()
+        dist.all_reduce(gradient := weight.grad.half())
+        weight.grad.copy_(gradient); scaler.step(optimizer); scaler.update()
+        assert scaler.get_scale() == 256
+        assert not add_up(100).isfinite().all()
+        add_up(float("inf"))
+        add_up(2**31 - 1, dtype=torch.int32)
+        dist.all_reduce(tokens := torch.tensor(100.0).half().cuda())
+        assert torch.isfinite(1 / tokens)
+        dist.all_reduce(torch.tensor(1, dtype=torch.uint8).cuda())
+        import random; noise = random.Random(rank).uniform
+        dist.all_reduce(torch.tensor([noise(100, 200), 1]).half().cuda())
+        dist.all_reduce(torch.tensor([noise(0, 1), 100]).half().cuda())
+    """
+    ended = Scripts(tmp_path).run(body)
+    assert ended.exit_code == 0 and "overflow" in ended.warnings
+    calls = ended.document["script"]["collectives"]
+    lines = [call["location"] for call in calls if call["overflows"]]
+    assert lines == ["train.py:16", "train.py:18", "train.py:21"]
