@@ -52,7 +52,7 @@ SCRIPT_COUNTS = (
     "storage.moved_bytes",
     "storage.calls",
 )
-SCRIPT_METRICS = (*SCRIPT_COUNTS, "script.cpu_s", "script.peak_rss_bytes")
+SCRIPT_METRICS = (*SCRIPT_COUNTS, "script.cpu_s", "script.lock_wait_s", "script.peak_rss_bytes")
 LIBRARY_METRICS = (*LIBRARY_COUNTS, "library.cpu_s", "library.peak_rss_bytes")
 
 
@@ -123,6 +123,9 @@ def _script_metrics(script: ScriptResult) -> dict[str, Metric]:
     }
     return {
         "script.cpu_s": Metric(script.cpu_s, "s", "cpu"),
+        "script.lock_wait_s": Metric(
+            sum((lock.seconds for lock in script.locks), 0.0), "s", "time"
+        ),
         "script.peak_rss_bytes": Metric(float(script.peak_rss_bytes or 0), "B", "memory"),
         **{name: Metric(float(value), unit, "exact") for name, (value, unit) in counts.items()},
     }

@@ -128,6 +128,20 @@ class ScriptStorage(ScriptLine, frozen=True, kw_only=True):
     """The simulated time on the cluster."""
 
 
+class ScriptLock(ScriptLine, frozen=True, kw_only=True):
+    """An exclusive lock on a file, which ranks take one after another at one line."""
+
+    file: str
+    is_local: bool
+    """True if each host has a file of its own, so that only its ranks wait for each other."""
+    ranks: int
+    """The number of ranks that take turns."""
+    held_s: float
+    """The shortest time for which a real rank has held it, in all its calls together."""
+    seconds: float
+    """How long the last rank waits. It is 0 if `held_s` is too short to be measured."""
+
+
 class ImportedFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The modules that each rank imports. Their time is not part of the total."""
 
@@ -251,6 +265,8 @@ class ScriptResult(msgspec.Struct, frozen=True, kw_only=True):
     """The requests that Python code sent to the store. Those of NCCL and gloo are not listed."""
     storage: list[ScriptStorage] = []
     """The lines that use files, the slowest first. It is empty if the run failed."""
+    locks: list[ScriptLock] = []
+    """The locks at which ranks take turns, the slowest first."""
     imports: ImportedFiles | None = None
     steps: ScriptSteps | None = None
     """It is None unless the script has run several steps."""

@@ -16,7 +16,7 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     operation: str
     """A collective, a method of the store, `new_group` for any creation of process groups,
-    `files` or `computation`.
+    `files`, `lock` or `computation`.
     """
     location: str
     """The line, as `file:line`."""
@@ -86,6 +86,8 @@ def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
         nbytes, calls = row.read_bytes + row.written_bytes, row.opens + row.metadata_calls
         counts = {} if row.is_local else {"storage_bytes": nbytes, "storage_calls": calls}
         yield _cost(row, "files", row.seconds, **counts)
+    for lock in script.locks:
+        yield _cost(lock, "lock", lock.seconds)
     for busy in script.busy_lines:
         yield _cost(busy, "computation", None, cpu_s=busy.cpu_s)
 

@@ -16,6 +16,7 @@ from emucoll.harness.results.script import (
     BusyLine,
     RealRank,
     ScriptCollective,
+    ScriptLock,
     ScriptResult,
     ScriptStorage,
     ScriptStoreCall,
@@ -342,3 +343,25 @@ def test_an_overflow_at_the_target_fails_unless_the_base_has_it(check: Check) ->
     assert (ended.exit_code, metric, gate["location"]) == (1, "script.overflows", "lib.py:3")
     assert "too large for its type" in gate["note"]
     assert check(counts_in_half, counts_in_half).exit_code == 0
+
+
+def locks(held_s: float, is_local: bool = False) -> Side:
+    def side(n: int) -> RunResult:
+        ranks = 8 if is_local else n
+        line: dict[str, Any] = {"location": "train.py:2", "function": "f", "file": "lock"}
+        seconds = (ranks - 1) * held_s
+        lock = ScriptLock(**line, is_local=is_local, ranks=ranks, held_s=held_s, seconds=seconds)
+        return replace(ran(locks=[lock]), total_s=seconds)
+
+    return side
+
+
+def test_a_lock_that_becomes_shared_fails_at_its_line(check: Check) -> None:
+    ended = check(locks(0.04, is_local=True), locks(0.04))
+    gate = not_passed(ended)["total_s"]
+    assert (ended.exit_code, gate["location"]) == (1, "train.py:2")
+    assert "take turns" in gate["note"]
+
+
+def test_noise_in_a_turn_passes_although_the_target_multiplies_it(check: Check) -> None:
+    assert check(locks(0.040), locks(0.048)).exit_code == 0

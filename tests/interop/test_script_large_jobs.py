@@ -35,3 +35,37 @@ def test_only_unnoticed_overflows_of_large_groups_count(tmp_path: Path) -> None:
     calls = ended.document["script"]["collectives"]
     lines = [call["location"] for call in calls if call["overflows"]]
     assert lines == ["train.py:16", "train.py:18", "train.py:21"]
+
+
+def test_ranks_take_turns_under_a_lock_that_they_share(tmp_path: Path) -> None:
+    body = """
+        import fcntl, filelock, time
+        def hold(path, how=fcntl.LOCK_EX, lock=fcntl.flock, seconds=1):
+            with open(path, "a+") as file:
+                lock(file, how)
+                time.sleep(seconds)
+            time.sleep(100)
+        hold("all")
+        hold("/dev/shm/turns-of-a-host", lock=fcntl.lockf)
+        hold("readers", fcntl.LOCK_SH)
+        hold(f"own-{rank}")
+        hold(f"host-{rank // 8}")
+        hold("cache", seconds=0 if rank else 50)
+        try: hold("election", fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError: pass
+        with filelock.FileLock("package"): time.sleep(1)
+    """
+    # A rank that sleeps under a lock wakes up once the others, which wait for it, are idle.
+    ended = Scripts(tmp_path).run(body)
+    assert ended.exit_code == 0 and "shared-lock" in ended.warnings
+    locks = ended.document["script"]["locks"]
+    turns = {Path(row["file"]).name: (row["ranks"], round(row["held_s"])) for row in locks}
+    assert turns == {
+        "all": (1024, 1),
+        "package": (1024, 1),
+        "turns-of-a-host": (8, 1),
+        "cache": (1024, 0),
+    }
+    phases = {phase["name"]: phase["mean_s"] for phase in ended.document["phases"]}
+    assert phases["turns"] == pytest.approx(sum(row["seconds"] for row in locks))
+    assert phases["turns"] >= 1023 + 1023 + 7

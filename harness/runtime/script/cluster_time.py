@@ -121,6 +121,11 @@ class ClusterTime:
             SimulatedCost(turn.event.stack, TURNS, turn.event.op, turn.seconds)
             for turn in self.recorded.turns
         )
+        costs += (
+            SimulatedCost(turns.lock.stack, TURNS, "lock", turns.seconds)
+            for turns in self.recorded.locks
+            if turns.seconds
+        )
         costs += (SimulatedCost(key[0], STORAGE, "files", s) for key, s in self.storage_s().items())
         finished = (rank.finished for rank in self._recording.ranks.values() if rank.finished)
         by_rank_s = (ending.pauses_s for ending in finished)

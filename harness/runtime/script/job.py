@@ -9,7 +9,7 @@ from emucoll.harness.runtime.script.fit.terms import Integers
 from emucoll.harness.runtime.script.messages import CreatedGroups, GroupKey, KindKey, Stack
 from emucoll.harness.runtime.script.recording import Event, Recording
 from emucoll.harness.runtime.script.storage import JobStorage
-from emucoll.harness.runtime.script.turns import find_turns
+from emucoll.harness.runtime.script.turns import find_lock_turns, find_turns
 from emucoll.harness.runtime.simulation.script_job import (
     Connecting,
     Connection,
@@ -19,6 +19,7 @@ from emucoll.harness.runtime.simulation.script_job import (
 )
 from emucoll.harness.spec.group_members import axes_of, kind_of_members
 from emucoll.harness.spec.groups import Listed, Mesh
+from emucoll.hosts import HostMap
 
 _BETWEEN_TWO = ("send", "recv", "send_object_list", "recv_object_list")
 
@@ -38,13 +39,16 @@ class RecordedJob:
             for rank in recording.ranks.values()
         )
         self.turns = find_turns(recording)
-        self.storage = JobStorage(recording, int(np.bincount(hosts).max()))
+        ranks_per_host = int(np.bincount(hosts).max())
+        self.locks = find_lock_turns(recording, HostMap(recording.nranks, ranks_per_host))
+        self.storage = JobStorage(recording, ranks_per_host)
         self.storage_loads = self.storage.loads()
         path = max(rank.path for rank in recording.ranks.values())
         self.job = ScriptJob(
             cpu_s=path.cpu_s,
             pauses_s=path.sleep_s + path.child_s,
-            turns_s=sum(turn.seconds for turn in self.turns),
+            turns_s=sum(turn.seconds for turn in self.turns)
+            + sum(lock.seconds for lock in self.locks),
             connections=tuple(self._connections()),
             transfers=tuple(dict.fromkeys(calls)),
             store_loads=tuple(self.store_loads.values()),

@@ -339,6 +339,16 @@ class FileUse:
     """What all ranks have written there, if this one knows it."""
 
 
+class FileLock(NamedTuple):
+    """An exclusive lock on a file, and the place that takes it."""
+
+    stack: Stack
+    path: str
+    extent: tuple[int, ...]
+    """The arguments with which `lockf` names a part of the file."""
+    is_local: bool
+
+
 class Steps(NamedTuple):
     """The steps of one rank."""
 
@@ -412,6 +422,8 @@ class Finished:
     groups: dict[KindKey, CreatedGroups]
     file_uses: dict[tuple[Stack, bool], FileUse] = field(default_factory=dict)
     """By stack, and by whether the files are local."""
+    locks_s: dict[FileLock, float] = field(default_factory=dict)
+    """The time for which it has held each lock."""
     new_files: list[NewFile] = field(default_factory=list)
     guessed_file: str | None = None
     """The first file of an absent rank that the script has read."""

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE, WRONG
-from emucoll.harness.formatting import pluralize
+from emucoll.harness.formatting import format_duration, pluralize
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import Phase, RunError, RunResult, RunWarning
@@ -21,6 +21,7 @@ from emucoll.harness.results.script import (
     RealRank,
     ScriptCollective,
     ScriptGroups,
+    ScriptLock,
     ScriptResult,
     ScriptStoreCall,
 )
@@ -179,6 +180,8 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
     elif overflow := next((ending.overflow for ending in finished if ending.overflow), None):
         text = f"The result of the reduction at {name_caller(overflow)} overflows its type."
         yield RunWarning(code="overflow", text=text)
+    if lock := next((lock for lock in script.locks if not lock.is_local), None):
+        yield RunWarning(code="shared-lock", text=_describe_lock(lock))
     calls = script.calls
     if lines := list(dict.fromkeys(call.location for call in calls if call.answer == "guessed")):
         more = f" and {pluralize(len(lines) - 1, 'other line')}" if len(lines) > 1 else ""
@@ -187,6 +190,19 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
             "differ in a real job."
         )
         yield RunWarning(code="guessed-answers", text=text)
+
+
+def _describe_lock(lock: ScriptLock) -> str:
+    text = (
+        f"At {lock.full_location}, {lock.ranks:,} ranks take turns under a lock on {lock.file}, "
+        "which is on shared storage."
+    )
+    if not lock.seconds:
+        return f"{text} A turn is too short to be measured, so the time leaves their wait out."
+    return (
+        f"{text} Each holds it for {format_duration(lock.held_s)}, so the last waits for "
+        f"{format_duration(lock.seconds)}. That wait was not compared with any timeout."
+    )
 
 
 def summarize(
@@ -204,6 +220,7 @@ def summarize(
         collectives=_collectives(recording, names, cluster),
         store_calls=_store_calls(recording, cluster),
         storage=cluster.recorded.storage.rows(cluster.storage_s()) if cluster else [],
+        locks=_locks(cluster) if cluster else [],
         imports=imported_files(recording),
         steps=summarize_steps(recording, cluster) if cluster else None,
         busy_lines=_busy_lines(recording),
@@ -324,6 +341,21 @@ def _store_calls(recording: Recording, cluster: ClusterTime | None) -> list[Scri
     return [
         replace(row, requests=round(row.requests), bytes=round(row.bytes)) for row in rows.values()
     ]
+
+
+def _locks(cluster: ClusterTime) -> list[ScriptLock]:
+    rows = (
+        ScriptLock(
+            **describe_caller(turns.lock.stack),
+            file=short_path(turns.lock.path),
+            is_local=turns.lock.is_local,
+            ranks=turns.ranks,
+            held_s=turns.held_s,
+            seconds=turns.seconds,
+        )
+        for turns in cluster.recorded.locks
+    )
+    return sorted(rows, key=lambda row: -row.seconds)
 
 
 def _own_files(recording: Recording) -> list[str]:

@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from emucoll.harness.runtime.script.messages import MESSAGE_OPS, GroupKey, Stack
+from emucoll.harness.runtime.script.messages import MESSAGE_OPS, FileLock, GroupKey, Stack
 from emucoll.harness.runtime.script.recording import Event, Recording
+from emucoll.hosts import HostMap
 
 _MIN_TURN_S = 0.01
 """A shorter time is hardly more than two samples of the CPU."""
@@ -23,6 +24,45 @@ class Turns(NamedTuple):
 
     event: Event
     seconds: float
+
+
+class LockTurns(NamedTuple):
+    """The ranks that hold one lock, one after another."""
+
+    lock: FileLock
+    ranks: int
+    held_s: float
+
+    @property
+    def seconds(self) -> float:
+        """How long the last of these ranks waits, or 0 if a turn is too short to be measured."""
+        return (self.ranks - 1) * self.held_s if self.held_s > _MIN_TURN_S else 0.0
+
+
+def find_lock_turns(recording: Recording, hosts: HostMap) -> list[LockTurns]:
+    """Return the locks for which the ranks of the job, or those of each host, queue up."""
+    held_s: dict[FileLock, dict[int, float]] = defaultdict(dict)
+    for rank, record in recording.ranks.items():
+        for lock, seconds in record.finished.locks_s.items() if record.finished else ():
+            held_s[lock][rank] = seconds
+    turns = []
+    for lock, by_rank in held_s.items():
+        ranks = _count_holders(lock, set(by_rank), recording, hosts)
+        if ranks > 1:
+            # The first rank often fills a cache under the lock, which the others only look at.
+            turns.append(LockTurns(lock, ranks, min(by_rank.values())))
+    return turns
+
+
+def _count_holders(lock: FileLock, holders: set[int], recording: Recording, hosts: HostMap) -> int:
+    """Return how many ranks take a lock that these real ones take, or 1 if that is not clear."""
+    if len(holders) < 2:
+        return 1
+    is_across_hosts = not lock.is_local and len(set(map(hosts.host_of, holders))) > 1
+    if holders >= recording.ranks.keys() - {0}:
+        return recording.nranks if is_across_hosts else hosts.most
+    first_of_hosts = {rank for rank in recording.ranks if hosts.beside(rank)[0] == rank}
+    return hosts.count if is_across_hosts and holders == first_of_hosts else 1
 
 
 def find_turns(recording: Recording) -> list[Turns]:

@@ -36,7 +36,7 @@ _CERTAIN_FACTOR = 3.0
 """Neither a retry nor the machine's load takes a value to this multiple of its bound."""
 _CPU_NOISE = 0.5
 """The share by which the same work may take longer in one minute than in the next."""
-_CPU_IN_SIMULATED_TIME = ("script.cpu_s", "root.cpu_s")
+_CPU_IN_SIMULATED_TIME = ("script.cpu_s", "script.lock_wait_s", "root.cpu_s")
 
 
 def select_runs(gate: Gate, records: Sequence[RunRecord]) -> list[RunRecord]:

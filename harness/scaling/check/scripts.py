@@ -121,6 +121,11 @@ def _describe_rise(rise: LineChange, base_at: str, candidate_at: str) -> str:
     )
     if rise.quantity == "overflows":
         return f"In {rise.function}, the result of {rise.operation} is too large for its type."
+    if rise.operation == "lock":
+        return (
+            f"In {rise.function}, the wait for a lock at which ranks take turns went from "
+            f"{base}{base_at} to {candidate}{candidate_at}."
+        )
     is_plain = rise.operation in ("computation", "new_group")
     what = rise.quantity if is_plain else f"{rise.quantity} of {rise.operation}"
     return f"In {rise.function}, the {what} went from {base}{base_at} to {candidate}{candidate_at}."

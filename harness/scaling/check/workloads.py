@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from emucoll.harness.formatting import as_sentence, join_words, pluralize
+from emucoll.harness.formatting import as_sentence, join_words, name_some, pluralize
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.scaling.check import library_defaults
 from emucoll.harness.scaling.profile.size_runs import failure_location, uneven_sizes
@@ -200,6 +200,12 @@ def _unchecked_in_scripts(specs: Sequence[Spec], results: Sequence[RunResult]) -
         yield (
             f"The answers at {guessed[0]}{more} were guessed, so a real job may do other work "
             "after them."
+        )
+    locks = (lock for script in scripts for lock in script.locks)
+    if brief := {lock.full_location for lock in locks if not (lock.is_local or lock.seconds)}:
+        yield (
+            f"The ranks take turns under a lock on shared storage at {name_some(sorted(brief))}. "
+            "A turn is too short to be measured, so the times leave their wait out."
         )
     if not any(script.groups for script in scripts):
         yield "The script did not call init_process_group, so no communicator was tested."

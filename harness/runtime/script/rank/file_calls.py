@@ -42,7 +42,7 @@ def handled_by(handler: Handler, original: Callable[..., Any], path_name: str = 
         is_relative = keywords.get("dir_fd") is not None or keywords.get("src_dir_fd") is not None
         if LINK.is_rank and not is_relative and is_scripts(sys._getframe()):
             given = arguments[0] if arguments else keywords.get(path_name, ".")
-            if path := absolute(given) or (handler is _open and _path_of_descriptor(given)):
+            if path := absolute(given) or (handler is _open and path_of_descriptor(given)):
                 others = {name: value for name, value in keywords.items() if name != path_name}
                 return handler(original, path, given, *arguments[1:], **others)
         return original(*arguments, **keywords)
@@ -50,7 +50,8 @@ def handled_by(handler: Handler, original: Callable[..., Any], path_name: str = 
     return call
 
 
-def _path_of_descriptor(descriptor: Any) -> str | None:
+def path_of_descriptor(descriptor: Any) -> str | None:
+    """Return the path of an open file as the script knows it, or None if it has none."""
     with suppress(OSError):
         if (path := os.readlink(f"/proc/self/fd/{descriptor}")).startswith(os.sep):
             return None if path.startswith("/memfd:") else visible_path(path)

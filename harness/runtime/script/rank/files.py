@@ -125,7 +125,8 @@ class RankFiles:
         by_length = sorted(folders.items(), key=lambda item: -len(item[0]))
         self._folders = [(folder.rstrip(os.sep) + os.sep, place) for folder, place in by_length]
 
-    def _place(self, path: str) -> Place:
+    def place_of(self, path: str) -> Place:
+        """Return where a file would be on a cluster."""
         if path.endswith(_CODE) or any(part in path for part in _METADATA) or installed_path(path):
             return "system"  # these are reported with the imports
         path += os.sep
@@ -133,7 +134,7 @@ class RankFiles:
 
     def use_of(self, path: str) -> FileUse:
         """Return the counts of the current line for a file. Those of the system are dropped."""
-        place, stack = self._place(path), STACKS.current()
+        place, stack = self.place_of(path), STACKS.current()
         if place == "system" or any(_IMPORTLIB in frame.file for frame in stack[:_IMPORT_DEPTH]):
             return FileUse()
         return self.uses[stack, place == "local"]
@@ -165,7 +166,7 @@ class RankFiles:
 
     def note_new_file(self, path: str) -> None:
         """Report a file with the next request, if other ranks may have written one like it."""
-        if not NUMBER.search(path) or self._place(path) == "system":
+        if not NUMBER.search(path) or self.place_of(path) == "system":
             return
         if path not in self._occurrences:
             self._occurrences[path] = self._counts[pattern := without_numbers(path)]
@@ -183,7 +184,7 @@ class RankFiles:
             if (look := (STACKS.current(), path)) in self._hidden_looks:
                 self.layer.catch_up(self.layer.clock + 1)
             self._hidden_looks.add(look)
-        if self._place(path) != "system":
+        if self.place_of(path) != "system":
             self.layer.note_look(kind, path)
 
     def needs_more_ranks(self, barrier: Stack) -> bool:

@@ -34,6 +34,7 @@ from emucoll.harness.runtime.script.rank import (
     environment,
     file_calls,
     groups,
+    locks,
     objects,
     pauses,
     steps,
@@ -63,7 +64,8 @@ def install() -> None:
     FILES.install_layer()
     replacements = Replacements()
     gpu, communication = (cuda, tensors, cuda_operators, attention), (groups, objects, store)
-    for module in (*gpu, *communication, pauses, transfers, file_calls, tensor_files, steps):
+    storage = file_calls, tensor_files, locks
+    for module in (*gpu, *communication, pauses, transfers, *storage, steps):
         module.install(replacements)
     OBSERVER.install(replacements)
     collectives.install()
@@ -178,6 +180,7 @@ def _finish(stopped_at: Stack | None) -> NoReturn:
             placeholder_read=LINK.placeholder_read,
             groups=groups.GROUPS.created,
             file_uses=dict(FILES.uses),
+            locks_s=dict(locks.LOCKS.held_s),
             new_files=FILES.new_files,
             guessed_file=FILES.absent.guessed_file,
             steps=steps.STEPS.summarize(),

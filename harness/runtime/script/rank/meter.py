@@ -40,6 +40,8 @@ class Meter:
         self.samples: defaultdict[Stack, Sample] = defaultdict(Sample)
         self.on_progress: Callable[[Stack], None] = lambda _: None
         """Is called after each second of the process's CPU time."""
+        self.on_script_time: Callable[[float], None] = lambda _: None
+        """Is called with the seconds of each sample that is the script's."""
         self._sampled_at = 0.0
         self._statm = -1
         self._is_sampling = self._is_collecting = False
@@ -104,6 +106,7 @@ class Meter:
             self.emulation_cpu_s += spent_s
         else:
             self.cpu_s += spent_s
+            self.on_script_time(spent_s)
             return True
         return False
 

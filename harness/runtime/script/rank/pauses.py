@@ -46,6 +46,7 @@ class _Pauses:
     def __init__(self) -> None:
         self.seconds: defaultdict[Stack, float] = defaultdict(float)
         self.skipped_s = 0.0
+        self.on_pause: Callable[[float], None] = lambda _: None
         self._is_waiting = False
         self._latest: tuple[Stack, int] = (), 0
         """The stack of the latest sleep, and the number of missed files until then."""
@@ -66,7 +67,7 @@ class _Pauses:
             stack=stack,
             trust=Trust.EXACT,
             seconds=seconds,
-            is_polling=stack == latest_stack and (has_missed or _is_in_while_loop(stack)),
+            is_polling=stack == latest_stack and (has_missed or is_in_while_loop(stack)),
             has_helpers=threading.active_count() > 1 or _has_children(),
         )
         self._latest = stack, FILES.misses
@@ -74,6 +75,7 @@ class _Pauses:
         self.skipped_s += max(0.0, seconds - (_real_clock() - began_s))
         self.seconds[stack] += seconds
         LINK.paused += Elapsed(sleep_s=seconds)
+        self.on_pause(seconds)
 
     def counting(self, wait: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(wait)
@@ -91,6 +93,7 @@ class _Pauses:
                 if waited_s > _MIN_WAIT_S:
                     self.seconds[current_stack()] += waited_s
                     LINK.paused += Elapsed(child_s=waited_s)
+                    self.on_pause(waited_s)
 
         return wait_and_count
 
@@ -107,7 +110,7 @@ def _has_children() -> bool:
     return True
 
 
-def _is_in_while_loop(stack: Stack) -> bool:
+def is_in_while_loop(stack: Stack) -> bool:
     """Return whether the innermost loop around a call is a `while` loop."""
     for frame in stack:
         around = [loop for loop in _loops_in(frame.file) if frame.line in loop[0]]

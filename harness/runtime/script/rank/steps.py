@@ -17,6 +17,7 @@ from emucoll.harness.runtime.script.messages import Stack, Steps
 from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import Replacements, current_stack, transparent
 from emucoll.harness.runtime.script.rank.link import LINK
+from emucoll.harness.runtime.script.rank.locks import LOCKS
 from emucoll.harness.runtime.script.rank.meter import METER
 from emucoll.harness.runtime.script.rank.pauses import PAUSES
 from emucoll.harness.runtime.script.rank.step_loops import PASS
@@ -31,11 +32,13 @@ class _Totals(NamedTuple):
 
     cpu_s: dict[Stack, float]
     other: dict[Stack, float]
-    """Its requests, its pauses or its use of files. The unit depends on the stack."""
+    """Its requests, its pauses, its locks or its use of files. The unit depends on the stack."""
 
 
 def _totals() -> _Totals:
     other: dict[Stack, float] = {**LINK.requests, **PAUSES.seconds}
+    for lock, seconds in list(LOCKS.held_s.items()):
+        other[lock.stack] = other.get(lock.stack, 0.0) + seconds
     for (stack, _), use in list(FILES.uses.items()):
         nbytes = use.read_bytes + use.written_bytes
         calls = use.opens + use.metadata_calls + nbytes / _BYTES_PER_CALL
