@@ -48,6 +48,7 @@ SCRIPT_COUNTS = (
     "script.collectives",
     "script.collective_bytes",
     "script.overflows",
+    "script.processes",
     "script.gpu_bytes",
     "storage.moved_bytes",
     "storage.calls",
@@ -121,6 +122,8 @@ def _script_metrics(script: ScriptResult) -> dict[str, Metric]:
         "storage.calls": (sum(row.opens + row.metadata_calls for row in shared), ""),
         "store.requests": (sum(call.requests for call in script.store_calls), ""),
     }
+    if script.processes is not None:
+        counts["script.processes"] = sum(row.count for row in script.processes), ""
     return {
         "script.cpu_s": Metric(script.cpu_s, "s", "cpu"),
         "script.lock_wait_s": Metric(

@@ -142,6 +142,13 @@ class ScriptLock(ScriptLine, frozen=True, kw_only=True):
     """How long the last rank waits. It is 0 if `held_s` is too short to be measured."""
 
 
+class ScriptProcesses(ScriptLine, frozen=True, kw_only=True):
+    """The programs that one line of your code starts, through `subprocess` or `os.system`."""
+
+    count: int
+    """The number of these processes in the whole job. What they do is not seen."""
+
+
 class ImportedFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The modules that each rank imports. Their time is not part of the total."""
 
@@ -267,6 +274,8 @@ class ScriptResult(msgspec.Struct, frozen=True, kw_only=True):
     """The lines that use files, the slowest first. It is empty if the run failed."""
     locks: list[ScriptLock] = []
     """The locks at which ranks take turns, the slowest first."""
+    processes: list[ScriptProcesses] | None = None
+    """The lines that start programs. It is None if the run failed, or did not count them."""
     imports: ImportedFiles | None = None
     steps: ScriptSteps | None = None
     """It is None unless the script has run several steps."""

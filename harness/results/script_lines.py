@@ -16,7 +16,7 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     operation: str
     """A collective, a method of the store, `new_group` for any creation of process groups,
-    `files`, `lock` or `computation`.
+    `files`, `lock`, `subprocess` or `computation`.
     """
     location: str
     """The line, as `file:line`."""
@@ -29,6 +29,7 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     collectives: int = 0
     collective_bytes: int = 0
     overflows: int = 0
+    processes: int = 0
     requests: int = 0
     storage_bytes: int = 0
     storage_calls: int = 0
@@ -43,6 +44,7 @@ SCRIPT_QUANTITY_BY_COUNT = {
     "script.collectives": Quantity("calls", attrgetter("collectives")),
     "script.collective_bytes": Quantity("bytes", attrgetter("collective_bytes")),
     "script.overflows": Quantity("overflows", attrgetter("overflows")),
+    "script.processes": Quantity("processes", attrgetter("processes")),
     "store.requests": Quantity("requests", attrgetter("requests")),
     "storage.moved_bytes": Quantity("bytes", attrgetter("storage_bytes")),
     "storage.calls": Quantity("calls", attrgetter("storage_calls")),
@@ -88,6 +90,8 @@ def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
         yield _cost(row, "files", row.seconds, **counts)
     for lock in script.locks:
         yield _cost(lock, "lock", lock.seconds)
+    for started in script.processes or ():
+        yield _cost(started, "subprocess", None, processes=started.count)
     for busy in script.busy_lines:
         yield _cost(busy, "computation", None, cpu_s=busy.cpu_s)
 

@@ -17,6 +17,7 @@ from emucoll.harness.results.script import (
     RealRank,
     ScriptCollective,
     ScriptLock,
+    ScriptProcesses,
     ScriptResult,
     ScriptStorage,
     ScriptStoreCall,
@@ -365,3 +366,18 @@ def test_a_lock_that_becomes_shared_fails_at_its_line(check: Check) -> None:
 
 def test_noise_in_a_turn_passes_although_the_target_multiplies_it(check: Check) -> None:
     assert check(locks(0.040), locks(0.048)).exit_code == 0
+
+
+def starts(count: Callable[[int], int]) -> Side:
+    line: dict[str, Any] = {"location": "train.py:2", "function": "f"}
+    return lambda n: ran(processes=[ScriptProcesses(**line, count=count(n))])
+
+
+def test_a_program_on_each_rank_fails_and_one_on_each_host_is_named(check: Check) -> None:
+    by_one = starts(lambda _: 1)
+    ended = check(by_one, starts(lambda n: n))
+    ((metric, gate),) = not_passed(ended).items()
+    assert (ended.exit_code, metric, gate["location"]) == (1, "script.processes", "train.py:2")
+    ended = check(by_one, starts(lambda n: n // 8))
+    assert ended.exit_code == 0
+    assert any("train.py:2 were counted" in text for text in ended.document["not_checked"])

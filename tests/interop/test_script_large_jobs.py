@@ -69,3 +69,18 @@ def test_ranks_take_turns_under_a_lock_that_they_share(tmp_path: Path) -> None:
     phases = {phase["name"]: phase["mean_s"] for phase in ended.document["phases"]}
     assert phases["turns"] == pytest.approx(sum(row["seconds"] for row in locks))
     assert phases["turns"] >= 1023 + 1023 + 7
+
+
+def test_the_programs_that_all_ranks_start_are_counted_by_line(tmp_path: Path) -> None:
+    body = """
+        import ctypes.util, subprocess
+        subprocess.run(["true"])
+        if rank == 0: os.system("true")
+        if rank % 8 == 0: os.popen("true").close()
+        ctypes.util.find_library("m")
+        dist.all_reduce(torch.tensor(rank).cuda())
+    """
+    ended = Scripts(tmp_path).run(body)
+    counts = {row["location"]: row["count"] for row in ended.document["script"]["processes"]}
+    assert counts == {"train.py:5": 1024, "train.py:6": 1, "train.py:7": 128}
+    assert "script-commands" in ended.warnings

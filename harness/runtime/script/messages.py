@@ -432,6 +432,8 @@ class Finished:
     stopped_at: Stack | None
     trust: Trust
     started_processes: int
+    commands: dict[Stack, int] = field(default_factory=dict)
+    """How often the user's own code has started a program."""
 
 
 @dataclass(kw_only=True)

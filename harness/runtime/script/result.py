@@ -1,7 +1,7 @@
 """Summarizes a script's recording by the lines of its source."""
 
 import os
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import get_args
 
@@ -22,6 +22,7 @@ from emucoll.harness.results.script import (
     ScriptCollective,
     ScriptGroups,
     ScriptLock,
+    ScriptProcesses,
     ScriptResult,
     ScriptStoreCall,
 )
@@ -29,6 +30,7 @@ from emucoll.harness.runtime.script.cluster_time import ClusterTime
 from emucoll.harness.runtime.script.failure import ScriptStopped, describe_placeholder_read
 from emucoll.harness.runtime.script.limits import Limits
 from emucoll.harness.runtime.script.lines import (
+    LineFields,
     describe_caller,
     describe_line,
     is_users_own,
@@ -153,6 +155,13 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
             "GPU of their own, and their memory is not counted."
         )
         yield RunWarning(code="script-processes", text=text)
+    if script.processes:
+        most = max(script.processes, key=lambda row: row.count)
+        text = (
+            f"At {most.full_location}, the job starts a program {pluralize(most.count, 'time')}. "
+            "What programs do with files and servers is not seen."
+        )
+        yield RunWarning(code="script-commands", text=text)
     if recording.attempts > 1:
         text = (
             f"emucoll started the script {recording.attempts} times, until the ranks that share "
@@ -221,6 +230,7 @@ def summarize(
         store_calls=_store_calls(recording, cluster),
         storage=cluster.recorded.storage.rows(cluster.storage_s()) if cluster else [],
         locks=_locks(cluster) if cluster else [],
+        processes=_processes(recording, cluster) if cluster else None,
         imports=imported_files(recording),
         steps=summarize_steps(recording, cluster) if cluster else None,
         busy_lines=_busy_lines(recording),
@@ -356,6 +366,21 @@ def _locks(cluster: ClusterTime) -> list[ScriptLock]:
         for turns in cluster.recorded.locks
     )
     return sorted(rows, key=lambda row: -row.seconds)
+
+
+def _processes(recording: Recording, cluster: ClusterTime) -> list[ScriptProcesses]:
+    lines: dict[str, LineFields] = {}
+    counts: dict[str, Counter[int]] = defaultdict(Counter)
+    for rank, record in recording.ranks.items():
+        for stack, count in record.finished.commands.items() if record.finished else ():
+            line = describe_caller(stack)
+            lines[line["location"]] = line
+            counts[line["location"]][rank] += count
+    rows = []
+    for location, line in lines.items():
+        by_real_rank = [counts[location][rank] for rank in recording.ranks]
+        rows.append(ScriptProcesses(**line, count=cluster.recorded.storage.total(by_real_rank)))
+    return rows
 
 
 def _own_files(recording: Recording) -> list[str]:

@@ -40,14 +40,14 @@ class JobStorage:
 
     def _of_job(self, uses: Mapping[int, FileUse]) -> dict[str, int]:
         counts = {
-            name: self._total([getattr(uses.get(r), name, 0) for r in self._recording.ranks])
+            name: self.total([getattr(uses.get(r), name, 0) for r in self._recording.ranks])
             for name in _COUNTS
         }
         if known := max(use.job_written_bytes or 0 for use in uses.values()):
             counts["written_bytes"] = known
         return counts
 
-    def _total(self, amounts: list[int]) -> int:
+    def total(self, amounts: list[int]) -> int:
         """Return the sum over all ranks, from the amounts of the real ranks."""
         if (key := tuple(amounts)) in self._totals:
             return self._totals[key]

@@ -126,6 +126,6 @@ def _describe_rise(rise: LineChange, base_at: str, candidate_at: str) -> str:
             f"In {rise.function}, the wait for a lock at which ranks take turns went from "
             f"{base}{base_at} to {candidate}{candidate_at}."
         )
-    is_plain = rise.operation in ("computation", "new_group")
+    is_plain = rise.operation in ("computation", "new_group", "subprocess")
     what = rise.quantity if is_plain else f"{rise.quantity} of {rise.operation}"
     return f"In {rise.function}, the {what} went from {base}{base_at} to {candidate}{candidate_at}."

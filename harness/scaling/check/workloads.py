@@ -36,6 +36,8 @@ _SCRIPT_COUNT_GATES = [
     {"exact": "store.requests", **_ABOVE_BASE, "slack": 2, "per-rank": True},
     {"exact": "storage.moved_bytes", **_ABOVE_BASE, "slack": "1MiB", "per-rank": True},
     {"exact": "storage.calls", **_ABOVE_BASE, "slack": 32, "per-rank": True},
+    # What a program costs is not seen, so one on each host may be added, but none on each rank.
+    {"exact": "script.processes", **_ABOVE_BASE, "slack": 0.5, "per-rank": True},
 ]
 """The slack lets a small script add a barrier, a few groups or a buffer, but nothing that it does
 for each rank.
@@ -206,6 +208,11 @@ def _unchecked_in_scripts(specs: Sequence[Spec], results: Sequence[RunResult]) -
         yield (
             f"The ranks take turns under a lock on shared storage at {name_some(sorted(brief))}. "
             "A turn is too short to be measured, so the times leave their wait out."
+        )
+    if starts := {row.location for script in scripts for row in script.processes or ()}:
+        yield (
+            f"The programs that are started at {name_some(sorted(starts))} were counted, but what "
+            "they do with files and servers was not seen."
         )
     if not any(script.groups for script in scripts):
         yield "The script did not call init_process_group, so no communicator was tested."

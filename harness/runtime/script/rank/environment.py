@@ -11,22 +11,30 @@ import platform
 import socket
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from emucoll.harness.runtime.layer.interception import BuiltinStandIn
+from emucoll.harness.runtime.script.lines import is_users_own
+from emucoll.harness.runtime.script.messages import Stack
 from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import (
     NotEmulated,
     Replacements,
+    current_stack,
     refusal,
     transparent,
 )
 from emucoll.harness.runtime.script.rank.link import LINK, OWN_RANKS
 from emucoll.harness.runtime.script.rank.store import MASTER_PORT
 from emucoll.hosts import HostMap, host_address, host_name, host_number
+
+_STARTERS = subprocess.run.__code__.co_filename, os.popen.__code__.co_filename
+"""The files of Python that start a program for their caller."""
 
 
 def set_variables() -> None:
@@ -114,6 +122,8 @@ class Observer:
 
     def __init__(self) -> None:
         self.started_processes = 0
+        self.commands: Counter[Stack] = Counter()
+        """The programs that the user's own code has started."""
         self.misses_shared_memory = False
 
     def install(self, replacements: Replacements) -> None:
@@ -121,6 +131,8 @@ class Observer:
         process_type = multiprocessing.process.BaseProcess
         process_type.start = self._counting(process_type.start, lambda *_: True)  # type: ignore[method-assign]
         subprocess.Popen.__init__ = self._counting(subprocess.Popen.__init__, _runs_python)  # type: ignore[method-assign]
+        subprocess.Popen.__init__ = self._counting_commands(subprocess.Popen.__init__)  # type: ignore[method-assign]
+        os.system = BuiltinStandIn(os.system, self._counting_commands(os.system))
         spawning = sys.modules["torch.multiprocessing.spawn"]
         start_processes = spawning.start_processes
 
@@ -142,6 +154,20 @@ class Observer:
             return start(*arguments, **keywords)
 
         return count_and_start
+
+    def _counting_commands(self, start: Callable[..., Any]) -> Any:
+        @functools.wraps(start)
+        @transparent
+        def start_and_count(*arguments: Any, **keywords: Any) -> Any:
+            result = start(*arguments, **keywords)
+            stack = current_stack()
+            # Libraries start helpers such as `uname` or `ldconfig`, which the user has not chosen.
+            callers = (frame.file for frame in stack if frame.file not in _STARTERS)
+            if is_users_own(next(callers, _STARTERS[0])):
+                self.commands[stack] += 1
+            return result
+
+        return start_and_count
 
 
 def _runs_python(command: Any = "", *_options: object) -> bool:

@@ -67,7 +67,7 @@ LOCKS = Locks()
 
 
 def _is_locked(descriptor: int) -> bool:
-    """This runs in a signal handler, so it goes around the layer."""
+    """Ask the kernel. A signal handler calls this, so it goes around the layer."""
     try:
         details = posix.open(f"/proc/self/fdinfo/{descriptor}", os.O_RDONLY)
     except OSError:

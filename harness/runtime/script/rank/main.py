@@ -188,6 +188,7 @@ def _finish(stopped_at: Stack | None) -> NoReturn:
             stopped_at=stopped_at,
             trust=LINK.trust,
             started_processes=OBSERVER.started_processes,
+            commands=dict(OBSERVER.commands),
         )
     )
 
