@@ -47,11 +47,13 @@ SCRIPT_COUNTS = (
     "script.groups",
     "script.collectives",
     "script.collective_bytes",
+    "script.overflows",
+    "script.processes",
     "script.gpu_bytes",
     "storage.moved_bytes",
     "storage.calls",
 )
-SCRIPT_METRICS = (*SCRIPT_COUNTS, "script.cpu_s", "script.peak_rss_bytes")
+SCRIPT_METRICS = (*SCRIPT_COUNTS, "script.cpu_s", "script.lock_wait_s", "script.peak_rss_bytes")
 LIBRARY_METRICS = (*LIBRARY_COUNTS, "library.cpu_s", "library.peak_rss_bytes")
 
 
@@ -114,13 +116,19 @@ def _script_metrics(script: ScriptResult) -> dict[str, Metric]:
         "script.groups": (sum(groups.count for groups in script.groups), ""),
         "script.collectives": (sum(call.calls for call in collectives), ""),
         "script.collective_bytes": (sum(call.calls * call.bytes for call in collectives), "B"),
+        "script.overflows": (sum(call.overflows for call in collectives), ""),
         "script.gpu_bytes": (script.peak_gpu_bytes or 0, "B"),
         "storage.moved_bytes": (sum(row.read_bytes + row.written_bytes for row in shared), "B"),
         "storage.calls": (sum(row.opens + row.metadata_calls for row in shared), ""),
         "store.requests": (sum(call.requests for call in script.store_calls), ""),
     }
+    if script.processes is not None:
+        counts["script.processes"] = sum(row.count for row in script.processes), ""
     return {
         "script.cpu_s": Metric(script.cpu_s, "s", "cpu"),
+        "script.lock_wait_s": Metric(
+            sum((lock.seconds for lock in script.locks), 0.0), "s", "time"
+        ),
         "script.peak_rss_bytes": Metric(float(script.peak_rss_bytes or 0), "B", "memory"),
         **{name: Metric(float(value), unit, "exact") for name, (value, unit) in counts.items()},
     }

@@ -16,7 +16,7 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     operation: str
     """A collective, a method of the store, `new_group` for any creation of process groups,
-    `files` or `computation`.
+    `files`, `lock`, `subprocess` or `computation`.
     """
     location: str
     """The line, as `file:line`."""
@@ -28,6 +28,8 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     groups: int = 0
     collectives: int = 0
     collective_bytes: int = 0
+    overflows: int = 0
+    processes: int = 0
     requests: int = 0
     storage_bytes: int = 0
     storage_calls: int = 0
@@ -41,6 +43,8 @@ SCRIPT_QUANTITY_BY_COUNT = {
     "script.groups": Quantity("groups", attrgetter("groups")),
     "script.collectives": Quantity("calls", attrgetter("collectives")),
     "script.collective_bytes": Quantity("bytes", attrgetter("collective_bytes")),
+    "script.overflows": Quantity("overflows", attrgetter("overflows")),
+    "script.processes": Quantity("processes", attrgetter("processes")),
     "store.requests": Quantity("requests", attrgetter("requests")),
     "storage.moved_bytes": Quantity("bytes", attrgetter("storage_bytes")),
     "storage.calls": Quantity("calls", attrgetter("storage_calls")),
@@ -70,14 +74,24 @@ def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
     for groups in script.groups:
         yield _cost(groups, "new_group", groups.seconds, groups=groups.count)
     for call in script.collectives:
-        nbytes = call.calls * call.bytes
-        yield _cost(call, call.op, call.seconds, collectives=call.calls, collective_bytes=nbytes)
+        yield _cost(
+            call,
+            call.op,
+            call.seconds,
+            collectives=call.calls,
+            collective_bytes=call.calls * call.bytes,
+            overflows=int(call.overflows),
+        )
     for request in script.store_calls:
         yield _cost(request, request.op, request.seconds, requests=request.requests)
     for row in script.storage:
         nbytes, calls = row.read_bytes + row.written_bytes, row.opens + row.metadata_calls
         counts = {} if row.is_local else {"storage_bytes": nbytes, "storage_calls": calls}
         yield _cost(row, "files", row.seconds, **counts)
+    for lock in script.locks:
+        yield _cost(lock, "lock", lock.seconds)
+    for started in script.processes or ():
+        yield _cost(started, "subprocess", None, processes=started.count)
     for busy in script.busy_lines:
         yield _cost(busy, "computation", None, cpu_s=busy.cpu_s)
 

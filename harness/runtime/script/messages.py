@@ -339,6 +339,16 @@ class FileUse:
     """What all ranks have written there, if this one knows it."""
 
 
+class FileLock(NamedTuple):
+    """An exclusive lock on a file, and the place that takes it."""
+
+    stack: Stack
+    path: str
+    extent: tuple[int, ...]
+    """The arguments with which `lockf` names a part of the file."""
+    is_local: bool
+
+
 class Steps(NamedTuple):
     """The steps of one rank."""
 
@@ -405,11 +415,15 @@ class Finished:
     """Its calls of `new_group` that have split the default group's communicator."""
     overflow: Stack | None
     """The first reduction whose result has not fitted into its type."""
+    unnoticed_overflows: set[Stack] = field(default_factory=set)
+    """Those that the size of their group has caused, and that the script has not noticed."""
     placeholder_read: Stack | None = None
     """The first place at which the script has read values that were not computed."""
     groups: dict[KindKey, CreatedGroups]
     file_uses: dict[tuple[Stack, bool], FileUse] = field(default_factory=dict)
     """By stack, and by whether the files are local."""
+    locks_s: dict[FileLock, float] = field(default_factory=dict)
+    """The time for which it has held each lock."""
     new_files: list[NewFile] = field(default_factory=list)
     guessed_file: str | None = None
     """The first file of an absent rank that the script has read."""
@@ -418,6 +432,8 @@ class Finished:
     stopped_at: Stack | None
     trust: Trust
     started_processes: int
+    commands: dict[Stack, int] = field(default_factory=dict)
+    """How often the user's own code has started a program."""
 
 
 @dataclass(kw_only=True)

@@ -1,7 +1,7 @@
 """Summarizes a script's recording by the lines of its source."""
 
 import os
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import get_args
 
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE, WRONG
-from emucoll.harness.formatting import pluralize
+from emucoll.harness.formatting import format_duration, pluralize
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import Phase, RunError, RunResult, RunWarning
@@ -21,6 +21,8 @@ from emucoll.harness.results.script import (
     RealRank,
     ScriptCollective,
     ScriptGroups,
+    ScriptLock,
+    ScriptProcesses,
     ScriptResult,
     ScriptStoreCall,
 )
@@ -28,6 +30,7 @@ from emucoll.harness.runtime.script.cluster_time import ClusterTime
 from emucoll.harness.runtime.script.failure import ScriptStopped, describe_placeholder_read
 from emucoll.harness.runtime.script.limits import Limits
 from emucoll.harness.runtime.script.lines import (
+    LineFields,
     describe_caller,
     describe_line,
     is_users_own,
@@ -152,6 +155,13 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
             "GPU of their own, and their memory is not counted."
         )
         yield RunWarning(code="script-processes", text=text)
+    if script.processes:
+        most = max(script.processes, key=lambda row: row.count)
+        text = (
+            f"At {most.full_location}, the job starts a program {pluralize(most.count, 'time')}. "
+            "What programs do with files and servers is not seen."
+        )
+        yield RunWarning(code="script-commands", text=text)
     if recording.attempts > 1:
         text = (
             f"emucoll started the script {recording.attempts} times, until the ranks that share "
@@ -169,9 +179,18 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
             "Their contents were guessed from the files of real ranks."
         )
         yield RunWarning(code="guessed-files", text=text)
-    if overflow := next((ending.overflow for ending in finished if ending.overflow), None):
+    if wrong := next((call for call in script.collectives if call.overflows), None):
+        text = (
+            f"The result of the reduction at {wrong.full_location} overflows its type among "
+            f"{wrong.group_size:,} ranks, and the script goes on with it. Use a wider type, or "
+            "divide first."
+        )
+        yield RunWarning(code="overflow", text=text)
+    elif overflow := next((ending.overflow for ending in finished if ending.overflow), None):
         text = f"The result of the reduction at {name_caller(overflow)} overflows its type."
         yield RunWarning(code="overflow", text=text)
+    if lock := next((lock for lock in script.locks if not lock.is_local), None):
+        yield RunWarning(code="shared-lock", text=_describe_lock(lock))
     calls = script.calls
     if lines := list(dict.fromkeys(call.location for call in calls if call.answer == "guessed")):
         more = f" and {pluralize(len(lines) - 1, 'other line')}" if len(lines) > 1 else ""
@@ -180,6 +199,19 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
             "differ in a real job."
         )
         yield RunWarning(code="guessed-answers", text=text)
+
+
+def _describe_lock(lock: ScriptLock) -> str:
+    text = (
+        f"At {lock.full_location}, {lock.ranks:,} ranks take turns under a lock on {lock.file}, "
+        "which is on shared storage."
+    )
+    if not lock.seconds:
+        return f"{text} A turn is too short to be measured, so the time leaves their wait out."
+    return (
+        f"{text} Each holds it for {format_duration(lock.held_s)}, so the last waits for "
+        f"{format_duration(lock.seconds)}. That wait was not compared with any timeout."
+    )
 
 
 def summarize(
@@ -197,6 +229,8 @@ def summarize(
         collectives=_collectives(recording, names, cluster),
         store_calls=_store_calls(recording, cluster),
         storage=cluster.recorded.storage.rows(cluster.storage_s()) if cluster else [],
+        locks=_locks(cluster) if cluster else [],
+        processes=_processes(recording, cluster) if cluster else None,
         imports=imported_files(recording),
         steps=summarize_steps(recording, cluster) if cluster else None,
         busy_lines=_busy_lines(recording),
@@ -285,6 +319,8 @@ def _collectives(
             )
             if verdict.trust > _ANSWERS.index(row.answer):
                 row = replace(row, answer=_ANSWERS[verdict.trust], reason=verdict.reason)
+            if record.finished and event.stack in record.finished.unnoticed_overflows:
+                row = replace(row, overflows=True)
             if cluster is not None:
                 seconds[key] = seconds.get(key, 0.0) + cluster.event_s(event)
                 row = replace(row, seconds=max(row.seconds or 0.0, seconds[key]))
@@ -315,6 +351,36 @@ def _store_calls(recording: Recording, cluster: ClusterTime | None) -> list[Scri
     return [
         replace(row, requests=round(row.requests), bytes=round(row.bytes)) for row in rows.values()
     ]
+
+
+def _locks(cluster: ClusterTime) -> list[ScriptLock]:
+    rows = (
+        ScriptLock(
+            **describe_caller(turns.lock.stack),
+            file=short_path(turns.lock.path),
+            is_local=turns.lock.is_local,
+            ranks=turns.ranks,
+            held_s=turns.held_s,
+            seconds=turns.seconds,
+        )
+        for turns in cluster.recorded.locks
+    )
+    return sorted(rows, key=lambda row: -row.seconds)
+
+
+def _processes(recording: Recording, cluster: ClusterTime) -> list[ScriptProcesses]:
+    lines: dict[str, LineFields] = {}
+    counts: dict[str, Counter[int]] = defaultdict(Counter)
+    for rank, record in recording.ranks.items():
+        for stack, count in record.finished.commands.items() if record.finished else ():
+            line = describe_caller(stack)
+            lines[line["location"]] = line
+            counts[line["location"]][rank] += count
+    rows = []
+    for location, line in lines.items():
+        by_real_rank = [counts[location][rank] for rank in recording.ranks]
+        rows.append(ScriptProcesses(**line, count=cluster.recorded.storage.total(by_real_rank)))
+    return rows
 
 
 def _own_files(recording: Recording) -> list[str]:

@@ -34,6 +34,7 @@ from emucoll.harness.runtime.script.rank import (
     environment,
     file_calls,
     groups,
+    locks,
     objects,
     pauses,
     steps,
@@ -51,6 +52,7 @@ from emucoll.harness.runtime.script.rank.kernels import enter_mode
 from emucoll.harness.runtime.script.rank.link import LINK, exit_process
 from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY, PinnedBytes
 from emucoll.harness.runtime.script.rank.meter import METER
+from emucoll.harness.runtime.script.rank.overflows import OVERFLOWS
 from emucoll.harness.runtime.script.rank.shared_imports import SHARED_IMPORTS
 from emucoll.harness.runtime.script.rank.until import Breakpoint
 from emucoll.harness.spec.script import script_file
@@ -62,7 +64,8 @@ def install() -> None:
     FILES.install_layer()
     replacements = Replacements()
     gpu, communication = (cuda, tensors, cuda_operators, attention), (groups, objects, store)
-    for module in (*gpu, *communication, pauses, transfers, file_calls, tensor_files, steps):
+    storage = file_calls, tensor_files, locks
+    for module in (*gpu, *communication, pauses, transfers, *storage, steps):
         module.install(replacements)
     OBSERVER.install(replacements)
     collectives.install()
@@ -173,9 +176,11 @@ def _finish(stopped_at: Stack | None) -> NoReturn:
             branches=branches.SEEN,
             splits=groups.GROUPS.splits,
             overflow=LINK.overflow,
+            unnoticed_overflows=OVERFLOWS.unnoticed,
             placeholder_read=LINK.placeholder_read,
             groups=groups.GROUPS.created,
             file_uses=dict(FILES.uses),
+            locks_s=dict(locks.LOCKS.held_s),
             new_files=FILES.new_files,
             guessed_file=FILES.absent.guessed_file,
             steps=steps.STEPS.summarize(),
@@ -183,6 +188,7 @@ def _finish(stopped_at: Stack | None) -> NoReturn:
             stopped_at=stopped_at,
             trust=LINK.trust,
             started_processes=OBSERVER.started_processes,
+            commands=dict(OBSERVER.commands),
         )
     )
 
