@@ -255,6 +255,13 @@ def test_runs_are_not_repeated_after_a_certain_failure(check: Check) -> None:
     assert (check(broadcasts, counted).exit_code, sizes) == (1, [300, 512, 4096])
 
 
+@pytest.mark.parametrize(("cpu_s", "repeats"), [(10.5, 1), (12.5, 4)])
+def test_time_needs_repeats_only_near_its_bound(check: Check, cpu_s: float, repeats: int) -> None:
+    gates = check(lambda _: ran(10.0), lambda _: ran(cpu_s)).document["gates"]
+    [gate] = (gate for gate in gates if gate["name"] == "script.cpu_s of train.py")
+    assert (gate["verdict"], gate["pairs"]) == ("pass", repeats)
+
+
 def test_base_runs_the_target_only_if_the_verdict_needs_it(check: Check) -> None:
     assert check(RAISES, broadcasts).document["base_target_run"]["outcome"] == "not-tried"
     slow = above(4096, lambda _: ran(20.0))

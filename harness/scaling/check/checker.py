@@ -93,7 +93,9 @@ class Checker:
                 results += added.after_target()
             if not _has_failed(results) and not self.runs.has_crashed():
                 self.runs.expect((MIN_PAIRS - 1) * len(self.timed_records), 1.0)
-                results += self.judge.judge_deferred()
+                target = self._spec.target
+                is_timed = any(each.kind == "time" and each.nranks == target for each in results)
+                results += self.judge.judge_deferred(has_passed_target=is_timed)
         except KeyboardInterrupt:  # the target takes most of the time, and the rest is complete
             self.observed.was_interrupted = True
             results = [each for each in results if each not in self.judge.constant_rises]

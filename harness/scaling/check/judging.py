@@ -93,9 +93,19 @@ class Judge:
                     results.append(self._judge_until_clear(gate, metric, group))
         return list(filter(None, results))
 
-    def judge_deferred(self) -> list[GateResult]:
-        """Return the results of the gates that `judge_all` has deferred."""
-        return list(filter(None, (self._judge_until_clear(*each) for each in self.deferred)))
+    def judge_deferred(self, has_passed_target: bool) -> list[GateResult]:
+        """Return the results of the gates that `judge_all` has deferred. If the times at the target
+        have passed, a gate with a slack for its noise needs no repeats while it is far from its
+        bound.
+        """
+        results: list[GateResult | None] = []
+        for gate, metric, group in self.deferred:
+            first = self._judge_once(gate, metric, group)[0]
+            if has_passed_target and gate.slack and _uses_half_at_most(first):
+                results.append(replace(first, verdict="pass", note=None))
+            else:
+                results.append(self._judge_until_clear(gate, metric, group))
+        return list(filter(None, results))
 
     def judge_without_repeats(self, gates: Sequence[Gate], record: RunRecord) -> list[GateResult]:
         """Return the results for a run whose base has all of the candidate's metrics."""
@@ -273,6 +283,11 @@ def _seems_to_pass(result: GateResult) -> bool:
     """Return whether a time gate is within its bound, but lacks the repeats that would prove it."""
     is_open = result.kind == "time" and result.verdict == "inconclusive"
     return is_open and (result.candidate or 0.0) <= float(result.bound or 0.0)
+
+
+def _uses_half_at_most(result: GateResult) -> bool:
+    """Return whether the candidate is no nearer to a gate's bound than to the base."""
+    return 2 * (result.candidate or 0.0) <= (result.base or 0.0) + float(result.bound or 0.0)
 
 
 def _for_few_runs(gate: Gate, metric: str, record: RunRecord) -> Gate:
