@@ -88,6 +88,8 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     """The lines of the traceback, if your own code raised an exception. emucoll's own frames are
     left out.
     """
+    function: str | None = None
+    """The function of a real library that warned of the failure, or in which it crashed or hung."""
 
 
 class Document(msgspec.Struct, kw_only=True, tag_field="schema"):
@@ -424,6 +426,8 @@ class LibraryBootstrap(msgspec.Struct, frozen=True, kw_only=True):
     """The most descriptors that one rank had open at a time."""
     tables: list[LibraryTable]
     """The gathered arrays, in the order of their allocation. That of `--record-bytes` is last."""
+    is_ring_verified: bool = False
+    """Whether the ranks formed one closed ring, in the same order as in small jobs."""
 
 
 class Library(msgspec.Struct, frozen=True, kw_only=True):

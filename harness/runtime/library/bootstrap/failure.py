@@ -18,7 +18,7 @@ from emucoll.harness.runtime.library import logs
 from emucoll.harness.runtime.library.bootstrap import late_ranks, resources
 from emucoll.harness.runtime.library.bootstrap.execute import SPIN_S, Execution, Runner
 from emucoll.harness.runtime.library.bootstrap.protocol import NANOS_PER_S
-from emucoll.harness.runtime.library.bootstrap.sharing import Array
+from emucoll.harness.runtime.library.bootstrap.sharing import SURVEY_RANKS, Array
 from emucoll.harness.runtime.library.bootstrap.waits import Waits
 from emucoll.harness.runtime.library.events import ROOT
 from emucoll.harness.runtime.library.failure import SENT_FROM_OUTSIDE, result_name
@@ -49,6 +49,8 @@ def explain(
         origin, cause = waits.find_origin()
         process = -1 if origin is None else origin
         error, exit_code = _explain_hang(execution, waits, cause), HARNESS
+    elif execution.ended.outcome == "wrong-ring":
+        error, exit_code = _explain_ring(execution), WRONG
     else:
         error = _explain_record(execution) or _explain_stop(execution)
         exit_code = HARNESS if error.code == ErrorCode.HANG else WRONG
@@ -66,7 +68,21 @@ def explain(
     lines = [*filter(None, [error.evidence]), *_evidence(runner, execution, process)]
     rank = process if 0 <= process < execution.job.nranks else None
     evidence = "\n".join(lines) or None
+    error = replace(error, function=_failed_function(runner, execution, process))
     return replace(error, what=what, evidence=evidence, rank=rank, phase=_PHASE), exit_code
+
+
+def _failed_function(runner: Runner, execution: Execution, process: int) -> str | None:
+    """Return the function that has warned, beginning with the roots, or else that on the stack."""
+    roots = [name for name in execution.logs if name.startswith(ROOT)]
+    for name in (*roots, execution.name_of(process)):
+        if function := logs.find_failed_function(execution.logs.get(name, "")):
+            return function
+    for stack in sorted(execution.ended.stacks, key=lambda stack: stack.process != process):
+        names = runner.program.library_functions(stack.frames)
+        if "end_run" not in names and (function := logs.telling_function(names)):
+            return function
+    return None
 
 
 def _mention_missing_ranks(execution: Execution, error: RunError) -> RunError:
@@ -116,6 +132,17 @@ def _explain_hang(execution: Execution, waits: Waits, cause: str) -> RunError:
         cause=_roots_warning(execution) or cause,
         next="Start every rank." if waits.absent else "Look at the stacks of those that wait.",
         waiting=waits.listed(),
+    )
+
+
+def _explain_ring(execution: Execution) -> RunError:
+    ended = execution.ended
+    return RunError(
+        code=ErrorCode.WRONG_DATA,
+        what=f"the ring of {pluralize(execution.job.nranks, 'rank')} is wrong: {ended.what}",
+        cause=f"the library forms a right ring with up to {SURVEY_RANKS[-1]} ranks, but not here",
+        next="Check which address this rank is given as that of its neighbour.",
+        peer=ended.sender if ended.sender >= 0 else None,
     )
 
 
