@@ -336,13 +336,16 @@ def test_wrong_option_points_to_the_right_command(arguments: tuple[str, ...]) ->
 
 
 def test_an_overflow_at_the_target_fails_unless_the_base_has_it(check: Check) -> None:
+    sizes = []
+
     def counts_in_half(n: int) -> RunResult:
+        sizes.append(n)
         return ran(collectives=[collective("all_reduce", 3, 2, overflows=n > 65_504)])
 
     ended = check(broadcasts, counts_in_half)
     ((metric, gate),) = not_passed(ended).items()
     assert (ended.exit_code, metric, gate["location"]) == (1, "script.overflows", "lib.py:3")
-    assert "too large for its type" in gate["note"]
+    assert "too large for its type" in gate["note"] and sizes.count(98_304) == 1
     assert check(counts_in_half, counts_in_half).exit_code == 0
 
 

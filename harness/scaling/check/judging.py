@@ -212,7 +212,7 @@ class Judge:
 
     def _repeats_for(self, result: GateResult, may_vary: bool, is_at_target: bool) -> int:
         """Return how often the runs must have been made for a result to stand."""
-        if result.verdict == "pass":
+        if result.verdict == "pass" or result.metric == "script.overflows":  # no retry adds one
             return 0
         if may_vary and is_count(result.metric):
             return TIMING_REPEATS
