@@ -383,11 +383,11 @@ def starts(count: Callable[[int], int]) -> Side:
     return lambda n: ran(processes=[ScriptProcesses(**line, count=count(n))])
 
 
-def test_a_program_on_each_rank_fails_and_one_on_each_host_is_named(check: Check) -> None:
+def test_a_program_on_each_rank_is_inconclusive_and_one_on_each_host_is_named(check: Check) -> None:
     by_one = starts(lambda _: 1)
     ended = check(by_one, starts(lambda n: n))
     ((metric, gate),) = not_passed(ended).items()
-    assert (ended.exit_code, metric, gate["location"]) == (1, "script.processes", "train.py:2")
+    assert (ended.exit_code, metric, gate["location"]) == (4, "script.processes", "train.py:2")
     ended = check(by_one, starts(lambda n: n // 8))
     assert ended.exit_code == 0
     assert any("train.py:2 were counted" in text for text in ended.document["not_checked"])

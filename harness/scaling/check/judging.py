@@ -21,7 +21,7 @@ from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.programs import blame_line, remove_timing
 from emucoll.harness.scaling.check.records import RunRecord, by_series
 from emucoll.harness.scaling.check.run_maker import RunMaker
-from emucoll.harness.scaling.check.schema import Baseline, GateResult
+from emucoll.harness.scaling.check.schema import UNSEEN_WORK, Baseline, GateResult
 from emucoll.harness.scaling.check.scripts import blame_script_line, remove_varying_lines
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate
 from emucoll.harness.spec.suggestions import suggest_name
@@ -214,6 +214,11 @@ class Judge:
             return result
         failed = next(record for record in group if record.run.spec.nranks == result.nranks)
         result = replace(result, command=failed.run.command())
+        if is_default and metric == UNSEEN_WORK:
+            note = (
+                f"emucoll cannot see what the programs cost that ranks start. {result.note or ''}"
+            )
+            return replace(result, verdict="inconclusive", note=note)
         if is_default and is_constant_rise(gate, series, failed.run.spec):
             self.constant_rises.append(result)
         else:

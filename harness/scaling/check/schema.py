@@ -29,6 +29,8 @@ LOSS_GATE = "the candidate has the runs and gates of the base"
 CHANGE_GATE = "the changed code has run"
 SAME_EFFECT_GATE = "the change has the same effect in large jobs"
 """The names of the inconclusive gates for other evidence that a pass lacks."""
+UNSEEN_WORK = "script.processes"
+"""A count whose rise may be harmless or ruinous, so that it neither passes nor fails by default."""
 
 
 class GateResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -24,6 +24,7 @@ from emucoll.harness.scaling.check.schema import (
     LOSS_GATE,
     SAME_EFFECT_GATE,
     TARGET_GATE,
+    UNSEEN_WORK,
     CheckResult,
     GateResult,
 )
@@ -162,6 +163,8 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
             advice = f"Fix what made the gates fail. If a limit is too strict, raise it in {file}."
     elif missing := [gate.name for gate in result.gates if gate.name in _MISSING_EVIDENCE]:
         _, code, advice = _MISSING_EVIDENCE[missing[0]]
+    elif worst_gate.metric == UNSEEN_WORK:
+        _, code, advice = _MISSING_EVIDENCE[LOSS_GATE]
     elif worst_gate.kind == "projection":
         code = ErrorCode.TOO_NOISY
         advice = (
@@ -217,7 +220,7 @@ def _describe_gates(result: CheckResult) -> Iterator[str]:
     if unclear:
         more = "One more" if len(unclear) == 1 else f"{len(unclear):,} more"
         subject = more if failed else f"No gate failed, but {len(unclear):,} of {gates}"
-        if any(gate.kind == "projection" for gate in unclear):
+        if any(gate.kind == "projection" or gate.metric == UNSEEN_WORK for gate in unclear):
             yield f"{subject} could not be decided."
         else:
             yield f"{subject} {'was' if len(unclear) == 1 else 'were'} too noisy to decide."
