@@ -59,6 +59,10 @@ class ScriptCollective(ScriptLine, frozen=True, kw_only=True):
     """Why the answer is not exact."""
     seconds: float | None = None
     """The simulated time of these calls on the cluster, for the real rank that made the most."""
+    overflows: bool = False
+    """True if a result is too large for its type because the group has so many ranks, and no test
+    of the script for infinity, such as a `GradScaler`'s, has found that.
+    """
 
 
 class ScriptStoreCall(ScriptLine, frozen=True, kw_only=True):
@@ -122,6 +126,27 @@ class ScriptStorage(ScriptLine, frozen=True, kw_only=True):
     """A folder in which all ranks create files."""
     seconds: float
     """The simulated time on the cluster."""
+
+
+class ScriptLock(ScriptLine, frozen=True, kw_only=True):
+    """An exclusive lock on a file, which ranks take one after another at one line."""
+
+    file: str
+    is_local: bool
+    """True if each host has a file of its own, so that only its ranks wait for each other."""
+    ranks: int
+    """The number of ranks that take turns."""
+    held_s: float
+    """The shortest time for which a real rank has held it, in all its calls together."""
+    seconds: float
+    """How long the last rank waits. It is 0 if `held_s` is too short to be measured."""
+
+
+class ScriptProcesses(ScriptLine, frozen=True, kw_only=True):
+    """The programs that one line of your code starts, through `subprocess` or `os.system`."""
+
+    count: int
+    """The number of these processes in the whole job. What they do is not seen."""
 
 
 class ImportedFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -247,6 +272,10 @@ class ScriptResult(msgspec.Struct, frozen=True, kw_only=True):
     """The requests that Python code sent to the store. Those of NCCL and gloo are not listed."""
     storage: list[ScriptStorage] = []
     """The lines that use files, the slowest first. It is empty if the run failed."""
+    locks: list[ScriptLock] = []
+    """The locks at which ranks take turns, the slowest first."""
+    processes: list[ScriptProcesses] | None = None
+    """The lines that start programs. It is None if the run failed, or did not count them."""
     imports: ImportedFiles | None = None
     steps: ScriptSteps | None = None
     """It is None unless the script has run several steps."""

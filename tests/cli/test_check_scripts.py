@@ -16,6 +16,8 @@ from emucoll.harness.results.script import (
     BusyLine,
     RealRank,
     ScriptCollective,
+    ScriptLock,
+    ScriptProcesses,
     ScriptResult,
     ScriptStorage,
     ScriptStoreCall,
@@ -253,6 +255,13 @@ def test_runs_are_not_repeated_after_a_certain_failure(check: Check) -> None:
     assert (check(broadcasts, counted).exit_code, sizes) == (1, [300, 512, 4096])
 
 
+@pytest.mark.parametrize(("cpu_s", "repeats"), [(10.5, 1), (12.5, 4)])
+def test_time_needs_repeats_only_near_its_bound(check: Check, cpu_s: float, repeats: int) -> None:
+    gates = check(lambda _: ran(10.0), lambda _: ran(cpu_s)).document["gates"]
+    [gate] = (gate for gate in gates if gate["name"] == "script.cpu_s of train.py")
+    assert (gate["verdict"], gate["pairs"]) == ("pass", repeats)
+
+
 def test_base_runs_the_target_only_if_the_verdict_needs_it(check: Check) -> None:
     assert check(RAISES, broadcasts).document["base_target_run"]["outcome"] == "not-tried"
     slow = above(4096, lambda _: ran(20.0))
@@ -331,3 +340,54 @@ def test_python_checks_a_script_without_a_file(
 def test_wrong_option_points_to_the_right_command(arguments: tuple[str, ...]) -> None:
     error = in_process(arguments[0], "--json", *arguments[1:]).error
     assert "--script" in (error["next"] or error["evidence"])
+
+
+def test_an_overflow_at_the_target_fails_unless_the_base_has_it(check: Check) -> None:
+    sizes = []
+
+    def counts_in_half(n: int) -> RunResult:
+        sizes.append(n)
+        return ran(collectives=[collective("all_reduce", 3, 2, overflows=n > 65_504)])
+
+    ended = check(broadcasts, counts_in_half)
+    ((metric, gate),) = not_passed(ended).items()
+    assert (ended.exit_code, metric, gate["location"]) == (1, "script.overflows", "lib.py:3")
+    assert "too large for its type" in gate["note"] and sizes.count(98_304) == 1
+    assert check(counts_in_half, counts_in_half).exit_code == 0
+
+
+def locks(held_s: float, is_local: bool = False) -> Side:
+    def side(n: int) -> RunResult:
+        ranks = 8 if is_local else n
+        line: dict[str, Any] = {"location": "train.py:2", "function": "f", "file": "lock"}
+        seconds = (ranks - 1) * held_s
+        lock = ScriptLock(**line, is_local=is_local, ranks=ranks, held_s=held_s, seconds=seconds)
+        return replace(ran(locks=[lock]), total_s=seconds)
+
+    return side
+
+
+def test_a_lock_that_becomes_shared_fails_at_its_line(check: Check) -> None:
+    ended = check(locks(0.04, is_local=True), locks(0.04))
+    gate = not_passed(ended)["total_s"]
+    assert (ended.exit_code, gate["location"]) == (1, "train.py:2")
+    assert "take turns" in gate["note"]
+
+
+def test_noise_in_a_turn_passes_although_the_target_multiplies_it(check: Check) -> None:
+    assert check(locks(0.040), locks(0.048)).exit_code == 0
+
+
+def starts(count: Callable[[int], int]) -> Side:
+    line: dict[str, Any] = {"location": "train.py:2", "function": "f"}
+    return lambda n: ran(processes=[ScriptProcesses(**line, count=count(n))])
+
+
+def test_a_program_on_each_rank_is_inconclusive_and_one_on_each_host_is_named(check: Check) -> None:
+    by_one = starts(lambda _: 1)
+    ended = check(by_one, starts(lambda n: n))
+    ((metric, gate),) = not_passed(ended).items()
+    assert (ended.exit_code, metric, gate["location"]) == (4, "script.processes", "train.py:2")
+    ended = check(by_one, starts(lambda n: n // 8))
+    assert ended.exit_code == 0
+    assert any("train.py:2 were counted" in text for text in ended.document["not_checked"])

@@ -21,7 +21,7 @@ from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.programs import blame_line, remove_timing
 from emucoll.harness.scaling.check.records import RunRecord, by_series
 from emucoll.harness.scaling.check.run_maker import RunMaker
-from emucoll.harness.scaling.check.schema import Baseline, GateResult
+from emucoll.harness.scaling.check.schema import UNSEEN_WORK, Baseline, GateResult
 from emucoll.harness.scaling.check.scripts import blame_script_line, remove_varying_lines
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate
 from emucoll.harness.spec.suggestions import suggest_name
@@ -36,7 +36,7 @@ _CERTAIN_FACTOR = 3.0
 """Neither a retry nor the machine's load takes a value to this multiple of its bound."""
 _CPU_NOISE = 0.5
 """The share by which the same work may take longer in one minute than in the next."""
-_CPU_IN_SIMULATED_TIME = ("script.cpu_s", "root.cpu_s")
+_CPU_IN_SIMULATED_TIME = ("script.cpu_s", "script.lock_wait_s", "root.cpu_s")
 
 
 def select_runs(gate: Gate, records: Sequence[RunRecord]) -> list[RunRecord]:
@@ -93,9 +93,19 @@ class Judge:
                     results.append(self._judge_until_clear(gate, metric, group))
         return list(filter(None, results))
 
-    def judge_deferred(self) -> list[GateResult]:
-        """Return the results of the gates that `judge_all` has deferred."""
-        return list(filter(None, (self._judge_until_clear(*each) for each in self.deferred)))
+    def judge_deferred(self, has_passed_target: bool) -> list[GateResult]:
+        """Return the results of the gates that `judge_all` has deferred. If the times at the target
+        have passed, a gate with a slack for its noise needs no repeats while it is far from its
+        bound.
+        """
+        results: list[GateResult | None] = []
+        for gate, metric, group in self.deferred:
+            first = self._judge_once(gate, metric, group)[0]
+            if has_passed_target and gate.slack and _uses_half_at_most(first):
+                results.append(replace(first, verdict="pass", note=None))
+            else:
+                results.append(self._judge_until_clear(gate, metric, group))
+        return list(filter(None, results))
 
     def judge_without_repeats(self, gates: Sequence[Gate], record: RunRecord) -> list[GateResult]:
         """Return the results for a run whose base has all of the candidate's metrics."""
@@ -204,6 +214,11 @@ class Judge:
             return result
         failed = next(record for record in group if record.run.spec.nranks == result.nranks)
         result = replace(result, command=failed.run.command())
+        if is_default and metric == UNSEEN_WORK:
+            note = (
+                f"emucoll cannot see what the programs cost that ranks start. {result.note or ''}"
+            )
+            return replace(result, verdict="inconclusive", note=note)
         if is_default and is_constant_rise(gate, series, failed.run.spec):
             self.constant_rises.append(result)
         else:
@@ -212,7 +227,7 @@ class Judge:
 
     def _repeats_for(self, result: GateResult, may_vary: bool, is_at_target: bool) -> int:
         """Return how often the runs must have been made for a result to stand."""
-        if result.verdict == "pass":
+        if result.verdict == "pass" or result.metric == "script.overflows":  # no retry adds one
             return 0
         if may_vary and is_count(result.metric):
             return TIMING_REPEATS
@@ -273,6 +288,11 @@ def _seems_to_pass(result: GateResult) -> bool:
     """Return whether a time gate is within its bound, but lacks the repeats that would prove it."""
     is_open = result.kind == "time" and result.verdict == "inconclusive"
     return is_open and (result.candidate or 0.0) <= float(result.bound or 0.0)
+
+
+def _uses_half_at_most(result: GateResult) -> bool:
+    """Return whether the candidate is no nearer to a gate's bound than to the base."""
+    return 2 * (result.candidate or 0.0) <= (result.base or 0.0) + float(result.bound or 0.0)
 
 
 def _for_few_runs(gate: Gate, metric: str, record: RunRecord) -> Gate:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from emucoll.harness.formatting import as_sentence, join_words, pluralize
+from emucoll.harness.formatting import as_sentence, join_words, name_some, pluralize
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.scaling.check import library_defaults
 from emucoll.harness.scaling.profile.size_runs import failure_location, uneven_sizes
@@ -31,10 +31,13 @@ _SCRIPT_COUNT_GATES = [
     {"exact": "script.collectives", **_ABOVE_BASE, "slack": 8},
     {"exact": "script.groups", **_ABOVE_BASE, "slack": 8},
     {"exact": "script.collective_bytes", **_ABOVE_BASE, "slack": "1MiB"},
+    {"exact": "script.overflows", "above-base": "0%"},
     {"exact": "script.gpu_bytes", **_ABOVE_BASE, "slack": "64MiB"},
     {"exact": "store.requests", **_ABOVE_BASE, "slack": 2, "per-rank": True},
     {"exact": "storage.moved_bytes", **_ABOVE_BASE, "slack": "1MiB", "per-rank": True},
     {"exact": "storage.calls", **_ABOVE_BASE, "slack": 32, "per-rank": True},
+    # What a program costs is not seen, so one on each host may be added, but none on each rank.
+    {"exact": "script.processes", **_ABOVE_BASE, "slack": 0.5, "per-rank": True},
 ]
 """The slack lets a small script add a barrier, a few groups or a buffer, but nothing that it does
 for each rank.
@@ -199,6 +202,17 @@ def _unchecked_in_scripts(specs: Sequence[Spec], results: Sequence[RunResult]) -
         yield (
             f"The answers at {guessed[0]}{more} were guessed, so a real job may do other work "
             "after them."
+        )
+    locks = (lock for script in scripts for lock in script.locks)
+    if brief := {lock.full_location for lock in locks if not (lock.is_local or lock.seconds)}:
+        yield (
+            f"The ranks take turns under a lock on shared storage at {name_some(sorted(brief))}. "
+            "A turn is too short to be measured, so the times leave their wait out."
+        )
+    if starts := {row.location for script in scripts for row in script.processes or ()}:
+        yield (
+            f"The programs that are started at {name_some(sorted(starts))} were counted, but what "
+            "they do with files and servers was not seen."
         )
     if not any(script.groups for script in scripts):
         yield "The script did not call init_process_group, so no communicator was tested."
