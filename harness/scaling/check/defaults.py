@@ -193,7 +193,7 @@ def _parse(spec: CheckSpec, content: Mapping[str, Any]) -> CheckSpec:
             table["start-skew"] = spec.start_skew
         if (is_simulated or "script" in table) and spec.target > DEFAULT_TARGET:
             per_host = find_cluster(DEFAULT_CLUSTER, DEFAULT_TARGET).gpus_per_host
-            table["cluster"] = f"{DEFAULT_CLUSTER}+hosts={-(-spec.target // per_host)}"
+            table.setdefault("cluster", f"{DEFAULT_CLUSTER}+hosts={-(-spec.target // per_host)}")
     try:
         return parse_check(spec.file, content)
     except UsageError as error:  # the user has written no tables that the message could refer to

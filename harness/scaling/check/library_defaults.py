@@ -20,6 +20,7 @@ from typing import Any
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import join_words
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.options.option import TIME
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 
@@ -98,7 +99,8 @@ def check_at_target(given: Mapping[str, str], target: int) -> dict[str, Any]:
     """Return the runs and the gates at the target."""
     ring: dict[str, Any] = {**_RING, "np": target}
     if target % _GPUS:
-        ring["ranks-per-host"] = f"{_GPUS},{_GPUS}"  # a list allows a last host that is not full
+        ring["ranks-per-host"] = f"{_GPUS},{_GPUS - 1}"  # only unequal hosts may be partly filled
+        ring["cluster"] = f"{DEFAULT_CLUSTER}+hosts={target // (_GPUS - 1) + 1}"
     # Each rank of the last host needs the time and the memory of the job's size. Two are enough to
     # run the code within a host, and take no longer than one on two cores.
     gpus = 2 if target % 2 == 0 else 1
@@ -113,6 +115,8 @@ def check_at_target(given: Mapping[str, str], target: int) -> dict[str, Any]:
         "gates": [
             *_COUNT_GATES,
             *({"time": "formation_s", "of": name} for name in ("root", "several roots")),
+            # The stagger hides much of the root's work from the time of the formation.
+            {"time": "root.cpu_s", "of": "root", "above-base": "100%", "slack": "500ms"},
             *_gates_on_one_rank("last rank"),
             {"time": "library.cpu_s", "of": "last rank", "above-base": "50%", "slack": "1s"},
             {"time": "library.peak_rss_bytes", "of": "last rank", "slack": "16MiB"},
