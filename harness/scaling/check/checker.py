@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from emucoll.harness.formatting import join_words, pluralize
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.added_runs import AddedRuns
 from emucoll.harness.scaling.check.baselines import load_as_base
 from emucoll.harness.scaling.check.builds import BuildFailed
@@ -147,13 +148,13 @@ class Checker:
 
     def _note_run_of_target(self, record: RunRecord) -> None:
         """Report how a run has ended that has the target's size by itself."""
-        ended = SizeRun(n=self._spec.target, outcome="finished")
-        base_run, run = (
-            ended
-            if failure is None or failure.error is None
-            else failed_run(ended.n, failure.error)
-            for failure in (record.refusal, record.failure or record.undecided)
-        )
+
+        def describe(failure: RunResult | None) -> SizeRun:
+            if failure is None or failure.error is None:
+                return SizeRun(n=self._spec.target, outcome="finished")
+            return failed_run(self._spec.target, failure.error)
+
+        run, base_run = describe(record.failure or record.undecided), describe(record.refusal)
         has_base = self.runs.base is not None
         self.observed.note_target(run, base_run if has_base else None, record.run.command())
 
@@ -197,14 +198,13 @@ class Checker:
         is_native = any(run.rules.is_built for run in self._spec.runs)
         failed = [result for result in results if result.verdict == "fail"]
         located = {result.of: result.location for result in failed if result.location}
+        any_location = next(iter(located.values()), None)
         completed = []
         for result in results:
             if result.verdict == "fail" or result.name == SAME_EFFECT_GATE:
                 location = result.location
                 if self._spec.has_default_gates:
-                    location = location or located.get(
-                        result.of, next(iter(located.values()), None)
-                    )
+                    location = location or located.get(result.of, any_location)
                 nearest = self._change.nearest_line(location, is_native)
                 if nearest is not None:
                     location = location or nearest.function or nearest.location

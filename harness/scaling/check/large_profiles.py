@@ -109,7 +109,8 @@ class LargeProfiles:
             return False
         if seen := [failure for failure in candidate.fails if not failure.is_projected]:
             return not self._change.has_line(seen[0].location)
-        if judge_failures(*profiles) is not None:  # at a size that the base has run, too
+        failure = judge_failures(*profiles)
+        if failure is not None and failure.nranks in base.simulated_sizes:
             return False
         has_worked = all(run.outcome != "failed" for run in candidate.other_runs)
         if not (has_finished(candidate) and has_worked and base.total_at_target_s and base.ok):

@@ -8,9 +8,12 @@ the user's code has to do so with `SourceFileLoader.source_to_code`.
 
 import ast
 import builtins
+import hashlib
 import json
+import marshal
 import mmap
 import os
+from contextlib import suppress
 from importlib.machinery import SourceFileLoader
 from types import CodeType
 from typing import Any
@@ -38,11 +41,15 @@ class _Marker(ast.NodeTransformer):
 
     def __init__(self, flags: dict[str, int]) -> None:
         self._flags = flags
+        self._lines = {int(key.split(":")[1]) for key in flags}
 
     def visit(self, node: ast.AST) -> ast.AST | list[ast.AST]:
         self.generic_visit(node)
         # Other instrumentation adds nodes that have no place yet.
-        if not isinstance(node, ast.stmt | ast.expr) or not hasattr(node, "lineno"):
+        if (
+            not isinstance(node, ast.stmt | ast.expr)
+            or getattr(node, "lineno", 0) not in self._lines
+        ):
             return node
         flag = self._flags.get(key_of(node))
         if isinstance(node, ast.expr) and key_of_value(node) in self._flags:
@@ -86,8 +93,15 @@ def install(folder: str) -> None:
         path = loader.get_filename(name)
         if flags_of(path) is None:
             return get_code(loader, name)
-        # Cached bytecode would lack the marks, and marked code must not get into the cache.
-        return compile_with_marks(loader, loader.get_data(path), path)
+        # Python's own cache lacks the marks, and must not get them.
+        cached = os.path.join(folder, f"{hashlib.sha256(os.fsencode(path)).hexdigest()}.code")
+        with suppress(OSError, EOFError), open(cached, "rb") as file:
+            code: CodeType = marshal.load(file)
+            return code
+        code = compile_with_marks(loader, loader.get_data(path), path)
+        with suppress(OSError), open(cached, "xb") as file:  # a reader of a part gets EOFError
+            marshal.dump(code, file)
+        return code
 
     def compile_with_marks(loader: Any, source: Any, path: Any, **options: Any) -> CodeType:
         if (flags := flags_of(path)) is not None:

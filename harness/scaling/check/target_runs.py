@@ -4,8 +4,10 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
 from emucoll.harness.scaling.profile.schema import NEAR_TIMEOUT, SHARED_KEY, ProfileResult, SizeRun
+from emucoll.harness.scaling.profile.size_runs import describe_failure, failure_location
 from emucoll.harness.scaling.profile.verdict import (
     describe_job_failure,
     describe_unfinished,
@@ -60,16 +62,20 @@ def judge_failures(series: str, base: ProfileResult, candidate: ProfileResult) -
     assert candidate.spec is not None
     target = candidate.spec.target
     broken = [run for run in candidate.other_runs if run.outcome == "failed"]
+    ended = candidate.target_run
+    is_below_target = not candidate.ok and ended is not None and ended.outcome != "failed"
+    nranks = broken[-1].n if broken and is_below_target else target
     # A failure that was seen is new even if the base is projected to fail later.
     if _has_seen_failure(candidate) and not _has_seen_failure(base):
-        failure, ended = candidate.fails[0], candidate.target_run
-        nranks = broken[0].n if broken and ended and ended.outcome != "failed" else target
+        failure = candidate.fails[0]
         return failure_gate(series, nranks, describe_job_failure(failure, target), failure.location)
     works_in_base = {run.n for run in base.other_runs if run.outcome == "finished"}
-    works_in_base.update(base.simulated_sizes)
     for run in broken:
-        if run.n in works_in_base or (base.ok and not candidate.ok and run.n.bit_count() == 1):
+        if run.n in works_in_base:
             return failure_gate(series, run.n, describe_unfinished(run), run.location)
+    error = candidate.error
+    if error is not None and error.code != ErrorCode.NO_BOTTLENECK and base.error is None:
+        return failure_gate(series, nranks, describe_failure(error), failure_location(error))
     return None
 
 

@@ -183,21 +183,17 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
 
 
 def _describe_outcome(result: CheckResult) -> str:
-    sentences = [*_describe_gates(result)]
-    sentences += (
-        _MISSING_EVIDENCE[gate.name].outcome
-        for gate in result.gates
-        if gate.name in _MISSING_EVIDENCE
-    )
+    missing = (_MISSING_EVIDENCE.get(gate.name) for gate in result.gates)
+    sentences = [*_describe_gates(result), *(each.outcome for each in missing if each)]
     evidence = result.evidence
-    if evidence is not None and evidence.largest_n and result.verdict != "fail":
+    if evidence is not None and evidence.largest_n:
         ran = f"The candidate ran with up to {pluralize(evidence.largest_n, 'rank')}."
-        if result.verdict != "pass":
+        if result.verdict == "inconclusive":
             sentences.append(ran)
-        else:  # any other heading has the size already
-            sentences[:0] = (
-                [ran, *evidence.verified] if _label(result) == "PASSED" else evidence.verified
-            )
+        elif _label(result) == "PASSED":
+            sentences = [ran, *evidence.verified, *sentences]
+        elif result.verdict == "pass":  # the heading has the size
+            sentences = [*evidence.verified, *sentences]
     if result.left_out:
         skipped = pluralize(result.left_out, "comparison")
         sentences.append(f"emucoll skipped {skipped} for which the base has no value.")
