@@ -21,6 +21,7 @@ from emucoll.harness.runtime.rpc.messages import (
     Progress,
     RankFailed,
     Records,
+    RingReport,
     Setup,
     Start,
 )
@@ -149,9 +150,10 @@ async def start(world: World, formation: str) -> tuple[Worker, Controller]:
 
 async def finish(worker: Worker, controller: Controller) -> Finished:
     """From the start to the report."""
-    formed = await controller.hear()
-    assert isinstance(formed, Formed), formed
-    worker.handle(Records(addresses=formed.addresses))
+    ring = await controller.hear()
+    assert isinstance(ring, RingReport), ring
+    assert isinstance(await controller.hear(), Formed)
+    worker.handle(Records(addresses=ring.addresses))
     assert isinstance(await controller.hear(), Prepared)
     worker.handle(Begin())
     finished = await controller.hear()

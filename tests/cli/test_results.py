@@ -41,6 +41,7 @@ ERROR = {
     "waiting",
     "stacks",
     "traceback",
+    "function",
     "host",
 }
 

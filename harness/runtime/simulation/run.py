@@ -40,6 +40,7 @@ from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequen
 from emucoll.harness.spec.profiles.loader import bundled_names
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.loading import is_path
 from emucoll.plans.revisions import FIRST_LOOP_COSTS_S, FIRST_REVISION
 
@@ -226,7 +227,8 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     }
     result.kind = "simulated"
     result.trace_hash = None if simulator.setting.times_only else simulator.digest()
-    if simulator.store is not None and (spec.program is not None or is_path(spec.formation)):
+    has_users_calls = workload_of(spec).makes_own_calls or is_path(spec.formation)
+    if simulator.store is not None and has_users_calls:
         keys, keys_hash, values_hash = simulator.store.state.content_hashes()
         result.store_content = StoreContent(keys=keys, keys_hash=keys_hash, values_hash=values_hash)
     result.workers, result.saturated, result.memory = None, None, Memory()

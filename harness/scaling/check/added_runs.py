@@ -54,7 +54,7 @@ class AddedRuns:
         self._try(first.with_size(sum(_UNEQUAL_HOSTS)).with_options("--ranks-per-host", hosts))
         if self._spec.start_skew is None and not self._runs.has_crashed():
             self._try_late_rank()
-        if first.spec.program is not None and not self._runs.has_crashed():
+        if first.workload.makes_own_calls and not self._runs.has_crashed():
             self._try_separate_processes()
 
     def after_target(self) -> list[GateResult]:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.simulation.times import DEADLINE_S
 from emucoll.harness.scaling.check.spec import CheckSpec
-from emucoll.harness.scaling.check.workloads import CHECKS, SCRIPT_SIZES
+from emucoll.harness.scaling.check.workloads import CHECKS
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, LONG_BUDGET_S, MIN_BUDGET_S
 from emucoll.harness.scaling.project.spec import check_range
@@ -151,8 +151,8 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
     spec = with_target(CheckSpec(file=name, runs=(), gates=()), options)
     has_target = spec.max_np is None and (spec.demands_target or "nranks" not in given)
     largest = spec.max_np or spec.target
-    if "script" in given and "nranks" not in given and largest < DEFAULT_TARGET:
-        sizes = [n for n in SCRIPT_SIZES if n < largest]
+    if rules.few_sizes and "nranks" not in given and largest < DEFAULT_TARGET:
+        sizes = [n for n in rules.few_sizes if n < largest]
         given["nranks"] = sizes if sizes and has_target else [*sizes, largest]
     if rules.deadline is not None:
         # Each run has a deadline of its own, and the last one starts that long before the check's.
@@ -161,7 +161,7 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
         spec = replace(spec, last_start_s=deadline_s * (1 - _RUNS_SHARE_OF_DEADLINE))
 
     small = _parse(spec, rules.default_check(given))
-    is_limited = spec.max_np is not None or (spec.demands_target and "script" not in given)
+    is_limited = spec.max_np is not None or (spec.demands_target and not rules.few_sizes)
     runs = tuple(run for run in small.runs if run.spec.nranks <= largest or not is_limited)
     if not runs:
         raise UsageError(f"every size of -np is above --max-np {largest}. Leave out one of them.")
@@ -191,7 +191,8 @@ def _parse(spec: CheckSpec, content: Mapping[str, Any]) -> CheckSpec:
         is_simulated = table.get("world") == "virtual" or table.get("real") == "bootstrap"
         if is_simulated and spec.start_skew is not None:
             table["start-skew"] = spec.start_skew
-        if (is_simulated or "script" in table) and spec.target > DEFAULT_TARGET:
+        has_cluster = is_simulated or workload_type(table).worlds == ("virtual",)
+        if has_cluster and spec.target > DEFAULT_TARGET:
             per_host = find_cluster(DEFAULT_CLUSTER, DEFAULT_TARGET).gpus_per_host
             table.setdefault("cluster", f"{DEFAULT_CLUSTER}+hosts={-(-spec.target // per_host)}")
     try:

@@ -14,7 +14,7 @@ def describe_unchecked(spec: CheckSpec, gates: Sequence[GateResult]) -> Iterator
         return
     judged = [gate for gate in gates if gate.nranks is not None]  # emucoll's own have no size
     metrics, kinds = {gate.metric for gate in judged}, {gate.kind for gate in judged}
-    has_few_large_sizes = spec.has_default_gates and spec.runs[0].rules.has_slow_runs
+    has_few_large_sizes = spec.has_default_gates and bool(spec.runs[0].rules.few_sizes)
     is_covered = {
         "counts": "exact" in kinds,
         # A faster growth would show in the counts of thousands of ranks.

@@ -22,7 +22,7 @@ _SIMULATED = {"world": "virtual", "cluster": DEFAULT_CLUSTER}
 _COUNTS = ["ranks.requests", "ranks.connections"]
 _UNEVEN = {"name": "uneven sizes", "np": uneven_sizes(ranks_per_host=8)}
 """These runs are a series of their own, since their remainders would spoil a fit."""
-SCRIPT_SIZES = (300, 512, 4096)
+_SCRIPT_SIZES = (300, 512, 4096)
 """Each run costs seconds of imports, so there are too few sizes for a law. A smaller one can still
 judge a change if a larger one does not fit.
 """
@@ -78,8 +78,8 @@ class WorkloadCheck(NamedTuple):
     """Whether a gate on the simulated time needs a profile, to see the computation of the ranks."""
     is_built: bool = False
     """Whether each revision builds the code. It is then an error if the base cannot run it."""
-    has_slow_runs: bool = False
-    """Whether a run takes so long that the default sizes are few and large."""
+    few_sizes: tuple[int, ...] = ()
+    """The default of `-np`, if a run takes so long that the sizes are few and large."""
     may_outgrow_machine: bool = False
     """Whether a deadline or a lost process on both sides is a limit of emucoll. Larger sizes
     are then skipped after a failure.
@@ -109,7 +109,7 @@ def _for_program(given: Mapping[str, str]) -> dict[str, Any]:
 def _for_script(given: Mapping[str, object]) -> dict[str, Any]:
     return {
         "repeat": 8,
-        "runs": [{"nranks": list(SCRIPT_SIZES), **given}],
+        "runs": [{"nranks": list(_SCRIPT_SIZES), **given}],
         "gates": [
             *_SCRIPT_COUNT_GATES,
             {"time": ["script.cpu_s", "total_s"], "above-base": "30%"},
@@ -275,7 +275,7 @@ CHECKS: dict[type[Workload], WorkloadCheck] = {
         _verified_in_script,
         unchecked=_unchecked_in_scripts,
         explain=_explain_in_sentences,
-        has_slow_runs=True,
+        few_sizes=_SCRIPT_SIZES,
         may_outgrow_machine=True,
         warns_of_same_files=True,
         has_private_files=True,
