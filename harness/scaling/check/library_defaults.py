@@ -160,3 +160,4 @@ def unchecked(specs: Sequence[Spec], _: Sequence[RunResult]) -> Iterator[str]:
     if len(together) < len(specs):
         text += " In the other runs of the library, only one host was real, and its root was not."
     yield f"{text} No collective ran."
+    yield "It is not known which changed lines of the library have run. RAS is off by default."

@@ -223,7 +223,10 @@ def _unchecked_in_scripts(specs: Sequence[Spec], results: Sequence[RunResult]) -
 
 def _verified_in_algorithms(specs: Sequence[Spec]) -> Iterator[str]:
     yield "Each rank was connected to its two neighbours in one ring."
-    if any(spec.allgather != NO_ALLGATHER for spec in specs):
+    gathering = [spec for spec in specs if spec.allgather != NO_ALLGATHER]
+    if any(spec.steps is not None for spec in gathering):
+        yield "The steps of the AllGather that ran delivered the right blocks."
+    elif gathering:
         yield "Each rank received the blocks of all ranks."
 
 
