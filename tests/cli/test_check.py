@@ -212,14 +212,14 @@ def test_a_renamed_phase_is_reported_as_missing_in_the_base(
 
 
 @pytest.mark.ci
-def test_a_wrong_byte_fails_the_check(check: Checking, repository: Path) -> None:
+def test_a_wrong_ring_fails_the_check(check: Checking, repository: Path) -> None:
     """Who forms the ring in another order fails, whatever the gates are."""
     changed(repository, "in reversed(members)", "in members")
     told = check("--base", "HEAD", "--json")
     assert told.exit_code == 1
     first = told.document["gates"][0]
     assert (first["name"], first["verdict"]) == ("every run ends well", "fail")
-    assert "blocks arrived with wrong data" in first["note"]
+    assert "The ring is wrong" in first["note"] and first["changed_line"].startswith("treeboot.py:")
 
 
 @pytest.mark.full
