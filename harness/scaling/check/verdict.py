@@ -126,8 +126,8 @@ def _label(result: CheckResult) -> str:
 def _describe_note(gate: GateResult) -> str:
     """Return what is known about a gate beyond its row in the table."""
     if gate.note is None or gate.nranks is None or gate.metric.startswith("target."):
-        return gate.note or ""
-    return f"{gate.name}: {gate.note}"
+        return one_line(gate.note or "")
+    return one_line(f"{gate.name}: {gate.note}")
 
 
 def _describe_change(gate: GateResult) -> str:
