@@ -114,7 +114,9 @@ def _lay_out_verdict(
 def _statement_lines(statements: Sequence[Statement], width: int | None, prefix: str) -> list[str]:
     lines = []
     widths = [len(statement.label) + 1 for statement in statements]
-    columns = max([MIN_LABEL_COLUMNS, *(each for each in widths if each <= _MAX_LABEL_COLUMNS)])
+    columns = max(
+        [MIN_LABEL_COLUMNS, *(needed for needed in widths if needed <= _MAX_LABEL_COLUMNS)]
+    )
     for statement in statements:
         label, margin = prefix + statement.label.ljust(columns), prefix + " " * columns
         if len(statement.label) >= columns:

@@ -107,7 +107,7 @@ def find_other_tree(spec: Spec, seen: Observation) -> Trouble | None:
         )
         # A single rank has only some of its host's links.
         is_partial = len(tree) < hosts.most
-        if found in expected or (is_partial and any(_is_part(found, each) for each in expected)):
+        if found in expected or (is_partial and any(_is_part(found, whole) for whole in expected)):
             continue
         detail = (
             f"in the tree of channel {channel}, its host {own_host} has {found} among the hosts, "

@@ -30,7 +30,7 @@ _TAIL_LINES, _MAX_FRAMES, _MAX_LINE_LENGTH = 8, 12, 300
 
 
 class Place(NamedTuple):
-    """Where a rank finds itself in a communicator."""
+    """A rank's position in a communicator, as NCCL has logged it."""
 
     rank: int
     nranks: int

@@ -12,6 +12,7 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunResult, StoreContent
+from emucoll.harness.scaling.check.at_target import NOTICEABLE_SHARE
 from emucoll.harness.scaling.check.change import Change
 from emucoll.harness.scaling.check.evidence import Observed
 from emucoll.harness.scaling.check.judging import Judge
@@ -31,8 +32,8 @@ _MAX_SUGGESTED_SIZES, _MAX_SUGGESTED_RANKS = 6, 4096
 _MAX_BOUNDARY_SIZES = 4
 _WHOLE_GROUPS = 256
 """A size that the usual parallel layouts divide."""
-_NOTICEABLE_SHARE, _MIN_NOTICEABLE_S = 0.1, 0.1
-"""The rise that the gate on the waiting at the target allows."""
+_MIN_NOTICEABLE_S = 0.1
+"""The slack that a program's simulated time has in the small runs, too."""
 
 
 class AddedRuns:
@@ -163,7 +164,7 @@ class AddedRuns:
         if not (record.base and record.candidate):
             return []
         self._compare_stores(record)
-        slack_s = _NOTICEABLE_SHARE * (target_run.reached_s or 0.0) + _MIN_NOTICEABLE_S
+        slack_s = NOTICEABLE_SHARE * (target_run.reached_s or 0.0) + _MIN_NOTICEABLE_S
         gate = Gate(kind="projection", metrics=("total_s",), above_base=0.0, slack=slack_s)
         return self._judge.judge_all([gate], [record])
 

@@ -30,7 +30,7 @@ _QUICK_BUDGETS_S: dict[ProfileGates, int] = {"computation": 12, "all": 30}
 MIN_SIZE = 128
 """The size that a profile must reach for a gate to pass on its projection."""
 WAITING, COMPUTATION, MEMORY = "target.waiting_s", "target.computation_s", "target.rank_bytes"
-_WAITING_ABOVE_BASE = 0.1
+NOTICEABLE_SHARE = 0.1
 """The share of the base's total time by which the waiting may rise."""
 _MIN_COMPUTATION_SHARE = 0.02
 """The share of the candidate's total time up to which more computation always passes."""
@@ -180,7 +180,7 @@ def _judge_waiting(profiles: Profiles) -> GateResult:
     base_s, candidate_s = _sum(base, "wait"), _sum(candidate, "wait")
     # Waits that computation has hidden so far come to light when that is made faster.
     uncovered_s = max(0.0, _sum(base, "cpu") - _sum(candidate, "cpu"))
-    bound_s = base_s + uncovered_s + _WAITING_ABOVE_BASE * _sum(base, "wait", "cpu")
+    bound_s = base_s + uncovered_s + NOTICEABLE_SHARE * _sum(base, "wait", "cpu")
     bound_s += _sampling_error_s(candidate)
     if has_finished(candidate) and base.total_at_target_s is None:
         # The base's sum lacks a cost that kept it from finishing.

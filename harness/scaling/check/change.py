@@ -88,15 +88,15 @@ class Change:
         multiples of its divisors, in ranks and in hosts, and the limits of 8 and 16 bits.
         """
         modules, changed = self.coverage.known_modules(), self.coverage.changed
-        constants = {name: value for each in modules for name, value in each.constants.items()}
-        executed = [each for each in changed if self.coverage.has_run(each)]
-        statements = [(each.module, each.statement) for each in executed]
+        constants = {name: value for module in modules for name, value in module.constants.items()}
+        executed = [edit for edit in changed if self.coverage.has_run(edit)]
+        statements = [(edit.module, edit.statement) for edit in executed]
         # A new value of a constant changes the statements that use it.
         defined = constants.keys() & {
             name
-            for each in executed
-            if each.statement.parent is None
-            for name in each.statement.names
+            for edit in executed
+            if edit.statement.parent is None
+            for name in edit.statement.names
         }
         statements += [
             (module, statement)
@@ -113,7 +113,7 @@ class Change:
 
     def loop_not_run(self) -> str | None:
         """Return a changed line that would communicate for each rank of the job, but never has."""
-        healthy = (each for each in self.coverage.changed if not each.statement.leads_to_error)
+        healthy = (edit for edit in self.coverage.changed if not edit.statement.leads_to_error)
         return next(map(self.location_of, filter(self.coverage.has_loop_not_run, healthy)), None)
 
     def describe(self, unreached: Unreached) -> str:
@@ -193,11 +193,13 @@ class _Distance:
     def __init__(self, path: Path | None, line: int) -> None:
         self._path, self._line = path, line
         statements = [] if path is None else Module(path).statements
-        here = next((each for each in reversed(statements) if line in each.lines), None)
+        here = next(
+            (statement for statement in reversed(statements) if line in statement.lines), None
+        )
         function = None if here is None else here.function
         self._function = None if function is None else function.name
         self._in_line = set() if here is None else here.names
-        self._in_file = {name for each in statements for name in each.names}
+        self._in_file = {name for statement in statements for name in statement.names}
         self._in_function = self._in_file
         if function is not None:
             self._in_function = set(filter(None, map(name_of, ast.walk(function))))

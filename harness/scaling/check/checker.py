@@ -96,12 +96,12 @@ class Checker:
             if not _has_failed(results) and not self.runs.has_crashed():
                 self.runs.expect((MIN_PAIRS - 1) * len(self.timed_records), 1.0)
                 target = self._spec.target
-                is_timed = any(each.kind == "time" and each.nranks == target for each in results)
+                is_timed = any(gate.kind == "time" and gate.nranks == target for gate in results)
                 results += self.judge.judge_deferred(has_passed_target=is_timed)
             results = blame_function(results, self._spec, self.runs, self._stages)
         except KeyboardInterrupt:  # the target takes most of the time, and the rest is complete
             self.observed.was_interrupted = True
-            results = [each for each in results if each not in self.judge.constant_rises]
+            results = [gate for gate in results if gate not in self.judge.constant_rises]
         if self._change is not None:
             self._change.coverage.marks.read()
         results.insert(0, judge_no_run_failed(self.runs.records))
@@ -163,7 +163,9 @@ class Checker:
         spec, runs, change = self._spec, self.runs, self._change
         if change is None or not spec.has_default_gates or spec.runs[0].rules.is_built:
             return None
-        can_compare = runs.records and all(each.base and each.candidate for each in runs.records)
+        can_compare = runs.records and all(
+            record.base and record.candidate for record in runs.records
+        )
         if not can_compare or self.judge.is_settled or _has_failed(results):
             return None
         return AddedRuns(spec, runs, self.judge, change, self.observed)
@@ -226,7 +228,9 @@ class Checker:
         if made.has_default_gates and any(map(is_broken_run, gates)):
             return  # nobody will mistake that for more than it is
         for rules in dict.fromkeys(run.rules for run in made.runs):
-            results = [each.latest for each in records if each.run.rules == rules and each.latest]
+            results = [
+                record.latest for record in records if record.run.rules == rules and record.latest
+            ]
             specs = [spec for spec in observed.finished if rules_of(spec) == rules]
             yield from rules.unchecked(specs, results)
 

@@ -56,7 +56,7 @@ def excuse(
         return list(results)
     if "inconclusive" in verdicts:
         return [
-            replace(each, verdict="inconclusive") if each in rises else each for each in results
+            replace(gate, verdict="inconclusive") if gate in rises else gate for gate in results
         ]
     passed = {"verdict": "pass", "note": _EXCUSE, "location": None, "command": None}
-    return [replace(each, **passed) if each in rises else each for each in results]
+    return [replace(gate, **passed) if gate in rises else gate for gate in results]

@@ -27,7 +27,7 @@ from emucoll.harness.scaling.check.statements import (
 )
 
 _CALLER_LEVELS, _MAX_NAMES, _MAX_FILES = 3, 500, 40
-"""How far the callers of changed functions are searched. Parsing a large file takes about 0.1 s."""
+"""How far the callers of changed functions are searched. Every file has to be parsed."""
 _COMPILED = re.compile(rb"^\s*(import|from) numba\b", re.MULTILINE)
 """Matches a file whose functions may be translated to machine code, which cannot take notes."""
 

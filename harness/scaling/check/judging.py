@@ -166,7 +166,7 @@ class Judge:
         """
         if any(record.base_failure for record in group):
             return False  # these runs get a warning of their own
-        if self._counts_as_zero(metric, group) or all(metric in each.base[0] for each in group):
+        if self._counts_as_zero(metric, group) or all(metric in record.base[0] for record in group):
             return True
         # A stored baseline's measured values were dropped on purpose unless --force was given.
         needs_force = gate.kind == "time" and self._baseline is not None and not self._force
@@ -202,7 +202,11 @@ class Judge:
             due = [record for record in measured if len(record.candidate) < limit]
             if due and self.is_settled:
                 return None
-            if not due or any(each.has_stopped for each in group) or self._runs.is_out_of_time():
+            if (
+                not due
+                or any(record.has_stopped for record in group)
+                or self._runs.is_out_of_time()
+            ):
                 break
             for record in due:
                 self._runs.run_once(record)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from emucoll.harness.results.analysis.curves import CONSTANT, LINEAR
 from emucoll.harness.scaling.check.at_target import (
+    NOTICEABLE_SHARE,
     Profiles,
     blame_cause,
     judge_profiles,
@@ -34,9 +35,6 @@ from emucoll.harness.scaling.profile.schema import SHARED_KEY, ProfileResult, Si
 from emucoll.harness.scaling.profile.target_flame_graph import difference_svg
 from emucoll.harness.scaling.profile.verdict import describe_job_failure, largest_finished
 from emucoll.harness.scaling.profile.wording import has_warning
-
-_NOTICEABLE_SHARE = 0.1
-"""The share of the total time by which the gate on the waiting lets it rise."""
 
 
 class LargeProfiles:
@@ -73,7 +71,7 @@ class LargeProfiles:
                     self._with_command(result, record, profiles)
                     for result in judge_profiles(profiles, gates)
                 )
-        return [each for each in results if each.verdict != "inconclusive" or not only_explains]
+        return [gate for gate in results if gate.verdict != "inconclusive" or not only_explains]
 
     def blame_cause(self, result: GateResult) -> GateResult:
         """Return a failed gate on the simulated time with the line that causes the rise."""
@@ -172,4 +170,4 @@ def _may_have_cap(profile: ProfileResult) -> bool:
             growing_s += finding.at_target or 0.0
         elif finding.law not in (CONSTANT, LINEAR.law):  # a count of all ranks together
             growing_s += finding.time_at_target_s or 0.0
-    return growing_s > _NOTICEABLE_SHARE * (profile.total_at_target_s or 0.0)
+    return growing_s > NOTICEABLE_SHARE * (profile.total_at_target_s or 0.0)

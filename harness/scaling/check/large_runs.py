@@ -105,7 +105,7 @@ class LargeRuns:
     ) -> list[GateResult] | None:
         """Return the results if all gates pass against what the base's smaller runs predict."""
         series = (other for other in self._runs.records if other.series == record.series)
-        smaller = sorted((each for each in series if each.base), key=lambda r: r.run.spec.nranks)
+        smaller = sorted((other for other in series if other.base), key=lambda r: r.run.spec.nranks)
         if self._change.may_lift_limit or len(smaller) < 2:
             return None
         metrics = extract_metrics(candidate)
@@ -166,7 +166,9 @@ def _project(name: str, records: Sequence[RunRecord], target: int) -> float:
     that is faster than linear makes it too low, which only costs a run of the base.
     """
     absent = Metric(0.0, "", "exact")
-    before, last = (median(run.get(name, absent).value for run in each.base) for each in records)
+    before, last = (
+        median(run.get(name, absent).value for run in record.base) for record in records
+    )
     smaller, larger = (record.run.spec.nranks for record in records)
     if last <= before or (not is_count(name) and last < _CLEAR_GROWTH * before):
         return last

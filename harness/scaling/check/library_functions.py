@@ -29,7 +29,9 @@ def blame_function(
     failed = next((r for r in results if r.verdict == "fail" and r.metric in _METRICS), None)
     if failed is None or runs.base is None or failed.base is None or failed.candidate is None:
         return list(results)
-    run = next((each for each in (*spec.runs, *spec.target_runs) if each.name == failed.of), None)
+    run = next(
+        (other for other in (*spec.runs, *spec.target_runs) if other.name == failed.of), None
+    )
     if run is None or run.spec.real not in ("one", "bootstrap") or failed.nranks is None:
         return list(results)
 
@@ -38,7 +40,7 @@ def blame_function(
         _profile_arguments(run, failed.nranks),
         lambda _tree, stage, share: stages.report(f"looking for the function: {stage}", share),
     )
-    before, after = (_seconds_by_function(each, failed.nranks) for each in (base, candidate))
+    before, after = (_seconds_by_function(profile, failed.nranks) for profile in (base, candidate))
     rises_s = {name: seconds - before.get(name, 0.0) for name, seconds in after.items()}
     if not base.figures or not rises_s:  # a profile has failed, or perf is missing
         return list(results)

@@ -57,7 +57,9 @@ class Statement:
     def lines(self) -> range:
         """The numbers of its lines."""
         first, end = self.node.lineno, self.node.end_lineno or self.node.lineno
-        first = min([first, *(each.lineno for each in getattr(self.node, "decorator_list", ()))])
+        first = min(
+            [first, *(decorator.lineno for decorator in getattr(self.node, "decorator_list", ()))]
+        )
         blocks = _blocks_in(self.node)
         return range(first, max(first + 1, blocks[0][0].lineno) if blocks else end + 1)
 
@@ -153,7 +155,7 @@ class Module:
 
     def calls_for_each_rank(self, statement: Statement) -> Iterator[ast.Call]:
         """Yield a statement's calls of a store or a group in a loop over the job's size."""
-        is_in_loop = any(isinstance(each.node, ast.For) for each in statement.conditions)
+        is_in_loop = any(isinstance(condition.node, ast.For) for condition in statement.conditions)
         loops = [part for part in statement.parts if isinstance(part, ast.comprehension)]
         if is_in_loop or any(self._is_range_of_size(loop.iter) for loop in loops):
             for part in statement.parts:

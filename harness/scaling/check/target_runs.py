@@ -136,4 +136,6 @@ def describe_unseen(
     if base.fails and candidate.fails and command is not None:
         yield f"{describe_job_failure(candidate.fails[0], target)} The base would fail, too."
     yield from candidate.unseen_branches
-    yield from (each.text for each in candidate.warnings if each.code in (NEAR_TIMEOUT, SHARED_KEY))
+    yield from (
+        warning.text for warning in candidate.warnings if warning.code in (NEAR_TIMEOUT, SHARED_KEY)
+    )

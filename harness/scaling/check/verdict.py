@@ -184,7 +184,7 @@ def explain_verdict(result: CheckResult, has_baseline: bool) -> RunError:
 
 def _describe_outcome(result: CheckResult) -> str:
     missing = (_MISSING_EVIDENCE.get(gate.name) for gate in result.gates)
-    sentences = [*_describe_gates(result), *(each.outcome for each in missing if each)]
+    sentences = [*_describe_gates(result), *(gap.outcome for gap in missing if gap)]
     evidence = result.evidence
     if evidence is not None and evidence.largest_n:
         ran = f"The candidate ran with up to {pluralize(evidence.largest_n, 'rank')}."

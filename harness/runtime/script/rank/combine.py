@@ -67,8 +67,8 @@ class Tensors:
 
     def are_alike(self) -> Array:
         """Return for each element whether all real ranks have contributed the same value."""
-        alike: Array = self.of_real_ranks().reduced("min") == self.of_real_ranks().reduced("max")
-        return alike
+        is_equal: Array = self.of_real_ranks().reduced("min") == self.of_real_ranks().reduced("max")
+        return is_equal
 
 
 def _reduce(operation: str, rows: Array, counts: Integers) -> Array:

@@ -98,7 +98,9 @@ class _Sites:
         site = self._by_instructions.get(instructions)
         if site is None:
             own = [
-                each for each in frames(caller) if owner_of(each.f_code.co_filename) is Owner.USER
+                frame
+                for frame in frames(caller)
+                if owner_of(frame.f_code.co_filename) is Owner.USER
             ]
             # Each line counts once, so that a deeper recursion has the same stack.
             stack = tuple(dict.fromkeys(map(running_line, own)))[::-1]
@@ -267,7 +269,7 @@ class CollisionLog:
             for claims in self._lost_claims.values():
                 for lost in claims:
                     self._keep(lost)
-        return [each for examples in self._examples.values() for each in examples.values()]
+        return [example for examples in self._examples.values() for example in examples.values()]
 
 
 def pattern_in(collision: Collision) -> bytes:
