@@ -23,8 +23,10 @@ from emucoll.harness.scaling.check.defaults import (
     default_check,
     with_target,
 )
+from emucoll.harness.scaling.check.progress import Progress
 from emucoll.harness.scaling.check.report import build_report
 from emucoll.harness.scaling.check.schema import CheckResult
+from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.check.verdict import explain_verdict, was_interrupted
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.options.option import Option
@@ -111,10 +113,8 @@ def check(
 
     For a guide, see docs/guides/gate-pull-requests.md.
     """
-    from emucoll.harness.results.codec import to_diffable_json
     from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
     from emucoll.harness.scaling.check.run import check as run_check
-    from emucoll.harness.scaling.check.run import make_baseline
     from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
     from emucoll.harness.scaling.profile.target_flame_graph import NO_DIFFERENCE
 
@@ -151,11 +151,7 @@ def check(
         if base is not None or force:
             flag = "--force" if base is None else "--base"
             raise UsageError(f"--update saves a baseline and compares nothing. Leave out {flag}.")
-        # The baseline's path follows from FILE, so that is what an error advises to change.
-        check_file_writable(str(baseline_file), "another FILE")
-        save_file(to_diffable_json(make_baseline(spec, show_progress)), str(baseline_file))
-        result = CheckResult(ok=True, spec=spec, candidate=f"a new baseline in {baseline_file}")
-        return Output(result, build_report(result))
+        return _update_baseline(spec, show_progress)
 
     baseline = None if base is not None else load_baseline(spec, baseline_file)
     try:
@@ -179,6 +175,19 @@ def check(
     annotations = render_annotations(result) if is_in_github_actions else ""
     exit_code = INTERRUPTED if was_interrupted(result) else _EXIT_CODE_BY_VERDICT[verdict]
     return Output(result, report, exit_code, stderr=annotations)
+
+
+def _update_baseline(spec: CheckSpec, progress: Progress) -> Output:
+    from emucoll.harness.results.codec import to_diffable_json
+    from emucoll.harness.scaling.check.loader import baseline_path
+    from emucoll.harness.scaling.check.run import make_baseline
+
+    baseline_file = baseline_path(spec.file)
+    # The baseline's path follows from FILE, so that is what an error advises to change.
+    check_file_writable(str(baseline_file), "another FILE")
+    save_file(to_diffable_json(make_baseline(spec, progress)), str(baseline_file))
+    result = CheckResult(ok=True, spec=spec, candidate=f"a new baseline in {baseline_file}")
+    return Output(result, build_report(result))
 
 
 def _save_reports(

@@ -13,8 +13,9 @@ from emucoll.harness.formatting import (
 )
 from emucoll.harness.report.model import Notes, Statement, Table
 from emucoll.harness.results.environment import Environment
+from emucoll.harness.results.library import Library
 from emucoll.harness.results.saving import is_saved
-from emucoll.harness.results.schema import Document, Library
+from emucoll.harness.results.schema import Document
 from emucoll.harness.results.script import CHECKPOINT_CHANGED
 from emucoll.harness.results.storage import latest_directory
 from emucoll.harness.results.work import Work

@@ -7,7 +7,8 @@ from difflib import get_close_matches
 from typing import NamedTuple
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.results.schema import Library, MetricKind, RunResult
+from emucoll.harness.results.library import Library
+from emucoll.harness.results.schema import MetricKind, RunResult
 from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.results.work import Work, sum_known
 from emucoll.harness.spec.run import Spec

@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.results.schema import Library
+from emucoll.harness.results.library import Library
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.hosts import RanksPerHost, host_sizes

@@ -21,7 +21,7 @@ from functools import partial
 
 import numpy as np
 
-from emucoll.harness.results.schema import LibraryAllGather
+from emucoll.harness.results.library import LibraryAllGather
 from emucoll.harness.runtime.library.events import rank_name
 from emucoll.harness.runtime.library.layout import Layout
 from emucoll.harness.runtime.library.observation import Trouble

@@ -4,7 +4,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from emucoll.harness.results.schema import LibraryAllGather
+from emucoll.harness.results.library import LibraryAllGather
 from emucoll.harness.runtime.library import events
 
 TroubleKind: TypeAlias = Literal[

@@ -12,8 +12,9 @@ from emucoll.harness.exit_codes import OK, USAGE
 from emucoll.harness.formatting import join_words, pluralize, printable
 from emucoll.harness.results import schema
 from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.library import Library, LibraryAllGather
 from emucoll.harness.results.saving import try_save
-from emucoll.harness.results.schema import LibraryAllGather, RunResult, RunWarning
+from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.storage import save, save_logs
 from emucoll.harness.results.work import Work, sum_work
 from emucoll.harness.runtime.library import logs
@@ -119,13 +120,13 @@ def _rank_times(nranks: int, measured: list[int], timers: list[dict[str, float]]
 
 def _describe_library(
     spec: Spec, digest: str, seen: Observation, names: list[str], times: RankTimes
-) -> schema.Library:
+) -> Library:
     assert seen.version is not None
     usage, first = seen.stages[0].usage, names[0]
     log = seen.logs.get(first, "")
     calls = Counter(usage[first].calls) - Counter(seen.idle_usage[first].calls)
     is_cpu = seen.timers[first].is_cpu if first in seen.timers else spec.real == "one"
-    return schema.Library(
+    return Library(
         version=version_text(seen.version),
         digest=digest,
         real_ranks=len(names),
@@ -186,9 +187,7 @@ def _ring_allgathers(usage: Usage, nranks: int) -> list[LibraryAllGather]:
     return [] if backwards else allgathers
 
 
-def _add_times(
-    result: RunResult, library: schema.Library, seen: Observation, times: RankTimes
-) -> None:
+def _add_times(result: RunResult, library: Library, seen: Observation, times: RankTimes) -> None:
     result.total_s = sum(stage.seconds for stage in seen.stages)
     result.mean_total_s = library.timers.get("total")
     result.formation = schema.Formation(name="library", seconds=library.timers.get("bootstrap"))
@@ -204,7 +203,7 @@ def _add_times(
 
 
 def _add_counts(
-    result: RunResult, spec: Spec, library: schema.Library, seen: Observation, names: list[str]
+    result: RunResult, spec: Spec, library: Library, seen: Observation, names: list[str]
 ) -> None:
     last = seen.stages[-1].usage
     ranks = sum_work(_work(last[name], seen.idle_usage[name]) for name in names)
@@ -285,7 +284,7 @@ def logged_warnings(logs_by_name: Mapping[str, str]) -> list[RunWarning]:
     return warnings
 
 
-def _library_warnings(library: schema.Library, seen: Observation, spec: Spec) -> list[RunWarning]:
+def _library_warnings(library: Library, seen: Observation, spec: Spec) -> list[RunWarning]:
     """Return NCCL's own warnings, and what is missing."""
     warnings = logged_warnings(seen.logs)
     networks = {logs.read_network(log) for log in seen.logs.values()} - {None, NET_PLUGIN}

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 
 from emucoll.harness.formatting import format_bytes, format_duration, pluralize
 from emucoll.harness.report.model import Block, Folded, Line, Section, Table
-from emucoll.harness.results.schema import Library
+from emucoll.harness.results.library import Library
 from emucoll.harness.results.storage import LOGS_FOLDER
 from emucoll.harness.runtime.report.emulated import RunReporter
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from emucoll.harness.formatting import format_bytes, format_duration, pluralize
 from emucoll.harness.report.model import Block, Line, Section, Statement, Table
-from emucoll.harness.results.schema import LibraryBootstrap
+from emucoll.harness.results.library import LibraryBootstrap
 from emucoll.harness.runtime.report.emulated import RunReporter
 from emucoll.harness.runtime.report.library import describe_variables
 from emucoll.harness.spec.run import NO_ALLGATHER

@@ -6,7 +6,8 @@ from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
-from emucoll.harness.results.schema import Document, JobFailure, Library
+from emucoll.harness.results.library import Library
+from emucoll.harness.results.schema import Document, JobFailure
 from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.inputs import Input

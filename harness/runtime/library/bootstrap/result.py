@@ -7,6 +7,7 @@ import numpy.typing as npt
 
 from emucoll.harness.formatting import format_duration
 from emucoll.harness.results import schema
+from emucoll.harness.results.library import Library, LibraryBootstrap, LibraryTable
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.library.bootstrap.execute import Execution, Runner
@@ -99,10 +100,10 @@ def _work(rows: npt.NDArray[np.void], cpu_s: float | None = None) -> Work:
     return Work(messages=messages, bytes=size, connections=connections, cpu_s=cpu_s)
 
 
-def _describe_tables(execution: Execution, arrays: tuple[Array, ...]) -> list[schema.LibraryTable]:
+def _describe_tables(execution: Execution, arrays: tuple[Array, ...]) -> list[LibraryTable]:
     nranks = execution.job.nranks
     described = [
-        schema.LibraryTable(
+        LibraryTable(
             record_bytes=table.record_bytes,
             verified_ranks=min(WITNESSES, nranks) if table.mode == "computed" else nranks,
             is_received=array.is_received,
@@ -119,10 +120,10 @@ def _describe_tables(execution: Execution, arrays: tuple[Array, ...]) -> list[sc
 
 
 def _describe_library(
-    runner: Runner, execution: Execution, tables: list[schema.LibraryTable], is_ring_verified: bool
-) -> schema.Library:
+    runner: Runner, execution: Execution, tables: list[LibraryTable], is_ring_verified: bool
+) -> Library:
     nranks = execution.job.nranks
-    return schema.Library(
+    return Library(
         version=version_text(execution.ended.version),
         digest=runner.program.digest,
         real_ranks=nranks,
@@ -139,7 +140,7 @@ def _describe_library(
         variables=users_variables(),
         left_out=["network", "GPU", "RAS", "after bootstrap"],
         warnings=distinct_warnings(execution.logs.values()),
-        bootstrap=schema.LibraryBootstrap(
+        bootstrap=LibraryBootstrap(
             chain=int(execution.rows["chain"].max()),
             root_descriptors=int(execution.roots["peak_descriptors"].max()),
             rank_descriptors=int(execution.ranks["peak_descriptors"].max()),
@@ -175,9 +176,7 @@ def _add_times(result: RunResult, execution: Execution) -> RankTimes:
     return times
 
 
-def _verification_warnings(
-    execution: Execution, tables: list[schema.LibraryTable]
-) -> list[RunWarning]:
+def _verification_warnings(execution: Execution, tables: list[LibraryTable]) -> list[RunWarning]:
     """Return what the run could not verify, or could not do as it was asked."""
     job = execution.job
     if job.stops_at_ring:

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.report.progress import Silent
-from emucoll.harness.results.schema import Library, RunFailed, RunResult, RunWarning
+from emucoll.harness.results.library import Library
+from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
 from emucoll.harness.results.storage import RUN_FOLDER
 from emucoll.harness.runtime.library.build import Build
 from emucoll.harness.runtime.library.run import run

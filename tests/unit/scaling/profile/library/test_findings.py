@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.report.text import render_full, render_summary
-from emucoll.harness.results.schema import Library
+from emucoll.harness.results.library import Library
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.library.costs import library_costs
 from emucoll.harness.scaling.profile.library.measure import RankRun, Runs
