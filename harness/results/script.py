@@ -65,6 +65,13 @@ class ScriptCollective(ScriptLine, frozen=True, kw_only=True):
     """
 
 
+class Overwrite(msgspec.Struct, frozen=True, kw_only=True):
+    """A key that two real ranks have set to different values at the same line."""
+
+    key: str
+    ranks: list[int]
+
+
 class ScriptStoreCall(ScriptLine, frozen=True, kw_only=True):
     """The requests of one type that one line sent to the store."""
 
@@ -80,6 +87,8 @@ class ScriptStoreCall(ScriptLine, frozen=True, kw_only=True):
     """The least reliable of the answers, as for a collective."""
     seconds: float | None = None
     """The simulated time of these requests on the cluster."""
+    overwrite: Overwrite | None = None
+    """The first key at which a real rank has replaced the value of another."""
 
 
 class ScriptGroups(ScriptLine, frozen=True, kw_only=True):

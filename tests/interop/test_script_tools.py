@@ -95,6 +95,27 @@ def test_sweep_does_not_resume_after_an_edit_of_an_imported_module(tmp_path: Pat
     assert sweep("16").document["points"] == first.document["points"]
 
 
+KEYS = f"""{PREAMBLE}store = dist.distributed_c10d._get_default_store()
+store.set(f"id/{{dist.get_rank()}}", str(dist.get_rank()))
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("operation", "exit_code"), [("& 0x3FF", 1), ("% 1000", 1), ("// 8", 0)])
+def test_keys_may_be_shared_but_not_only_in_large_jobs(
+    tmp_path: Path, operation: str, exit_code: int
+) -> None:
+    scripts = Scripts(tmp_path)
+    commit(scripts.folder, {"train.py": KEYS})
+    write(scripts.folder, {"train.py": KEYS.replace("()}", f"() {operation}}}")})
+    options = "--script", "train.py", "--base", "main", "-np", "64", "--target", "2048"
+    ended = scripts.command("check", *options)
+    assert ended.exit_code == exit_code, ended.document
+    if exit_code:
+        gate = gates_by_metric(ended)["target.failures"]
+        assert gate["location"] == "train.py:5" and "id/1" in gate["note"]
+
+
 PLUGIN_TESTS = """
 from pathlib import Path
 

@@ -5,6 +5,7 @@ import re
 from collections import Counter
 from dataclasses import dataclass, field
 
+from emucoll.harness.results.script import Overwrite
 from emucoll.harness.runtime.script.fit.terms import Integers
 from emucoll.harness.runtime.script.messages import (
     CreatedGroups,
@@ -74,6 +75,7 @@ class StoreUse:
     trust: Trust = Trust.EXACT
     longest_wait: Elapsed = field(default_factory=Elapsed)
     timeout_s: float = math.inf
+    overwrite: Overwrite | None = None
 
 
 @dataclass

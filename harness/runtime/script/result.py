@@ -347,6 +347,7 @@ def _store_calls(recording: Recording, cluster: ClusterTime | None) -> list[Scri
                 requests=row.requests + use.calls * weight,
                 bytes=row.bytes + use.nbytes * weight,
                 answer=_ANSWERS[trust],
+                overwrite=row.overwrite or use.overwrite,
             )
     return [
         replace(row, requests=round(row.requests), bytes=round(row.bytes)) for row in rows.values()

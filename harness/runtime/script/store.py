@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from emucoll.harness.formatting import format_duration
+from emucoll.harness.results.script import Overwrite
 from emucoll.harness.runtime.script.fit.objects import Listed, Templates
 from emucoll.harness.runtime.script.fit.population import JobShape
 from emucoll.harness.runtime.script.fit.search import FEWEST_SAMPLES
@@ -66,12 +67,16 @@ class Stores:
         self._unapplied: dict[str, dict[_Write, None]] = defaultdict(dict)
         """By the pattern of their key, the writes that have not been made for the absent ranks."""
         self._pending: list[tuple[int, StoreRequest]] = []
+        self._first_sets: dict[tuple[Stack, _Key], tuple[int, int]] = {}
+        """The first rank that has set a key from a stack, and the hash of its value."""
 
     def receive(self, rank: int, request: StoreRequest) -> None:
         """Take a rank's request."""
         use = self._count(rank, request, sum(map(len, (*request.keys, *request.values))), calls=1)
         use.keys += len(request.keys)
         use.key_bytes += sum(map(len, request.keys))
+        if request.op == "set":
+            use.overwrite = use.overwrite or self._find_overwrite(rank, request)
         if request.op in ("set", "append"):
             for key, value in zip(request.keys, request.values, strict=True):
                 if not self._was_made(rank, request, key, value) or request.op == "set":
@@ -82,6 +87,14 @@ class Stores:
         else:
             self._pending.append((rank, request))
         self._serve()
+
+    def _find_overwrite(self, rank: int, request: StoreRequest) -> Overwrite | None:
+        for key, value in zip(request.keys, request.values, strict=True):
+            place = request.stack, (request.store, key)
+            first_rank, first_hash = self._first_sets.setdefault(place, (rank, hash(value)))
+            if first_rank != rank and first_hash != hash(value):
+                return Overwrite(key=key, ranks=sorted([first_rank, rank]))
+        return None
 
     def _count(self, rank: int, request: StoreRequest, nbytes: int, calls: int = 0) -> StoreUse:
         uses = self._recording.ranks[rank].store_uses if request.is_scripts else {}

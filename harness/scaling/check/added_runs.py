@@ -19,6 +19,7 @@ from emucoll.harness.scaling.check.judging import Judge
 from emucoll.harness.scaling.check.records import RunRecord, is_refused
 from emucoll.harness.scaling.check.run_maker import RunMaker
 from emucoll.harness.scaling.check.schema import GateResult
+from emucoll.harness.scaling.check.script_keys import judge_keys
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate, Run
 
 _RANKS_PER_HOST = 8
@@ -73,7 +74,9 @@ class AddedRuns:
                 self._try(self._first.run.with_size(nranks))
         has_run_target = self._spec.runs_target and observed.target_run.outcome == "finished"
         if has_run_target and change.may_affect_runs() and not self._runs.has_crashed():
-            return self._judge_large_uneven_size()
+            divisors = boundaries[:_MAX_BOUNDARY_SIZES]
+            collisions = judge_keys(self._runs, self._first, self._spec.target, divisors)
+            return collisions or self._judge_large_uneven_size()
         return []
 
     def _new_sizes(self, sizes: Iterator[int], largest: int) -> Iterator[int]:
