@@ -26,6 +26,7 @@ _MAX_ROOTS = 256
 _SUPPORTED_FIELDS = (
     *("nranks", "library", "real", "real_ranks", "ranks_per_host", "nvls", "inject", "bind"),
     *("roots", "groups", "group_init", "deadline_s", "seed", "out", "record", "launch"),
+    "exercise",
     *LAUNCH_OPTIONS,
 )
 """The options that have an effect on a real library. Any that is added later is refused."""
@@ -181,6 +182,10 @@ def _check_impersonation(spec: Spec) -> None:
     if spec.launch is not None:
         raise UsageError(
             "--real one runs only on this machine. Leave out --launcher, or use --real all."
+        )
+    if spec.exercise:
+        raise UsageError(
+            "--exercise needs --real all, because impersonated ranks take part in no collective"
         )
     if not isinstance(gpus := spec.ranks_per_host, int):
         raise UsageError(

@@ -16,6 +16,7 @@ _SIMULATED_FIELDS = ("allgather", "record_bytes", "world", "cluster", "start_ske
 _AFTER_BOOTSTRAP = "The ranks stop before they could create groups. Use --real all."
 _ONE_PROCESS = "--real bootstrap runs in one process. Leave out --launcher."
 _REFUSALS = {"groups": _AFTER_BOOTSTRAP, "group_init": _AFTER_BOOTSTRAP, "launch": _ONE_PROCESS}
+_REFUSALS["exercise"] = "It needs --real all."
 _REFUSALS["real_ranks"] = "All ranks are real here. It needs --real one."
 
 

@@ -200,6 +200,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """The function or line at which the ranks of a script stop."""
     invariant: str | None = None
     """`module:function` of the user's check of what the ranks of a program have returned."""
+    exercise: bool = False
+    """Whether the ranks of a library use their communicator after they have initialized it."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into a base class such as RankFault. Convert each to its

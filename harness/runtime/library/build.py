@@ -35,7 +35,8 @@ _STANDS_IN_FOR = (
 C_FLAGS = ("-std=gnu11", "-O2", "-g", "-Wall", "-Wextra", "-fno-omit-frame-pointer")
 _API = (
     *("ncclGetVersion", "ncclGetUniqueId", "ncclCommInitRank", "ncclCommSplit"),
-    *("ncclAllReduce", "ncclBroadcast"),
+    *("ncclAllReduce", "ncclBroadcast", "ncclSend", "ncclRecv", "ncclGroupStart", "ncclGroupEnd"),
+    "ncclCommDestroy",
 )
 """The functions that rank.c calls. The linker takes from an archive what they need."""
 SYSTEM_LIBRARIES = ("-l:libstdc++.so.6", "-lm", "-lpthread", "-ldl", "-lrt")

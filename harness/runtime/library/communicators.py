@@ -4,7 +4,8 @@ NCCL returns success with a wrong place in a split or a wrong parent in a tree, 
 collective would then hang. What a library does not log is not verified.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from emucoll.harness.runtime.library import logs
@@ -38,22 +39,40 @@ def verify(spec: Spec, seen: Observation) -> None:
         return
 
 
+def interleaving_key(spec: Spec, rank: int) -> int:
+    """Return a rank's key in the split of `--exercise`, which is the number of its GPU. That deals
+    the new ranks out to the hosts in turn, and leaves ties that the old ranks have to break.
+    """
+    return rank - spec.host_map.beside(rank).start
+
+
+def _communicators_of(spec: Spec, rank: int) -> Iterator[tuple[str, Sequence[int]]]:
+    """Yield the name and the members of each communicator that a rank makes, in order."""
+    everyone = range(spec.nranks)
+    yield "its first communicator", everyone
+    for kind in kinds_to_make(spec):
+        for place in kind.places(range(rank, rank + 1)).values():
+            yield f"its group of {kind.name}", place.members
+    if spec.exercise:
+        members = sorted(everyone, key=partial(interleaving_key, spec))
+        yield "a split whose keys are the numbers of the GPUs", members
+
+
 def _wrong_places(spec: Spec, seen: Observation) -> Iterator[tuple[int, str]]:
-    """Yield the ranks that have another number, or another number of peers, than they asked for."""
-    kinds = {kind.name: kind for kind in kinds_to_make(spec)}
+    """Yield the ranks that have another number, or other peers or hosts, than they asked for."""
+    host_map = spec.host_map
     for rank in lay_out(spec).in_whole_job:
-        expected = [("its first communicator", rank, spec.nranks)]
-        for name, kind in kinds.items():
-            for place in kind.places(range(rank, rank + 1)).values():
-                expected.append((f"its group of {name}", place.position, len(place.members)))
         found = logs.read_places(seen.logs.get(rank_name(rank), ""))
-        # With all ranks real, the user's variables may make NCCL divide a host.
-        if spec.real == "one" and found and found[0].hosts != spec.host_map.count:
-            yield rank, f"it finds {found[0].hosts:,} hosts instead of {spec.host_map.count:,}"
-        for (name, number, size), own in zip(expected, found, strict=False):
+        for (name, members), own in zip(_communicators_of(spec, rank), found, strict=False):
+            number, size = members.index(rank), len(members)
             if (own.rank, own.nranks) != (number, size):
                 actual = f"rank {own.rank} of {own.nranks}"
                 yield rank, f"it is {actual} in {name}, instead of rank {number} of {size}"
+            # With all ranks real, the user's variables may make NCCL divide a host.
+            divides_hosts = spec.real == "all" and found[0].hosts != host_map.count
+            hosts = len(set(map(host_map.host_of, members)))
+            if own.hosts != hosts and not divides_hosts:
+                yield rank, f"it finds {own.hosts:,} hosts instead of {hosts:,} in {name}"
 
 
 def _read_trees(spec: Spec, seen: Observation) -> list[dict[int, TreeNode]]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.runtime.library import events
-from emucoll.harness.runtime.library.communicators import verify
+from emucoll.harness.runtime.library.communicators import interleaving_key, verify
 from emucoll.harness.runtime.library.events import ROOT, Call, rank_name
 from emucoll.harness.runtime.library.idleness import wait_until_idle
 from emucoll.harness.runtime.library.layout import lay_out
@@ -135,6 +135,8 @@ class LibraryController:
                 await self._initialize()
                 for kind in kinds_to_make(self._spec):
                     await self._make_groups(kind)
+                if self._spec.exercise:
+                    await self._exercise()
         except TimeoutError:
             self.on_trouble(Trouble(kind="deadline"))
         except _Stopped:
@@ -214,6 +216,22 @@ class LibraryController:
             for rank, place in places.items()
         ]
         await self._run_stage(f"ncclCommInitRank for {kind.name}", calls)
+
+    async def _exercise(self) -> None:
+        """Use the communicator. NCCL connects its peers only now, so this shows whether the ranks
+        agree on their rings, trees and schedules. It adds nothing to the figures of the run.
+        """
+        ranks = self.layout.started
+        steps = {
+            "ncclCommSplit": [f"split 0 {interleaving_key(self._spec, rank)}" for rank in ranks],
+            "ncclCommDestroy": ["destroy-split"] * len(ranks),
+            "ncclAllReduce": ["all-reduce"] * len(ranks),
+            "ncclSend and ncclRecv": [f"all-to-all {len(ranks)}"] * len(ranks),
+        }
+        for doing, lines in steps.items():
+            self._seen.doing = doing
+            calls = zip(map(rank_name, ranks), lines, strict=True)
+            await self._ask({name: Call(line=line) for name, line in calls}, events.Returned)
 
     async def _new_unique_id(self) -> str:
         self._seen.doing = "ncclGetUniqueId"

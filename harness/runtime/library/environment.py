@@ -50,8 +50,9 @@ def rank_variables(spec: Spec, topology: Topology) -> dict[str, str]:
     """Return the variables that all processes of a run have, on whichever machine."""
     users = users_variables()
     users.pop(VARIABLE, None)  # they get a completed copy of the file
-    # RAS is off because its threads dial other hosts, at times that differ from run to run.
-    defaults = {"NCCL_IB_DISABLE": "1", "NCCL_RAS_ENABLE": "0"}
+    # RAS is off because its threads dial other hosts, at times that differ from run to run. That
+    # does not matter to a run that only has to work.
+    defaults = {"NCCL_IB_DISABLE": "1", "NCCL_RAS_ENABLE": str(int(spec.exercise))}
     if "NCCL_NET_PLUGIN" not in users:
         defaults |= {"NCCL_NET_PLUGIN": NET_PLUGIN, "NCCL_NET": NET_PLUGIN}
     standin = {

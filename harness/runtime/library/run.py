@@ -55,7 +55,7 @@ def run(spec: Spec, progress: Progress, watch: Watch = nullcontext) -> RunResult
         build = prepare(spec.library, progress.note)
         if (spec.roots or 1) > 1:
             symbols.check_roots(spec.library, symbols.read_symbols(build.library, dynamic=True)[0])
-        if spec.groups and spec.group_init == "split":
+        if spec.exercise or (spec.groups and spec.group_init == "split"):
             symbols.check_split(spec.library, symbols.read_symbols(build.library, dynamic=True)[0])
         if spec.out is not None:
             prepare_directory(spec.out)

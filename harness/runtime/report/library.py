@@ -32,6 +32,8 @@ class LibraryReporter(RunReporter):
         text = f"NCCL {library.version} initialized{channels}."
         if self.verified_blocks:
             text += " Every byte that it passed around the ring was correct."
+        if self.spec.exercise:
+            text += " Its ranks made a split, and connected for an AllReduce and an all-to-all."
         return text
 
     def describe_work(self, where: str) -> str:

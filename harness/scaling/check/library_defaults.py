@@ -13,6 +13,7 @@ only if a gate does not pass against the projection (see `large_runs`). `default
 deadlines and `--start-skew`, and drops the small runs above `--target` or `--max-np`.
 """
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,10 @@ _RING_SIZES = "256,4096,16384"
 _ROOTS = 7
 """It leaves a remainder at each of the default sizes."""
 _GPUS = 8
+_ODD_HOSTS, _INNER_HOST = 12301, 10240
+"""The first and the last host are a root or a leaf of NCCL's trees. This one has a parent and two
+children, among a prime number of hosts that is just above the target's.
+"""
 _TRAFFIC = ["ranks.messages", "ranks.connections"]
 _TEN_PERCENT = {"above-base": "10%"}
 """That allows a new field in a record, but not another AllGather, which adds a quarter or so."""
@@ -53,6 +58,20 @@ def _gates_on_one_rank(series: str) -> list[dict[str, Any]]:
     ]
 
 
+def _one_rank(rank: int, nranks: int, gpus: int) -> dict[str, Any]:
+    """Return a run in which a rank initializes among impersonated ones, and splits off its host."""
+    run = {"real": "one", "np": nranks, "real-ranks": rank, "ranks-per-host": gpus}
+    return {**run, "groups": f"host={gpus},rail={nranks // gpus}"}
+
+
+def _gates_on_one_rank_at_target(series: str) -> list[dict[str, Any]]:
+    return [
+        *_gates_on_one_rank(series),
+        {"time": "library.cpu_s", "of": series, "above-base": "50%", "slack": "1s"},
+        {"time": "library.peak_rss_bytes", "of": series, "slack": "16MiB"},
+    ]
+
+
 def small_check(given: Mapping[str, str]) -> dict[str, Any]:
     """Return the runs and the gates below the target."""
     if "build" not in given:
@@ -70,9 +89,13 @@ def small_check(given: Mapping[str, str]) -> dict[str, Any]:
         {"name": "partial host", **all_real, "np": 12, "ranks-per-host": "8,4"},
         {"name": "split", **all_real, "np": 15, "ranks-per-host": 3, "groups": str(_GROUPS)},
         {"name": "real roots", **all_real, "np": 8, "roots": 3},
+        # Three hosts are no power of two, and `std::sort` is stable for up to 16 ranks.
+        {"name": "in use", **all_real, "np": 3 * _GPUS, "exercise": True},
         {"name": "root", **_RING, "np": _RING_SIZES},
+        {"name": "first rank", **_one_rank(0, 4096, _GPUS)},
         {"name": "last rank", **one, "np": 4096, "real-ranks": 4095},
         {"name": "at scale", **one, "np": "1024..16384"},
+        {"name": "inner rank", **_one_rank(2 * _INNER_HOST, 2 * _ODD_HOSTS, gpus=2)},
     ]
     root_traffic = ["root.messages", "root.connections"]
     return {
@@ -101,13 +124,13 @@ def check_at_target(given: Mapping[str, str], target: int) -> dict[str, Any]:
     if target % _GPUS:
         ring["ranks-per-host"] = f"{_GPUS},{_GPUS - 1}"  # only unequal hosts may be partly filled
         ring["cluster"] = f"{DEFAULT_CLUSTER}+hosts={target // (_GPUS - 1) + 1}"
-    # Each rank of the last host needs the time and the memory of the job's size. Two are enough to
-    # run the code within a host, and take no longer than one on two cores.
-    gpus = 2 if target % 2 == 0 else 1
-    last = {"real": "one", "np": target, "real-ranks": target - 1, "ranks-per-host": gpus}
     runs: list[dict[str, Any]] = [
         {"name": "root", **ring},
-        {"name": "last rank", **last, "groups": f"host={gpus},rail={target // gpus}"},
+        # Each rank of the last host needs the time and the memory of the job's size. Two are enough
+        # to run the code within a host, and take no longer than one on two cores.
+        {"name": "last rank", **_one_rank(target - 1, target, math.gcd(target, 2))},
+        # Rank 0 has work of its own, and is the only real one, so its hosts can be full.
+        {"name": "first rank", **_one_rank(0, target, math.gcd(target, _GPUS))},
         {"name": "several roots", **ring, "roots": _ROOTS},
     ]
     return {
@@ -117,9 +140,8 @@ def check_at_target(given: Mapping[str, str], target: int) -> dict[str, Any]:
             *({"time": "formation_s", "of": name} for name in ("root", "several roots")),
             # The stagger hides much of the root's work from the time of the formation.
             {"time": "root.cpu_s", "of": "root", "above-base": "100%", "slack": "500ms"},
-            *_gates_on_one_rank("last rank"),
-            {"time": "library.cpu_s", "of": "last rank", "above-base": "50%", "slack": "1s"},
-            {"time": "library.peak_rss_bytes", "of": "last rank", "slack": "16MiB"},
+            *_gates_on_one_rank_at_target("last rank"),
+            *_gates_on_one_rank_at_target("first rank"),
         ],
     }
 
@@ -137,11 +159,14 @@ def verified(specs: Sequence[Spec]) -> Iterator[str]:
         sizes = [f"{nranks:,}" for nranks in sorted({max(gathering), odd or max(gathering)})]
         yield f"{join_words(sizes)} real ranks ran the bootstrap's AllGathers."
     if alone := [spec for spec in specs if spec.real == "one"]:
-        spec = max(alone, key=lambda each: each.nranks)
-        who = "The last rank" if spec.nranks - 1 in spec.real_ranks else "One real rank"
-        yield f"{who} initialized in a job of {spec.nranks:,} ranks."
+        nranks = max(spec.nranks for spec in alone)
+        ranks = {rank for spec in alone if spec.nranks == nranks for rank in spec.real_ranks}
+        who = "The first and the last rank" if ranks >= {0, nranks - 1} else "One real rank"
+        yield f"{who} initialized in a job of {nranks:,} ranks."
     if splits := [spec.nranks for spec in specs if spec.real == "all" and spec.groups]:
         yield f"{max(splits):,} real ranks split their communicator."
+    if in_use := [spec.nranks for spec in specs if spec.exercise]:
+        yield f"{max(in_use):,} real ranks connected for an AllReduce and an all-to-all."
 
 
 def unchecked(specs: Sequence[Spec], _: Sequence[RunResult]) -> Iterator[str]:
@@ -159,5 +184,5 @@ def unchecked(specs: Sequence[Spec], _: Sequence[RunResult]) -> Iterator[str]:
     text = f"The most real ranks that ran together were {join_words(list(sizes))}."
     if len(together) < len(specs):
         text += " In the other runs of the library, only one host was real, and its root was not."
-    yield f"{text} No collective ran."
-    yield "It is not known which changed lines of the library have run. RAS is off by default."
+    yield f"{text} No collective moved data."
+    yield "It is not known which changed lines of the library have run."

@@ -307,6 +307,12 @@ RUN_OPTIONS: OptionGroups = {
             "and otherwise `one`. With --script, `all` runs every rank, on the real gloo.",
             click.Choice(["all", "one", "bootstrap"], case_sensitive=False),
         ),
+        Option(
+            "--exercise/--no-exercise",
+            "With `--real all`, turn RAS on and use the communicator: reorder it with a split, "
+            "and connect its ranks for an AllReduce and an all-to-all. Default: off.",
+            rare=True,
+        ),
     ],
     PROCESS_GROUPS: [
         Option(

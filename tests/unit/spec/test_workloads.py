@@ -58,7 +58,12 @@ VALUES = {
     "network": "10.1.0.0/16",
 }
 """For each option that takes a value, one that is not its default."""
-SWITCHES = {"nvls": "--no-nvls", "charge_cpu": "--charge-cpu", "record": "--no-record"}
+SWITCHES = {
+    "nvls": "--no-nvls",
+    "charge_cpu": "--charge-cpu",
+    "record": "--no-record",
+    "exercise": "--exercise",
+}
 BY_OWN_OPTION = [workload for workload in WORKLOADS if workload is not BootstrapWorkload]
 each_kind = pytest.mark.parametrize("workload", BY_OWN_OPTION, ids=lambda workload: workload.kind)
 

@@ -5,7 +5,10 @@
  * and the work that grows with the channels would be an eighth of a real cluster's. */
 #include "standin.h"
 
+#include <unistd.h>
+
 enum { NCCL_SUCCESS = 0, NCCL_INTERNAL_ERROR = 3 };
+enum { BUSY_US = 2000 };
 enum { HOST_POINTERS = 1, CUDA_POINTERS = 2 };
 
 struct nic_properties {
@@ -21,6 +24,15 @@ static int succeed(void) { return NCCL_SUCCESS; }
 static int move_no_data(void) {
   fprintf(stderr, "emucoll: the stand-in's NICs move no data\n");
   return NCCL_INTERNAL_ERROR;
+}
+
+/* Without a request, NCCL's proxy takes the NIC for busy and tries again. No kernel runs, so
+ * nothing is ever sent. The sleep keeps the proxy from spinning. */
+static int stay_busy(UNUSED void *connection, UNUSED int count, UNUSED void **data,
+                     UNUSED int *sizes, UNUSED int *tags, UNUSED void **handles, void **request) {
+  *request = NULL;
+  usleep(BUSY_US);
+  return NCCL_SUCCESS;
 }
 
 static int count_nics(int *nics) {
@@ -75,7 +87,7 @@ EXPORT struct {
     .regMr = register_memory,
     .deregMr = succeed,
     .isend = move_no_data,
-    .irecv = move_no_data,
+    .irecv = stay_busy,
     .iflush = move_no_data,
     .test = move_no_data,
     .closeSend = succeed,

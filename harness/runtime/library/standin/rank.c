@@ -6,6 +6,8 @@
  *   init NRANKS RANK HEX_IDS  ncclCommInitRank, or ncclCommInitRankScalable for several ids
  *   split COLOR KEY           ncclCommSplit of the first communicator
  *   all-reduce, broadcast     enqueue ncclAllReduce or ncclBroadcast on the first communicator
+ *   all-to-all NRANKS         enqueue ncclSend and ncclRecv for each of its ranks, as one group
+ *   destroy-split             ncclCommDestroy of the latest split
  *   usage                     report CPU, memory, traffic and calls so far
  *
  * Each request is answered by an event. stdout and stderr are the rank's log. The process ends
@@ -32,6 +34,7 @@ int cudaSetDevice(int device);
 int cudaMalloc(void **pointer, size_t size);
 
 static void *world; /* the first communicator */
+static void *latest_split;
 
 static void fail_to_load(const char *reason) {
   char text[1024];
@@ -84,17 +87,39 @@ static int init(int nranks, int rank, const char *hex) {
 
 static int split(int color, int key) {
   int (*split_communicator)(void *, int, int, void **, void *) = nccl_function("ncclCommSplit");
-  void *communicator;
-  return split_communicator(world, color, key, &communicator, NULL);
+  return split_communicator(world, color, key, &latest_split, NULL);
+}
+
+static int destroy_split(void) {
+  int (*destroy)(void *) = nccl_function("ncclCommDestroy");
+  return destroy(latest_split);
+}
+
+static void *gpu_buffer(void) {
+  static void *buffer;
+  if (!buffer && cudaMalloc(&buffer, ELEMENTS * sizeof(float)) != CUDA_SUCCESS) abort();
+  return buffer;
 }
 
 /* NCCL connects the peers, counts the operation and launches a kernel, which never runs. Both
  * functions have the same parameters, the fifth being the reduction or the root. */
 static int enqueue(const char *function, int reduction_or_root) {
   int (*collective)(void *, void *, size_t, int, int, void *, void *) = nccl_function(function);
-  static void *buffer;
-  if (!buffer && cudaMalloc(&buffer, ELEMENTS * sizeof(float)) != CUDA_SUCCESS) abort();
+  void *buffer = gpu_buffer();
   return collective(buffer, buffer, ELEMENTS, NCCL_FLOAT, reduction_or_root, world, NULL);
+}
+
+static int enqueue_all_to_all(int nranks) {
+  int (*group_start)(void) = nccl_function("ncclGroupStart");
+  int (*group_end)(void) = nccl_function("ncclGroupEnd");
+  int (*send)(void *, size_t, int, int, void *, void *) = nccl_function("ncclSend");
+  int (*receive)(void *, size_t, int, int, void *, void *) = nccl_function("ncclRecv");
+  int result = group_start();
+  for (int peer = 0; peer < nranks && !result; peer++) {
+    result = send(gpu_buffer(), ELEMENTS, NCCL_FLOAT, peer, world, NULL);
+    if (!result) result = receive(gpu_buffer(), ELEMENTS, NCCL_FLOAT, peer, world, NULL);
+  }
+  return result ? result : group_end();
 }
 
 static void call_nccl(const char *request) {
@@ -109,6 +134,10 @@ static void call_nccl(const char *request) {
     result = enqueue("ncclAllReduce", NCCL_SUM);
   else if (strcmp(request, "broadcast\n") == 0)
     result = enqueue("ncclBroadcast", ROOT_RANK);
+  else if (sscanf(request, "all-to-all %d", &first) == 1)
+    result = enqueue_all_to_all(first);
+  else if (strcmp(request, "destroy-split\n") == 0)
+    result = destroy_split();
   else
     abort();
   standin_end_turn();
