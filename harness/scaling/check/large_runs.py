@@ -80,12 +80,16 @@ class LargeRuns:
         return self._runs.run_alone(record, self._runs.base) if self._has_time_for(record) else None
 
     def _evaluate(self, record: RunRecord) -> list[GateResult]:
-        candidate = self._runs.run_alone(record, self._runs.candidate)
+        base = None
+        if record.run.rules.runs_beside_base(record.run.spec):
+            base, candidate = self._runs.run_together(record)
+        else:
+            candidate = self._runs.run_alone(record, self._runs.candidate)
         run, command = _describe(record, candidate), record.run.command()
         if not candidate.ok:
             return self._judge_unfinished(record, candidate)
         results, base_run = self._judge_by_projection(record, candidate), None
-        if results is None and (base := self._run_base(record)) is not None:
+        if results is None and (base := base or self._run_base(record)) is not None:
             base_run = _describe(record, base)
             if base.ok:
                 record.add(base, candidate)

@@ -93,6 +93,20 @@ class RunMaker:
         self._inspect(record, tree, result)
         return result
 
+    def run_together(self, record: RunRecord) -> list[RunResult]:
+        """Make a run in both trees at once, and return their results without recording them."""
+        name, trees = (
+            f"{record.series} with {record.run.spec.nranks:,} ranks",
+            self.side_by_side.trees,
+        )
+        results = self.side_by_side.run(
+            [(tree, record.run.arguments) for tree in trees],
+            lambda _tree, stage, share: self._stages.report(f"{name}: {stage}", share),
+        )
+        for tree, result in zip(trees, results, strict=True):
+            self._inspect(record, tree, result)
+        return results
+
     def _inspect(self, record: RunRecord, tree: Tree, result: RunResult) -> None:
         self.libraries.verify(tree, record.run, result)
         if result.ok and tree is self.candidate:

@@ -70,6 +70,8 @@ class WorkloadCheck(NamedTuple):
     """Says why a run has failed."""
     locate: Callable[[RunResult], str | None] = _failed_line
     """Returns the line or the function at which a run has failed."""
+    runs_beside_base: Callable[[Spec], bool] = lambda _: False
+    """Whether a run of the target always needs the base's, and leaves a core and memory for it."""
     promises_target: bool = False
     """Whether a default check is inconclusive if neither revision can finish the target."""
     preloaded: tuple[str, ...] = ()
@@ -255,6 +257,7 @@ _LIBRARY = WorkloadCheck(
     # The evidence is only a log, which says less than the cause.
     explain=lambda error: _with_detail(error.what, error.cause or error.evidence),
     locate=lambda result: None if result.error is None else result.error.function,
+    runs_beside_base=lambda spec: spec.real_ranks == (0,),  # one process has the job's size
     is_built=True,
     deadline="15min",
     may_outgrow_machine=True,
