@@ -4,6 +4,7 @@ Metrics of kind "exact" count the protocol's own work and have no noise; all oth
 """
 
 from difflib import get_close_matches
+from statistics import median_low
 from typing import NamedTuple
 
 from emucoll.errors import ErrorCode, UsageError
@@ -53,8 +54,17 @@ SCRIPT_COUNTS = (
     "script.gpu_bytes",
     "storage.moved_bytes",
     "storage.calls",
+    "job.received_bytes",
+    "job.same_path_changes",
 )
-SCRIPT_METRICS = (*SCRIPT_COUNTS, "script.cpu_s", "script.lock_wait_s", "script.peak_rss_bytes")
+SCRIPT_METRICS = (
+    *SCRIPT_COUNTS,
+    "script.cpu_s",
+    "script.lock_wait_s",
+    "script.peak_rss_bytes",
+    "job.typical_cpu_s",
+    "job.typical_rss_bytes",
+)
 LIBRARY_METRICS = (*LIBRARY_COUNTS, "library.cpu_s", "library.peak_rss_bytes")
 
 
@@ -83,7 +93,7 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
 
     add("total_s", result.total_s, "s", "time")
     if result.script is not None:
-        return metrics | _script_metrics(result.script)
+        return metrics | _script_metrics(result.script) | _job_metrics(result.script)
     if workload.forms_ring:
         formation_s = None if result.formation is None else result.formation.seconds
         add("formation_s", formation_s, "s", "time")
@@ -132,6 +142,21 @@ def _script_metrics(script: ScriptResult) -> dict[str, Metric]:
         ),
         "script.peak_rss_bytes": Metric(float(script.peak_rss_bytes or 0), "B", "memory"),
         **{name: Metric(float(value), unit, "exact") for name, (value, unit) in counts.items()},
+    }
+
+
+def _job_metrics(script: ScriptResult) -> dict[str, Metric]:
+    """Return what shows when work moves from one rank to all, which the largest rank does not."""
+    if script.cpu_s is None or script.typical_busy_lines is None:
+        return {}
+    received_bytes = sum(call.received_bytes for call in script.collectives)
+    changes = sum(row.same_path_changes for row in script.storage)
+    rss_bytes = median_low(rank.peak_rss_bytes for rank in script.ranks)
+    return {
+        "job.received_bytes": Metric(float(received_bytes), "B", "exact"),
+        "job.same_path_changes": Metric(float(changes), "", "exact"),
+        "job.typical_cpu_s": Metric(median_low(rank.cpu_s for rank in script.ranks), "s", "cpu"),
+        "job.typical_rss_bytes": Metric(float(rss_bytes), "B", "memory"),
     }
 
 

@@ -59,6 +59,8 @@ class ScriptCollective(ScriptLine, frozen=True, kw_only=True):
     """Why the answer is not exact."""
     seconds: float | None = None
     """The simulated time of these calls on the cluster, for the real rank that made the most."""
+    received_bytes: int = 0
+    """What all ranks of the job receive in these calls together."""
     overflows: bool = False
     """True if a result is too large for its type because the group has so many ranks, and no test
     of the script for infinity, such as a `GradScaler`'s, has found that.
@@ -133,6 +135,10 @@ class ScriptStorage(ScriptLine, frozen=True, kw_only=True):
     """A file that all ranks read."""
     same_folder: str | None = None
     """A folder in which all ranks create files."""
+    same_path: str | None = None
+    """A file or a folder that all ranks create, write, rename or remove."""
+    same_path_changes: int = 0
+    """The calls with which all ranks change such paths."""
     seconds: float
     """The simulated time on the cluster."""
 
@@ -290,6 +296,10 @@ class ScriptResult(msgspec.Struct, frozen=True, kw_only=True):
     """It is None unless the script has run several steps."""
     busy_lines: list[BusyLine] = []
     """The five lines at which a real rank spent the most CPU time."""
+    typical_busy_lines: list[BusyLine] | None = None
+    """The same for the real rank whose CPU time is the median. It is None if the run failed, and in
+    results up to 0.5.0, which have not counted `received_bytes` and `same_path_changes` either.
+    """
     files: list[str] = []
     """The script and the modules that real ranks have imported, apart from installed packages."""
     file_changes: FileChanges | None = None

@@ -28,18 +28,22 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     groups: int = 0
     collectives: int = 0
     collective_bytes: int = 0
+    received_bytes: int = 0
     overflows: int = 0
     processes: int = 0
     requests: int = 0
     storage_bytes: int = 0
     storage_calls: int = 0
+    same_path_changes: int = 0
     cpu_s: float = 0.0
     """The measured CPU time of a real rank."""
+    typical_cpu_s: float = 0.0
+    """The same for the median of the real ranks."""
     simulated_s: float = 0.0
     """The simulated time on the cluster."""
 
 
-SCRIPT_QUANTITY_BY_COUNT = {
+_TRAFFIC_BY_COUNT = {
     "script.groups": Quantity("groups", attrgetter("groups")),
     "script.collectives": Quantity("calls", attrgetter("collectives")),
     "script.collective_bytes": Quantity("bytes", attrgetter("collective_bytes")),
@@ -49,11 +53,20 @@ SCRIPT_QUANTITY_BY_COUNT = {
     "storage.moved_bytes": Quantity("bytes", attrgetter("storage_bytes")),
     "storage.calls": Quantity("calls", attrgetter("storage_calls")),
 }
+SCRIPT_TRAFFIC = tuple(_TRAFFIC_BY_COUNT.values())
+"""What `sweep` and `compare` list for each line."""
+SCRIPT_QUANTITY_BY_COUNT = {
+    **_TRAFFIC_BY_COUNT,
+    "job.received_bytes": Quantity("bytes that all ranks receive", attrgetter("received_bytes")),
+    "job.same_path_changes": Quantity(
+        "changes to one shared path", attrgetter("same_path_changes")
+    ),
+}
 """The counts that are sums over the lines."""
-SCRIPT_TRAFFIC = tuple(SCRIPT_QUANTITY_BY_COUNT.values())
 SCRIPT_QUANTITY_BY_METRIC = {
     **SCRIPT_QUANTITY_BY_COUNT,
     "script.cpu_s": Quantity("CPU time", attrgetter("cpu_s"), "s"),
+    "job.typical_cpu_s": Quantity("CPU time of a typical rank", attrgetter("typical_cpu_s"), "s"),
     "total_s": Quantity("time", lambda line: line.cpu_s + line.simulated_s, "s"),
 }
 
@@ -80,6 +93,7 @@ def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
             call.seconds,
             collectives=call.calls,
             collective_bytes=call.calls * call.bytes,
+            received_bytes=call.received_bytes,
             overflows=int(call.overflows),
         )
     for request in script.store_calls:
@@ -87,13 +101,15 @@ def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
     for row in script.storage:
         nbytes, calls = row.read_bytes + row.written_bytes, row.opens + row.metadata_calls
         counts = {} if row.is_local else {"storage_bytes": nbytes, "storage_calls": calls}
-        yield _cost(row, "files", row.seconds, **counts)
+        yield _cost(row, "files", row.seconds, same_path_changes=row.same_path_changes, **counts)
     for lock in script.locks:
         yield _cost(lock, "lock", lock.seconds)
     for started in script.processes or ():
         yield _cost(started, "subprocess", None, processes=started.count)
     for busy in script.busy_lines:
         yield _cost(busy, "computation", None, cpu_s=busy.cpu_s)
+    for busy in script.typical_busy_lines or ():
+        yield _cost(busy, "computation", None, typical_cpu_s=busy.cpu_s)
 
 
 def _cost(line: ScriptLine, operation: str, simulated_s: float | None, **amounts: Any) -> LineCost:

@@ -123,7 +123,7 @@ class ScriptWorkload(Workload):
     @classmethod
     def has_metric(cls, name: str) -> bool:
         return (
-            name.startswith(("script.", "storage."))
+            name.startswith(("script.", "storage.", "job."))
             or name in ("total_s", "store.requests")
             or "*" in name
         )

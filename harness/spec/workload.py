@@ -107,7 +107,7 @@ class Workload(ABC):
     @classmethod
     def has_metric(cls, name: str) -> bool:
         """Return whether a run can have this metric at all."""
-        return not name.startswith((LIBRARY_METRIC_PREFIX, "script."))
+        return not name.startswith((LIBRARY_METRIC_PREFIX, "script.", "job."))
 
     @classmethod
     @abstractmethod

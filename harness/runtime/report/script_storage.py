@@ -68,6 +68,8 @@ def _describe_line(row: ScriptStorage, nranks: int) -> str:
         text += f" All {nranks:,} ranks read {row.same_file}."
     if row.same_folder is not None:
         text += f" All {nranks:,} ranks create their files in one folder, {row.same_folder}."
+    if row.same_path is not None:
+        text += f" All {nranks:,} ranks change {row.same_path}."
     return text
 
 

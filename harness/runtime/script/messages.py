@@ -335,6 +335,8 @@ class FileUse:
     """The first file that it has opened for reading."""
     first_folder: str | None = None
     """The first folder in which it has created a file."""
+    changes: dict[str, int] = field(default_factory=dict)
+    """How often it has created, written, renamed or removed each path."""
     job_written_bytes: int | None = None
     """What all ranks have written there, if this one knows it."""
 
@@ -450,7 +452,7 @@ class Failed:
     """Another reason why the emulation may have caused the failure."""
     groups: dict[KindKey, CreatedGroups] = field(default_factory=dict)
     is_refusal: bool = False
-    """True if NCCL or gloo would have refused a call, whatever the other ranks do."""
+    """True if NCCL, gloo or Python would have refused a call, whatever the other ranks do."""
     placeholder_read: Stack | None = None
     new_files: list[NewFile] = field(default_factory=list)
     damage: str | None = None

@@ -2,7 +2,7 @@
 
 import os
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import get_args
 
 from msgspec.structs import replace
@@ -38,7 +38,7 @@ from emucoll.harness.runtime.script.lines import (
     short_path,
 )
 from emucoll.harness.runtime.script.messages import KindKey, Stack, Trust
-from emucoll.harness.runtime.script.recording import Event, Recording, Verdict
+from emucoll.harness.runtime.script.recording import Event, RankRecording, Recording, Verdict
 from emucoll.harness.runtime.script.steps import summarize_steps
 from emucoll.harness.runtime.script.storage import imported_files
 from emucoll.harness.runtime.simulation.times import Times
@@ -47,6 +47,16 @@ from emucoll.hosts import host_name
 
 _ANSWERS: tuple[Answer, ...] = get_args(Answer)
 _BUSY_LINES = 5
+_SENDING = ("send", "send_object_list")
+_RECEIVED_ONCE = (
+    "gather",
+    "gather_object",
+    "reduce",
+    "scatter",
+    "scatter_object_list",
+    "reduce_scatter",
+)
+"""The collectives whose largest buffer goes to one rank, or is divided among all."""
 _AFTER_REFUTATION = "A rank that ran later has contradicted this or an earlier fitted answer."
 
 
@@ -233,14 +243,16 @@ def summarize(
         processes=_processes(recording, cluster) if cluster else None,
         imports=imported_files(recording),
         steps=summarize_steps(recording, cluster) if cluster else None,
-        busy_lines=_busy_lines(recording),
+        busy_lines=_busy_lines(recording.ranks),
         files=_own_files(recording),
         unseen_branches=recording.unseen_branches,
     )
     if not has_finished:
         return script
+    typical = sorted(ranks, key=lambda rank: rank.cpu_s)[(len(ranks) - 1) // 2].rank
     return replace(
         script,
+        typical_busy_lines=_busy_lines({typical: recording.ranks[typical]}),
         cpu_s=max(rank.cpu_s for rank in ranks),
         peak_rss_bytes=max(rank.peak_rss_bytes for rank in ranks),
         peak_gpu_bytes=max(rank.peak_gpu_bytes for rank in ranks),
@@ -297,8 +309,9 @@ def _collectives(
     recording: Recording, names: dict[KindKey, str], cluster: ClusterTime | None
 ) -> list[ScriptCollective]:
     rows: dict[tuple[object, ...], ScriptCollective] = {}
+    received_bytes: dict[tuple[object, ...], float] = defaultdict(float)
     callers = {}
-    for record in recording.ranks.values():
+    for rank, record in recording.ranks.items():
         calls: Counter[tuple[object, ...]] = Counter()
         seconds: dict[tuple[object, ...], float] = {}
         for event in record.events.values():
@@ -324,8 +337,16 @@ def _collectives(
             if cluster is not None:
                 seconds[key] = seconds.get(key, 0.0) + cluster.event_s(event)
                 row = replace(row, seconds=max(row.seconds or 0.0, seconds[key]))
+            received_bytes[key] += _mean_received_bytes(event, size) * recording.ranks_like(rank)
             rows[key] = replace(row, calls=max(row.calls, calls[key]))
-    return list(rows.values())
+    return [replace(row, received_bytes=round(received_bytes[key])) for key, row in rows.items()]
+
+
+def _mean_received_bytes(event: Event, group_size: int) -> float:
+    """Return the size of a call's result, on average over the members of its group."""
+    if event.op in _SENDING:
+        return 0
+    return event.nbytes / group_size if event.op in _RECEIVED_ONCE else event.nbytes
 
 
 def _store_calls(recording: Recording, cluster: ClusterTime | None) -> list[ScriptStoreCall]:
@@ -390,9 +411,9 @@ def _own_files(recording: Recording) -> list[str]:
     return sorted(short_path(file) for file in files if is_users_own(file) and os.path.isfile(file))
 
 
-def _busy_lines(recording: Recording) -> list[BusyLine]:
+def _busy_lines(records: Mapping[int, RankRecording]) -> list[BusyLine]:
     busiest: dict[str, BusyLine] = {}
-    for rank, record in recording.ranks.items():
+    for rank, record in records.items():
         samples = record.finished.samples if record.finished else {}
         totals: Counter[str] = Counter()
         heaviest: dict[str, Stack] = {}

@@ -1,9 +1,11 @@
 """Extends what the real ranks have done with files to the whole job."""
 
+import operator
 import os
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import fields
+from functools import reduce
 
 import numpy as np
 
@@ -85,18 +87,28 @@ class JobStorage:
         for stack, is_local in self._uses:
             line = describe_caller(stack)
             by_line[line["location"], line["user_location"], is_local].append((stack, is_local))
-        rows = [
-            ScriptStorage(
+        rows = []
+        for keys in by_line.values():
+            changes = sum(map(self._changes_by_all, keys), Counter[str]())
+            row = ScriptStorage(
                 **describe_caller(keys[0][0]),
                 **{name: sum(self._counts[key][name] for key in keys) for name in _COUNTS},
                 is_local=keys[0][1],
                 same_file=self._common(keys, "first_read"),
                 same_folder=self._common(keys, "first_folder"),
+                same_path=next(map(short_path, changes), None),
+                same_path_changes=changes.total() * self._recording.nranks,
                 seconds=sum(seconds[key] for key in keys),
             )
-            for keys in by_line.values()
-        ]
+            rows.append(row)
         return sorted(rows, key=lambda row: -row.seconds)
+
+    def _changes_by_all(self, key: tuple[Stack, bool]) -> Counter[str]:
+        """Return how often every real rank has changed each path on shared storage."""
+        (_, is_local), uses = key, self._uses[key].values()
+        if is_local or len(uses) < max(2, len(self._recording.ranks)):
+            return Counter()
+        return reduce(operator.and_, (Counter(use.changes) for use in uses))
 
     def _common(self, keys: Iterable[tuple[Stack, bool]], name: str) -> str | None:
         """Return a path that all real ranks have in common, if there are several ranks."""

@@ -109,12 +109,12 @@ def blame_script_line(
     if gate.grows is None and not bases:
         text = f"The largest share comes from {place}"
     else:
-        text = f"{_describe_rise(rise, *sizes)} The largest rise is at {place}"
+        text = f"{_describe_rise(rise, result.metric, *sizes)} The largest rise is at {place}"
     note = printable(text if result.note is None else f"{result.note} {text}")
     return replace(result, note=note, location=rise.location)
 
 
-def _describe_rise(rise: LineChange, base_at: str, candidate_at: str) -> str:
+def _describe_rise(rise: LineChange, metric: str, base_at: str, candidate_at: str) -> str:
     base, candidate = (
         short_seconds(value) if rise.unit else f"{value:,.0f}"
         for value in (rise.base, rise.candidate)
@@ -126,6 +126,10 @@ def _describe_rise(rise: LineChange, base_at: str, candidate_at: str) -> str:
             f"In {rise.function}, the wait for a lock at which ranks take turns went from "
             f"{base}{base_at} to {candidate}{candidate_at}."
         )
-    is_plain = rise.operation in ("computation", "new_group", "subprocess")
+    is_plain = metric.startswith("job.") or rise.operation in (
+        "computation",
+        "new_group",
+        "subprocess",
+    )
     what = rise.quantity if is_plain else f"{rise.quantity} of {rise.operation}"
     return f"In {rise.function}, the {what} went from {base}{base_at} to {candidate}{candidate_at}."

@@ -36,13 +36,22 @@ _SCRIPT_COUNT_GATES = [
     {"exact": "store.requests", **_ABOVE_BASE, "slack": 2, "per-rank": True},
     {"exact": "storage.moved_bytes", **_ABOVE_BASE, "slack": "1MiB", "per-rank": True},
     {"exact": "storage.calls", **_ABOVE_BASE, "slack": 32, "per-rank": True},
+    # What a rank receives takes its memory, so it has the same slack.
+    {"exact": "job.received_bytes", **_ABOVE_BASE, "slack": "64MiB", "per-rank": True},
+    # A file system changes one path for one client at a time. On the default cluster, 2,000 such
+    # calls take the second by which the time at the target may rise.
+    {"exact": "job.same_path_changes", "above-base": "0%", "slack": 2000},
     # What a program costs is not seen, so one on each host may be added, but none on each rank.
     {"exact": "script.processes", **_ABOVE_BASE, "slack": 0.5, "per-rank": True},
 ]
 """The slack lets a small script add a barrier, a few groups or a buffer, but nothing that it does
 for each rank.
 """
-_SCRIPT_MEMORY_GATE = {"time": "script.peak_rss_bytes", **_ABOVE_BASE, "slack": "64MiB"}
+_SCRIPT_MEMORY_GATE = {
+    "time": ["script.peak_rss_bytes", "job.typical_rss_bytes"],
+    **_ABOVE_BASE,
+    "slack": "64MiB",
+}
 
 
 def _with_detail(what: str, detail: str | None) -> str:
@@ -125,7 +134,7 @@ def _script_at_target(given: Mapping[str, object], target: int) -> dict[str, Any
         "runs": [{**given, "np": target}],
         "gates": [
             *_SCRIPT_COUNT_GATES,
-            {"time": "script.cpu_s", "above-base": "50%", "slack": "1s"},
+            {"time": ["script.cpu_s", "job.typical_cpu_s"], "above-base": "50%", "slack": "1s"},
             {"time": "total_s", **_ABOVE_BASE, "slack": "1s"},
             _SCRIPT_MEMORY_GATE,
         ],

@@ -175,7 +175,7 @@ def _scan(original: Any, path: str, given: Any) -> FolderEntries:
 
 
 def _count(original: Any, path: str, *arguments: Any, **options: Any) -> Any:
-    FILES.use_of(path).metadata_calls += 1
+    FILES.note_change(path).metadata_calls += 1
     return original(*arguments, **options)
 
 

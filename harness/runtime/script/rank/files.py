@@ -152,9 +152,15 @@ class RankFiles:
         use.first_read = use.first_read or path
         return use
 
+    def note_change(self, path: str) -> FileUse:
+        """Count that a file or a folder is changed, and return the counts of the current line."""
+        use = self.use_of(path)
+        use.changes[path] = use.changes.get(path, 0) + 1
+        return use
+
     def note_write(self, path: str, is_created: bool) -> FileUse:
         """Count that a file has been opened for writing, and return the counts for its bytes."""
-        use = self.use_of(path)
+        use = self.note_change(path)
         use.opens += 1
         self.note_new_file(path)
         if path.endswith(_SHARD):
