@@ -6,6 +6,7 @@ import _posixshmem  # type: ignore[import-not-found]
 import builtins
 import functools
 import multiprocessing.process
+import multiprocessing.spawn
 import os
 import platform
 import socket
@@ -125,11 +126,21 @@ class Observer:
         self.commands: Counter[Stack] = Counter()
         """The programs that the user's own code has started."""
         self.misses_shared_memory = False
+        self.has_spawned = False
+        """True once multiprocessing has started a new interpreter, which runs the script again."""
 
     def install(self, replacements: Replacements) -> None:
         """Wrap the functions that start processes or wait for input."""
         process_type = multiprocessing.process.BaseProcess
         process_type.start = self._counting(process_type.start, lambda *_: True)  # type: ignore[method-assign]
+        prepare_child = multiprocessing.spawn.get_preparation_data
+
+        @transparent
+        def note_spawn(name: str) -> dict[str, Any]:
+            self.has_spawned = True
+            return prepare_child(name)
+
+        multiprocessing.spawn.get_preparation_data = note_spawn
         subprocess.Popen.__init__ = self._counting(subprocess.Popen.__init__, _runs_python)  # type: ignore[method-assign]
         subprocess.Popen.__init__ = self._counting_commands(subprocess.Popen.__init__)  # type: ignore[method-assign]
         os.system = BuiltinStandIn(os.system, self._counting_commands(os.system))

@@ -1,17 +1,21 @@
 """Decides whether an exception is the script's fault, or a limit of the emulation."""
 
 import errno
+import linecache
 import os
 import re
 import subprocess
 import traceback
 from collections.abc import Iterator
+from types import ModuleType
 from typing import Literal
+
+import torch.distributed as dist
 
 from emucoll.harness.runtime.layer.layer import TooLarge
 from emucoll.harness.runtime.layer.names import has_checkpoint_name
-from emucoll.harness.runtime.script.lines import OWN_FOLDERS
-from emucoll.harness.runtime.script.messages import Failed, Frame, Trust
+from emucoll.harness.runtime.script.lines import OWN_FOLDERS, is_worth_naming
+from emucoll.harness.runtime.script.messages import Failed, Frame, Stack, Trust
 from emucoll.harness.runtime.script.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.script.rank import backends, cuda, cuda_memory, generators, tensors
 from emucoll.harness.runtime.script.rank.environment import OBSERVER
@@ -40,6 +44,16 @@ _FAILED_WRITE = re.compile(
     r"No space left on device|PytorchStreamWriter failed writing|unexpected pos"
 )
 _NO_FILE = re.compile(r"No such file|(unable|failed) to (open|create)|cannot open", re.IGNORECASE)
+_WRONG_ARGUMENTS = re.compile(
+    r"(?P<name>\w+)\(\) (got an unexpected keyword|got multiple values|missing \d+ required)"
+)
+_LOST_CHILD = re.compile(
+    r"^(EOF|BrokenPipe|ConnectionReset)Error|BrokenProcessPool|DataLoader worker"
+)
+_NO_MAIN_GUARD = (
+    'The script has no `if __name__ == "__main__":`, so a process that it spawned has run all of '
+    "it again."
+)
 _MAX_TRACEBACK_LINES, _MAX_LINE = 60, 500
 
 
@@ -179,6 +193,28 @@ def _is_raised_by_emucoll(error: BaseException) -> bool:
     return is_ours and not passes_on and not isinstance(error, RuntimeError | SyntaxError)
 
 
+def _is_mistake_in_source(error: BaseException, stack: Stack) -> bool:
+    """Return whether the failed line raises this error whatever its data are."""
+    frame = next(filter(is_worth_naming, stack), None)
+    code = "" if frame is None else linecache.getline(frame.file, frame.line).strip()
+    if isinstance(error, AttributeError):
+        # PyTorch's CPU build lacks some names that a real job has.
+        is_module = isinstance(error.obj, ModuleType) and not error.obj.__name__.startswith("torch")
+        return is_module and f".{error.name}" in code
+    if isinstance(error, TypeError) and (call := _WRONG_ARGUMENTS.search(str(error))):
+        # Arguments that are unpacked, here or on a further line, may come from an answer.
+        return f"{call['name']}(" in code and "*" not in code and code.endswith(")")
+    return False
+
+
+def _lacks_main_guard(error: BaseException, stack: Stack) -> bool:
+    """Return whether the script has lost a spawned process, which must have run it again."""
+    script = next((frame.file for frame in stack[::-1] if frame.function == "<module>"), None)
+    if script is None or not OBSERVER.has_spawned or not _LOST_CHILD.search(_summary(error)):
+        return False
+    return not any("__main__" in line for line in linecache.getlines(script))
+
+
 def describe_failure(error: BaseException) -> Failed:
     """Return the message about an exception that has ended the script."""
     report = traceback.TracebackException.from_exception(error)
@@ -186,15 +222,22 @@ def describe_failure(error: BaseException) -> Failed:
     lines = "".join(report.format()).splitlines()
     blame, what = _blame(error)
     is_refused, trust, doubt = any(map(is_refusal, _chain(error))), LINK.trust, _doubt(error)
-    if is_refused:
-        # Only a guess is likely to have led the script to a call that it would not otherwise make.
-        trust, doubt = trust if trust == Trust.GUESSED else Trust.EXACT, None
+    stack = tuple(Frame(f.filename, f.lineno or 0, f.name) for f in reversed(report.stack))
+    if blame == "script" and _lacks_main_guard(error, stack):
+        what = f"{what.rstrip('.')}. {_NO_MAIN_GUARD}"
+        is_refused, trust, doubt = True, Trust.EXACT, None
+    elif is_refused:
+        # A guess may name a wrong peer or host, but it changes no tensor's type or device.
+        has_wrong_peer = any(isinstance(cause, dist.DistError) for cause in _chain(error))
+        trust, doubt = trust if trust == Trust.GUESSED and has_wrong_peer else Trust.EXACT, None
     elif _is_raised_by_emucoll(error):
         doubt = "The exception was raised in emucoll's own code."
+    elif doubt is None and _is_mistake_in_source(error, stack):
+        is_refused, trust = True, Trust.EXACT
     return Failed(
         blame=blame,
         what=what,
-        stack=tuple(Frame(f.filename, f.lineno or 0, f.name) for f in reversed(report.stack)),
+        stack=stack,
         traceback=[line[:_MAX_LINE] for line in lines[-_MAX_TRACEBACK_LINES:]],
         trust=trust,
         doubt=doubt,
