@@ -16,6 +16,7 @@ from contextlib import redirect_stdout
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, get_args
 
+from emucoll import torch_checkout
 from emucoll.collectives import ALL_ALLGATHERS, AnyAllGather, CoroutineAllGather
 from emucoll.collectives.schedule import Schedule
 from emucoll.errors import ErrorCode, UsageError
@@ -331,6 +332,7 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
             f"{kind} {path}: {module_name!r} is not a module name: expected package.module:name, "
             f"without a path or .py{_USE_SCRIPT if kind == 'program' else ''}"
         )
+    torch_checkout.install()
     try:
         with redirect_stdout(sys.stderr):  # stdout is for results
             return importlib.import_module(module_name)

@@ -1,6 +1,7 @@
 """Runs the `build` commands of a check file in a tree, and leaves none of their processes."""
 
 import os
+import re
 import signal
 import subprocess
 import tempfile
@@ -33,6 +34,13 @@ class BuildFailed(UsageError):
         self.reason = f"The command `{one_line(command)}` ended with {ending}."
         self.output = printable_lines(output.expandtabs()) or "(it printed nothing)"
         super().__init__(f"{tree.name} does not build. {self.reason}\n{self.output}")
+
+
+def named_files(command: str, folder: Path) -> list[Path]:
+    """Return the existing files that a shell command names, if it runs in `folder`."""
+    words = re.findall(r"""[^\s;&|()<>='"]+""", command)
+    paths = (Path(os.path.normpath(folder / os.path.expanduser(word))) for word in words)
+    return [path for path in paths if os.path.isfile(path)]
 
 
 def build(tree: Tree, runs: Sequence[Run], progress: Callable[[str, float], None]) -> None:

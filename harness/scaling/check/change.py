@@ -14,7 +14,6 @@ from emucoll.harness.scaling.check.diff import (
     PROSE_ENDINGS,
     FileDiff,
     may_lift_limit,
-    read_diff,
 )
 from emucoll.harness.scaling.check.statements import Module, evaluate, name_of
 from emucoll.harness.scaling.check.worktrees import Tree
@@ -35,10 +34,8 @@ class ChangedLine(NamedTuple):
 class Change:
     """The difference between the base and the candidate."""
 
-    def __init__(self, base: Tree, candidate: Tree) -> None:
-        assert base.revision is not None
-        self._folder = candidate.folder
-        self._diffs = read_diff(base.top, base.revision, candidate.top)
+    def __init__(self, diffs: list[FileDiff], candidate: Tree) -> None:
+        self._folder, self._diffs = candidate.folder, diffs
         self.coverage = Coverage(self._diffs, candidate.top)
         self.may_lift_limit = may_lift_limit(self._diffs)
 

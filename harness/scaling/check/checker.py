@@ -12,6 +12,7 @@ from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.added_runs import AddedRuns
 from emucoll.harness.scaling.check.baselines import load_as_base
+from emucoll.harness.scaling.check.borrowed_files import BorrowedFiles
 from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.change import Change
 from emucoll.harness.scaling.check.constant_rises import excuse
@@ -31,6 +32,7 @@ from emucoll.harness.scaling.check.records import RunRecord
 from emucoll.harness.scaling.check.run_maker import RunMaker
 from emucoll.harness.scaling.check.schema import SAME_EFFECT_GATE, Baseline, Evidence, GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.scaling.check.stopped_scripts import judge_stopped
 from emucoll.harness.scaling.check.target_runs import is_broken_run
 from emucoll.harness.scaling.check.unchecked import describe_unchecked
 from emucoll.harness.scaling.check.workloads import rules_of
@@ -53,11 +55,13 @@ class Checker:
         baseline: Baseline | None = None,
         force: bool = False,
         change: Change | None = None,
+        borrowed: BorrowedFiles | None = None,
     ) -> None:
         """Prepare the check; no run is started yet. A stored `baseline` takes the place of a base
         tree, and of `change`. Its measured values are compared only if `force` is set.
         """
         self._spec, self._progress, self._change = spec, progress, change
+        self._borrowed = borrowed
         self._stages = Stages(progress)
         self.observed = Observed(target_run=SizeRun(n=spec.target, outcome="not-tried"))
         self.runs = RunMaker(spec, side_by_side, self._stages, self.observed)
@@ -83,7 +87,7 @@ class Checker:
         except BuildFailed as failure:
             return [failed_build(failure)]
         if self.runs.base is not None:
-            self.runs.libraries.prepare(self.runs.base, self._progress)
+            self.observed.limits += self.runs.libraries.prepare_base(self.runs.base, self._progress)
         results = self._judge_small_runs()
         try:
             if (added := self._added_runs([])) is not None:  # constant rises are still open
@@ -119,7 +123,10 @@ class Checker:
         reject_impossible_runs(runs.records, runs.side_by_side.trees[0])
         if spec.has_default_gates and any(record.failure for record in runs.records):
             return []
-        return self.judge.judge_all(spec.gates, runs.records, may_defer=bool(spec.target_runs))
+        results = self.judge.judge_all(spec.gates, runs.records, may_defer=bool(spec.target_runs))
+        if spec.has_default_gates and not _has_failed(results):
+            results += judge_stopped(spec.gates, runs.records)
+        return results
 
     def _with_gates_at_target(self, results: list[GateResult]) -> list[GateResult]:
         spec, runs, judge, change = self._spec, self.runs, self.judge, self._change
@@ -181,6 +188,9 @@ class Checker:
                     f"emucoll could not finish the {side}'s run of {record.series} with {ranks}. "
                     f"{record.explain(record.undecided)}"
                 )
+        if self._borrowed is not None:
+            loaded = self.runs.side_by_side.imports[self.runs.candidate].files
+            self._borrowed.report(loaded, self.observed)
         if judge.missing_in_candidate:
             metrics = join_words(judge.missing_in_candidate)
             self.observed.lost.append(f"The base has {metrics}, but the candidate does not.")

@@ -35,6 +35,8 @@ def serve() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the server ends when its stdin is closed
     gc.disable()  # imports leave nothing to collect
     _start_worker_forkserver()
+    with suppress(ImportError):  # revisions up to 0.5.0 lack it
+        importlib.import_module("emucoll.torch_checkout").install()
     for module in sys.argv[1:]:
         # This revision may lack the module. A real error is reported by the command that needs it.
         with suppress(Exception, SystemExit):

@@ -13,6 +13,7 @@ from emucoll.harness.runtime.library.build import file_digest
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.scaling.check.builds import build
 from emucoll.harness.scaling.check.git import list_files
+from emucoll.harness.scaling.check.kept_builds import KeptBuild
 from emucoll.harness.scaling.check.schema import Baseline
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.check.worktrees import Tree
@@ -43,6 +44,24 @@ class Libraries:
         UsageError if the tree has no library of its own afterwards.
         """
         build(tree, self._runs, progress)
+        self._record(tree)
+
+    def prepare_base(self, base: Tree, progress: Callable[[str, float], None]) -> list[str]:
+        """Prepare a clean checkout, and return a sentence if an earlier check's build is used."""
+        commands = list(dict.fromkeys(run.build for run in self._runs if run.build))
+        kept = None
+        if commands and len(self._paths) == 1:
+            with suppress(OSError):
+                kept = KeptBuild(base, commands, self._paths[0])
+        if kept is not None and kept.restore():
+            self._record(base)
+            return [f"An earlier check built the base. To build it again, remove {kept.path}."]
+        self.prepare(base, progress)
+        if kept is not None:
+            kept.save()
+        return []
+
+    def _record(self, tree: Tree) -> None:
         self._reject_shared_files()  # a build may have made a link
         for path in self._paths:
             if not is_file(tree.folder / path):

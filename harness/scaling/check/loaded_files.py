@@ -96,8 +96,15 @@ class ImportAudit:
         # The remaining event is "loaded".
         elif self.rules.is_in_checkout(file):
             self.files.add(os.path.relpath(file, self.rules.top))
-        elif not is_version_module(module):  # all checkouts may share a generated _version.py
+        # All checkouts may share a generated _version.py.
+        elif not (is_version_module(module) or self._is_borrowed(file)):
             self._check_third_party(module, file)
+
+    def _is_borrowed(self, file: str) -> bool:
+        """Return whether the checkout has a link to this ignored file. See `borrowed_files`."""
+        rules = self.rules
+        counterpart = rules.top + file.removeprefix(rules.working_tree)
+        return is_inside(file, rules.ignored) and os.path.realpath(counterpart) == file
 
     def record_script(self, file: str) -> None:
         """Record the real path of a script that has run. Raises UsageError if it is the working
@@ -130,9 +137,8 @@ class ImportAudit:
             if not self._repository.has_source(module):
                 raise UsageError(
                     f"{self._name} imports {module}, which is only in the installed copy of this "
-                    f"repository: {file}\nIf its source is in the repository, install with "
-                    "`pip install --editable`. If it is generated or compiled, do the same, and "
-                    f"also commit the module. {_USE_BASELINE}"
+                    f"repository: {file}\nInstall the repository with `pip install --editable`, "
+                    f"which builds such modules within it. {_USE_BASELINE}"
                 )
         elif is_inside(file, rules.ignored):  # ignored by git
             raise UsageError(
@@ -148,7 +154,7 @@ class ImportAudit:
             )
         # The fork server tries to preload emucoll's modules under both their old and their new
         # names, so some of those are always missing.
-        if not module.startswith("emucoll.harness."):
+        if not module.startswith(("emucoll.harness.", "emucoll.torch_checkout")):
             self.missing.add(module)
 
     def _is_user_module(self, module: str) -> bool:

@@ -43,6 +43,8 @@ class RunRecord:
     undecided: RunResult | None = None
     """The first result of either side that a limit of emucoll has ended."""
     is_undecided_in_base: bool = False
+    base_of_undecided: RunResult | None = None
+    """The base's result, if the candidate's is the undecided one."""
     refusal: RunResult | None = None
     """The base's failure at an uneven or optional size, whatever the candidate's result is."""
     stores: tuple[StoreContent, StoreContent] | None = None
@@ -88,6 +90,7 @@ class RunRecord:
             if self.undecided is None:
                 self.undecided = base if candidate.ok else candidate
                 self.is_undecided_in_base = candidate.ok
+                self.base_of_undecided = None if candidate.ok else base
             return
         self.latest = candidate
         if base is not None and base.store_content and candidate.store_content:

@@ -8,9 +8,11 @@ from emucoll.harness.results.environment import read_environment
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.baselines import compared_metrics, to_baseline_run
+from emucoll.harness.scaling.check.borrowed_files import BorrowedFiles
 from emucoll.harness.scaling.check.change import Change
 from emucoll.harness.scaling.check.check_warnings import collect_warnings, loaded_files
 from emucoll.harness.scaling.check.checker import Checker
+from emucoll.harness.scaling.check.diff import read_diff
 from emucoll.harness.scaling.check.evidence import summarize_evidence
 from emucoll.harness.scaling.check.judging import TIMING_REPEATS
 from emucoll.harness.scaling.check.progress import Progress
@@ -52,10 +54,12 @@ def check(
     began = time.monotonic()
     here = working_tree()  # the candidate
     with ExitStack() as stack:
-        trees, base_name, change = [here], None, None
+        trees, base_name, change, borrowed = [here], None, None, None
         if revision is not None:
             base = stack.enter_context(temporary_worktree(here, revision))
-            change = Change(base, here)
+            assert base.revision is not None
+            borrowed = BorrowedFiles(spec, here, base, read_diff(base.top, base.revision, here.top))
+            change = Change(borrowed.changes(), here)
             if any(run.rules.has_private_files for run in spec.runs):
                 share_job_files(here.top, base.top)
             trees, base_name = [base, here], base.name
@@ -68,7 +72,7 @@ def check(
         if change is not None:
             change.coverage.base_marks.write(side_by_side.hook_folder(trees[0]))
             change.coverage.marks.write(side_by_side.hook_folder(here))
-        checker = Checker(spec, side_by_side, progress, baseline, force, change)
+        checker = Checker(spec, side_by_side, progress, baseline, force, change, borrowed)
         # This makes the runs. Failed gates are sorted first, then inconclusive ones.
         gates = sorted(checker.evaluate_gates(), key=lambda gate: _VERDICT_ORDER[gate.verdict])
         # Some of these need the base's files.

@@ -50,8 +50,8 @@ _MISSING_EVIDENCE = {
     EMULATION_GATE: _Missing(
         "emucoll could not finish some runs, so it cannot judge them.",
         ErrorCode.UNDECIDED,
-        "Give a longer --deadline. For a script, you can also use --until or fewer ranks. "
-        "`emucoll run` shows the whole error.",
+        "`emucoll run` shows the whole error. If a run lacked time, give a longer --deadline. For "
+        "a script, you can also use --until or fewer ranks.",
     ),
     COMPARISON_GATE: _Missing(
         "Nothing could be compared with the base.",

@@ -20,6 +20,7 @@ from typing import Any
 
 import psutil
 
+from emucoll import torch_checkout
 from emucoll.harness.runtime.script.messages import Fork, Reap
 from emucoll.harness.runtime.script.rank.branches import instrument
 from emucoll.harness.runtime.script.rank.frames import transparent
@@ -77,6 +78,7 @@ def serve() -> None:
     LINK.job = pickle.loads(control.recv(_MAX_MESSAGE_BYTES))
     stop_at = None if LINK.job.until is None else Breakpoint(parse_until(LINK.job.until))
     _watch_imports(stop_at)
+    torch_checkout.install()
     from emucoll.harness.runtime.script.rank import main
 
     main.install()

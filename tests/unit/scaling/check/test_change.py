@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from emucoll.harness.scaling.check.change import Change
+from emucoll.harness.scaling.check.diff import read_diff
 from emucoll.harness.scaling.check.worktrees import SideBySide, temporary_worktree, working_tree
 from tests.repositories import commit, write
 
@@ -42,7 +43,7 @@ def changed(base: dict[str, str], candidate: dict[str, str], *words: object) -> 
     write(Path.cwd(), candidate)
     here = working_tree()
     with temporary_worktree(here, "main") as old, SideBySide(here, [here]) as trees:
-        change = Change(old, here)
+        change = Change(read_diff(old.top, "main", here.top), here)
         change.coverage.marks.write(trees.hook_folder(here))
         environment = {**os.environ, "PYTHONPATH": str(trees.hook_folder(here))}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)

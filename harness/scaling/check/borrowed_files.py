@@ -1,0 +1,144 @@
+"""Gives the base those files of the working tree that it needs, but that git does not have.
+
+Both sides then have the same version of these files, which the verdict has to say.
+"""
+
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from emucoll import torch_checkout
+from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.formatting import name_some
+from emucoll.harness.scaling.check.builds import named_files
+from emucoll.harness.scaling.check.diff import NATIVE_ENDINGS, FileDiff
+from emucoll.harness.scaling.check.evidence import Observed
+from emucoll.harness.scaling.check.git import list_files
+from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.scaling.check.worktrees import Tree
+
+_CODE = re.compile(r"\.(py|so(\.\d+)*)$")
+_BUILD_SCRIPT = re.compile(r"(\.(sh|bash|py|mk|cmake)|^\w+)$")
+_GENERATOR_INPUTS = (*NATIVE_ENDINGS, ".pyx", ".proto", ".rs")
+_MAX_COPIED_BYTES = 64 << 20
+"""Larger files are linked. The private layer of scripts copies no more either."""
+
+
+class BorrowedFiles:
+    """What the base of one check has got from the working tree. Paths are relative to the top."""
+
+    def __init__(self, spec: CheckSpec, here: Tree, base: Tree, diffs: list[FileDiff]) -> None:
+        """Copy the files into the base. Raises UsageError if PyTorch lacks its binaries."""
+        self._here, self._base, self._diffs = here, base, diffs
+        self._tracked = set(list_files(here.top))
+        self._build_scripts = self._lend(_build_scripts(spec, here))
+        self._drivers: list[str] = []
+        self._generated: list[str] = []
+        self._uses_wheel = False
+        if any(run.rules.is_built for run in spec.runs):
+            return  # the base must not find the candidate's objects, or it would not build its own
+        if spec.has_default_gates:  # a check file may list new code beside old
+            self._drivers = self._lend(self._find_drivers(spec))
+        self._generated = self._lend(self._find_generated())
+        self._uses_wheel = torch_checkout.is_unbuilt(here.top / "torch")
+        if self._uses_wheel:
+            try:
+                for tree in (here, base):
+                    torch_checkout.find_wheel(tree.top / "torch")
+            except (ImportError, OSError) as error:
+                raise UsageError(str(error), error_code=ErrorCode.IMPORT_FAILED) from None
+
+    def changes(self) -> list[FileDiff]:
+        """Return the differences that are left between the two sides."""
+        shared = {self._here.top / name for name in (*self._drivers, *self._build_scripts)}
+        return [diff for diff in self._diffs if diff.new not in shared]
+
+    def _find_drivers(self, spec: CheckSpec) -> Iterator[Path]:
+        """Yield the files that the runs name, unless one may be the successor of a removed file."""
+        workload, folder = spec.runs[0].workload, self._here.folder
+        files = [folder / f"{name.replace('.', '/')}.py" for name in workload.user_modules]
+        if workload.source_file is not None:
+            files.append((folder / workload.source_file).resolve())
+        renamed = {diff.new for diff in self._diffs if diff.old is not None}
+        with_removals = {
+            self._here.top / diff.old.parent.relative_to(self._base.top)
+            for diff in self._diffs
+            if diff.new is None and diff.old is not None and diff.old.suffix == ".py"
+        }
+        return (file for file in files if file not in renamed and file.parent not in with_removals)
+
+    def _find_generated(self) -> Iterator[Path]:
+        """Yield the ignored modules and packages, and all that is ignored within a package."""
+        top = self._here.top
+        for name in list_files(top, "--others", "--ignored", "--exclude-standard", "--directory"):
+            path = top / name
+            if path.name == "__pycache__" or not (self._base.top / name).parent.is_dir():
+                continue
+            is_in_package = any(
+                f"{folder}/__init__.py" in self._tracked for folder in Path(name).parents
+            )
+            if is_in_package or _CODE.search(name) or (path / "__init__.py").exists():
+                yield path
+
+    def _lend(self, paths: Iterator[Path]) -> list[str]:
+        """Copy those paths that git and the base both lack, and return their names."""
+        names = []
+        for path in paths:
+            name = os.path.relpath(path, self._here.top)
+            copy = self._base.top / name
+            is_outside = not path.is_relative_to(self._here.top)
+            if is_outside or name in self._tracked or not path.exists() or os.path.lexists(copy):
+                continue
+            try:
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                _copy(path, copy)
+            except OSError as error:
+                raise UsageError(f"cannot copy {name} for the base: {error.strerror}") from None
+            names.append(name)
+        return names
+
+    def report(self, loaded: set[str], observed: Observed) -> None:
+        """Say what was not compared. `loaded` are the files that the candidate has imported."""
+        if scripts := [*self._drivers, *self._build_scripts]:
+            observed.limits.append(
+                f"Both sides ran the working tree's {name_some(scripts)}, which git does not have."
+            )
+        if self._drivers and loaded and loaded.isdisjoint(self._tracked):
+            observed.has_compared_nothing = True
+        if self._generated:
+            observed.limits.append(
+                f"The base got {name_some(self._generated)} from the candidate, because git "
+                "ignores such files. A change to them is not compared."
+            )
+        if self._uses_wheel:
+            observed.limits.append("Both sides ran with the binaries of the installed PyTorch.")
+        changed = [diff.new for diff in self._diffs if diff.new is not None]
+        sources = [path.name for path in changed if path.suffix in _GENERATOR_INPUTS]
+        has_used_generated = any(file.startswith(tuple(self._generated)) for file in loaded)
+        if sources and (self._uses_wheel or has_used_generated):
+            observed.lost.append(
+                f"{name_some(sources)} changed, but both sides ran the same generated or compiled "
+                "code."
+            )
+
+
+def _build_scripts(spec: CheckSpec, here: Tree) -> Iterator[Path]:
+    for command in dict.fromkeys(run.build for run in spec.runs if run.build):
+        for file in named_files(command, here.folder):
+            if _BUILD_SCRIPT.search(file.name):
+                yield file
+
+
+def _copy(path: Path, copy: Path) -> None:
+    """Copy a file or a folder of code, so that the base cannot change the user's own."""
+    if path.is_dir() and not path.is_symlink() and any(map(_CODE.search, os.listdir(path))):
+        copy.mkdir()
+        for entry in path.iterdir():
+            if entry.name != "__pycache__":
+                _copy(entry, copy / entry.name)
+    elif path.is_file() and path.stat().st_size <= _MAX_COPIED_BYTES:
+        shutil.copy2(path, copy)
+    else:
+        copy.symlink_to(path)

@@ -1,0 +1,67 @@
+"""Judges a script that a limit of emucoll has stopped, by the collectives that it had made."""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.script_lines import SCRIPT_QUANTITY_BY_COUNT, LineCost, line_costs
+from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
+from emucoll.harness.scaling.check.records import RunRecord
+from emucoll.harness.scaling.check.schema import GateResult
+from emucoll.harness.scaling.check.scripts import ScriptLines, blame_script_line
+from emucoll.harness.scaling.check.spec import Gate
+
+_METRIC = "script.collectives"
+
+
+def judge_stopped(gates: Sequence[Gate], records: Sequence[RunRecord]) -> list[GateResult]:
+    """Return a failed gate if the candidate had exceeded the base's count before it stopped. A run
+    that has stopped cannot pass a gate.
+    """
+    for record in records:
+        for gate in gates:
+            if _METRIC in gate.metrics:
+                for result in _judge(gate, record):
+                    if result.verdict == "fail":
+                        return [result]
+    return []
+
+
+def _judge(gate: Gate, record: RunRecord) -> Iterator[GateResult]:
+    base, candidate = record.base_of_undecided, record.undecided
+    if base is None or base.script is None or candidate is None or candidate.script is None:
+        return
+    if not base.ok and not _have_same_stop(base, candidate):
+        return  # the base might have made as many calls, if it had got as far
+    nranks, count = record.run.spec.nranks, SCRIPT_QUANTITY_BY_COUNT[_METRIC].of
+    for before, after in _comparable_parts(line_costs(base.script), line_costs(candidate.script)):
+        values = Values([sum(map(count, before))], [sum(map(count, after))])
+        result = judge(gate, MetricSeries(_METRIC, "", record.series, {nranks: values}))
+        note = "The candidate made these calls before emucoll had to stop it."
+        result = replace(result, note=note, command=record.run.command())
+        yield blame_script_line(gate, result, {nranks: ScriptLines([before], [after])})
+
+
+def _comparable_parts(
+    base: list[LineCost], candidate: list[LineCost]
+) -> Iterator[tuple[list[LineCost], list[LineCost]]]:
+    """Yield all lines, and then those of the functions that the candidate had reached. That needs
+    the base to have these functions, since calls may have moved into a new one.
+    """
+    yield base, candidate
+    reached = {line.function for line in candidate if line.collectives}
+    if reached <= {line.function for line in base if line.collectives}:
+        yield [line for line in base if line.function in reached], candidate
+
+
+def _have_same_stop(base: RunResult, candidate: RunResult) -> bool:
+    """Return whether both have raised the same error from the same code, wherever that is."""
+    stops = []
+    for result in (base, candidate):
+        error = result.error
+        if error is None or error.code != ErrorCode.UNDECIDED or not error.traceback:
+            return False
+        stops.append([line for line in error.traceback if not line.startswith("  File ")])
+    return stops[0] == stops[1]

@@ -1,0 +1,97 @@
+"""`check` works in a checkout as it is, with files that git does not have."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.cli.command import Commands, Ended
+from tests.repositories import commit, write
+from tests.small_nccl import BUILD_COMMAND, SOURCES
+
+pytestmark = [pytest.mark.timeout(300)]
+RENDEZVOUS = """\
+from mine import keys_pb2
+from mine.generated.v1 import values
+
+
+def join(store, rank, world_size):
+    store.set(f"{keys_pb2.PREFIX}/{rank}", values.READY)
+"""
+IGNORED = {"mine/keys_pb2.py": "PREFIX = 'a'\n", "mine/generated/v1/values.py": "READY = '1'\n"}
+DRIVER = {"driver.py": "from mine.rendezvous import join as main\n"}
+CHECK_FILE = """
+[[runs]]
+np = 4
+program = "mine.rendezvous:join"
+world = "virtual"
+cluster = "ethernet-64"
+
+[[gates]]
+exact = "ranks.requests"
+"""
+
+
+@pytest.fixture
+def top(tmp_path: Path) -> Path:
+    files = {"mine/__init__.py": "", "mine/rendezvous.py": RENDEZVOUS, "keys.proto": ""}
+    files |= {".gitignore": "*_pb2.py\ngenerated/\n__pycache__\n", "check.toml": CHECK_FILE}
+    commit(tmp_path / "repository", files | IGNORED)
+    return tmp_path / "repository"
+
+
+def check(emucoll: Commands, top: Path, *options: object) -> Ended:
+    return emucoll("check", *options, "--base", "main", "--json", cwd=top)
+
+
+def test_the_base_gets_generated_modules_whose_source_must_not_change(
+    emucoll: Commands, top: Path
+) -> None:
+    ended = check(emucoll, top, "check.toml")
+    assert ended.exit_code == 0, ended.error
+    assert any("mine/keys_pb2.py" in sentence for sentence in ended.document["not_checked"])
+    write(top, {"keys.proto": "message Key {}\n"})
+    ended = check(emucoll, top, "check.toml")
+    assert ended.exit_code == 4 and "keys.proto changed" in ended.error["evidence"]
+    assert all((top / name).read_text() == text for name, text in IGNORED.items())
+
+
+@pytest.mark.ci
+def test_a_driver_need_not_be_committed(emucoll: Commands, top: Path) -> None:
+    write(top, {**DRIVER, "mine/rendezvous.py": f"{RENDEZVOUS}    assert rank < 12\n"})
+    ended = check(emucoll, top, "--program", "driver:main", "--max-np", 128)
+    assert ended.exit_code == 1
+    assert ended.document["gates"][0]["changed_line"] == "mine/rendezvous.py:7"
+    assert "driver.py" in ended.document["loaded"]["base"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_new_code_is_not_compared_with_itself(
+    emucoll: Commands, top: Path, is_renamed: bool
+) -> None:
+    if is_renamed:
+        commit(top, DRIVER)
+        (top / "driver.py").rename(top / "new.py")
+    else:
+        write(top, {"new.py": "def main(store, rank, world_size):\n    store.add('a', 1)\n"})
+    ended = check(emucoll, top, "--program", "new:main", "--max-np", 128)
+    assert (ended.exit_code, ended.error["code"]) == (4, "nothing-to-compare")
+
+
+@pytest.mark.ci
+def test_a_base_is_built_once_by_an_ignored_script(emucoll: Commands, tmp_path: Path) -> None:
+    top, log = tmp_path / "nccl", tmp_path / "builds"
+    table = 'np = 2\nlibrary = "small.a"\nbuild = "sh build.sh"'
+    files = {source.name: source.read_text() for source in SOURCES.glob("*.c")}
+    files["check.toml"] = f'[[runs]]\n{table}\n[[gates]]\nexact = "library.gpu_calls"\n'
+    commit(top, {**files, ".gitignore": "/build*\n*.[oa]\n"})
+
+    def builds_of_base(script: str) -> int:
+        write(top, {"build.sh": f"pwd >> {log}\n{script}"})
+        log.write_text("")
+        ended = check(emucoll, top, "check.toml")
+        assert ended.exit_code == 0, ended.error
+        return sum(folder != str(top) for folder in log.read_text().splitlines())
+
+    scripts = [BUILD_COMMAND, BUILD_COMMAND, f"FLAGS=-O0\n{BUILD_COMMAND}"]
+    assert list(map(builds_of_base, scripts)) == [1, 0, 1]

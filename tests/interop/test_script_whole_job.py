@@ -1,0 +1,93 @@
+"""`check` of real scripts: work that moves to all ranks, stopped runs, and PyTorch's checkout."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.interop.fetch import TORCH, fetch_torch
+from tests.interop.script_runs import PREAMBLE, Scripts
+from tests.repositories import commit, write
+
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+READS_GUESS = "ids = [None] * n; dist.all_gather_object(ids, os.urandom(4)[0] + os.getpid())\n"
+
+
+def failed_gates(folder: Path, base: str, candidate: str, *options: object) -> dict[str, Any]:
+    scripts = Scripts(folder)
+    commit(scripts.folder, {"train.py": PREAMBLE + base, "settings.json": "{}"})
+    scripts.write(candidate)
+    ended = scripts.command("check", "--script", "train.py", "--base", "main", *options)
+    return {gate["metric"]: gate for gate in ended.document["gates"] if gate["verdict"] == "fail"}
+
+
+def test_what_the_whole_job_receives_and_changes(tmp_path: Path) -> None:
+    body = """
+        own = torch.zeros(5, device="cuda")
+        parts = [own.clone() for _ in range(n)]
+        dist.gather(own, parts if rank == 0 else None)
+        dist.all_gather(parts, own)
+        os.makedirs("out", exist_ok=True)
+        open(f"out/{rank}.log", "w").close()
+    """
+    script = Scripts(tmp_path).run(body, "--real-ranks", "0,1,63", np=64).document["script"]
+    assert [call["received_bytes"] for call in script["collectives"]] == [64 * 20, 64 * 64 * 20]
+    changes = {row["location"]: row["same_path_changes"] for row in script["storage"]}
+    assert changes == {"train.py:8": 64, "train.py:9": 0}
+
+
+@pytest.mark.full
+def test_a_folder_that_all_ranks_create_fails_but_not_a_file_that_they_read(tmp_path: Path) -> None:
+    create, read = "os.makedirs('out', exist_ok=True)\n", "open('settings.json').read()\n"
+    gates = failed_gates(tmp_path, f"if rank == 0: {create}", create + read, "-np", 8192)
+    assert {name: gate["location"] for name, gate in gates.items()} == {
+        "job.same_path_changes": "train.py:4"
+    }
+
+
+@pytest.mark.full
+def test_a_run_that_stops_on_a_guess_is_judged_by_its_collectives(tmp_path: Path) -> None:
+    stop = f"{READS_GUESS}assert not ids\n"
+    base, candidate = (f"for _ in range({count}): dist.barrier()\n{stop}" for count in (1, 30))
+    gates = failed_gates(tmp_path, base, candidate, "-np", 64, "--real-ranks", "0,1")
+    assert gates["script.collectives"]["location"] == "train.py:4"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("mistake", "exit_code", "text"),
+    [
+        ("dist.barrier(timout=3)", 1, "timout"),
+        ("dist.all_reduce(torch.ones(1))", 1, "cpu"),
+        ("torch.multiprocessing.get_context('spawn').Manager()", 1, "__main__"),
+        ("ids[3].upper()", 4, "cannot tell"),
+    ],
+)
+def test_an_error_that_no_guess_can_cause_is_the_scripts(
+    tmp_path: Path, mistake: str, exit_code: int, text: str
+) -> None:
+    ended = Scripts(tmp_path).run(READS_GUESS + mistake, "--real-ranks", "0,1", np=64)
+    assert ended.exit_code == exit_code and text in ended.error["what"], ended.error
+
+
+@pytest.mark.full
+def test_a_checkout_of_pytorch_runs_with_the_binaries_of_the_wheel(tmp_path: Path) -> None:
+    scripts = Scripts(tmp_path)
+    scripts.environment()  # skips the test if there is no PyTorch
+    top, file = scripts.folder, "torch/distributed/collective_utils.py"
+    built = shutil.ignore_patterns("*.so*", "lib", "bin", "include", "test", "__pycache__")
+    for package in ("torch", "torchgen", "functorch"):
+        shutil.copytree(fetch_torch() / package, top / package, ignore=built)
+    (top / "torch/version.py").unlink()
+    project = {"pyproject.toml": '[project]\nname = "torch"\n', "version.txt": f"{TORCH}a0\n"}
+    commit(top, {**project, ".gitignore": "__pycache__\ncache\n"})
+    source = (top / file).read_text()
+    write(top, {file: f"{source}for _ in range(40): dist.barrier()\n"})
+    driver = scripts.write("import torch.distributed.collective_utils")
+    command = "check", "--script", driver, "-np", 64, "--base", "main"
+    ended = scripts.command(*command)
+    assert ended.exit_code == 1, ended.error
+    assert ended.document["gates"][0]["location"] == f"{file}:{len(source.splitlines()) + 1}"
+    write(top, {"version.txt": "2.99.0a0\n"})
+    assert "a wheel of PyTorch 2.99" in scripts.command(*command).error["what"]
