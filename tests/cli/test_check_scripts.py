@@ -22,6 +22,7 @@ from emucoll.harness.results.script import (
     ScriptStorage,
     ScriptStoreCall,
 )
+from emucoll.harness.scaling.check.run_maker import RunMaker
 from emucoll.harness.scaling.check.worktrees import SideBySide, Tree
 from tests.cli.command import Ended
 from tests.cli.in_process import in_process
@@ -391,3 +392,19 @@ def test_a_program_on_each_rank_is_inconclusive_and_one_on_each_host_is_named(ch
     ended = check(by_one, starts(lambda n: n // 8))
     assert ended.exit_code == 0
     assert any("train.py:2 were counted" in text for text in ended.document["not_checked"])
+
+
+def test_narrow_failure_without_time_for_its_repeats_is_inconclusive(
+    check: Check, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runs_of_base = []
+
+    def base(n: int) -> RunResult:
+        runs_of_base.append(n)
+        return ran(cpu_s=42.0)
+
+    sides = above(4096, base), above(4096, lambda _: ran(cpu_s=65.0))
+    assert check(*sides).exit_code == 1
+    runs_of_base.clear()
+    monkeypatch.setattr(RunMaker, "is_out_of_time", lambda _: bool(runs_of_base))
+    assert not_passed(check(*sides))["script.cpu_s"]["verdict"] == "inconclusive"

@@ -202,11 +202,11 @@ class Judge:
             due = [record for record in measured if len(record.candidate) < limit]
             if due and self.is_settled:
                 return None
-            if (
-                not due
-                or any(record.has_stopped for record in group)
-                or self._runs.is_out_of_time()
-            ):
+            if not due or any(record.has_stopped for record in group):
+                break
+            if self._runs.is_out_of_time():
+                note = "The deadline left no time for the repeats that would rule out noise."
+                result = replace(result, verdict="inconclusive", note=note, location=None)
                 break
             for record in due:
                 self._runs.run_once(record)
