@@ -26,6 +26,8 @@ _OWN_FILES = ("<frozen", _PACKAGE + os.sep)
 """The beginnings of the file names of emucoll's own modules and of Python's built-in ones."""
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 """The folder of Python's standard library."""
+IMPORT_HOOK_PREFIX = "emucoll-imports-"
+"""How the name of the temporary folder begins into which a check copies its import hook."""
 _IN_PACKAGES = re.compile(r".*/(?:site|dist)-packages/(.+)")
 _CONFIGURATIONS = (".toml", ".yaml", ".yml", ".py")
 """An argument with another ending, such as `.json`, may well be a file that the script writes."""

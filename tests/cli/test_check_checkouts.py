@@ -55,6 +55,20 @@ def test_the_base_gets_generated_modules_whose_source_must_not_change(
     assert all((top / name).read_text() == text for name, text in IGNORED.items())
 
 
+def test_the_base_neither_runs_nor_changes_the_working_trees_files(
+    emucoll: Commands, top: Path
+) -> None:
+    overwrite = "    open('mine/generated/notes', 'w').close()\n"
+    commit(top, {"mine/rendezvous.py": RENDEZVOUS + overwrite})
+    (top / "mine/link_pb2.py").symlink_to("rendezvous.py")
+    files = {"mine/rendezvous.py": f"{RENDEZVOUS}    store.add('more', 1)\n"}
+    files["check.toml"] = CHECK_FILE.replace("rendezvous", "link_pb2")
+    write(top, {**files, "mine/generated/notes": "mine"})
+    gate = check(emucoll, top, "check.toml").document["gates"][0]
+    assert (gate["verdict"], gate["candidate"] - gate["base"]) == ("fail", 4)
+    assert (top / "mine/generated/notes").read_text() == "mine"
+
+
 @pytest.mark.ci
 def test_a_driver_need_not_be_committed(emucoll: Commands, top: Path) -> None:
     write(top, {**DRIVER, "mine/rendezvous.py": f"{RENDEZVOUS}    assert rank < 12\n"})

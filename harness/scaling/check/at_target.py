@@ -105,7 +105,7 @@ def judge_profiles(profiles: Profiles, gates: ProfileGates) -> Iterator[GateResu
     reason = undecided[-1].evidence if undecided else None
     size = min(map(largest_fitted_size, (profiles.base, profiles.candidate)))
     if size < MIN_SIZE and not has_finished(profiles.candidate):
-        reason = f"A projection needs {MIN_SIZE} ranks, but only {size} were simulated."
+        reason = f"A projection needs {MIN_SIZE} ranks, but the profile had time for only {size}."
     for result in results:
         # A cost that fits no curve may be the regression, or may hide it.
         if reason is not None and result.verdict == "pass" and result.metric != MEMORY:

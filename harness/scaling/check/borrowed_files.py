@@ -3,6 +3,7 @@
 Both sides then have the same version of these files, which the verdict has to say.
 """
 
+import itertools
 import os
 import re
 import shutil
@@ -16,14 +17,15 @@ from emucoll.harness.scaling.check.builds import named_files
 from emucoll.harness.scaling.check.diff import NATIVE_ENDINGS, FileDiff
 from emucoll.harness.scaling.check.evidence import Observed
 from emucoll.harness.scaling.check.git import list_files
+from emucoll.harness.scaling.check.import_hook import is_inside
 from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.check.worktrees import Tree
 
 _CODE = re.compile(r"\.(py|so(\.\d+)*)$")
 _BUILD_SCRIPT = re.compile(r"(\.(sh|bash|py|mk|cmake)|^\w+)$")
-_GENERATOR_INPUTS = (*NATIVE_ENDINGS, ".pyx", ".proto", ".rs")
+_GENERATOR_INPUTS = (*NATIVE_ENDINGS, ".pyx", ".rs", ".proto", ".thrift", ".in", ".j2", ".jinja")
 _MAX_COPIED_BYTES = 64 << 20
-"""Larger files are linked. The private layer of scripts copies no more either."""
+"""The private layer of scripts copies no larger file either."""
 
 
 class BorrowedFiles:
@@ -79,7 +81,8 @@ class BorrowedFiles:
             is_in_package = any(
                 f"{folder}/__init__.py" in self._tracked for folder in Path(name).parents
             )
-            if is_in_package or _CODE.search(name) or (path / "__init__.py").exists():
+            is_module = _CODE.search(name) or (path / "__init__.py").exists()
+            if is_module or (is_in_package and not _is_bulk_data(path)):
                 yield path
 
     def _lend(self, paths: Iterator[Path]) -> list[str]:
@@ -93,11 +96,30 @@ class BorrowedFiles:
                 continue
             try:
                 copy.parent.mkdir(parents=True, exist_ok=True)
-                _copy(path, copy)
+                self._copy(path, copy)
             except OSError as error:
                 raise UsageError(f"cannot copy {name} for the base: {error.strerror}") from None
             names.append(name)
         return names
+
+    def _copy(self, path: Path, copy: Path) -> None:
+        """Copy a file or a folder, so that the base can neither see nor change the user's own."""
+        if path.is_symlink():
+            target = path.resolve()
+            if target.is_relative_to(self._here.top):  # each side has its own version of that
+                target = self._base.top / target.relative_to(self._here.top)
+                if not list_files(self._here.top, "--", str(path.resolve())):
+                    self._lend(iter([path.resolve()]))
+            copy.symlink_to(target)
+        elif path.is_dir():
+            copy.mkdir()
+            for entry in path.iterdir():
+                if entry.name != "__pycache__" and not os.path.lexists(copy / entry.name):
+                    self._copy(entry, copy / entry.name)
+        elif path.is_file() and path.stat().st_size <= _MAX_COPIED_BYTES:
+            shutil.copy2(path, copy)
+        elif _CODE.search(path.name):  # a large library, which is only read
+            copy.symlink_to(path)
 
     def report(self, loaded: set[str], observed: Observed) -> None:
         """Say what was not compared. `loaded` are the files that the candidate has imported."""
@@ -116,7 +138,10 @@ class BorrowedFiles:
             observed.limits.append("Both sides ran with the binaries of the installed PyTorch.")
         changed = [diff.new for diff in self._diffs if diff.new is not None]
         sources = [path.name for path in changed if path.suffix in _GENERATOR_INPUTS]
-        has_used_generated = any(file.startswith(tuple(self._generated)) for file in loaded)
+        has_used_generated = any(
+            is_inside(file, self._generated) and "version" not in os.path.basename(file)
+            for file in loaded
+        )
         if sources and (self._uses_wheel or has_used_generated):
             observed.lost.append(
                 f"{name_some(sources)} changed, but both sides ran the same generated or compiled "
@@ -131,14 +156,13 @@ def _build_scripts(spec: CheckSpec, here: Tree) -> Iterator[Path]:
                 yield file
 
 
-def _copy(path: Path, copy: Path) -> None:
-    """Copy a file or a folder of code, so that the base cannot change the user's own."""
-    if path.is_dir() and not path.is_symlink() and any(map(_CODE.search, os.listdir(path))):
-        copy.mkdir()
-        for entry in path.iterdir():
-            if entry.name != "__pycache__":
-                _copy(entry, copy / entry.name)
-    elif path.is_file() and path.stat().st_size <= _MAX_COPIED_BYTES:
-        shutil.copy2(path, copy)
-    else:
-        copy.symlink_to(path)
+def _is_bulk_data(path: Path) -> bool:
+    """Return whether a file or a folder is too large to copy, before any code shows up in it."""
+    size = 0
+    for entry in itertools.chain([path], () if path.is_symlink() else path.rglob("*")):
+        if _CODE.search(entry.name):
+            return False
+        size += entry.lstat().st_blocks * 512
+        if size > _MAX_COPIED_BYTES:
+            return True
+    return False

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import signal
 import subprocess
 import tempfile
@@ -39,8 +40,10 @@ class BuildFailed(UsageError):
 def named_files(command: str, folder: Path) -> list[Path]:
     """Return the existing files that a shell command names, if it runs in `folder`."""
     words = re.findall(r"""[^\s;&|()<>='"]+""", command)
+    with suppress(ValueError):  # the shell will complain about the quotes
+        words += shlex.split(command)
     paths = (Path(os.path.normpath(folder / os.path.expanduser(word))) for word in words)
-    return [path for path in paths if os.path.isfile(path)]
+    return [path for path in dict.fromkeys(paths) if os.path.isfile(path)]
 
 
 def build(tree: Tree, runs: Sequence[Run], progress: Callable[[str, float], None]) -> None:

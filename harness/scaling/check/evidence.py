@@ -79,7 +79,9 @@ def judge_evidence(spec: CheckSpec, observed: Observed, change: Change | None) -
     """Return an inconclusive gate for each kind of evidence that a pass lacks."""
     gates = []
     if observed.was_interrupted:
-        note = f"The check was interrupted before it had judged {spec.target:,} ranks."
+        note = (
+            f"The check was interrupted before it had judged {spec.max_np or spec.target:,} ranks."
+        )
         gates.append(replace(_gate(INTERRUPTION_GATE, [note]), of="profiles"))
     if observed.unfinished:
         gates.append(_gate(EMULATION_GATE, observed.unfinished))

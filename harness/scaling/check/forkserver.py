@@ -58,7 +58,8 @@ def serve() -> None:
             return
         os.write(answers, b"%d\n" % pid)
         _, status = os.waitpid(pid, 0)
-        os.write(answers, b"%d\n" % os.waitstatus_to_exitcode(status))
+        with suppress(BrokenPipeError):  # the check has been interrupted
+            os.write(answers, b"%d\n" % os.waitstatus_to_exitcode(status))
 
 
 def _start_worker_forkserver() -> None:

@@ -96,8 +96,9 @@ class ImportAudit:
         # The remaining event is "loaded".
         elif self.rules.is_in_checkout(file):
             self.files.add(os.path.relpath(file, self.rules.top))
-        # All checkouts may share a generated _version.py.
-        elif not (is_version_module(module) or self._is_borrowed(file)):
+        elif self._is_borrowed(file):
+            self.files.add(os.path.relpath(file, self.rules.working_tree))
+        elif not is_version_module(module):  # all checkouts may share a generated _version.py
             self._check_third_party(module, file)
 
     def _is_borrowed(self, file: str) -> bool:

@@ -43,21 +43,22 @@ class _Missing(NamedTuple):
 
 _MISSING_EVIDENCE = {
     INTERRUPTION_GATE: _Missing(
-        "The check was interrupted before the target was judged.",
+        "The check was interrupted before its largest runs were judged.",
         ErrorCode.INTERRUPTED,
-        "Run the check again. With --max-np, it is quicker.",
+        "Run the check again. A small --max-np makes it quicker.",
     ),
     EMULATION_GATE: _Missing(
         "emucoll could not finish some runs, so it cannot judge them.",
         ErrorCode.UNDECIDED,
         "`emucoll run` shows the whole error. If a run lacked time, give a longer --deadline. For "
-        "a script, you can also use --until or fewer ranks.",
+        "a script, you can also use --until. If it lacked memory, use fewer ranks or a larger "
+        "machine.",
     ),
     COMPARISON_GATE: _Missing(
         "Nothing could be compared with the base.",
         ErrorCode.NOTHING_TO_COMPARE,
-        "The warnings name what the base lacks. If your change only adds or renames that code, "
-        "add --inconclusive pass.",
+        "The warnings name what the base lacks. To merge new code without a comparison, add "
+        "--inconclusive pass. If you have renamed it, commit that by itself, and make it the base.",
     ),
     TARGET_GATE: _Missing(
         "The candidate did not finish the target.",

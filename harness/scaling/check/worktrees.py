@@ -48,6 +48,7 @@ from emucoll.harness.scaling.check.target_runs import has_finished, largest_fitt
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.spec.workloads import workload_of
+from emucoll.source_files import IMPORT_HOOK_PREFIX
 
 Result = TypeVar("Result", RunResult, ProfileResult)
 _PRELOADED = (
@@ -192,7 +193,7 @@ class SideBySide:
         if self._needs_engine:  # otherwise each tree would compile it, without a word
             load_engine("worker")
         with ExitStack() as stack:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="emucoll-imports-"))
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix=IMPORT_HOOK_PREFIX))
             for number, (tree, audit) in enumerate(self.imports.items()):
                 self._hook_folders[tree] = Path(folder).resolve() / str(number)
                 audit.write_hook(self._hook_folders[tree])

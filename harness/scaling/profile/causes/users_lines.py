@@ -17,7 +17,7 @@ import emucoll
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.scaling.profile.source_lines import definition_of
 from emucoll.sim.causes.trail import Line
-from emucoll.source_files import is_users_file
+from emucoll.source_files import IMPORT_HOOK_PREFIX, is_users_file
 
 MAX_CALLERS = 24
 """The most calling lines that are kept, so that a recursion cannot make a stack for each depth."""
@@ -43,7 +43,7 @@ class Owner(Enum):
 @cache
 def owner_of(file: str) -> Owner:
     """Return whose code a file has."""
-    if file.startswith(_EMULATED_FILES):
+    if file.startswith(_EMULATED_FILES) or os.sep + IMPORT_HOOK_PREFIX in file:
         return Owner.EMULATION
     # Generated code, such as a dataclass's __init__, has no source to point to.
     is_opaque = file.startswith("<") or f"{os.sep}numpy{os.sep}" in file
