@@ -169,7 +169,9 @@ class Change:
         ]
         for path, hunk in sorted(hunks, key=lambda each: -len(each[1].added + each[1].removed)):
             if path is not None and not all(map(_NATIVE_COMMENT.match, hunk.added + hunk.removed)):
-                function = _NATIVE_FUNCTION.search(hunk.heading)
+                # The heading of a hunk that adds a whole function is the function before it.
+                heads = [*(line for line in hunk.added if line[:1].isalpha()), hunk.heading]
+                function = next(filter(None, map(_NATIVE_FUNCTION.search, heads)), None)
                 yield ChangedLine(self._location(path, hunk.start or 1), function and function[1])
 
 

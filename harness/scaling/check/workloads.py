@@ -192,6 +192,12 @@ def _algorithm_options(spec: Spec) -> list[str]:
     return options if is_path(spec.formation) else []
 
 
+def _explain_without_log(error: RunError) -> str:
+    """The end of a library's log is too long for a verdict. `emucoll run` shows it."""
+    is_log = "\n" in (error.evidence or "")
+    return _with_detail(error.what, error.cause or (None if is_log else error.evidence))
+
+
 def _explain_in_sentences(error: RunError) -> str:
     return " ".join(as_sentence(part) for part in (error.what, error.evidence, error.cause) if part)
 
@@ -263,8 +269,7 @@ _LIBRARY = WorkloadCheck(
     library_defaults.check_at_target,
     library_defaults.verified,
     unchecked=library_defaults.unchecked,
-    # The evidence is only a log, which says less than the cause.
-    explain=lambda error: _with_detail(error.what, error.cause or error.evidence),
+    explain=_explain_without_log,
     locate=lambda result: None if result.error is None else result.error.function,
     runs_beside_base=lambda spec: spec.real_ranks == (0,),  # one process has the job's size
     is_built=True,

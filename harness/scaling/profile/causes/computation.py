@@ -209,7 +209,7 @@ def _measure_again(
 
 def _share_of_ranks(sizes: Mapping[int, _Observation], meters: Mapping[int, TimeMeter]) -> float:
     """Return the share of the ranks that execute a line, from a size at which all were watched."""
-    all_watched = [n for n in sizes if len(meters[n].uses()) == n]
+    all_watched = [n for n in sizes if meters[n].watched_count == n]
     return sizes[max(all_watched)].share_of_ranks if all_watched else 1.0
 
 

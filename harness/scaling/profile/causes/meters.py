@@ -97,6 +97,11 @@ class LineMeter(Meter, ABC):
         self.unfinished: set[int] = set()
         """The ranks that have executed too many lines to count them all."""
 
+    @property
+    def watched_count(self) -> int:
+        """The number of ranks that have been watched."""
+        return len(self._uses)
+
     def uses(self) -> dict[int, list[LineUse]]:
         """Return the lines of each watched rank."""
         return {

@@ -67,7 +67,7 @@ def test_improvement_and_unchanged_bottleneck_pass() -> None:
 def test_a_projection_from_very_small_sizes_passes_nothing() -> None:
     gates = gates_of(HEALTHY, HEALTHY)
     assert (gates[WAITING].verdict, gates[COMPUTATION].verdict) == ("inconclusive", "inconclusive")
-    assert "only 32 were simulated" in str(gates[WAITING].note)
+    assert "time for only 32" in str(gates[WAITING].note)
 
 
 def gates_at_target(

@@ -172,6 +172,9 @@ def test_changed_line_of_a_library_has_its_function() -> None:
     with changed({"boot.cc": source}, {"boot.cc": candidate}, "-c", "") as change:
         assert change.nearest_line("root", is_native=True) == ("boot.cc:6", "root")
         assert change.nearest_line("first", is_native=True) == ("boot.cc:2", "first")
+    candidate = source.replace("void* root", "void show(int n) {\n  log(n);\n}\n\nvoid* root")
+    with changed({}, {"boot.cc": candidate}, "-c", "") as change:
+        assert change.nearest_line(None, is_native=True) == ("boot.cc:5", "show")
 
 
 @pytest.mark.parametrize(
