@@ -63,8 +63,8 @@ _MISSING_EVIDENCE = {
     TARGET_GATE: _Missing(
         "The candidate did not finish the target.",
         ErrorCode.UNDECIDED,
-        "If the run lacked time, give it a larger --budget. To accept a pass for a smaller job, "
-        "use --max-np.",
+        "If the run lacked time, give it a larger --budget. If it lacked memory, use a larger "
+        "machine. To accept a pass for a smaller job, use --max-np.",
     ),
     LOSS_GATE: _Missing(
         "emucoll can check less of the candidate than of the base.",

@@ -54,7 +54,13 @@ _DUMPED_FRAME = re.compile(r'File "(.+)", line (\d+) in (.+)')
 def memory_limit_bytes() -> int:
     """Return how much memory a sampled run may use."""
     free_bytes = free_memory(read_machine())
-    return MAX_BYTES if free_bytes is None else min(MAX_BYTES, int(_MEMORY_SHARE * free_bytes))
+    limits = [MAX_BYTES]
+    if free_bytes is not None:
+        limits.append(int(_MEMORY_SHARE * free_bytes))
+    address_space, _ = resource.getrlimit(resource.RLIMIT_AS)  # `ulimit -v`
+    if address_space != resource.RLIM_INFINITY:
+        limits.append(address_space)
+    return min(limits)
 
 
 class SampledRun:
