@@ -308,7 +308,10 @@ def _fit_each_s(sizes: Mapping[int, _Observation], speed: _Speed | None, target:
     # A few microseconds that do not grow clearly are noise, and not worth an undecided answer.
     is_notable = is_large or (curve.estimate(target).is_supported and len(clear) > 3)
     times_s = [seen.each_s for seen in sizes.values()]
-    if curve.order.power > 0 and is_notable and _rises_beyond_noise(times_s):
+    # An `await` that just exceeds its allowance would otherwise seem to rise from nothing.
+    resuming_s = _RESUMPTION_S * last.use.resumptions / last.use.count
+    rises = _rises_beyond_noise([time_s + resuming_s for time_s in times_s])
+    if curve.order.power > 0 and is_notable and rises:
         return curve
     return term(min(times_s[-MIN_POINTS:]), spread=_TIMING_SPREAD)
 
