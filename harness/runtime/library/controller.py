@@ -256,8 +256,9 @@ class LibraryController:
 
     async def _report_idleness(self) -> None:
         if self._ends_when_idle:
-            # The impersonator works in this process.
-            await wait_until_idle([os.getpid(), *self._seen.pids.values()])
+            # An impersonator works in this process. Watching hundreds of ranks is no such work.
+            own = [] if self.impersonator is None else [os.getpid()]
+            await wait_until_idle([*own, *self._seen.pids.values()])
             self.on_trouble(Trouble(kind="idle"))
 
     async def _wait_for_verification(self) -> None:
