@@ -173,7 +173,8 @@ def test_default_gates_judge_megatrons_gather_of_the_common_state(
     if verdict == "fail":
         gates = gates_by_metric(ended)
         failed = {metric for metric, gate in gates.items() if gate["verdict"] == "fail"}
-        assert {"script.collective_bytes", "script.cpu_s", "script.peak_rss_bytes"} <= failed
+        # The count is certain, so the gates on CPU time and memory get no repeats.
+        assert failed == {"script.collective_bytes"}
         lines = (package.parent / VALIDATION).read_text().splitlines()
         file, _, number = gates["script.collective_bytes"]["location"].partition(":")
         assert file == VALIDATION

@@ -25,6 +25,7 @@ from emucoll.harness.scaling.check.schema import (
     GateResult,
 )
 from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.scaling.check.target_runs import is_broken_run
 from emucoll.harness.scaling.check.workloads import rules_of
 from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.scaling.profile.verdict import describe_unfinished
@@ -177,11 +178,14 @@ def describe_missing(
             f"{describe_unfinished(run)} The base {base}. To try it by itself, use "
             f"`{observed.target_command}`."
         )
+    has_failed = any(gate.verdict == "fail" for gate in gates)
+    if has_failed and run.outcome == "too-slow" and not any(map(is_broken_run, gates)):
+        yield f"{describe_unfinished(run)} To try it by itself, use `{observed.target_command}`."
     if has_passed:
         yield from observed.old_failures
     if has_passed and "candidate" in observed.unverified:
         yield observed.unverified["candidate"]
-    if not any(gate.verdict == "fail" for gate in gates) and evidence.changed_lines_not_run:
+    if not has_failed and evidence.changed_lines_not_run:
         lines = evidence.changed_lines_not_run
         noun = "line" if len(lines) == 1 else "lines"
         yield f"No rank executed the changed {noun} {name_some(lines, _MAX_NAMED_LINES)}."
