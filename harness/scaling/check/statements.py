@@ -46,7 +46,7 @@ class Statement:
     conditions: tuple[Condition, ...]
     """Those within its function."""
     leads_to_error: bool
-    """True if its block ends by raising an error, so that a healthy job never enters it."""
+    """True if its block raises an error or only warns, so that a healthy job never enters it."""
 
     @cached_property
     def parts(self) -> list[ast.AST]:
@@ -105,7 +105,7 @@ class Module:
         function: Function | None,
         conditions: tuple[Condition, ...],
     ) -> Iterator[Statement]:
-        leads_to_error = bool(block) and isinstance(block[-1], ast.Raise)
+        leads_to_error = _reports_problem(block)
         leads_to_error |= parent is not None and parent.leads_to_error
         for index, node in enumerate(block):
             if not _is_executed(node):
@@ -245,6 +245,16 @@ def _holds_for_any_job(test: ast.expr) -> bool:
             return True
         case ast.Compare(left=ast.Call(func=ast.Name("len")), comparators=[ast.Constant(int(n))]):
             return n < _LONG_LIST
+    return False
+
+
+def _reports_problem(block: list[ast.stmt]) -> bool:
+    match block:
+        case [*_, ast.Raise()]:
+            return True
+        case [ast.Expr(ast.Call(func=ast.Attribute(attr="warn" | "warning" | "error")) as call)]:
+            # A call within the message could communicate or take long.
+            return not any(isinstance(node, ast.Call) for node in list(ast.walk(call))[1:])
     return False
 
 

@@ -66,6 +66,8 @@ def changed(base: dict[str, str], candidate: dict[str, str], *words: object) -> 
         ("if rank is None:\n        plan(0)", None),
         ("if len(str(rank)) > 5:\n        plan(0)", None),
         ("if rank >= world_size:\n        raise ValueError(rank)", None),
+        ("if rank >= world_size:\n        log.warning(f'{rank}')", None),
+        ("if rank >= world_size:\n        log.warning(plan(0))", "rank >= world_size"),
     ],
 )
 def test_only_a_size_or_a_rank_makes_code_unreached(added: str, blocked_by: str | None) -> None:
