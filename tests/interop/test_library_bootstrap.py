@@ -178,6 +178,8 @@ def test_profile_of_a_stagger_that_begins_above_256_ranks(emucoll: Commands) -> 
     result = emucoll("profile", "--library", debian_nccl("sid"), *options, "--json").document
     (sleep,) = (figure for figure in result["figures"] if figure["phase"] == "sleep")
     assert (sleep["law"], sleep["at_target"]) == ("n", pytest.approx(98304 / 7000, rel=0.02))
+    (bar,) = (stack for stack in result["stacks_at_target"] if stack["frames"][0] == "sleep")
+    assert bar["seconds"] == sleep["at_target"]
 
 
 def test_refusals(emucoll: Commands, tmp_path: Path) -> None:

@@ -1,11 +1,10 @@
-"""Merges sampled stacks into a call tree for flame graphs, extrapolates the tree to another number
-of ranks, and exports stacks in speedscope's file format.
+"""Merges sampled stacks into a call tree for flame graphs, and exports them for speedscope.
 
 A tree is a set of parallel lists in which each node comes after its parent. Node 0 is the root.
 """
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -27,44 +26,16 @@ class CallTree:
     """Seconds in the function itself."""
     total_s: list[float]
     """Seconds in the function and in all that it called."""
-    exponents: list[float | None]
-    """The exponent with which `total_s` grows with the ranks: the mean over the functions in it,
-    weighted by their time. None: it is unknown for most of that time.
-    """
     depths: list[int]
     """The number of nodes above each node."""
 
 
-class FunctionGrowth(NamedTuple):
-    """The growth of a function's own time from the largest measured size to the target."""
-
-    factor: float
-    """The ratio of its time at the target to that at the largest measured size."""
-    exponent: float | None
-    """The exponent of this growth. None: unknown."""
-
-
-UNKNOWN_GROWTH = FunctionGrowth(1.0, None)
-"""The growth of a function for which none was fitted: its time is taken to stay the same."""
-
-
 def build_tree(
-    root_name: str,
-    stacks: Iterable[Sequence[str]],
-    seconds: Iterable[float],
-    growths: Mapping[str, FunctionGrowth] | None = None,
-    default_growth: FunctionGrowth = UNKNOWN_GROWTH,
+    root_name: str, stacks: Iterable[Sequence[str]], seconds: Iterable[float]
 ) -> CallTree:
-    """Merge sampled `stacks` (outermost function first), which took `seconds` each, into a tree.
-
-    `growths` says, by function name, how a function's time grows towards a larger number of ranks:
-    by which factor, and with which exponent. Each stack's time is multiplied by the factor of its
-    innermost function, or by that of `default_growth` if that function has none.
-    """
+    """Merge `stacks` (outermost function first), which took `seconds` each, into a tree."""
     # The tree is a set of parallel lists, with an entry for each node. Node 0 is the root.
     names, parents, depths, self_s = [root_name], [-1], [0], [0.0]
-    # For the mean exponents: the time whose exponent is known, and that time × its exponent.
-    known_s, weighted_exponents = [0.0], [0.0]
     children: dict[tuple[int, str], int] = {}  # each node, by its parent and its function
     for stack, sampled_s in zip(stacks, seconds, strict=True):
         node = 0
@@ -74,25 +45,10 @@ def build_tree(
                 names.append(function)
                 parents.append(node)
                 depths.append(depths[node] + 1)
-                for column in (self_s, known_s, weighted_exponents):
-                    column.append(0.0)
+                self_s.append(0.0)
             node = child
-        growth = growths.get(names[node], default_growth) if growths else default_growth
-        scaled_s = sampled_s * growth.factor
-        self_s[node] += scaled_s
-        if growth.exponent is not None:
-            known_s[node] += scaled_s
-            weighted_exponents[node] += scaled_s * growth.exponent
-    total_s = _subtree_sums(parents, self_s)
-    known_s = _subtree_sums(parents, known_s)
-    weighted_exponents = _subtree_sums(parents, weighted_exponents)
-    # A node's exponent is the mean over its subtree, weighted by time. It is given only if the
-    # exponents of at least half of that time are known.
-    exponents = [
-        weighted / known if known > 0 and known >= total / 2 else None
-        for weighted, known, total in zip(weighted_exponents, known_s, total_s, strict=True)
-    ]
-    return CallTree(names, parents, self_s, total_s, exponents, depths)
+        self_s[node] += sampled_s
+    return CallTree(names, parents, self_s, _subtree_sums(parents, self_s), depths)
 
 
 def _subtree_sums(parents: Sequence[int], values: Sequence[float]) -> list[float]:
@@ -119,22 +75,8 @@ def prune_tree(tree: CallTree, least_share: float = 0.001, max_nodes: int = 3000
         parents=[-1, *(new_index[tree.parents[node]] for node in kept[1:])],
         own_s=[tree.own_s[node] for node in kept],
         total_s=[tree.total_s[node] for node in kept],
-        exponents=[tree.exponents[node] for node in kept],
         depths=[tree.depths[node] for node in kept],
     )
-
-
-def unknown_growth_share(
-    stacks: Iterable[Sequence[str]], counts: Iterable[float], growths: Mapping[str, FunctionGrowth]
-) -> float:
-    """Return the share of the samples whose innermost function is not in `growths`. `counts` has
-    the number of samples of each stack.
-    """
-    known, total = 0.0, 0.0
-    for stack, count in zip(stacks, counts, strict=True):
-        total += count
-        known += count if stack and stack[-1] in growths else 0
-    return 1 - known / total if total else 0.0
 
 
 class Profile(NamedTuple):

@@ -73,7 +73,7 @@ def conclude(
         rival = ranking.fastest_growing(list(findings))
         result.verdict = findings[ranked[0]]
         result.fastest_growing = None if rival is None else findings[rival]
-    if result.whole_at_target_s:
+    if result.whole_at_target_s or (whole is None and result.verdict is not None):
         bottleneck = None if result.verdict is None else ranked[0]
         result.stacks_at_target = job_stacks(measured, result.whole_at_target_s, bottleneck)
     Wording(result, result.spec, name).fill_in_texts()

@@ -174,8 +174,8 @@ class JobCost:
     """What it is ranked by, if that is not its time: an experiment has shown that less would be
     saved, or it recurs at every step.
     """
-    at_least_s: float = 0.0
-    """Its longest time in a smaller or an unfinished run, if that is all that is known."""
+    is_lower_bound: bool = False
+    """Whether a run was stopped here, so that only the least time at the target is known."""
     step_s: float = 0.0
     """The part of its time at the target that a script pays at each of its steps."""
     has_stalled_target: bool = False

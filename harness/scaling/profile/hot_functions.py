@@ -8,8 +8,6 @@ from typing import NamedTuple
 
 from emucoll.harness.scaling.profile.folding import OUTSIDE_ALGORITHMS
 from emucoll.harness.scaling.profile.samples import RoleSamples
-from emucoll.harness.scaling.profile.schema import GrowthFigure
-from emucoll.programs.program import PROGRAM
 
 MIN_SHARE = 0.01
 """The share of a role's samples at the largest size below which a function is left out."""
@@ -19,8 +17,6 @@ KERNEL_FRAME_SUFFIX = "([kernel.kallsyms])"
 """The end of perf's frames that are in the kernel."""
 MAX_FUNCTIONS = 20
 """The most functions of a role that are reported."""
-MIN_KNOWN_SHARE = 0.9
-"""The share of a role's CPU whose growth has to be known to extrapolate the whole."""
 _ALLGATHER_SOURCE_FOLDER = "(emucoll/collectives/"
 """A part of each frame that is in an AllGather's code."""
 MIN_LINE_SAMPLES = 3
@@ -95,27 +91,6 @@ def self_counts(sampled: RoleSamples, counts: Sequence[float]) -> dict[str, floa
     for stack, count in zip(sampled.stacks, counts, strict=True):
         by_function[stack[-1]] += count
     return by_function
-
-
-def role_cpu_s(figures: Iterable[GrowthFigure], role: str, n: int) -> tuple[float, float] | None:
-    """Return the CPU seconds of one rank or server at `n` ranks and at the target size.
-
-    Both are sums over the measured phases that could be extrapolated. None if these phases have
-    less than MIN_KNOWN_SHARE of the role's CPU.
-    """
-    phases = [
-        (measured_s, figure.at_target)
-        for figure in figures
-        if (figure.entity, figure.resource, figure.kind) == (role, "cpu", "measured")
-        and figure.function is None
-        and figure.phase != PROGRAM  # that is only the program's own code, not all of a rank's CPU
-        and (measured_s := figure.at(n)) is not None
-    ]
-    total_s = sum(measured_s for measured_s, _ in phases)
-    at_n = sum(measured_s for measured_s, target_s in phases if target_s is not None)
-    at_target = sum(target_s for _, target_s in phases if target_s is not None)
-    covers_most_cpu = at_n >= MIN_KNOWN_SHARE * total_s
-    return (at_n, at_target) if covers_most_cpu and at_n != 0 and at_target != 0 else None
 
 
 def hottest_function(sampled: Iterable[RoleSamples], role: str) -> str | None:

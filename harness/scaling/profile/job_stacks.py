@@ -9,8 +9,12 @@ REST = "(everything else)"
 _ROUNDING = 1e-9
 
 
-def job_stacks(measured: Costs, whole_s: float, bottleneck: JobCost | None) -> list[StackTime]:
-    """Return stacks that add up to `whole_s`, of which those of the bottleneck are marked."""
+def job_stacks(
+    measured: Costs, whole_s: float | None, bottleneck: JobCost | None
+) -> list[StackTime]:
+    """Return stacks that add up to `whole_s`, of which those of the bottleneck are marked.
+    Times that overlap have no whole.
+    """
     if measured.stacks:
         has_time = bottleneck is not None and bottleneck.seconds is not None
         location = bottleneck.place.location if bottleneck and has_time else None
@@ -23,6 +27,8 @@ def job_stacks(measured: Costs, whole_s: float, bottleneck: JobCost | None) -> l
             for cost in measured.costs
             for stack in cost.stacks or _single_stack(cost)
         ]
+    if whole_s is None:
+        return stacks
     drawn_s = sum(stack.seconds for stack in stacks)
     if drawn_s > whole_s * (1 + _ROUNDING):  # the whole was fitted by itself, and not as their sum
         return [replace(stack, seconds=stack.seconds * whole_s / drawn_s) for stack in stacks]

@@ -34,11 +34,14 @@ def group_by_line(costs: Sequence[JobCost]) -> list[list[JobCost]]:
     comes first, and so does the worst cost of each line. A cost without such a line stands alone.
     """
     groups: dict[object, list[JobCost]] = defaultdict(list)
-    for cost in sorted(costs, key=lambda cost: (not cost.is_prohibitive, -weight_s(cost))):
+    for cost in sorted(costs, key=lambda cost: _precedence([cost])):
         groups[cost.place.user_location or cost].append(cost)
-    return sorted(
-        groups.values(), key=lambda group: (not group[0].is_prohibitive, -sum(map(weight_s, group)))
-    )
+    return sorted(groups.values(), key=_precedence)
+
+
+def _precedence(group: Sequence[JobCost]) -> tuple[bool, bool, float]:
+    """Sort first what cannot run at all, then what has stopped a run, and the rest by weight."""
+    return not group[0].is_prohibitive, not group[0].is_lower_bound, -sum(map(weight_s, group))
 
 
 def may_grow(cost: JobCost) -> bool:
@@ -84,6 +87,12 @@ def why_undecided(measured: Costs, ranked: Sequence[JobCost], target: int) -> st
     worst = ranked[0]
     if worst.is_prohibitive or worst.has_stalled_target:
         return None
+    if worst.is_lower_bound:
+        if all(weight_s(worst) >= weight_s(cost) for cost in ranked):
+            return None
+        return (
+            f"A run was stopped {_where(worst)} before it showed whether that cost is the largest."
+        )
     quantity = worst.seconds or worst.amount
     # One wait for each rank can take minutes, so only a cost that grows faster is sure to lead.
     if measured.lacks_waits and worst.amount.growth.order.power < MIN_SUPERLINEAR_EXPONENT:
@@ -123,7 +132,6 @@ def _judge_contender(contender: JobCost, ranked: Sequence[JobCost], target: int)
     least_s = time.at_target.low
     if time.growth.failure or time.kind == "simulated":
         least_s = max(now_s, time.at_target.value * largest / target) if is_rising else now_s
-    least_s = max(least_s, contender.at_least_s)
     notable = [rival for rival in rivals if rival.at_target.value > least_s]
     is_fastest = all(rival.growth.order <= time.growth.order for rival in notable)
     if not notable or (is_rising and is_largest_now and is_fastest):

@@ -29,12 +29,18 @@ def _tree(stacks: Sequence[StackTime], seconds: Sequence[float]) -> CallTree:
     return build_tree("the whole job", [stack.frames for stack in stacks], seconds)
 
 
+def _has_overlaps(result: ProfileResult) -> bool:
+    return result.whole_at_target_s is None and result.total_at_target_s is None
+
+
 def _title(result: ProfileResult) -> str:
     assert result.spec is not None
     total_s = sum(stack.seconds for stack in result.stacks_at_target)
     if result.prediction is not None:
         cpu = format_duration(total_s)
         return f"One of {result.spec.target:,} ranks computes for {cpu} (projected)"
+    if _has_overlaps(result):
+        return f"The times of {result.spec.target:,} ranks, which overlap (projected)"
     is_simulated = result.critical_path and result.whole_low_s is None and not result.spec.groups
     basis = "simulated" if is_simulated else "projected"
     return f"{result.spec.target:,} ranks start in {format_duration(total_s)} ({basis})"
@@ -68,9 +74,10 @@ def target_section(result: ProfileResult) -> Section | Missing | None:
     sources = [(f"{finding.location}", f"{finding.excerpt}") for finding in blamed]
     explanation = (
         "A bar is a part of the one above it: a phase, a function, a line or a cause. Its width is "
-        "the time that it adds to the job. Click on a bar to zoom in, and on the top one to "
-        "zoom out."
+        "its time at the target. Click on a bar to zoom in, and on the top one to zoom out."
     )
+    if _has_overlaps(result):
+        explanation += " The job is faster than the sum in the top bar."
     legend = Legend([("waiting", WAITING), ("computation", COMPUTATION), ("both", BOTH)])
     blocks: list[Block] = [Flame(svg, sources), legend, Text(explanation, "quiet")]
     return Section("target", "Where the job's time goes", blocks)

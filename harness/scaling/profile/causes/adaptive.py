@@ -11,7 +11,7 @@ from typing import NamedTuple
 from emucoll.harness.results.analysis.curves import LINEAR, Curve, as_guess, term
 from emucoll.harness.results.analysis.growth import Noise, fit_growth
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
-from emucoll.harness.scaling.profile.causes.blame import Blame, Suspect, blame_path, suspect_of
+from emucoll.harness.scaling.profile.causes.blame import Blame, Cause, blame_path, cause_of
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.scale_model import BUDGET_SHARE, ScaleModel, small_sizes
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
@@ -27,9 +27,9 @@ _ROUND_TRIP_S = 100e-6
 
 
 class Addition(NamedTuple):
-    """A suspect's time that is added to the model's."""
+    """A cause's time that is added to the model's."""
 
-    suspect: Suspect
+    cause: Cause
     blame: Blame
     seconds: Curve
     saturates: bool = False
@@ -42,41 +42,49 @@ def find_additions(
     experiments: Experiments,
     baseline: Baseline,
     model: ScaleModel,
-    blames: Mapping[int, Mapping[Suspect, Blame]],
+    blames: Mapping[int, Mapping[Cause, Blame]],
 ) -> Iterator[Addition]:
     """Yield what the model lacks. `blames` has the baseline's critical paths by size."""
-    largest, target = baseline.largest, experiments.spec.target
-    overloads = {addition.suspect: addition for addition in _overloads(experiments, baseline)}
+    largest = baseline.largest
+    overloads = {addition.cause: addition for addition in _overloads(experiments, baseline)}
     yield from overloads.values()
     for cost, load_s in model.absent.items():
-        on_path = _fit_on_path(suspect_of(cost), blames, {cost})
+        on_path = _fit_on_path(cause_of(cost), blames, {cost})
         # The ranks may well wait for it at the target even if another cost hides it so far.
         seconds = on_path if on_path.at(largest.n) > 2 * load_s.at(largest.n) else load_s
-        blame = blames[largest.n].get(suspect_of(cost)) or Blame.of(cost, load_s.at(largest.n))
-        yield Addition(suspect_of(cost), blame, seconds)
-    for suspect, blame in blames[largest.n].items():
+        blame = blames[largest.n].get(cause_of(cost)) or Blame.of(cost, load_s.at(largest.n))
+        yield Addition(cause_of(cost), blame, seconds)
+    for cause, blame in blames[largest.n].items():
         costs = {cost for cost in blame.costs_s if model.is_outside(cost)}
-        if not costs or suspect in overloads:
+        if not costs or cause in overloads:
             continue
-        seconds = _fit_on_path(suspect, blames, costs)
-        last_s = seconds.at(largest.n)
-        if suspect.activity == "backlog":
-            # The kernel retries at fixed times, so this time grows in steps that no curve follows.
-            seconds = as_guess(term(last_s / largest.n, LINEAR))
-        elif blame.chain_site is not None:
-            seconds = fit_growth({n: seconds.at(n) for n in blames}, _POLLING_NOISE, target)
-        elif not seconds.estimate(target).is_supported:
-            # It is a single pause, of which a different part is left each time.
-            seconds = term(last_s, spread=_PAUSE_SPREAD)
-        yield Addition(suspect, blame, seconds)
+        on_path = _fit_on_path(cause, blames, costs)
+        seconds = _project_adaptive(cause, blame, on_path, baseline, experiments.spec.target)
+        yield Addition(cause, blame, seconds)
+
+
+def _project_adaptive(
+    cause: Cause, blame: Blame, on_path: Curve, baseline: Baseline, target: int
+) -> Curve:
+    """Return the growth of polls or of a full accept queue, from their time on real paths."""
+    last_s = on_path.at(baseline.largest.n)
+    if cause.activity == "backlog":
+        # The kernel retries at fixed times, so this time grows in steps that no curve follows.
+        return as_guess(term(last_s / baseline.largest.n, LINEAR))
+    if blame.chain_site is not None:
+        return fit_growth({n: on_path.at(n) for n in baseline.traces}, _POLLING_NOISE, target)
+    if not on_path.estimate(target).is_supported:
+        # It is a single pause, of which a different part is left each time.
+        return term(last_s, spread=_PAUSE_SPREAD)
+    return on_path
 
 
 def _fit_on_path(
-    suspect: Suspect, blames: Mapping[int, Mapping[Suspect, Blame]], costs: set[Cost]
+    cause: Cause, blames: Mapping[int, Mapping[Cause, Blame]], costs: set[Cost]
 ) -> Curve:
     seconds = {}
     for n, on_path in blames.items():
-        costs_s = on_path.get(suspect, Blame()).costs_s
+        costs_s = on_path.get(cause, Blame()).costs_s
         seconds[n] = sum(costs_s.get(cost, 0.0) for cost in costs)
     return fit_growth(seconds, noise=None)
 
@@ -96,19 +104,33 @@ def _saturates(experiments: Experiments, trace: Trace, site: Site) -> bool:
     if callers is None or callers.peers < max(2, trace.n / 16):
         return False
     served_s = sum(trace.loads[cost].most_s for cost in _server_costs(trace) if cost.site == site)
-    pauses_s = [
-        trace.loads[cost].total_s / trace.calls[pause]
-        for pause in experiments.pauses
-        if (cost := Cost("sleep", pause)) in trace.loads
-    ]
+    pauses_s = []
+    for pause in experiments.pauses:
+        sleep = trace.loads.get(Cost("sleep", pause))
+        if sleep is not None:
+            pauses_s.append(sleep.total_s / trace.calls[pause])
     pollers = callers.peers * experiments.spec.target / trace.n
-    return 2 * pollers * served_s / trace.calls[site] > min(pauses_s, default=0.0) + _ROUND_TRIP_S
+    serving_all_s = pollers * served_s / trace.calls[site]
+    poll_interval_s = min(pauses_s, default=0.0) + _ROUND_TRIP_S
+    return 2 * serving_all_s > poll_interval_s
+
+
+def _simulate_overload(experiments: Experiments, baseline: Baseline, n: int) -> Trace | None:
+    """Simulate `n` ranks that load their servers as the target does. For that, everything but the
+    servers is as much faster as the job is smaller.
+    """
+    factors = dict.fromkeys(_server_costs(baseline.largest), 1.0)
+    for cost in baseline.traces[n].loads:
+        # Long sleeps would only be filled with polls, without anybody waiting for those.
+        if cost.kind == "sleep" and cost.site not in experiments.pauses:
+            factors[cost] = 0.0
+    scaling = Scaling(factors, default=n / experiments.spec.target, has_backlogs=False)
+    allowed_s = experiments.budget.left_s(BUDGET_SHARE)
+    return experiments.attempt(n, scaling, None, allowed_s, events=200 * n * n)
 
 
 def _overloads(experiments: Experiments, baseline: Baseline) -> Iterator[Addition]:
-    """Yield the polls that overload a server. A small job is in that state too if everything but
-    its servers is as much faster as the job is smaller.
-    """
+    """Yield the polls that overload a server at the target."""
     largest, target = baseline.largest, experiments.spec.target
     sites = [site for site in sorted(baseline.elastic) if _saturates(experiments, largest, site)]
     if not sites:
@@ -116,25 +138,16 @@ def _overloads(experiments: Experiments, baseline: Baseline) -> Iterator[Additio
     experiments.report("simulating an overloaded server")
     paths = {}
     for n in small_sizes(experiments, baseline):
-        small = baseline.traces[n]
-        # Long sleeps would only be filled with polls, without anybody waiting for those.
-        sleeps = {cost: 0.0 for cost in small.loads if cost.kind == "sleep"}
-        factors = {cost: 0.0 for cost in sleeps if cost.site not in experiments.pauses}
-        factors |= dict.fromkeys(_server_costs(largest), 1.0)
-        scaling = Scaling(factors, default=n / target, has_backlogs=False)
-        trace = experiments.attempt(
-            n, scaling, None, experiments.budget.left_s(BUDGET_SHARE), 200 * n * n
-        )
+        trace = _simulate_overload(experiments, baseline, n)
         if trace is not None:
             paths[n] = blame_path(trace)
     for site in sites:
-        suspect = Suspect(site, "traffic")
-        by_size = {n: path.get(suspect, Blame()).seconds for n, path in paths.items()}
+        cause = Cause(site, "traffic")
+        by_size = {n: path.get(cause, Blame()).seconds for n, path in paths.items()}
         seconds = fit_growth(by_size, _POLLING_NOISE, target)
         cost = min(cost for cost in _server_costs(largest) if cost.site == site)
         load_s = largest.loads[cost].most_s
         if not seconds.at(target):  # it takes at least one round of all ranks' polls
-            each_s = load_s / largest.calls[site]
-            seconds = as_guess(term(each_s * target))
-        blame = paths[max(paths)].get(suspect) if paths else None
-        yield Addition(suspect, blame or Blame.of(cost, load_s), seconds, saturates=True)
+            seconds = as_guess(term(load_s / largest.calls[site] * target))
+        blame = paths[max(paths)].get(cause) if paths else None
+        yield Addition(cause, blame or Blame.of(cost, load_s), seconds, saturates=True)

@@ -73,20 +73,22 @@ def expect(
     events = fit_growth({n: trace.events for n, trace in baseline.traces.items()}, None, target)
     if spec.workload.forms_ring and spec.allgather != NO_ALLGATHER:
         # A large AllGather is computed without events, up to a limit on its messages.
-        limits = events.at(target) / _EVENTS_PER_MESSAGE / MAX_MESSAGES
-        cpu_s = math.inf if limits > 1 else 0.0
-        least_cpu_s = math.inf if limits > _SURPRISE_FACTOR else 0.0
+        share_of_limit = events.at(target) / _EVENTS_PER_MESSAGE / MAX_MESSAGES
+        cpu_s = math.inf if share_of_limit > 1 else 0.0
+        least_cpu_s = math.inf if share_of_limit > _SURPRISE_FACTOR else 0.0
         return Expectation(cpu_s=cpu_s, least_cpu_s=least_cpu_s, is_known=False)
     event_s = min(trace.cost_s / trace.events for trace in baseline.traces.values())
     all_events = max(events.at(target), largest.events * target / largest.n)
     events_s = all_events * event_s / _TRACING_SLOWDOWN
-    computing_s = sum(
-        computation.seconds.at(target) * computation.ranks(target) for computation in computations
-    )
-    least_s = sum(
-        computation.seconds.at(target) * (target if computation.is_uniform else 1)
-        for computation in computations
-    )
+
+    computing_s = least_s = 0.0
+    seconds_by_line: dict[Line, float] = {}
+    for computation in computations:
+        rank_s = computation.seconds.at(target)
+        computing_s += rank_s * computation.ranks(target)
+        least_s += rank_s * (target if computation.is_uniform else 1)
+        seconds_by_line |= dict.fromkeys(computation.counts, rank_s)
+
     own_bytes = least_own_bytes = 0.0
     for allocation in allocations:
         size_bytes = allocation.size_bytes.at(target) * (1 if allocation.only_ranks else target)
@@ -99,11 +101,7 @@ def expect(
         own_bytes=own_bytes,
         least_own_bytes=least_own_bytes,
         work=_expected_calls(baseline, target) or {EVENTS: all_events},
-        computing_s={
-            line: computation.seconds.at(target)
-            for computation in computations
-            for line in computation.counts
-        },
+        computing_s=seconds_by_line,
     )
 
 
@@ -159,6 +157,7 @@ class Allowance:
             return False
         if status.rss_bytes > self._request.soft_limit_bytes and self._will_lack_memory():
             return False
+        # A long computation without a pause ends the run, unless the small sizes have foreseen it.
         if status.busy and status.turn_s > min(_IDENTIFIED_TURN_S, self._request.long_turn_s):
             foreseen_s = self._expected.computing_s.get(status.busy[-1], 0.0)
             if status.turn_s < _ERROR_FACTOR * foreseen_s:

@@ -92,7 +92,8 @@ def simulate_baseline(experiments: Experiments, max_size: int) -> Baseline:
     """
     given = sorted(experiments.spec.n)
     # The experiments need small jobs. The user's code may not work at sizes that were not given.
-    smaller = [n for halvings in (4, 3, 2, 1) if (n := given[0] >> halvings) >= _MIN_ADDED_SIZE]
+    fractions = [given[0] // divisor for divisor in (16, 8, 4, 2)]
+    smaller = [n for n in fractions if n >= _MIN_ADDED_SIZE]
     if smaller:
         try:
             baseline = _simulate_sizes(experiments, [*smaller, *given], max_size)
@@ -113,9 +114,17 @@ def _simulate_sizes(experiments: Experiments, sizes: Sequence[int], max_size: in
             f"the budget is too short to simulate even {sizes[0]} ranks. Raise --budget."
         ) from None
     baseline.is_repeatable = _is_same(baseline.warm_up, baseline.largest)
-    initial_bytes, grown_bytes = peak_rss_bytes(), list[tuple[int, float]]()
+    _add_sizes(experiments, baseline, _larger_sizes(sizes, max_size))
+    experiments.may_be_interrupted = True
+    return baseline
+
+
+def _add_sizes(experiments: Experiments, baseline: Baseline, sizes: Iterator[int]) -> None:
+    """Simulate one size after another, until one fails or would take too much time or memory."""
+    initial_bytes = peak_rss_bytes()
+    grown_bytes: list[tuple[int, float]] = []
     max_bytes = min(MAX_BYTES, psutil.virtual_memory().available / 2)
-    for n in _larger_sizes(sizes, max_size):
+    for n in sizes:
         costs_s = [(size, trace.cost_s) for size, trace in baseline.traces.items()]
         expected_s = predict_cost(costs_s, n)
         is_too_slow = expected_s > experiments.budget.left_s(BUDGET_SHARE)
@@ -130,7 +139,8 @@ def _simulate_sizes(experiments: Experiments, sizes: Sequence[int], max_size: in
         except GivenUp as stop:
             if not experiments.was_interrupted:
                 is_expected = stop.cost_s < _SURPRISE_FACTOR * expected_s
-                baseline.given_up, baseline.busy = _given_up(n, stop, is_expected), stop.busy
+                baseline.given_up = _given_up(n, stop, is_expected)
+                baseline.busy = stop.busy
                 baseline.sites.update(stop.calls)
             break
         except SimulationFailed as failure:
@@ -140,8 +150,6 @@ def _simulate_sizes(experiments: Experiments, sizes: Sequence[int], max_size: in
             baseline.failure = failure
             break
         grown_bytes.append((n, float(peak_rss_bytes() - initial_bytes)))
-    experiments.may_be_interrupted = True
-    return baseline
 
 
 def _given_up(n: int, stop: GivenUp, is_expected: bool) -> SizeRun:
@@ -159,8 +167,8 @@ def simulate_uneven_sizes(experiments: Experiments, baseline: Baseline) -> list[
     """Simulate sizes that leave a remainder, only to see whether they work. A fit could not use
     them, since counts such as that of the hosts rise in steps.
     """
-    spec, runs = experiments.spec, []
-    ranks_per_host = spec.ranks_per_host or experiments.cluster.gpus_per_host
+    runs = []
+    ranks_per_host = experiments.spec.ranks_per_host or experiments.cluster.gpus_per_host
     for n in (*uneven_sizes(ranks_per_host), _LARGE_UNEVEN_SIZE):
         next_larger = min((size for size in baseline.traces if size >= n), default=None)
         if next_larger is None or experiments.was_interrupted:
@@ -211,7 +219,8 @@ def _larger_sizes(given: Sequence[int], target: int) -> Iterator[int]:
     yield from sorted(given)[1:]
     n = max(given)
     while n < target:
-        yield (n := min(2 * n, target))
+        n = min(2 * n, target)
+        yield n
 
 
 def predict_cost(costs: Sequence[tuple[int, float]], n: int, min_cost: float = 0.0) -> float:
@@ -297,14 +306,16 @@ def _special_ranks(baseline: Baseline, previous: Trace) -> list[int]:
     """Return the ranks that have executed some line clearly more often than the usual three did."""
     if previous.n not in baseline.meters:
         return [previous.busiest_rank]
-    uses, usual = baseline.meters[previous.n].uses(), (0, previous.n - 1, previous.n // 2 + 1)
-    most: dict[object, int] = {}
+    uses = baseline.meters[previous.n].uses()
+    usual = {0, previous.n - 1, previous.n // 2 + 1}
+    highest_counts: dict[Line, int] = {}
     special = []
-    for rank in sorted(uses, key=lambda rank: (rank not in usual, rank)):
-        if rank not in usual and any(use.count > 1.5 * most.get(use.line, 0) for use in uses[rank]):
+    for rank in sorted(uses.keys() & usual) + sorted(uses.keys() - usual):
+        stands_out = any(use.count > 1.5 * highest_counts.get(use.line, 0) for use in uses[rank])
+        if stands_out and rank not in usual:
             special.append(rank)
         for use in uses[rank]:
-            most[use.line] = max(most.get(use.line, 0), use.count)
+            highest_counts[use.line] = max(highest_counts.get(use.line, 0), use.count)
     # A rank that was not watched may still have computed most, if it is special only in large jobs.
     unwatched_s = {rank: cpu_s for rank, cpu_s in previous.cpu_s.items() if rank not in uses}
     if unwatched_s:

@@ -22,21 +22,21 @@ _MAX_MESSAGES_OF_HOP = 6
 """A site with more messages than this in one rank's part of a chain is itself what takes long."""
 
 
-class Suspect(NamedTuple):
+class Cause(NamedTuple):
     """One way in which a site takes time. Each can become a finding."""
 
     site: Site
     activity: Activity
 
 
-def suspect_of(cost: Cost) -> Suspect:
-    """Return the suspect that a cost belongs to, unless it is part of a chain."""
-    return Suspect(cost.site, _ACTIVITIES.get(cost.kind, "traffic"))
+def cause_of(cost: Cost) -> Cause:
+    """Return the cause that a cost belongs to, unless it is part of a chain."""
+    return Cause(cost.site, _ACTIVITIES.get(cost.kind, "traffic"))
 
 
 @dataclass
 class Blame:
-    """The part of a critical path that one suspect causes."""
+    """The part of a critical path that belongs to one cause."""
 
     costs_s: dict[Cost, float] = field(default_factory=lambda: defaultdict(float))
     stacks_s: dict[tuple[Line, ...], float] = field(default_factory=lambda: defaultdict(float))
@@ -49,11 +49,9 @@ class Blame:
     """Where the next rank on the path has waited for this time to pass."""
 
     @classmethod
-    def of(cls, cost: Cost, seconds: float) -> Self:
+    def of(cls, cost: Cost, seconds: float, callers: tuple[Line, ...] = ()) -> Self:
         """Return the blame for a cost that is on no simulated path."""
-        blame = cls()
-        blame.costs_s[cost], blame.stacks_s[()] = seconds, 1.0
-        return blame
+        return cls(defaultdict(float, {cost: seconds}), defaultdict(float, {callers: 1.0}))
 
     @property
     def seconds(self) -> float:
@@ -80,8 +78,8 @@ class _Visit(NamedTuple):
     pieces: list[Piece]
 
 
-def blame_path(trace: Trace, known_chains: Set[Site] = frozenset()) -> dict[Suspect, Blame]:
-    """Return the suspects on a trace's critical path, the one with the most time first.
+def blame_path(trace: Trace, known_chains: Set[Site] = frozenset()) -> dict[Cause, Blame]:
+    """Return the causes on a trace's critical path, the one with the most time first.
     `known_chains` are the sites at which a larger job has shown a chain.
     """
 
@@ -90,34 +88,37 @@ def blame_path(trace: Trace, known_chains: Set[Site] = frozenset()) -> dict[Susp
             return len(ranks) > 1
         return len(ranks) >= max(min(_MIN_CHAIN_RANKS, trace.n - 1), _MIN_CHAIN_SHARE * trace.n, 3)
 
+    # A chain shows as a site through which the path enters many ranks.
     visits = _visits(trace.path)
     entered: dict[Site, set[int]] = defaultdict(set)
     for visit in visits[1:]:
         entered[visit.entry.site].add(visit.rank)
     chain_sites = {site for site, ranks in entered.items() if is_chain(site, ranks)}
 
-    blames: dict[Suspect, Blame] = defaultdict(Blame)
-    chain_ranks: dict[tuple[Suspect, Site], set[int]] = defaultdict(set)
+    blames: dict[Cause, Blame] = defaultdict(Blame)
+    chain_ranks: dict[tuple[Cause, Site], set[int]] = defaultdict(set)
     for visit, following in zip(visits, [*visits[1:], None], strict=False):
         # The last rank of a chain hands nothing on, so the rest of its work is not the chain's.
-        is_link = following is not None and following.entry.site in chain_sites
-        link = following.entry if following is not None and is_link else None
-        for suspect, call, piece in _suspects(visit, link):
-            blame = blames[suspect]
+        link = None
+        if following is not None and following.entry.site in chain_sites:
+            link = following.entry
+        for cause, call, piece in _causes(visit, link):
+            blame = blames[cause]
             assert piece.call is not None
             blame.costs_s[Cost(piece.kind, piece.call.site)] += piece.seconds
             blame.stacks_s[call.callers] += piece.seconds
             if link is not None and piece.call.rank == visit.rank:
-                chain_ranks[suspect, link.site].add(visit.rank)
+                chain_ranks[cause, link.site].add(visit.rank)
             if following is not None and blame.waiting_site is None:
                 blame.waiting_site = following.entry.site
-    for (suspect, site), ranks in chain_ranks.items():
+    for (cause, site), ranks in chain_ranks.items():
         if is_chain(site, ranks):
-            blames[suspect].chain_site = site
+            blames[cause].chain_site = site
     return dict(sorted(blames.items(), key=lambda item: -item[1].seconds))
 
 
 def _visits(path: Sequence[Piece]) -> list[_Visit]:
+    """Divide a path wherever it passes from one rank to another."""
     visits: list[_Visit] = []
     for piece in path:
         if (waiter := piece.waiter) is None:
@@ -131,8 +132,8 @@ def _visits(path: Sequence[Piece]) -> list[_Visit]:
     return visits
 
 
-def _suspects(visit: _Visit, link: Call | None) -> Iterator[tuple[Suspect, Call, Piece]]:
-    """Yield the pieces of a visit, each with its suspect and the call that stands for that. `link`
+def _causes(visit: _Visit, link: Call | None) -> Iterator[tuple[Cause, Call, Piece]]:
+    """Yield the pieces of a visit, each with its cause and the call that stands for that. `link`
     is the call in which the next rank of a chain waits for this one.
     """
     messages = Counter(
@@ -148,15 +149,15 @@ def _suspects(visit: _Visit, link: Call | None) -> Iterator[tuple[Suspect, Call,
             and messages[call.site] <= _MAX_MESSAGES_OF_HOP
         )
         if link is not None and is_hop:
-            yield Suspect(link.site, "chain"), link, piece
+            yield Cause(link.site, "chain"), link, piece
         else:
-            yield suspect_of(Cost(piece.kind, call.site)), call, piece
+            yield cause_of(Cost(piece.kind, call.site)), call, piece
 
 
-def costs_of(suspect: Suspect, blame: Blame, costs: Iterable[Cost]) -> frozenset[Cost]:
-    """Return those of `costs` that the job would not have without the suspect."""
-    if suspect.activity != "chain":
-        return frozenset(cost for cost in costs if suspect_of(cost) == suspect)
+def costs_of(cause: Cause, blame: Blame, costs: Iterable[Cost]) -> frozenset[Cost]:
+    """Return those of `costs` that the job would not have without the cause."""
+    if cause.activity != "chain":
+        return frozenset(cost for cost in costs if cause_of(cost) == cause)
     # The other calls of a hop remain and still load the store, but all ranks make them at once.
     parallel = frozenset(cost for cost in blame.costs_s if cost.kind in ("latency", "cpu"))
-    return parallel | costs_of(Suspect(suspect.site, "traffic"), blame, costs)
+    return parallel | costs_of(Cause(cause.site, "traffic"), blame, costs)

@@ -4,11 +4,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import pairwise
+from itertools import chain
 from statistics import median
 from typing import NamedTuple
 
-from emucoll.harness.results.analysis.curves import LINEAR, ONE, Curve, Order, sum_of, term
+from emucoll.harness.results.analysis.curves import ONE, Curve, Order, sum_of, term
 from emucoll.harness.results.analysis.growth import CPU_TIME, fit_growth
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
@@ -27,18 +27,14 @@ _MIN_LINE_S = 25e-9
 """The least that CPython takes for a line. The meter's delay is too uncertain to measure less."""
 _HEAVY_S = 2e-6
 """The time of one execution from which on a line does measurable work of its own, mostly in C."""
-_DOUBLING = 1.6
-"""The least factor by which a time that is linear in the ranks rises from one size to the next."""
-_METERED_RISE = 1.15
-"""The same with the meter's delay, which does not grow."""
-_CLEAR_S = 10e-6
-"""A line's total time from which on it stands clear of cold caches and of the clock's noise."""
+_CLEAR_LINE_S = 100e-6
+"""A line's total time from which on cold caches cannot imitate growth. In recorded runs, they added
+up to 55 µs to a line that ran once.
+"""
 _CLEAR_RANK_S = 2e-3
 """The same for the whole CPU time of a rank, which includes some of emucoll's."""
-_CLEAR_EXECUTION_S = 300e-6
-"""The same for the growth of a single execution."""
-_MIN_STEADY_RISE, _MIN_UNSTEADY_RISE = 3.0, 10.0
-"""The factors over all sizes by which a shorter execution must slow down to count as growing."""
+_METER_ERROR_S = 1e-6
+"""The uncertainty of the meter's delay, which is about as large as that delay."""
 _TIMING_SPREAD = 2.0
 """The factor by which a line may be slower or faster in a large job than it was timed here."""
 _RESUMPTION_S = 10e-6
@@ -47,11 +43,11 @@ an `await` of a loop over the ranks would seem to compute more in a larger job.
 """
 _TURN_S = 25e-6
 """Roughly what emucoll's own code adds to the CPU time of each turn."""
-_MAX_SHORT_GROWTH = Order(1, 1)
-"""The fastest growth of a short execution. One that went through all pairs would not be short."""
-_DOUBTFUL_EXECUTION_S, _MAX_REPEATS, _REPEAT_SHARE = 1e-3, 2, 0.2
-"""If an execution below this time seems to grow, the largest sizes are timed again, so often and
-within this share of the budget.
+_SHORT_EXECUTION_S, _MAX_SHORT_GROWTH = 300e-6, Order(1, 1)
+"""A short execution and its fastest growth. One that went through all pairs would not be short."""
+_MAX_REPEATS, _REPEAT_SHARE = 2, 0.2
+"""If a short execution seems to grow, the largest sizes are timed again, so often and within this
+share of the budget.
 """
 _MAX_UNTRACED_S = 2.0
 _MAX_TIMINGS, _TIMING_SHARE = 5, 0.05
@@ -147,15 +143,18 @@ def find_computations(experiments: Experiments, baseline: Baseline) -> list[Comp
     _measure_again(experiments, baseline, meters, by_line, delay_s)
     speed = _speed_of_light_lines(experiments, baseline, meters, delay_s)
 
+    # The light lines of a loop form one computation, and any other line is one by itself.
     groups: dict[object, list[Line]] = defaultdict(list)
     counts, each_s = dict[Line, Curve](), dict[Line, Curve]()
     for line, sizes in by_line.items():
         executions = {n: sizes[n].executions if n in sizes else 0 for n in meters}
         counts[line] = fit_growth(executions, None, target)
         each_s[line] = _fit_each_s(sizes, speed, target)
-        is_heavy = sizes[largest].each_s > _HEAVY_S
-        loop = None if is_heavy else enclosing_loop(line)
-        groups[line if loop is None else (line.file, loop, counts[line].order)].append(line)
+        loop = enclosing_loop(line)
+        if loop is None or sizes[largest].each_s > _HEAVY_S:
+            groups[line].append(line)
+        else:
+            groups[line.file, loop, counts[line].order].append(line)
 
     computations = []
     for lines in groups.values():
@@ -190,7 +189,9 @@ def _measure_again(
     budget, target = experiments.budget, experiments.spec.target
     end_s = budget.used_s + _REPEAT_SHARE * budget.total_s
     for _ in range(_MAX_REPEATS):
-        short = [s for s in by_line.values() if s[max(s)].each_s < _DOUBTFUL_EXECUTION_S]
+        short = [
+            sizes for sizes in by_line.values() if sizes[max(sizes)].each_s < _SHORT_EXECUTION_S
+        ]
         if all(_fit_each_s(sizes, None, target).order == ONE for sizes in short):
             return
         experiments.report("timing the computation again")
@@ -227,28 +228,28 @@ def uncounted_computation(
     """
     if _usable_meters(experiments, baseline):
         return None
-    uses = [
-        use
-        for meter in baseline.meters.values()
-        for lines in meter.uses().values()
-        for use in lines
-    ]
     line = experiments.entry
+    uses = [use for meter in baseline.meters.values() for use in chain(*meter.uses().values())]
     if uses and not experiments.has_own_tracer:
         line = max(uses, key=lambda use: use.count).line
-    seconds = {
-        n: max(cpu_s - _TURN_S * trace.turns[rank] for rank, cpu_s in trace.cpu_s.items())
-        for n, trace in baseline.traces.items()
-        if n not in baseline.meters or experiments.has_own_tracer
-    }
-    clear = {n: cpu_s for n, cpu_s in seconds.items() if cpu_s > _CLEAR_RANK_S}
-    if not seconds:  # the meter has slowed every size, but the warm-up ran without it
-        clear = {baseline.warm_up.n: max(baseline.warm_up.cpu_s.values())}
-    elif max(seconds) not in clear:
+
+    # Only the sizes that the meter has not slowed have a true time.
+    busiest_s = {}
+    for n, trace in baseline.traces.items():
+        if n not in baseline.meters or experiments.has_own_tracer:
+            busiest_s[n] = max(_own_cpu_s(trace, rank) for rank in trace.cpu_s)
+    clear_s = {n: cpu_s for n, cpu_s in busiest_s.items() if cpu_s > _CLEAR_RANK_S}
+    if not busiest_s:  # the warm-up always runs without the meter
+        clear_s = {baseline.warm_up.n: max(baseline.warm_up.cpu_s.values())}
+    elif max(busiest_s) not in clear_s:
         return None
-    return Cost("computation", Site(line, COMPUTE)), fit_growth(
-        clear, CPU_TIME, experiments.spec.target
-    )
+    growth = fit_growth(clear_s, CPU_TIME, experiments.spec.target)
+    return Cost("computation", Site(line, COMPUTE)), growth
+
+
+def _own_cpu_s(trace: Trace, rank: int) -> float:
+    """Return a rank's CPU time without that of emucoll's code."""
+    return trace.cpu_s[rank] - _TURN_S * trace.turns[rank]
 
 
 def _each_s(use: LineUse, delay_s: float) -> float:
@@ -257,6 +258,7 @@ def _each_s(use: LineUse, delay_s: float) -> float:
 
 
 def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Observation]:
+    """Summarize each line over the ranks that the meter has watched."""
     by_line: dict[Line, dict[int, LineUse]] = defaultdict(dict)
     watched = meter.uses()
     for rank, lines in watched.items():
@@ -280,51 +282,33 @@ def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Observation]:
 
 
 def _only_ranks(sizes: Mapping[int, _Observation]) -> dict[int, int]:
-    last = {n: sizes[n].only_rank for n in list(sizes)[-2:]}
-    return {n: rank for n, rank in last.items() if rank is not None and None not in last.values()}
+    """Return the one rank that executes a line, if each of the two largest sizes has one."""
+    ranks = {}
+    for n in list(sizes)[-2:]:
+        rank = sizes[n].only_rank
+        if rank is None:
+            return {}
+        ranks[n] = rank
+    return ranks
 
 
 def _fit_each_s(sizes: Mapping[int, _Observation], speed: _Speed | None, target: int) -> Curve:
+    """Return the time of one execution of a line. It grows if the fitter rules out a constant."""
     last = sizes[max(sizes)]
-    if last.each_s <= _HEAVY_S:
-        # The meter's delay varies by some tenths of a microsecond, which must not pass for growth.
-        times_s = [seen.each_s for seen in sizes.values()][-MIN_POINTS:]
-        doubles = all(later > _DOUBLING * earlier for earlier, later in pairwise(times_s))
-        metered_s = [seen.metered_s for seen in sizes.values()][-MIN_POINTS:]
-        doubles &= all(later > _METERED_RISE * earlier for earlier, later in pairwise(metered_s))
-        is_clear = last.each_s > _HEAVY_S / 2 and last.executions * last.each_s > 10 * _CLEAR_S
-        if is_clear and len(times_s) == MIN_POINTS and doubles:
-            return term(last.each_s / max(sizes), LINEAR, _TIMING_SPREAD)
-        # The meter's delay differs between sizes, so the factor holds only for its own size.
-        if speed is not None and speed.n in sizes and sizes[speed.n].each_s <= _HEAVY_S:
-            return term(speed.factor * sizes[speed.n].each_s, spread=_TIMING_SPREAD)
-        return term(median(times_s), spread=_TIMING_SPREAD)
-    clear = {
-        n: seen.each_s for n, seen in sizes.items() if seen.each_s * seen.executions > _CLEAR_S
-    }
-    fastest = _MAX_SHORT_GROWTH if last.each_s < _CLEAR_EXECUTION_S else None
-    curve = fit_growth(clear if max(sizes) in clear else {}, CPU_TIME, target, fastest)
-    is_large = last.each_s * last.executions > 10 * _CLEAR_S
-    # A few microseconds that do not grow clearly are noise, and not worth an undecided answer.
-    is_notable = is_large or (curve.estimate(target).is_supported and len(clear) > 3)
-    times_s = [seen.each_s for seen in sizes.values()]
-    # An `await` that just exceeds its allowance would otherwise seem to rise from nothing.
-    resuming_s = _RESUMPTION_S * last.use.resumptions / last.use.count
-    rises = _rises_beyond_noise([time_s + resuming_s for time_s in times_s])
-    if curve.order.power > 0 and is_notable and rises:
-        return curve
-    return term(min(times_s[-MIN_POINTS:]), spread=_TIMING_SPREAD)
-
-
-def _rises_beyond_noise(times_s: Sequence[float]) -> bool:
-    """Return whether the time of one execution has risen by more than caches and other processes
-    explain. They can make a short line, such as a call of the store, several times as slow.
-    """
-    last_s, rise = times_s[-1], times_s[-1] / min(times_s)
-    if last_s > _CLEAR_EXECUTION_S:
-        return rise > _DOUBLING
-    is_steady = all(later > 1.3 * earlier for earlier, later in pairwise(times_s[-MIN_POINTS:]))
-    return rise > (_MIN_STEADY_RISE if is_steady else _MIN_UNSTEADY_RISE)
+    if last.each_s * last.executions > _CLEAR_LINE_S:
+        # The fitter expects relative errors, but subtracting the meter's time has left an absolute
+        # one. Without this offset, a time near zero would seem to rise from nothing.
+        offset_s = _RESUMPTION_S if last.use.resumptions else _METER_ERROR_S
+        fastest = _MAX_SHORT_GROWTH if last.each_s < _SHORT_EXECUTION_S else None
+        times_s = {n: seen.each_s + offset_s for n, seen in sizes.items()}
+        curve = fit_growth(times_s, CPU_TIME, target, fastest)
+        if min(curve.orders, default=curve.order).power > 0:
+            return curve
+    # The meter's delay differs between sizes, so a speed holds only for the size that it is of.
+    if speed is not None and speed.n in sizes and sizes[speed.n].each_s <= _HEAVY_S:
+        return term(speed.factor * sizes[speed.n].each_s, spread=_TIMING_SPREAD)
+    recent_s = [seen.each_s for seen in sizes.values()][-MIN_POINTS:]
+    return term(median(recent_s), spread=_TIMING_SPREAD)
 
 
 def _meter_delay_s() -> float:
@@ -359,17 +343,25 @@ def _speed_of_light_lines(
     affordable = [n for n in meters if baseline.traces[n].cost_s < _MAX_UNTRACED_S]
     n = max(affordable, default=min(meters))
     delay_s = _delay_in_run_s(meters[n], delay_s)
-    estimates = {rank: _light_and_heavy_s(uses, delay_s) for rank, uses in meters[n].uses().items()}
-    overhead_s = {rank: _TURN_S * baseline.traces[n].turns[rank] for rank in estimates}
-    telling = [
-        rank
-        for rank, (light_s, heavy_s) in estimates.items()
-        if light_s > 2 * (overhead_s[rank] + heavy_s)
-    ]
-    if not telling:
+    # Only a rank whose time is mostly in light lines shows their speed.
+    estimates = {}
+    for rank, uses in meters[n].uses().items():
+        light_s, heavy_s = _light_and_heavy_s(uses, delay_s)
+        if light_s > 2 * (heavy_s + _TURN_S * baseline.traces[n].turns[rank]):
+            estimates[rank] = light_s, heavy_s
+    traces = _run_without_meter(experiments, n) if estimates else []
+    if not traces:
         return None
+    factors = []
+    for rank, (light_s, heavy_s) in estimates.items():
+        real_light_s = min(_own_cpu_s(trace, rank) for trace in traces) - heavy_s
+        factors.append(max(0.05, real_light_s / light_s))
+    return _Speed(n, median(factors))
+
+
+def _run_without_meter(experiments: Experiments, n: int) -> list[Trace]:
+    """Return several runs, since other load on the machine can double the time of a single one."""
     experiments.report("timing the computation")
-    # Other load on the machine can double the time of a single run.
     traces: list[Trace] = []
     budget = experiments.budget
     while len(traces) < _MAX_TIMINGS:
@@ -378,13 +370,7 @@ def _speed_of_light_lines(
         traces.append(trace)
         if sum(trace.cost_s for trace in traces) > _TIMING_SHARE * budget.total_s:
             break
-    if not traces:
-        return None
-    light_s = {
-        rank: min(trace.cpu_s[rank] for trace in traces) - overhead_s[rank] - estimates[rank][1]
-        for rank in telling
-    }
-    return _Speed(n, median(max(0.05, light_s[rank] / estimates[rank][0]) for rank in telling))
+    return traces
 
 
 def _light_and_heavy_s(uses: Sequence[LineUse], delay_s: float) -> tuple[float, float]:

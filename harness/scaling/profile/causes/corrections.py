@@ -12,10 +12,10 @@ from dataclasses import replace
 
 from emucoll.harness.results.analysis.curves import LINEAR, Curve, Estimate, as_guess, term
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
-from emucoll.harness.scaling.profile.causes.blame import Blame, suspect_of
+from emucoll.harness.scaling.profile.causes.blame import Blame, cause_of
+from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Impact
 from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.memory import Allocation
-from emucoll.harness.scaling.profile.causes.ranking import Judgement, Ranking
 from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, Stack
 from emucoll.harness.scaling.profile.causes.traced_run import CONNECT, SLEEP
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
@@ -48,12 +48,8 @@ def _begins_function(line: Line) -> bool:
     return text.startswith(("def ", "async def ", "@"))
 
 
-def _is_computation(judgement: Judgement) -> bool:
-    return judgement.suspect.activity == "computation"
-
-
 class Corrections:
-    """Compares the judgements of one profile with a sampled run."""
+    """Compares the impacts of one profile with a sampled run."""
 
     def __init__(
         self, baseline: Baseline, computations: Sequence[Computation], entry: Line, target: int
@@ -62,85 +58,90 @@ class Corrections:
         self._entry, self._target = entry, target
         self._executed = baseline.executed_lines()
 
-    def use_finished(self, ranking: Ranking, observation: Observation) -> None:
-        """Give the ranking the times of the target's run."""
-        total_s, projected = observation.reached_s, ranking.judgements
+    def use_finished(self, breakdown: Breakdown, observation: Observation) -> None:
+        """Give the breakdown the times of the target's run."""
         waits_s = observation.seconds_by_line(is_computation=False)
         computing_s: dict[Line, float] = defaultdict(float)
         for line, seconds in observation.seconds_by_line(is_computation=True).items():
             computing_s[self.line_standing_for(line)] += seconds
-        # Code that no small size has run is in no projection, however well the totals agree.
-        new_s = {line: seconds for line, seconds in waits_s.items() if self._is_new(line)}
-        known_s = total_s - sum(computing_s.values()) - sum(new_s.values())
-        waiting = [judgement for judgement in projected if not _is_computation(judgement)]
-        projected_s = sum(judgement.seconds for judgement in waiting)
-        is_small = abs(known_s - projected_s) < MIN_FINDING_SHARE * total_s
-        ranking.is_confirmed = is_small or _agree(known_s, projected_s, _TOTAL_TOLERANCE)
 
-        judgements = []
-        if ranking.is_confirmed and projected_s:
-            judgements = [
-                _with_time(judgement, judgement.seconds * known_s / projected_s)
-                for judgement in waiting
-            ]
-            waits_s = new_s
-        elif (unsampled_s := total_s - sum(time.seconds for time in observation.times)) > 0:
+        # Compare the projected waiting with that of the run. Code that no small size has run is in
+        # no projection, so it is left out of that comparison.
+        total_s = observation.reached_s
+        projected = breakdown.impacts
+        new_waits_s = {line: seconds for line, seconds in waits_s.items() if self._is_new(line)}
+        observed_s = total_s - sum(computing_s.values()) - sum(new_waits_s.values())
+        waits = [impact for impact in projected if not impact.is_computation]
+        projected_s = sum(wait.seconds for wait in waits)
+        is_negligible = abs(observed_s - projected_s) < MIN_FINDING_SHARE * total_s
+        breakdown.is_confirmed = is_negligible or _agree(observed_s, projected_s, _TOTAL_TOLERANCE)
+
+        impacts = []
+        unsampled_s = total_s - sum(time.seconds for time in observation.times)
+        if breakdown.is_confirmed and projected_s:
+            factor = observed_s / projected_s
+            impacts = [_with_time(wait, factor * wait.seconds) for wait in waits]
+            waits_s = new_waits_s
+        elif unsampled_s > 0:
             # emucoll computes a large AllGather without running the user's lines again.
-            line = waiting[0].suspect.site.line if waiting else self._entry
+            line = self._entry
+            if waits:
+                line = max(waits, key=lambda wait: wait.weight).cause.site.line
             waits_s[line] = waits_s.get(line, 0.0) + unsampled_s
+
+        # All other lines get the time that their samples show.
         for is_computation, by_line in ((False, waits_s), (True, computing_s)):
             for line, seconds in by_line.items():
                 if seconds > MIN_FINDING_SHARE * total_s / 10:
-                    judgements.append(
-                        self._as_observed(projected, observation, line, is_computation, seconds)
-                    )
-        ranking.judgements = sorted(
-            judgements, key=lambda judgement: (-judgement.weight, -judgement.seconds)
-        )
-        ranking.total_s, ranking.is_simulated = total_s, True
+                    seen = self._as_observed(projected, observation, line, is_computation, seconds)
+                    impacts.append(seen)
+        breakdown.impacts = impacts
+        breakdown.total_s = total_s
+        breakdown.is_simulated = True
 
     def use_unfinished(
         self,
-        ranking: Ranking,
+        breakdown: Breakdown,
         observations: Sequence[Observation],
         stack: Stack,
         growth: Curve | None,
         at_least_s: float,
         has_stalled: bool,
     ) -> None:
-        """Put the line that a run was busy with into the ranking. `growth` is its time, if sizes
+        """Put the line that a run was busy with into the breakdown. `growth` is its time, if sizes
         above its threshold have shown that, and `at_least_s` its longest time in any run.
         """
         line = stack[-1]
-        seen = [run for run in observations if any(time.stack[-1] == line for time in run.times)]
+        seen = [run for run in observations if run.times_at(line)]
         observation = max(seen, key=lambda run: run.n, default=None)
         if observation is not None and len(stack) == 1:  # the traced run knows no callers
-            stack = next(time.stack for time in observation.times if time.stack[-1] == line)
+            stack = observation.times_at(line)[0].stack
         is_computation = self._computes(observation, line)
         if is_computation:
             line = self.line_standing_for(line)
-        earlier = _find(ranking.judgements, line, is_computation)
-        others = [judgement for judgement in ranking.judgements if judgement is not earlier]
-        others_s = sum(judgement.seconds for judgement in others)
+        earlier = _find(breakdown.impacts, line, is_computation)
+        others = [impact for impact in breakdown.impacts if impact is not earlier]
+        is_lower_bound = False
         if growth is None or growth.estimate(self._target).high < at_least_s:
-            guess_s = 2 * max(at_least_s, others_s, earlier.seconds if earlier else 0.0)
-            growth = as_guess(term(guess_s / self._target, LINEAR))
+            # All that is known is that the line is slower than was seen or projected.
+            projected_s = earlier.time.low if earlier else 0.0
+            growth = as_guess(term(max(at_least_s, projected_s)))
+            is_lower_bound = True
         time = growth.estimate(self._target)
-        judgement = self._unforeseen(observation, (*stack[:-1], line), is_computation, time, growth)
-        judgement.at_least_s, judgement.has_stalled_target = at_least_s, has_stalled
+        impact = self._unforeseen(observation, (*stack[:-1], line), is_computation, time, growth)
+        impact.at_least_s = at_least_s
+        impact.has_stalled_target = has_stalled
+        impact.is_lower_bound = is_lower_bound
         # In an unfinished run, the other ranks may not have come to that line yet.
         finished = next((run for run in seen if run.is_finished), None)
-        judgement.only_rank = self._only_rank(finished, line) if is_computation else None
-        ranking.judgements = sorted([judgement, *others], key=lambda judgement: -judgement.weight)
-        ranking.total_s = others_s + time.value
+        impact.only_rank = self._only_rank(finished, line) if is_computation else None
+        breakdown.impacts = [impact, *others]
+        breakdown.total_s = sum(impact.seconds for impact in breakdown.impacts)
 
-    def begins_late(self, ranking: Ranking, line: Line) -> bool:
+    def begins_late(self, breakdown: Breakdown, line: Line) -> bool:
         """Return whether too few of the small sizes have run a line to project its time."""
         line = self.line_standing_for(line)
-        here = [
-            judgement for judgement in ranking.judgements if judgement.suspect.site.line == line
-        ]
-        is_projected = any(judgement.time.is_supported for judgement in here)
+        is_projected = any(impact.time.is_supported for impact in _at(breakdown.impacts, line))
         is_in_small_jobs = self._baseline.first_size_with(line) <= _LATE_SIZE
         return not is_projected and not is_in_small_jobs
 
@@ -158,37 +159,33 @@ class Corrections:
         """Return whether a line computes, and does not wait."""
         if observation is None:
             return all(site.line != line for site in self._baseline.sites)
-        waiting_s, computing_s = (
-            observation.seconds_by_line(kind).get(line, 0.0) for kind in (False, True)
-        )
+        waiting_s = observation.seconds_by_line(is_computation=False).get(line, 0.0)
+        computing_s = observation.seconds_by_line(is_computation=True).get(line, 0.0)
         is_call = any(call.location == location_of(line) for call in observation.calls)
         return computing_s > waiting_s or not (waiting_s or is_call)
 
     def _as_observed(
         self,
-        projected: Sequence[Judgement],
+        projected: Sequence[Impact],
         observation: Observation,
         line: Line,
         is_computation: bool,
         seconds: float,
-    ) -> Judgement:
+    ) -> Impact:
+        """Return a line with its sampled time. It keeps its growth if that has predicted it."""
         earlier = _find(projected, line, is_computation)
         tolerance = _COMPUTATION_TOLERANCE if is_computation else _WAITING_TOLERANCE
         if earlier is not None and _agree(earlier.seconds, seconds, tolerance):
             return _with_time(earlier, seconds)
-        unknown = as_guess(term(seconds / self._target, LINEAR))
-        # The samples give a line some of its neighbours' time, which is no reason to blame it.
-        if (
-            earlier is not None
-            and seconds < earlier.seconds + SURPRISING_SHARE * observation.reached_s
-        ):
-            return Judgement(
-                earlier.suspect, earlier.blame, Estimate.exactly(seconds), unknown, saves_s=seconds
-            )
-        times = [time for time in observation.times if time.stack[-1] == line]
-        stack = max(times, key=lambda time: time.seconds).stack if times else (line,)
         time = Estimate.exactly(seconds)
-        return self._unforeseen(observation, stack, is_computation, time, unknown)
+        guessed_growth = as_guess(term(seconds / self._target, LINEAR))
+        # The samples give a line some of its neighbours' time, which is no reason to blame it.
+        margin_s = SURPRISING_SHARE * observation.reached_s
+        if earlier is not None and seconds < earlier.seconds + margin_s:
+            return Impact(earlier.cause, earlier.blame, time, guessed_growth, saves_s=seconds)
+        samples = observation.times_at(line)
+        stack = max(samples, key=lambda sample: sample.seconds).stack if samples else (line,)
+        return self._unforeseen(observation, stack, is_computation, time, guessed_growth)
 
     def _unforeseen(
         self,
@@ -197,24 +194,21 @@ class Corrections:
         is_computation: bool,
         time: Estimate,
         growth: Curve,
-    ) -> Judgement:
+    ) -> Impact:
+        """Return the impact of a line whose time the small sizes have not predicted."""
         line = stack[-1]
         cost = Cost("computation", Site(line, COMPUTE))
         if not is_computation:
             operation = self._operation_at(observation, line)
             cost = Cost("sleep" if operation == SLEEP else "latency", Site(line, operation))
-        blame = Blame()
-        blame.costs_s[cost], blame.stacks_s[stack[:-1]] = time.value, 1.0
-        suspect = suspect_of(cost)
-        only_rank = self._only_rank(observation, line) if is_computation else None
-        return Judgement(
-            suspect,
-            blame,
+        return Impact(
+            cause_of(cost),
+            Blame.of(cost, time.value, callers=stack[:-1]),
             time,
             growth,
             saves_s=time.value,
             is_unforeseen=True,
-            only_rank=only_rank,
+            only_rank=self._only_rank(observation, line) if is_computation else None,
         )
 
     def _only_rank(self, observation: Observation | None, line: Line) -> int | None:
@@ -237,9 +231,8 @@ class Corrections:
         if observation.memory is None:
             return allocations
         rank, (*callers, line), size_bytes = observation.memory
-        if size_bytes < 2 * sum(
-            allocation.size_bytes.at(self._target) for allocation in allocations
-        ):
+        projected_bytes = sum(allocation.size_bytes.at(self._target) for allocation in allocations)
+        if size_bytes < 2 * projected_bytes:
             return allocations
         unknown = as_guess(term(size_bytes / self._target, LINEAR))
         sizes = {self._target: float(size_bytes)}
@@ -247,22 +240,22 @@ class Corrections:
         return [observed, *(allocation for allocation in allocations if allocation.line != line)]
 
 
-def _find(judgements: Sequence[Judgement], line: Line, is_computation: bool) -> Judgement | None:
-    """Return the largest judgement of this kind at a line."""
-    here = [
-        judgement
-        for judgement in judgements
-        if judgement.suspect.site.line == line and _is_computation(judgement) == is_computation
-    ]
-    return max(here, key=lambda judgement: judgement.seconds, default=None)
+def _at(impacts: Sequence[Impact], line: Line) -> list[Impact]:
+    return [impact for impact in impacts if impact.cause.site.line == line]
 
 
-def _with_time(judgement: Judgement, seconds: float) -> Judgement:
-    """Return a judgement whose time is known, with savings in the same proportion."""
-    factor = seconds / judgement.seconds if judgement.seconds else 1.0
-    saves_s, with_hidden_s = judgement.saves_s, judgement.saves_with_hidden_s
+def _find(impacts: Sequence[Impact], line: Line, is_computation: bool) -> Impact | None:
+    """Return the largest impact of this kind at a line."""
+    here = [impact for impact in _at(impacts, line) if impact.is_computation == is_computation]
+    return max(here, key=lambda impact: impact.seconds, default=None)
+
+
+def _with_time(impact: Impact, seconds: float) -> Impact:
+    """Return an impact whose time is known, with savings in the same proportion."""
+    factor = seconds / impact.seconds if impact.seconds else 1.0
+    saves_s, with_hidden_s = impact.saves_s, impact.saves_with_hidden_s
     return replace(
-        judgement,
+        impact,
         time=Estimate.exactly(seconds),
         saturates=False,
         saves_s=None if saves_s is None else factor * saves_s,

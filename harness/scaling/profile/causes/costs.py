@@ -1,4 +1,4 @@
-"""Turns judgements and allocations into the costs of a profile."""
+"""Turns impacts and allocations into the costs of a profile."""
 
 import linecache
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,13 +20,13 @@ from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.runtime.script.lines import is_users_own
 from emucoll.harness.scaling.profile.causes import explanations
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
-from emucoll.harness.scaling.profile.causes.blame import Blame, Suspect
+from emucoll.harness.scaling.profile.causes.blame import Blame, Cause
+from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Impact
 from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.corrections import SURPRISING_SHARE
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.loads import fit_reparsing
 from emucoll.harness.scaling.profile.causes.memory import Allocation
-from emucoll.harness.scaling.profile.causes.ranking import Judgement, Ranking
 from emucoll.harness.scaling.profile.causes.traced_formation import CONNECT_PEERS, FORM, LOOK_UP
 from emucoll.harness.scaling.profile.causes.traced_run import CONNECT, LISTEN, Trace
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
@@ -51,7 +51,7 @@ LARGE_BYTES = 2**30
 """The memory of a rank from which on it is the real problem of a line that also takes time."""
 _BULK_BYTES = 4096
 _BATCHES = ("multi_get", "multi_set")
-_GIVEN = (FORM, LOOK_UP, CONNECT_PEERS)
+_DONE_BY_EMUCOLL = (FORM, LOOK_UP, CONNECT_PEERS)
 """What emucoll does for the user's code, at the line that defines that code."""
 _PATH_ACTIVITIES = {
     "store-cpu": "cpu",
@@ -70,23 +70,23 @@ class CostsOfLines:
         experiments: Experiments,
         baseline: Baseline,
         computations: Sequence[Computation],
-        ranking: Ranking,
+        breakdown: Breakdown,
         lines: Sequence[CountedLine],
     ) -> None:
         """`lines` have the counts of each line's traffic."""
-        self._experiments, self._baseline, self._ranking = experiments, baseline, ranking
+        self._experiments, self._baseline, self._breakdown = experiments, baseline, breakdown
         self._target = experiments.spec.target
-        self._computations = {each.cost: each for each in computations}
+        self._computations = {computation.cost: computation for computation in computations}
         self._lines = {(line.call.location, line.call.operation): line for line in lines}
 
     def times(self) -> list[JobCost]:
-        """Return the cost of each judgement, in their order."""
-        return list(map(self._time_cost, self._ranking.judgements))
+        """Return the cost of each impact, in their order."""
+        return list(map(self._time_cost, self._breakdown.impacts))
 
-    def _is_superlinear(self, suspect: Suspect) -> bool:
-        """Return whether a suspect's traffic grows faster than the ranks."""
-        line = self._counted(suspect.site)
-        if line is None or suspect.activity != "traffic" or suspect.site in self._baseline.elastic:
+    def _is_superlinear(self, cause: Cause) -> bool:
+        """Return whether a cause's traffic grows faster than the ranks."""
+        line = self._counted(cause.site)
+        if line is None or cause.activity != "traffic" or cause.site in self._baseline.elastic:
             return False
         return any(count.is_superlinear for count in line.quantities.values())
 
@@ -95,94 +95,95 @@ class CostsOfLines:
 
     # -- time
 
-    def _time(self, judgement: Judgement) -> Quantity:
-        """Return a suspect's time on the critical path by size."""
-        site, values = judgement.suspect.site, self._seconds_by_size(judgement)
-        is_computation = judgement.suspect.activity == "computation"
-        is_simulated = self._ranking.at_target is not None or self._ranking.is_simulated
-        if is_simulated:
-            values[self._target] = judgement.seconds
+    def _time(self, impact: Impact) -> Quantity:
+        """Return a cause's time on the critical path by size."""
+        site = impact.cause.site
+        values = self._seconds_by_size(impact)
+        is_sampled = self._breakdown.is_simulated
+        is_traced = self._breakdown.at_target is not None
+        if is_sampled or is_traced:
+            values[self._target] = impact.seconds
+        # A traced run only charges the fitted time of a computation.
+        is_observed = is_sampled or (is_traced and not impact.is_computation)
         time = Quantity(
-            resource="cpu" if is_computation else "wait",
+            resource="cpu" if impact.is_computation else "wait",
             values=values,
-            growth=judgement.growth,
-            at_target=judgement.time,
-            is_projected=(is_computation and not self._ranking.is_simulated) or not is_simulated,
-            is_withheld=judgement.saturates
-            or (judgement.is_unforeseen and not judgement.time.is_supported),
-            kind="measured" if is_computation else "simulated",
+            growth=impact.growth,
+            at_target=impact.time,
+            is_projected=not is_observed,
+            is_withheld=impact.saturates or (impact.is_unforeseen and not impact.time.is_supported),
+            kind="measured" if impact.is_computation else "simulated",
             phase=self._phase_of(site),
             location=location_of(site.line),
         )
-        is_refuted = judgement.growth.failure is not None and self._ranking.is_simulated
+        is_refuted = impact.growth.failure is not None and is_sampled
         if time.has_figure and not is_refuted:
             return time
         reason = NOT_ENOUGH_SIZES if len(self._baseline.traces) < MIN_POINTS else NONE_FITS
         return replace(time, growth=replace(as_guess(time.growth, reason), exponent=None))
 
-    def _time_cost(self, judgement: Judgement) -> JobCost:
-        time = self._time(judgement)
-        # No experiment was made without a small suspect. It saves at most its own time.
-        most_s = max(judgement.weight for judgement in self._ranking.judgements)
-        is_untested = judgement.saves_s is None
+    def _time_cost(self, impact: Impact) -> JobCost:
+        time = self._time(impact)
+        # No experiment was made without a small cause. It saves at most its own time.
+        most_s = max(impact.weight for impact in self._breakdown.impacts)
+        is_untested = impact.saves_s is None
         cost = JobCost(
             amount=time,
-            place=self._place(*self._place_of(judgement)),
+            place=self._place(*self._place_of(impact)),
             proof=Proof(
-                saves_s=_saving_s(judgement) if time.has_figure else None,
-                confirmed=judgement.is_confirmed,
-                experiment=judgement.experiment,
-                hides=judgement.hidden and location_of(judgement.hidden.site.line),
-                saves_with_hidden_s=judgement.saves_with_hidden_s if time.has_figure else None,
+                saves_s=_saving_s(impact) if time.has_figure else None,
+                confirmed=impact.is_confirmed,
+                experiment=impact.experiment,
+                hides=impact.hidden and location_of(impact.hidden.site.line),
+                saves_with_hidden_s=impact.saves_with_hidden_s if time.has_figure else None,
             ),
-            weight_s=min(judgement.seconds, most_s) if is_untested else judgement.weight,
-            is_always_listed=self._is_superlinear(judgement.suspect),
+            weight_s=min(impact.seconds, most_s) if is_untested else impact.weight,
+            is_always_listed=self._is_superlinear(impact.cause),
         )
-        if judgement.is_unforeseen:
-            return self._as_unforeseen(cost, judgement)
-        if judgement.suspect.activity == "traffic":
-            return self._with_traffic(cost, judgement)
-        entity, bottleneck = self._explain(judgement)
+        if impact.is_unforeseen:
+            return self._as_unforeseen(cost, impact)
+        if impact.cause.activity == "traffic":
+            return self._with_traffic(cost, impact)
+        entity, bottleneck = self._explain(impact)
         return replace(cost, amount=replace(time, entity=entity or "rank"), bottleneck=bottleneck)
 
-    def _as_unforeseen(self, cost: JobCost, judgement: Judgement) -> JobCost:
+    def _as_unforeseen(self, cost: JobCost, impact: Impact) -> JobCost:
         """Describe a cost that only a large job has shown, and that no experiment has tested."""
         note = None
-        if judgement.at_least_s and not cost.amount.has_figure:
-            note = f"It takes at least {format_duration(judgement.at_least_s)} (simulated)."
+        if impact.at_least_s and not cost.amount.has_figure:
+            note = f"It takes at least {format_duration(impact.at_least_s)} (simulated)."
         bottleneck = None
-        if judgement.seconds > SURPRISING_SHARE * self._ranking.total_s:
-            bottleneck = explanations.explain_unforeseen(judgement, self._baseline.largest.n)
-        who = "rank" if judgement.only_rank is None else f"rank {judgement.only_rank}"
+        if impact.is_lower_bound or impact.seconds > SURPRISING_SHARE * self._breakdown.total_s:
+            bottleneck = explanations.explain_unforeseen(impact, self._baseline.largest.n)
+        who = "rank" if impact.only_rank is None else f"rank {impact.only_rank}"
         return replace(
             cost,
             amount=replace(cost.amount, entity=who),
             bottleneck=bottleneck,
             note=note,
-            at_least_s=judgement.at_least_s,
-            has_stalled_target=judgement.has_stalled_target,
+            is_lower_bound=impact.is_lower_bound,
+            has_stalled_target=impact.has_stalled_target,
         )
 
-    def _explain(self, judgement: Judgement) -> tuple[str | None, Bottleneck | None]:
+    def _explain(self, impact: Impact) -> tuple[str | None, Bottleneck | None]:
         """Return the one rank that causes a wait or a computation, if any, and the explanation."""
-        cost = judgement.blame.main_cost
-        match judgement.suspect.activity:
+        cost = impact.blame.main_cost
+        match impact.cause.activity:
             case "computation":
                 computation = self._computations.get(cost)
                 who = self._name_rank(computation.only_ranks if computation else {})
-                return who, explanations.explain_computation(
-                    judgement, computation, who, self._target
-                )
+                return who, explanations.explain_computation(impact, computation, who, self._target)
             case "sleep":
-                who, is_pause = self._only_process(cost), cost.site in self._experiments.pauses
+                who = self._only_process(cost)
+                is_pause = cost.site in self._experiments.pauses
                 largest = self._baseline.largest
                 sleepers = largest.loads[cost].peers if cost in largest.loads else largest.n
                 is_repeated = largest.calls[cost.site] > 4 * sleepers
-                return who, explanations.explain_sleep(judgement, who, is_pause, is_repeated)
+                return who, explanations.explain_sleep(impact, who, is_pause, is_repeated)
             case "backlog":
                 return None, explanations.BACKLOG
             case _:
-                return None, explanations.explain_serial(judgement)
+                return None, explanations.explain_serial(impact)
 
     def _only_process(self, cost: Cost) -> str | None:
         """Return the server or the rank that has most of a cost's load."""
@@ -200,56 +201,55 @@ class CostsOfLines:
         """Return the rank at the target that corresponds to the given ranks of smaller sizes."""
         if self._target in ranks:
             return f"rank {ranks[self._target]}"
-        for at_target in (
-            set(ranks.values()),
-            {self._target - (n - rank) for n, rank in ranks.items()},
-            {self._target * rank // n for n, rank in ranks.items()},
-        ):
+        same_rank = set(ranks.values())
+        same_distance_from_end = {self._target - (n - rank) for n, rank in ranks.items()}
+        same_fraction = {self._target * rank // n for n, rank in ranks.items()}
+        for at_target in (same_rank, same_distance_from_end, same_fraction):
             if len(at_target) == 1:
                 return f"rank {at_target.pop()}"
         return None
 
-    def _with_traffic(self, timed: JobCost, judgement: Judgement) -> JobCost:
+    def _with_traffic(self, timed: JobCost, impact: Impact) -> JobCost:
         """Describe the time of a busy server by the exact count that keeps it busy."""
-        site, cost = judgement.suspect.site, judgement.blame.main_cost
-        line, polls = self._counted(site), site in self._baseline.elastic
-        resource: Traffic = "requests"
-        if site.operation.startswith((CONNECT, "open", "accept")):
-            resource = "connections"
-        elif cost.kind.endswith("bytes") or site.operation in _BATCHES or _moves_bulk(line):
-            resource = "bytes"
+        site, cost = impact.cause.site, impact.blame.main_cost
+        line = self._counted(site)
+        polls = site in self._baseline.elastic
+        resource = _resource_of(site, cost, line)
         process = None if cost.kind == "latency" else self._only_process(cost)
-        # The requests of a single caller wait for round trips, and not in a server's queue.
-        callers = self._baseline.largest.loads.get(Cost("latency", site))
-        has_clients = callers is not None and callers.total_s > 2 * callers.most_s
-        server = f"the {process}" if process in ("store", "root") else process
-        if not has_clients and (cost.kind != "store-bytes" and resource != "bytes"):
-            server = None
+        server = None
+        if cost.kind == "store-bytes" or resource == "bytes" or self._has_several_callers(site):
+            server = f"the {process}" if process in ("store", "root") else process
+
         has_count = line is not None and any(line.counts[resource].values())
-        is_steep = judgement.order.power > MIN_SUPERLINEAR_EXPONENT
+        is_steep = impact.order.power > MIN_SUPERLINEAR_EXPONENT
         if line is not None and has_count:
             is_steep = line.quantities[resource].is_superlinear
         reparsing = fit_reparsing(self._baseline, cost)
-        if not is_steep and reparsing and 2 * reparsing.at(self._target) > judgement.seconds:
+        if not is_steep and reparsing and 2 * reparsing.at(self._target) > impact.seconds:
             amount = replace(timed.amount, entity="store")
             return replace(timed, amount=amount, bottleneck=explanations.LONG_REQUEST)
-        bottleneck = explanations.explain_traffic(judgement, resource, is_steep, server, polls)
+        bottleneck = explanations.explain_traffic(impact, resource, is_steep, server, polls)
         if site == Site(self._experiments.entry, CONNECT):
             bottleneck = explanations.STORE_CONNECTIONS
         time = replace(timed.amount, entity=process or "rank")
-        if line is None or not has_count or server is None or judgement.blame.chain_site:
+        if line is None or not has_count or server is None or impact.blame.chain_site:
             return replace(timed, amount=time, bottleneck=bottleneck)
         count = replace(line.quantities[resource], entity=time.entity)
         if count.is_projected and (polls or not time.has_figure):
             count = replace(count, growth=time.growth, is_withheld=True)
         return replace(timed, amount=count, time=time, ranks=self._target, bottleneck=bottleneck)
 
-    def _place_of(self, judgement: Judgement) -> tuple[Site, Sequence[Line]]:
+    def _has_several_callers(self, site: Site) -> bool:
+        """The requests of a single caller wait for round trips, and not in a server's queue."""
+        callers = self._baseline.largest.loads.get(Cost("latency", site))
+        return callers is not None and callers.total_s > 2 * callers.most_s
+
+    def _place_of(self, impact: Impact) -> tuple[Site, Sequence[Line]]:
         """Return the site to change, and its callers. The server sets the size of its backlog."""
         listening = [site for site in self._baseline.largest.calls if site.operation == LISTEN]
-        if judgement.suspect.activity == "backlog" and len(listening) == 1:
+        if impact.cause.activity == "backlog" and len(listening) == 1:
             return listening[0], ()
-        return judgement.suspect.site, judgement.blame.callers
+        return impact.cause.site, impact.blame.callers
 
     def _place(self, site: Site, callers: Sequence[Line]) -> Place:
         if site.operation in (START_SKEW, DOWNTIME):  # no code of the job runs meanwhile
@@ -261,7 +261,7 @@ class CostsOfLines:
             callers=[f"{location_of(caller)} in {caller.function}" for caller in callers],
             excerpt=excerpt(line.file, line.number),
         )
-        if site == Site(self._experiments.entry, CONNECT) or site.operation in _GIVEN:
+        if site == Site(self._experiments.entry, CONNECT) or site.operation in _DONE_BY_EMUCOLL:
             return place
         own = [frame for frame in (*callers, line) if is_users_own(frame.file)]
         return place._replace(
@@ -269,18 +269,19 @@ class CostsOfLines:
             user_location=location_of(own[-1]) if own else None,
         )
 
-    def _seconds_by_size(self, judgement: Judgement) -> dict[int, float]:
-        """Return a suspect's time at the simulated sizes, whose paths have no computation."""
-        blames = self._ranking.blames
-        if judgement.suspect.activity != "computation" or judgement.is_unforeseen:
-            return {n: path.get(judgement.suspect, Blame()).seconds for n, path in blames.items()}
-        return {n: judgement.growth.at(n) for n in blames}
+    def _seconds_by_size(self, impact: Impact) -> dict[int, float]:
+        """Return a cause's time at the simulated sizes, whose paths have no computation."""
+        blames = self._breakdown.blames
+        if impact.cause.activity != "computation" or impact.is_unforeseen:
+            return {n: path.get(impact.cause, Blame()).seconds for n, path in blames.items()}
+        return {n: impact.growth.at(n) for n in blames}
 
     # -- memory
 
     def memory(self, allocation: Allocation, times: Sequence[JobCost]) -> JobCost:
         """Return the cost of a line's memory. `times` are the costs in time."""
-        cluster, who = self._experiments.cluster, self._name_rank(allocation.only_ranks)
+        cluster = self._experiments.cluster
+        who = self._name_rank(allocation.only_ranks)
         in_rank = Quantity.of(
             allocation.measured_bytes,
             allocation.size_bytes,
@@ -290,7 +291,9 @@ class CostsOfLines:
             phase=ALL_PHASES,
             location=location_of(allocation.line),
         )
-        amount, ranks, note = in_rank, 1, None
+        amount = in_rank
+        ranks = 1
+        note = None
         host_bytes = rank_bytes = in_rank.at_target.value
         if not allocation.only_ranks:
             # A result gives the memory of all ranks together, and the growth of that.
@@ -303,9 +306,8 @@ class CostsOfLines:
                 at_target=in_rank.at_target.scaled_to(rank_bytes * ranks),
                 is_withheld=not in_rank.has_figure,
             )
-            growth = (
-                "is constant" if in_rank.growth.order == ONE else f"grows as {in_rank.growth.law}"
-            )
+            is_constant = in_rank.growth.order == ONE
+            growth = "is constant" if is_constant else f"grows as {in_rank.growth.law}"
             note = f"One rank needs {format_size(rank_bytes)}, which {growth}."
         place = self._place(Site(allocation.line, COMPUTE), allocation.callers)
         if not amount.has_figure:
@@ -333,11 +335,12 @@ class CostsOfLines:
     # -- figures
 
     def quantities(self) -> Iterator[Quantity]:
-        """Yield each suspect's time, and the lines that the busiest rank executes in a loop."""
-        for judgement in (*self._ranking.judgements, *self._hidden_at_target()):
-            yield (time := self._time(judgement))
-            computation = self._computations.get(judgement.blame.main_cost)
-            if computation is not None and not judgement.is_unforeseen:
+        """Yield each cause's time, and the lines that the busiest rank executes in a loop."""
+        for impact in (*self._breakdown.impacts, *self._hidden_at_target()):
+            time = self._time(impact)
+            yield time
+            computation = self._computations.get(impact.blame.main_cost)
+            if computation is not None and not impact.is_unforeseen:
                 lines = sum_of(computation.counts.values(), self._target)
                 yield replace(
                     time,
@@ -349,21 +352,23 @@ class CostsOfLines:
                     is_withheld=not lines.estimate(self._target).is_supported,
                 )
 
-    def _hidden_at_target(self) -> list[Judgement]:
-        """Return the suspects that take much of a small job's time, and none at the target."""
-        largest, nothing = self._baseline.largest, as_guess(term(0.0))
-        judged = {judgement.suspect for judgement in self._ranking.judgements}
+    def _hidden_at_target(self) -> list[Impact]:
+        """Return the causes that take much of a small job's time, and none at the target."""
+        largest = self._baseline.largest
+        nothing = as_guess(term(0.0))
+        at_target = {impact.cause for impact in self._breakdown.impacts}
         return [
-            Judgement(suspect, blame, nothing.estimate(self._target), nothing)
-            for suspect, blame in self._ranking.blames[largest.n].items()
-            if suspect not in judged and blame.seconds > MIN_FINDING_SHARE * largest.total_s
+            Impact(cause, blame, nothing.estimate(self._target), nothing)
+            for cause, blame in self._breakdown.blames[largest.n].items()
+            if cause not in at_target and blame.seconds > MIN_FINDING_SHARE * largest.total_s
         ]
 
     def stacks(self) -> list[StackTime]:
         """Return the time at the target by call stack."""
         stacks = []
-        for judgement in self._ranking.judgements:
-            (site, activity), stacks_s = judgement.suspect, judgement.blame.stacks_s
+        for impact in self._breakdown.impacts:
+            site, activity = impact.cause
+            stacks_s = impact.blame.stacks_s
             what = {
                 "chain": f"{site.operation}, in a chain of ranks",
                 "backlog": "full accept queue",
@@ -374,7 +379,7 @@ class CostsOfLines:
                 stack = StackTime(
                     frames=[*frames, what.get(activity, site.operation)],
                     activity="computation" if activity == "computation" else "waiting",
-                    seconds=judgement.seconds * seconds / sum(stacks_s.values()),
+                    seconds=impact.seconds * seconds / sum(stacks_s.values()),
                 )
                 stacks.append(stack)
         return stacks
@@ -383,15 +388,21 @@ class CostsOfLines:
         """Return a trace's critical path, in segments of one process and phase."""
 
         def describe(piece: Piece) -> tuple[str, str, str]:
-            process = piece.call.rank if piece.process is None and piece.call else piece.process
-            who = f"rank {process or 0}" if (process or 0) < trace.n else "root"
-            who = "store" if piece.kind.startswith("store") else who
-            phase = (
-                self._experiments.noun if piece.call is None else self._phase_of(piece.call.site)
-            )
+            process = piece.process
+            phase = self._experiments.noun
+            if piece.call is not None:
+                phase = self._phase_of(piece.call.site)
+                if process is None:
+                    process = piece.call.rank
+            who = f"rank {process or 0}"
+            if piece.kind.startswith("store"):
+                who = "store"
+            elif process is not None and process >= trace.n:  # servers come after the ranks
+                who = "root"
             return who, phase, _PATH_ACTIVITIES.get(piece.kind, piece.kind)
 
-        segments, from_s = [], 0.0
+        segments = []
+        from_s = 0.0
         for (who, phase, what), pieces in groupby(trace.path, key=describe):
             until_s = from_s + sum(piece.seconds for piece in pieces)
             segments.append(
@@ -407,11 +418,20 @@ class CostsOfLines:
         return noun if site.operation == COMPUTE else f"{noun}.{site.operation}"
 
 
-def _saving_s(judgement: Judgement) -> float | None:
-    if (saves_s := judgement.saves_s) is None:
+def _saving_s(impact: Impact) -> float | None:
+    if (saves_s := impact.saves_s) is None:
         return None
     # A removal reorders some queues. A saving just above the line's own time would only puzzle.
-    return judgement.seconds if 1 < saves_s / judgement.seconds < 1.05 else saves_s
+    return impact.seconds if 1 < saves_s / impact.seconds < 1.05 else saves_s
+
+
+def _resource_of(site: Site, main_cost: Cost, line: CountedLine | None) -> Traffic:
+    """Return the kind of traffic that explains a site's time."""
+    if site.operation.startswith((CONNECT, "open", "accept")):
+        return "connections"
+    if main_cost.kind.endswith("bytes") or site.operation in _BATCHES or _moves_bulk(line):
+        return "bytes"
+    return "requests"
 
 
 def _moves_bulk(line: CountedLine | None) -> bool:
@@ -419,5 +439,5 @@ def _moves_bulk(line: CountedLine | None) -> bool:
     if line is None or not any(line.counts["requests"].values()):
         return False
     requests, sizes = line.counts["requests"], line.counts["bytes"]
-    each = [sizes[n] / requests[n] for n in sorted(requests) if requests[n]][-2:]
-    return each[-1] > _BULK_BYTES or each[-1] > 1.5 * each[0]
+    mean_bytes = [sizes[n] / requests[n] for n in sorted(requests) if requests[n]][-2:]
+    return mean_bytes[-1] > _BULK_BYTES or mean_bytes[-1] > 1.5 * mean_bytes[0]

@@ -26,7 +26,7 @@ from emucoll.harness.scaling.profile.causes.meters import Meter
 from emucoll.harness.scaling.profile.causes.overwrites import MAX_SMALL_JOB
 from emucoll.harness.scaling.profile.causes.traced_formation import TracedFormation
 from emucoll.harness.scaling.profile.causes.traced_program import TracedProgram
-from emucoll.harness.scaling.profile.causes.traced_run import Limits, Trace, TracedRun
+from emucoll.harness.scaling.profile.causes.traced_run import Trace, TracedRun
 from emucoll.harness.scaling.profile.causes.users_lines import defining_line
 from emucoll.harness.scaling.profile.phases import ALGORITHM, FORMATION
 from emucoll.harness.scaling.profile.simulate import SimulationFailed, setting_of
@@ -64,9 +64,10 @@ class Experiments:
         self.spec, self.cluster, self.budget = spec, cluster, budget
         self.entry = defining_line(users_functions(resolve(spec.virtual_run_spec(spec.n[0])))[0])
         """The line that defines the user's code."""
-        self.noun = FORMATION if spec.allgather == NO_ALLGATHER else ALGORITHM
-        self.noun = self.noun if spec.workload.forms_ring else PROGRAM
+        self.noun = PROGRAM
         """What the user's code is called. The names of its phases begin with this, too."""
+        if spec.workload.forms_ring:
+            self.noun = FORMATION if spec.allgather == NO_ALLGATHER else ALGORITHM
         self.pauses: frozenset[Site] = frozenset()
         """The sleeps with which ranks poll, once they are known."""
         self.key_habits = KeyHabits()
@@ -77,7 +78,8 @@ class Experiments:
         """Whether enough sizes have finished for an answer, should the user press Ctrl-C."""
         self.was_interrupted = False
         self._signals: list[int] = []
-        self._progress, self._share = progress, 0.0
+        self._progress = progress
+        self._share = 0.0
         self._uncollected_events = 0
 
     def report(self, stage: str, share: float | None = None) -> None:
@@ -105,7 +107,8 @@ class Experiments:
         """Cut the budget after Ctrl-C. Return False if the profile has to end at once instead."""
         if self.was_interrupted or not self.may_be_interrupted:
             return False
-        self.was_interrupted, self.budget = True, Budget(_AFTER_INTERRUPTION_S, thread_time)
+        self.was_interrupted = True
+        self.budget = Budget(_AFTER_INTERRUPTION_S, thread_time)
         return True
 
     def run(
@@ -138,7 +141,8 @@ class Experiments:
             scaling=scaling,
             meter=meter or Meter(),
             pauses=self.pauses,
-            limits=Limits(cost_s=cost_s, events=events),
+            max_cost_s=cost_s,
+            max_events=events,
         )
         outcome = self._run_watching_keys(run) if watches_keys else run.run()
         self._uncollected_events += run.loop.events

@@ -3,8 +3,8 @@
 from emucoll.harness.formatting import format_size
 from emucoll.harness.results.analysis.curves import ONE
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
+from emucoll.harness.scaling.profile.causes.breakdown import Impact
 from emucoll.harness.scaling.profile.causes.computation import Computation
-from emucoll.harness.scaling.profile.causes.ranking import Judgement
 from emucoll.harness.scaling.profile.causes.traced_formation import (
     CONNECT_PEERS,
     EXCHANGE,
@@ -58,22 +58,22 @@ def _at(site: Site) -> str:
     return f"at {location_of(site.line)}"
 
 
-def explain_serial(judgement: Judgement) -> Bottleneck | None:
+def explain_serial(impact: Impact) -> Bottleneck | None:
     """Return the explanation of time that the ranks spend one after another, if they do."""
-    if (site := judgement.blame.chain_site) is None:
+    if (site := impact.blame.chain_site) is None:
         return None
-    if judgement.suspect.site.operation == EXCHANGE:
+    if impact.cause.site.operation == EXCHANGE:
         cause = f"The ranks form a chain, in which each waits {_at(site)} for the one before it."
         return Bottleneck(cause, _TREE_REMEDY)
     is_lock = site.operation in _LOCKING_OPERATIONS
-    if judgement.suspect.activity != "chain" and is_lock:
+    if impact.cause.activity != "chain" and is_lock:
         return Bottleneck(
             f"A rank does this while it holds the lock that the others wait for {_at(site)}, so "
             "the ranks do it one after another.",
             "Do this work before taking the lock or after releasing it, or do without the lock.",
         )
-    if judgement.suspect.activity != "chain":
-        who = "Groups of ranks" if judgement.blame.is_in_groups else "The ranks"
+    if impact.cause.activity != "chain":
+        who = "Groups of ranks" if impact.blame.is_in_groups else "The ranks"
         return Bottleneck(
             f"{who} do this one after another, because each waits {_at(site)} until the one "
             "before it is done.",
@@ -91,18 +91,16 @@ def explain_serial(judgement: Judgement) -> Bottleneck | None:
     )
 
 
-def _others_wait(judgement: Judgement) -> str:
-    site = judgement.blame.waiting_site
+def _others_wait(impact: Impact) -> str:
+    site = impact.blame.waiting_site
     return "the job waits for it" if site is None else f"the others wait for it {_at(site)}"
 
 
-def explain_sleep(
-    judgement: Judgement, who: str | None, is_pause: bool, is_repeated: bool
-) -> Bottleneck:
+def explain_sleep(impact: Impact, who: str | None, is_pause: bool, is_repeated: bool) -> Bottleneck:
     """`who` is the one rank that sleeps, if the others do not. `is_pause` is true for the sleep
     between two polls, and `is_repeated` if a rank sleeps here many times.
     """
-    operation = judgement.suspect.site.operation
+    operation = impact.cause.site.operation
     if operation == START_SKEW:
         return LATE_START
     if operation == DOWNTIME:
@@ -111,27 +109,27 @@ def explain_sleep(
             "Let a spare take its place, or go on without it.",
         )
     if is_pause:
-        is_chain = judgement.blame.chain_site is not None
+        is_chain = impact.blame.chain_site is not None
         cause = "A rank that polls notices a change only when this pause ends"
         cause += ", and the ranks wait for each other in a chain." if is_chain else "."
         return Bottleneck(cause, "Wait for the event instead of polling, or shorten the pause.")
-    if (serial := explain_serial(judgement)) is not None:
+    if (serial := explain_serial(impact)) is not None:
         return serial
     if operation != SLEEP:
         return Bottleneck(
             "This call waits until its timeout expires.",
             "Make sure that what it waits for arrives, or do not wait for it.",
         )
-    grows = judgement.order > ONE
+    grows = impact.order > ONE
     if grows and is_repeated:
         cause = f"{'Each rank' if who is None else who.capitalize()} sleeps here more often in a "
-        cause += f"larger job, one sleep after another, and {_others_wait(judgement)}."
+        cause += f"larger job, one sleep after another, and {_others_wait(impact)}."
         remedy = "Sleep less often, or let the sleeps overlap, which a loop or a lock prevents."
         return Bottleneck(cause, remedy)
     if who is not None:
         longer = ", for longer in a larger job," if grows else ","
         return Bottleneck(
-            f"Only {who} sleeps here{longer} and {_others_wait(judgement)}.",
+            f"Only {who} sleeps here{longer} and {_others_wait(impact)}.",
             "Remove the sleep, or let the other ranks go on without waiting for it.",
         )
     if grows:
@@ -147,10 +145,10 @@ def explain_sleep(
 
 
 def explain_computation(
-    judgement: Judgement, computation: Computation | None, who: str | None, target: int
+    impact: Impact, computation: Computation | None, who: str | None, target: int
 ) -> Bottleneck | None:
     """`computation` is None if the lines could not be counted."""
-    if (serial := explain_serial(judgement)) is not None or computation is None:
+    if (serial := explain_serial(impact)) is not None or computation is None:
         return serial
     count = computation.counts[computation.call.site.line]
     subject = "Each rank" if who is None else f"Only {who}"
@@ -163,17 +161,17 @@ def explain_computation(
             cause = f"{who.capitalize()} alone executes this line {times}"
     else:
         cause = f"{subject} computes here"
-    cause += "." if who is None else f", and {_others_wait(judgement)}."
+    cause += "." if who is None else f", and {_others_wait(impact)}."
     if computation.is_in_c and count.order > ONE:
         remedy = (
             "This line goes through all the data again in each iteration. Do that once outside the "
             "loop, work only on what is new, or look items up in a set or a dictionary."
         )
-    elif judgement.order.power >= 2:
+    elif impact.order.power >= 2:
         remedy = "Replace the work on all pairs of ranks by a single pass, a set or a dictionary."
-    elif judgement.order.power >= 1 and who is None:
+    elif impact.order.power >= 1 and who is None:
         remedy = "Let each rank compute only its own part."
-    elif judgement.order.power >= 1:
+    elif impact.order.power >= 1:
         remedy = "Divide this work among the ranks, or do less of it for each rank."
     else:
         remedy = "Make this code faster, or keep its result from one start to the next."
@@ -181,10 +179,10 @@ def explain_computation(
 
 
 def explain_traffic(
-    judgement: Judgement, resource: str, is_superlinear: bool, server: str | None, polls: bool
+    impact: Impact, resource: str, is_superlinear: bool, server: str | None, polls: bool
 ) -> Bottleneck:
     """`resource` is the count that takes the time, and `server` the process that it keeps busy."""
-    site = judgement.suspect.site
+    site = impact.cause.site
     if site.operation in _WORK_OF_EMUCOLL:
         return _WORK_OF_EMUCOLL[site.operation]
     is_race = site.operation == "compare_set" and (polls or is_superlinear)
@@ -193,7 +191,7 @@ def explain_traffic(
         remedy = _POLLING_REMEDY
         if is_race:
             cause, remedy = _RACE.cause, _RACE.fix
-        elif judgement.blame.chain_site is not None:
+        elif impact.blame.chain_site is not None:
             cause = "The ranks form a chain, in which each polls until the one before it is done."
             remedy = f"Wait for the key instead of polling it. {_CHAIN_REMEDY}"
         if server is not None:
@@ -201,11 +199,11 @@ def explain_traffic(
                 f" These calls keep {server} busy, so that all other requests queue behind them."
             )
         return Bottleneck(cause, remedy)
-    if (serial := explain_serial(judgement)) is not None:
+    if (serial := explain_serial(impact)) is not None:
         return serial
     if server is None:
         what = "moves more bytes" if resource == "bytes" else "makes more round trips"
-        if judgement.order > ONE:
+        if impact.order > ONE:
             return Bottleneck(
                 f"A rank {what} here in a larger job, one after another.",
                 "Send less, send several items in one message, or divide the work among the ranks.",
@@ -215,6 +213,12 @@ def explain_traffic(
             "job.",
             "Send fewer or smaller messages.",
         )
+    return _explain_busy_server(site, resource, is_superlinear, server)
+
+
+def _explain_busy_server(
+    site: Site, resource: str, is_superlinear: bool, server: str
+) -> Bottleneck:
     saturated = f"These {resource} keep {server} busy, since it serves them one after another."
     if is_superlinear:
         cause, remedy = SUPERLINEAR_TRAFFIC[resource]
@@ -237,12 +241,12 @@ def explain_traffic(
     return Bottleneck(saturated, remedy)
 
 
-def explain_unforeseen(judgement: Judgement, largest: int) -> Bottleneck:
+def explain_unforeseen(impact: Impact, largest: int) -> Bottleneck:
     """`largest` is the largest size from which the other costs were projected."""
     cause = (
         f"This line takes far longer in a large job than jobs of up to {largest:,} ranks predict."
     )
-    if judgement.suspect.site.operation == "compare_set":
+    if impact.cause.site.operation == "compare_set":
         return Bottleneck(f"{cause} {_RACE.cause}", _RACE.fix)
     return Bottleneck(
         cause,

@@ -97,23 +97,17 @@ class _Sites:
         instructions = hash(tuple(path))
         site = self._by_instructions.get(instructions)
         if site is None:
-            own = [
-                frame
-                for frame in frames(caller)
-                if owner_of(frame.f_code.co_filename) is Owner.USER
-            ]
+            lines = map(running_line, frames(caller))
+            own = [line for line in lines if owner_of(line.file) is Owner.USER]
             # Each line counts once, so that a deeper recursion has the same stack.
-            stack = tuple(dict.fromkeys(map(running_line, own)))[::-1]
+            stack = tuple(dict.fromkeys(own))[::-1]
             if not stack and started_at is not None:  # as after `pool.submit(store.set, ...)`
                 stack = (line_of(*started_at),)
-            site = self._by_instructions[instructions] = self._site_of(stack, op)
+            if (stack, op) not in self._by_stack:
+                self.all.append(WriteSite(len(self.all), stack, op))
+                self._by_stack[stack, op] = self.all[-1]
+            site = self._by_instructions[instructions] = self._by_stack[stack, op]
         return site
-
-    def _site_of(self, stack: Stack, op: Op) -> WriteSite:
-        if (stack, op) not in self._by_stack:
-            self.all.append(WriteSite(len(self.all), stack, op))
-            self._by_stack[stack, op] = self.all[-1]
-        return self._by_stack[stack, op]
 
 
 def _thread_frames(frame: FrameType | None) -> Iterator[FrameType]:
@@ -196,6 +190,7 @@ class CollisionLog:
         """See Trace.on_store_request."""
         op, keys, values, _ = request
         if op is _DELETE_KEY and (entry := self._keys.get(keys[0])) is not None:
+            # Replace the checksum, and keep who has written the key.
             self._keys[keys[0]] = (_DELETED << 3 * _BITS) | (entry % (1 << 3 * _BITS))
         if not _is_write(request):
             return
@@ -229,8 +224,9 @@ class CollisionLog:
             return None
         earlier_site = self._sites.all[entry >> 2 * _BITS & _MASK]
         if rank != lowest_rank:
-            for each in (site, earlier_site):
-                each.shared_from = min(each.shared_from, max(rank, lowest_rank))
+            second_writer = max(rank, lowest_rank)
+            site.shared_from = min(site.shared_from, second_writer)
+            earlier_site.shared_from = min(earlier_site.shared_from, second_writer)
         if entry >> 3 * _BITS in (checksum, _DELETED):
             return None
         return Collision(key.decode("latin-1"), (earlier_site, site), (earlier_rank, rank))
@@ -238,6 +234,7 @@ class CollisionLog:
     def _compare_set(
         self, site: WriteSite, rank: int, key: bytes, value: bytes, has_won: bool
     ) -> None:
+        """A win is a write. A loss counts as a collision unless the rank wins a later attempt."""
         if has_won:
             self._write(site, rank, key, crc32(value))
             if rank in self._lost_claims:  # it has tried again, perhaps with the next free key
@@ -248,7 +245,7 @@ class CollisionLog:
                 ]
         elif (entry := self._keys.get(key)) is not None:
             lost = self._meet(entry, site, rank, key, crc32(value))
-            self._keys[key] = entry & ~_MASK | min(rank, entry & _MASK)
+            self._keys[key] = entry & ~_MASK | min(rank, entry & _MASK)  # update the lowest writer
             is_election = site.shared_from <= MAX_SHARDS
             if lost is not None and not is_election and lost not in self._lost_claims[rank]:
                 self._lost_claims[rank].append(lost)
@@ -256,7 +253,8 @@ class CollisionLog:
     def _keep(self, collision: Collision) -> None:
         """Keep the example with the lowest ranks, which the smallest job would show."""
         earlier, later = collision.sites
-        examples, pattern = self._examples[earlier.index, later.index], pattern_in(collision)
+        examples = self._examples[earlier.index, later.index]
+        pattern = pattern_in(collision)
         known = examples.get(pattern)
         if known is None and len(examples) >= _MAX_PATTERNS:
             return

@@ -18,12 +18,12 @@ from emucoll.harness.scaling.profile.causes.branches import (
     branches_not_run,
     describe_branch,
 )
+from emucoll.harness.scaling.profile.causes.breakdown import Breakdown
 from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.corrections import Corrections
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.memory import Allocation
 from emucoll.harness.scaling.profile.causes.overwrites import KeyJudge
-from emucoll.harness.scaling.profile.causes.ranking import Ranking
 from emucoll.harness.scaling.profile.causes.slow_lines import (
     find_race,
     find_unforeseen_stack,
@@ -32,7 +32,7 @@ from emucoll.harness.scaling.profile.causes.slow_lines import (
 )
 from emucoll.harness.scaling.profile.causes.target import TargetRun, describe_run
 from emucoll.harness.scaling.profile.causes.threshold import ThresholdSearch
-from emucoll.harness.scaling.profile.causes.timeouts import ProjectedTimeouts, project_timeouts
+from emucoll.harness.scaling.profile.causes.timeouts import project_timeouts
 from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
 from emucoll.harness.scaling.profile.simulate import SimulationFailed
 from emucoll.harness.scaling.profile.size_runs import (
@@ -40,6 +40,7 @@ from emucoll.harness.scaling.profile.size_runs import (
     failed_run,
     is_timeout_or_limit,
 )
+from emucoll.sim.causes.trail import Line
 
 _SEARCH_SHARE = 0.3
 """The share of the budget for the sizes above a threshold."""
@@ -48,7 +49,7 @@ _CONSEQUENCES = (ErrorCode.HANG, ErrorCode.WRONG_RING)
 
 
 class LargerSizes:
-    """The runs of one profile beyond its baseline. They correct `ranking` in place."""
+    """The runs of one profile beyond its baseline. They correct `breakdown` in place."""
 
     def __init__(
         self,
@@ -56,10 +57,10 @@ class LargerSizes:
         baseline: Baseline,
         computations: list[Computation],
         allocations: list[Allocation],
-        ranking: Ranking,
+        breakdown: Breakdown,
         budget_s: float,
     ) -> None:
-        self._experiments, self._baseline, self._ranking = experiments, baseline, ranking
+        self._experiments, self._baseline, self._breakdown = experiments, baseline, breakdown
         self._computations, self.allocations = computations, allocations
         self._target = experiments.spec.target
         self._corrections = Corrections(baseline, computations, experiments.entry, self._target)
@@ -86,12 +87,11 @@ class LargerSizes:
     def run(self, target_run: TargetRun) -> None:
         """Make the other runs, and wait for that of the target. Ctrl-C leaves what is known."""
         experiments, baseline = self._experiments, self._baseline
-        timeouts = ProjectedTimeouts()
         with experiments.surviving_interruption():
             if experiments.spec.chooses_sizes:
                 self._uneven_runs = simulate_uneven_sizes(experiments, baseline)
             experiments.report("comparing the waits with their timeouts")
-            timeouts = project_timeouts(baseline, self._ranking)
+            timeouts = project_timeouts(baseline, self._breakdown)
         is_refuted = False
         try:
             if experiments.was_interrupted:
@@ -108,45 +108,50 @@ class LargerSizes:
             return
         if timeouts.expiring is not None and not self._has_finished_target():
             self._fails.append(timeouts.expiring)
-        elif timeouts.warning is not None and self._ranking.is_confirmed:
+        elif timeouts.warning is not None and self._breakdown.is_confirmed:
             self._warnings.append(timeouts.warning)
 
     def _run_large_sizes(self, target_run: TargetRun) -> bool:
-        """Correct the ranking by what the large sizes show. Return whether an unfinished one has
+        """Correct the breakdown by what the large sizes show. Return whether an unfinished one has
         refuted the projection.
         """
-        baseline, corrections, ranking = self._baseline, self._corrections, self._ranking
-        suspect = find_race(baseline, self._search) if self._computations else ()
-        if not suspect and baseline.given_up is not None and not baseline.given_up.is_expected:
-            suspect = baseline.busy
+        baseline, corrections, breakdown = self._baseline, self._corrections, self._breakdown
+        slow_stack = find_race(baseline, self._search) if self._computations else ()
+        if not slow_stack and baseline.given_up is not None and not baseline.given_up.is_expected:
+            slow_stack = baseline.busy
         if baseline.failure is not None and baseline.failure.n == self._target:
             target_run.cancel("It has failed among the small sizes.")
         expected = expect(self._experiments, baseline, self._computations, self.allocations)
-        target_run.finish(self._experiments, expected, slow_line=suspect[-1] if suspect else None)
+        slow_line = slow_stack[-1] if slow_stack else None
+        target_run.finish(self._experiments, expected, slow_line)
         self._note_target(target_run)
 
         observation = target_run.observation
         if self._has_finished_target():
-            if observation is not None and observation.is_finished and not ranking.at_target:
-                corrections.use_finished(ranking, observation)
+            if observation is not None and observation.is_finished and not breakdown.at_target:
+                corrections.use_finished(breakdown, observation)
                 self.allocations = corrections.with_observed_memory(self.allocations, observation)
             return False
-        if suspect and observation is not None and observation.is_stuck_computing:
-            suspect = observation.busy
-        suspect = suspect or find_unforeseen_stack(ranking, corrections, target_run)
-        if not suspect:
+        if slow_stack and observation is not None and observation.is_stuck_computing:
+            slow_stack = observation.busy
+        slow_stack = slow_stack or find_unforeseen_stack(breakdown, corrections, target_run)
+        if not slow_stack:
             return False
+        self._add_slow_line(slow_stack, should_fit=target_run.result.outcome != "failed")
+        return True
+
+    def _add_slow_line(self, stack: tuple[Line, ...], should_fit: bool) -> None:
+        """Put the line that has kept a run from finishing into the breakdown."""
+        line = stack[-1]
         growth = None
         try:
-            if target_run.result.outcome != "failed":
-                growth = fit_above_threshold(baseline, self._search, suspect[-1])
+            if should_fit:
+                growth = fit_above_threshold(self._baseline, self._search, line)
         finally:  # also after Ctrl-C
             runs = list(self._observations.values())
-            line = suspect[-1]
-            at_least_s = max((self._search.seconds_at(line, run) for run in runs), default=0.0)
-            has_stalled = has_stalled_in_race(self._search, line, self._target)
-            corrections.use_unfinished(ranking, runs, suspect, growth, at_least_s, has_stalled)
-        return True
+            seen_s = max((self._search.seconds_at(line, run) for run in runs), default=0.0)
+            stalled = has_stalled_in_race(self._search, line, self._target)
+            self._corrections.use_unfinished(self._breakdown, runs, stack, growth, seen_s, stalled)
 
     def _has_finished_target(self) -> bool:
         return self._target_run is not None and self._target_run.outcome == "finished"
@@ -159,7 +164,8 @@ class LargerSizes:
         if baseline.failure is not None:
             others.append(failed_run(baseline.failure.n, baseline.failure.plain_error))
         runs = {run.n: run for run in others if run.n not in (self._target, *baseline.traces)}
-        result.target_run, result.other_runs = self._target_run, [runs[n] for n in sorted(runs)]
+        result.target_run = self._target_run
+        result.other_runs = [runs[n] for n in sorted(runs)]
         result.fails += self._fails
         result.warnings += self._warnings
         result.unseen_branches = [
@@ -167,6 +173,7 @@ class LargerSizes:
         ]
 
     def _note_target(self, target_run: TargetRun) -> None:
+        """Record how the target has ended, from its sampled run or else from the traced sizes."""
         baseline, observation = self._baseline, target_run.observation
         self._target_run = target_run.result
         if observation is not None:
@@ -174,25 +181,23 @@ class LargerSizes:
         if observation is not None and observation.ending == "failed":
             error = observation.error
             assert error is not None
-            self._note_failure(self._target_run)
+            self._fails.append(self._job_failure(self._target_run))
             if self.failure is None and not is_timeout_or_limit(error):
                 spec = self._experiments.spec.sampled_run_spec(self._target)
                 self.failure = SimulationFailed.with_error(spec, error, observation.exit_code)
-        elif self._target in baseline.traces:
+        elif self._target in baseline.traces and not (observation and observation.is_finished):
             total_s = baseline.traces[self._target].total_s
             self._target_run = SizeRun(n=self._target, outcome="finished", reached_s=total_s)
-            if observation is not None and observation.is_finished:
-                self._target_run = target_run.result
         if baseline.failure is not None:
             run = failed_run(baseline.failure.n, baseline.failure.plain_error)
             if run.n == self._target:
                 self._target_run = run
             if not self._fails and self._target_run.outcome != "finished":
-                self._note_failure(run)
+                self._fails.append(self._job_failure(run))
 
-    def _note_failure(self, run: SizeRun) -> None:
+    def _job_failure(self, run: SizeRun) -> JobFailure:
         size = "" if run.n == self._target else f"It fails with {run.n:,} ranks already. "
-        self._fails.append(JobFailure(what=f"{size}{run.reason}", location=run.location))
+        return JobFailure(what=f"{size}{run.reason}", location=run.location)
 
     def _judge_keys(self) -> None:
         """Report the largest size at which ranks have overwritten a key that was not theirs."""
@@ -213,15 +218,16 @@ class LargerSizes:
 
     def _note_overwrites(self, overwrites: dict[int, RunError]) -> None:
         """Put an overwritten key first, and in place of a failure that is its usual consequence."""
-        failure, other_fails, self._fails = self.failure, self._fails, []
+        failure = self.failure
         if failure and failure.n in overwrites and failure.plain_error.code in _CONSEQUENCES:
-            error, consequence = overwrites[failure.n], describe_failure(failure.plain_error)
+            error = overwrites[failure.n]
+            consequence = describe_failure(failure.plain_error)
             error = replace(error, cause=f"{error.cause} The run then failed. {consequence}")
             spec = self._experiments.spec.virtual_run_spec(failure.n)
-            self.failure, other_fails = SimulationFailed.with_error(spec, error, WRONG), []
+            self.failure = SimulationFailed.with_error(spec, error, WRONG)
+            self._fails.clear()
         largest = max(overwrites)
-        self._note_failure(failed_run(largest, overwrites[largest]))
-        self._fails += other_fails
+        self._fails.insert(0, self._job_failure(failed_run(largest, overwrites[largest])))
 
     def _run_for_branches(self) -> None:
         """Only a few ranks have counted their lines, so another may have taken a branch."""

@@ -17,7 +17,8 @@ def fit_load(baseline: Baseline, cost: Cost, target: int) -> Curve:
     }
     if (reparsing := fit_reparsing(baseline, cost)) is None:
         return fit_growth(loads_s, None, target)
-    rest_s = {n: loads_s[n] - each.reparsing_s for n, each in _batches(baseline, cost).items()}
+    batches = _batches(baseline, cost)
+    rest_s = {n: loads_s[n] - batches[n].reparsing_s for n in batches}
     both = sum_of([fit_growth(rest_s, None, target), reparsing], target)
 
     def estimate(n: float) -> Estimate:
@@ -33,8 +34,8 @@ def fit_reparsing(baseline: Baseline, cost: Cost) -> Curve | None:
     if cost.kind != "store-cpu" or cost.site not in baseline.largest.batches:
         return None
     batches = _batches(baseline, cost)
-    pass_s = fit_growth({n: each.pass_s for n, each in batches.items()}, noise=None)
-    reads_s = fit_growth({n: each.reads_s for n, each in batches.items()}, noise=None)
+    pass_s = fit_growth({n: batches[n].pass_s for n in batches}, noise=None)
+    reads_s = fit_growth({n: batches[n].reads_s for n in batches}, noise=None)
 
     def estimate(n: float) -> Estimate:
         # A request of r reads is parsed (r - 1) / 2 more times.

@@ -52,7 +52,7 @@ def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Alloc
         sizes[-1] > _MAX_SIZE or _SLOWDOWN * 2 * baseline.traces[sizes[-1]].cost_s > allowed_s
     ):
         sizes.pop()
-    end_s = experiments.budget.left_s() - 1.5 * allowed_s
+    kept_s = max(0.0, experiments.budget.left_s() - 1.5 * allowed_s)  # for the later stages
     by_size: dict[int, dict[int, list[LineUse]]] = {}
     for n in sizes[-_SIZES:]:
         experiments.report(f"measuring memory at {n:,} ranks")
@@ -61,9 +61,7 @@ def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Alloc
         gc.freeze()  # the meter collects garbage, which then skips everything older than the run
         tracemalloc.start()
         try:
-            trace = experiments.attempt(
-                n, Scaling(), meter, experiments.budget.left_s() - max(0.0, end_s)
-            )
+            trace = experiments.attempt(n, Scaling(), meter, experiments.budget.left_s() - kept_s)
         finally:
             tracemalloc.stop()
             gc.unfreeze()
@@ -78,23 +76,25 @@ def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Alloc
 
 
 def _allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) -> list[Allocation]:
+    """Fit the memory of each line. `by_size` has the measured lines by size and by rank."""
     uses: dict[Line, dict[int, dict[int, LineUse]]] = defaultdict(lambda: defaultdict(dict))
     for n, by_rank in by_size.items():
         for rank, lines in by_rank.items():
             for use in lines:
                 uses[use.line][n][rank] = use
-    allocations, largest = [], max(by_size)
+    allocations = []
+    largest = max(by_size)
     for line, sizes in uses.items():
         most = {n: max((use.amount for use in sizes[n].values()), default=0.0) for n in by_size}
         if most[largest] < _MIN_CLEAR_BYTES:
             continue
-        ranks = {
-            n: [rank for rank, use in sizes[n].items() if 10 * use.amount > most[n]]
-            for n in list(by_size)[-2:]
-        }
+        # At the two largest sizes, find the ranks that need over a tenth of the most.
+        ranks = {}
+        for n in list(by_size)[-2:]:
+            ranks[n] = [rank for rank, use in sizes[n].items() if 10 * use.amount > most[n]]
         callers = sizes[largest][ranks[largest][0]].callers
-        is_one = all(len(each) == 1 for each in ranks.values())
-        only_ranks = {n: each[0] for n, each in ranks.items() if is_one}
+        is_one_rank = all(len(ranks[n]) == 1 for n in ranks)
+        only_ranks = {n: ranks[n][0] for n in ranks} if is_one_rank else {}
         curve = fit_growth(most, ALLOCATED, target)
         if curve.estimate(target).is_supported or most[largest] > _MIN_UNFITTED_BYTES:
             is_in_all_ranks = len(ranks[largest]) == len(by_size[largest])

@@ -133,7 +133,11 @@ class LineMeter(Meter, ABC):
         return self._on_call
 
     def _on_call(self, frame: FrameType, _event: str, _value: object) -> TraceFunction | None:
-        file, outer = frame.f_code.co_filename, self._current
+        """Suspend the calling line's measurement, and return the tracer of the new frame. A library
+        gets none, so its work counts for the calling line. emucoll's own work counts for no line.
+        """
+        file = frame.f_code.co_filename
+        outer = self._current
         owner = owner_of(file)
         if outer is not None:
             outer.calls += 1
@@ -154,7 +158,9 @@ class LineMeter(Meter, ABC):
             if self._current is not None:
                 self._settle(self._current)
             if event == "line":
-                if (use := lines.get(number := frame.f_lineno)) is None:
+                number = frame.f_lineno
+                use = lines.get(number)
+                if use is None:
                     line = line_of(frame.f_code, number)
                     callers = tuple(other for other in users_stack(frame) if other != line)
                     use = lines[number] = LineUse(line, callers)
@@ -162,7 +168,8 @@ class LineMeter(Meter, ABC):
                 self._current = use
                 lines_left[rank] -= 1
                 if not lines_left[rank]:
-                    self._give_up(rank)
+                    self.unfinished.add(rank)
+                    self.end_turn()
             elif event == "return":
                 self._current = outer
             self._restart()
@@ -170,10 +177,6 @@ class LineMeter(Meter, ABC):
 
         self._restart()
         return on_event
-
-    def _give_up(self, rank: int) -> None:
-        self.unfinished.add(rank)
-        self.end_turn()
 
 
 class TimeMeter(LineMeter):
@@ -222,11 +225,11 @@ class MemoryMeter(LineMeter):
 
     def _settle(self, use: LineUse) -> None:
         held_bytes, peak_bytes = tracemalloc.get_traced_memory()
-        room_bytes, risen_bytes = self._below_peak_bytes[self._rank], peak_bytes - self._since_bytes
+        room_bytes = self._below_peak_bytes[self._rank]
+        risen_bytes = peak_bytes - self._since_bytes
+        kept_bytes = held_bytes - self._since_bytes
         use.amount += max(0, risen_bytes - room_bytes)
-        self._below_peak_bytes[self._rank] = max(room_bytes, risen_bytes) - (
-            held_bytes - self._since_bytes
-        )
+        self._below_peak_bytes[self._rank] = max(room_bytes, risen_bytes) - kept_bytes
 
     def _restart(self) -> None:
         tracemalloc.reset_peak()
@@ -278,6 +281,7 @@ class ChargingMeter(Meter):
         seconds: dict[Call, float] = {}
         for index, count in enumerate(self._counts):
             if count:
-                charge, self._counts[index] = self._charges[index], 0
+                charge = self._charges[index]
+                self._counts[index] = 0
                 seconds[charge.call] = seconds.get(charge.call, 0.0) + count * charge.seconds
         return seconds

@@ -40,7 +40,7 @@ class KeyJudge:
         mistakes = list(filter(self._is_mistake, collisions))
         if not mistakes:
             return None
-        collision = min(mistakes, key=lambda each: max(each.ranks))
+        collision = min(mistakes, key=lambda mistake: max(mistake.ranks))
         earlier, later = collision.sites
         owner = later if self._has_own_keys(later, collision) else earlier
         location = self._location(owner)
@@ -84,7 +84,8 @@ class KeyJudge:
 
     def _has_own_keys(self, site: WriteSite, collision: Collision) -> bool:
         """Return whether a site means each key like that of the collision for a single rank."""
-        habits, pattern = self._habits, pattern_in(collision)
+        habits = self._habits
+        pattern = pattern_in(collision)
         if site.op is Op.ADD:  # counters are there to be shared, and lose nothing
             return False
         if site.op in (Op.APPEND, Op.COMPARE_SET) and site.shared_from <= MAX_SHARDS:

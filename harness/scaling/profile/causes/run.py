@@ -11,6 +11,7 @@ from emucoll.harness.results.failures import interrupted_result
 from emucoll.harness.results.schema import RunFailed, RunWarning
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.baseline import Baseline, simulate_baseline
+from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Estimator
 from emucoll.harness.scaling.profile.causes.computation import (
     find_computations,
     uncounted_computation,
@@ -19,10 +20,9 @@ from emucoll.harness.scaling.profile.causes.costs import CostsOfLines
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.larger_sizes import LargerSizes
 from emucoll.harness.scaling.profile.causes.memory import MIN_BYTES, find_allocations
-from emucoll.harness.scaling.profile.causes.ranking import Ranker, Ranking
 from emucoll.harness.scaling.profile.causes.target import TargetRun
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
-from emucoll.harness.scaling.profile.costs import Costs, sum_times
+from emucoll.harness.scaling.profile.costs import Costs, JobCost, Quantity, sum_times
 from emucoll.harness.scaling.profile.critical_path import merge_short_segments
 from emucoll.harness.scaling.profile.program_lines import Line, busiest_counts, follow_lines
 from emucoll.harness.scaling.profile.ranking import group_by_line
@@ -50,48 +50,39 @@ def follow_causes(
             baseline = simulate_baseline(experiments, min(spec.max_np or spec.target, spec.target))
             computations = find_computations(experiments, baseline)
             allocations = find_allocations(experiments, baseline)
-            ranker = Ranker(experiments, baseline, computations)
-            ranking = ranker.rank()
+            estimator = Estimator(experiments, baseline, computations)
+            breakdown = estimator.estimate()
             larger = LargerSizes(
-                experiments, baseline, computations, allocations or [], ranking, budget_s
+                experiments, baseline, computations, allocations or [], breakdown, budget_s
             )
             lines = _follow_lines(experiments, larger)
-            if times := CostsOfLines(experiments, baseline, computations, ranking, lines).times():
+            if times := CostsOfLines(experiments, baseline, computations, breakdown, lines).times():
                 # The cost that will come first deserves a proof.
-                ranker.prove(ranking.judgements[times.index(group_by_line(times)[0][0])])
+                estimator.prove(breakdown.impacts[times.index(group_by_line(times)[0][0])])
         larger.run(target_run)
     larger.describe_in(result)
 
     lines = _follow_lines(experiments, larger)
-    described = CostsOfLines(experiments, baseline, computations, ranking, lines)
+    described = CostsOfLines(experiments, baseline, computations, breakdown, lines)
     times = described.times()
     memory = [
         described.memory(allocation, times)
         for allocation in larger.allocations
         if allocation.size_bytes.at(spec.target) >= MIN_BYTES
     ]
-    # The number of polls changes its growth once their server is overloaded.
-    polls = {location_of(site.line) for site in baseline.elastic}
-    counts = [
-        replace(count, is_withheld=count.location in polls and count.is_projected)
-        for count in busiest_counts(lines)
-    ]
+    counts = _counts(lines, baseline)
 
     runs = [*result.other_runs, *filter(None, [result.target_run])]
     finished = (run.n for run in runs if run.outcome == "finished")
     result.simulated_sizes = sorted({*baseline.traces, *finished})
     result.kind = result.kind or "simulated"
-    if ranking.at_target is not None:
-        result.critical_path = merge_short_segments(described.path_segments(ranking.at_target))
+    if breakdown.at_target is not None:
+        result.critical_path = merge_short_segments(described.path_segments(breakdown.at_target))
     if spec.chooses_sizes:
         result.spec = msgspec.structs.replace(spec, n=tuple(baseline.traces))
-    warnings = _warnings(experiments, baseline, ranking, has_memory=allocations is not None)
+    warnings = _warnings(experiments, baseline, breakdown, has_memory=allocations is not None)
     result.warnings[:0] = [RunWarning(code=code, text=text) for code, text in warnings]
-    whole = sum_times(times).scaled_to(ranking.total_s)
-    if ranking.is_simulated:
-        whole = Estimate.exactly(ranking.total_s)
-    elif any(judgement.saturates for judgement in ranking.judgements):
-        whole = whole._replace(is_supported=False)  # all other requests queue behind the polls
+    whole = _total_time(breakdown, times)
     failure: BaseException | None = larger.failure
     if larger.was_interrupted:
         failure = RunFailed(interrupted_result("interrupted after the small sizes"))
@@ -100,11 +91,29 @@ def follow_causes(
         quantities=[*described.quantities(), *counts, *(cost.amount for cost in memory)],
         whole=whole,
         total_s=whole.value if whole.is_supported else None,
-        largest_total_s=0.0 if ranking.is_simulated else baseline.largest.total_s,
+        largest_total_s=0.0 if breakdown.is_simulated else baseline.largest.total_s,
         stacks=described.stacks(),
         advice="Raise --budget, so that larger sizes are simulated, or lower --target.",
         failure=failure,
     )
+
+
+def _counts(lines: Sequence[Line], baseline: Baseline) -> list[Quantity]:
+    # The number of polls changes its growth once their server is overloaded.
+    polls = {location_of(site.line) for site in baseline.elastic}
+    return [
+        replace(count, is_withheld=count.location in polls and count.is_projected)
+        for count in busiest_counts(lines)
+    ]
+
+
+def _total_time(breakdown: Breakdown, times: list[JobCost]) -> Estimate:
+    if breakdown.is_simulated:
+        return Estimate.exactly(breakdown.total_s)
+    total = sum_times(times).scaled_to(breakdown.total_s)
+    if any(impact.saturates or impact.is_lower_bound for impact in breakdown.impacts):
+        return total._replace(is_supported=False)
+    return total
 
 
 def _follow_lines(experiments: Experiments, larger: LargerSizes) -> Sequence[Line]:
@@ -118,7 +127,7 @@ def _follow_lines(experiments: Experiments, larger: LargerSizes) -> Sequence[Lin
 
 
 def _warnings(
-    experiments: Experiments, baseline: Baseline, ranking: Ranking, has_memory: bool
+    experiments: Experiments, baseline: Baseline, breakdown: Breakdown, has_memory: bool
 ) -> Iterator[tuple[str, str]]:
     spec, largest = experiments.spec, baseline.largest
     yield (
@@ -126,13 +135,13 @@ def _warnings(
         f"The times are simulated for {spec.cluster}, whose costs are mostly assumptions. The "
         "speed of your own code was measured on this machine.",
     )
-    if ranking.at_target is None and not ranking.is_simulated:
+    if breakdown.at_target is None and not breakdown.is_simulated:
         yield (
             TARGET_NOT_SIMULATED,
             f"The figures for {spec.target:,} ranks are projected from simulations of up to "
             f"{largest.n:,} ranks. They miss whatever your code does only in larger jobs.",
         )
-    if not ranking.is_complete and not ranking.is_simulated:
+    if not breakdown.is_complete and not breakdown.is_simulated:
         yield (
             "no-scale-model",
             "Your code could not be simulated with the proportions of the target. Its costs were "
@@ -159,9 +168,12 @@ def _warnings(
         )
     if not has_memory:
         yield "memory-not-measured", "Your code's memory could not be measured by line."
-    if overloads := [each for each in ranking.judgements[1:] if each.saturates]:
+    # The verdict explains the worst cost anyway.
+    worst = max(breakdown.impacts, key=lambda impact: impact.weight, default=None)
+    overloads = [other for other in breakdown.impacts if other.saturates and other is not worst]
+    if overloads:
         yield (
             "polling",
-            f"At {spec.target:,} ranks, the calls at {location_of(overloads[0].suspect.site.line)} "
+            f"At {spec.target:,} ranks, the calls at {location_of(overloads[0].cause.site.line)} "
             "will overload their server, which can also slow down everything else that uses it.",
         )

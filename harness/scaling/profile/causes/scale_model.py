@@ -10,6 +10,7 @@ A cost grows in two ways. Its *load* is the time that it takes in the busiest pr
 if each sleeps while it holds a lock. The recurrence is found by making the cost dominate.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -95,22 +96,11 @@ class ScaleModel:
         self._experiments, self._baseline = experiments, baseline
         self._sizes = small_sizes(experiments, baseline)
         self.n, self.target = self._sizes[-1], experiments.spec.target
-        loads = self._fit_loads() | {each.cost: each.seconds for each in computations}
-        self._computations = {each.cost: each for each in computations}
-        self.growths: dict[Cost, CostGrowth] = {}
+        self._computations = {computation.cost: computation for computation in computations}
+        loads = {cost: fit_load(baseline, cost, self.target) for cost in baseline.largest.loads}
+        loads |= {computation.cost: computation.seconds for computation in computations}
+        self.growths = self._find_growths(loads)
         """The costs that the model has."""
-        least_total_s = max((load.at(self.target) for load in loads.values()), default=0.0)
-        for cost in sorted(loads, key=lambda cost: -loads[cost].at(self.target)):
-            if loads[cost].at(self.n) <= 0 or self.is_outside(cost):
-                continue
-            recurrence = term(1.0)
-            # The store is one process, so its load cannot recur. Others can at most add up.
-            most_s = self._sum_over_ranks_s(cost, loads[cost])
-            if not cost.kind.startswith("store") and most_s > _NEGLIGIBLE_SHARE * least_total_s:
-                recurrence = self._probe_recurrence(cost, loads[cost])
-            recurrence = self._with_larger_sizes(cost, recurrence)
-            self.growths[cost] = growth = CostGrowth(loads[cost], recurrence)
-            least_total_s = max(least_total_s, growth.path_s.at(self.target))
         self.absent = {
             cost: load
             for cost, load in loads.items()
@@ -122,18 +112,29 @@ class ScaleModel:
         self.time_scale = self._duration_s(self.n) / (sum(times_s) or 1.0)
         """The model's seconds for each second at the target."""
 
+    def _find_growths(self, loads: Mapping[Cost, Curve]) -> dict[Cost, CostGrowth]:
+        """Give each load its recurrence. Only those that could matter for the total are probed."""
+        growths = {}
+        least_total_s = max((load.at(self.target) for load in loads.values()), default=0.0)
+        for cost in sorted(loads, key=lambda cost: -loads[cost].at(self.target)):
+            if loads[cost].at(self.n) <= 0 or self.is_outside(cost):
+                continue
+            recurrence = term(1.0)
+            # The store is one process, so its load cannot recur. Others can at most add up.
+            most_s = self._sum_over_ranks_s(cost, loads[cost])
+            if not cost.kind.startswith("store") and most_s > _NEGLIGIBLE_SHARE * least_total_s:
+                recurrence = self._probe_recurrence(cost, loads[cost])
+            recurrence = self._with_larger_sizes(cost, recurrence)
+            growths[cost] = CostGrowth(loads[cost], recurrence)
+            least_total_s = max(least_total_s, growths[cost].path_s.at(self.target))
+        return growths
+
     def is_outside(self, cost: Cost) -> bool:
         """Return whether a cost cannot be scaled, because it adapts to the other costs."""
         return cost.kind == "backlog" or cost.site in self._baseline.elastic
 
     def _duration_s(self, n: int) -> float:
         return max(self._baseline.traces[n].total_s, 1e-3)
-
-    def _fit_loads(self) -> dict[Cost, Curve]:
-        return {
-            cost: fit_load(self._baseline, cost, self.target)
-            for cost in self._baseline.largest.loads
-        }
 
     def _sum_over_ranks_s(self, cost: Cost, load_s: Curve) -> float:
         largest = self._baseline.largest
@@ -150,28 +151,36 @@ class ScaleModel:
         cost_s: float,
         on_failure: Callable[[SimulationFailed], None] = lambda failure: None,
     ) -> Trace | None:
+        """Simulate `n` ranks with each cost multiplied by its factor, or else by `default`. Ranks
+        that poll pause for `pause_s`.
+        """
         small = self._baseline.traces[n]
         # Timeouts are scaled only if they are listed.
         factors = dict.fromkeys(small.loads, default) | dict(factors)
         pauses = {cost: pause_s for cost in small.loads if cost.site in self._experiments.pauses}
-        # A rank that polls without a pause is held back only by its round trips.
-        pauses |= {
-            Cost("latency", site): pause_s / 4 for site in self._baseline.elastic if not pauses
-        }
-        computations = [each for cost, each in self._computations.items() if factors.get(cost)]
-        meter = ChargingMeter(charges_at(computations, n)) if computations else None
+        if not pauses:  # a rank that polls without a pause is held back only by its round trips
+            pauses = {Cost("latency", site): pause_s / 4 for site in self._baseline.elastic}
+        charged = [self._computations[cost] for cost in self._computations if factors.get(cost)]
+        meter = ChargingMeter(charges_at(charged, n)) if charged else None
         scaling = Scaling(factors, default, pauses, has_backlogs=False)
-        max_events = 20 * small.events + (40 * n * n + 20 * _PAUSES_PER_JOB * n) * bool(pauses)
+        max_events = 20 * small.events
+        if pauses:
+            max_events += 40 * n * n + 20 * _PAUSES_PER_JOB * n
         return self._experiments.attempt(n, scaling, meter, cost_s, max_events, on_failure)
 
     def _probe_recurrence(self, cost: Cost, load_s: Curve) -> Curve:
         self._experiments.report("finding which costs add up")
         recurrences: dict[int, float] = {}
         for n in self._sizes:
-            if len(recurrences) == 2 and _are_same(*recurrences.values()):
+            if len(recurrences) == 2 and math.isclose(*recurrences.values(), rel_tol=_SAME):
                 break
-            if load_s.at(n) > 0 and (recurrence := self._probe(cost, n, load_s.at(n))) is not None:
+            recurrence = self._probe(cost, n, load_s.at(n)) if load_s.at(n) > 0 else None
+            if recurrence is not None:
                 recurrences[n] = recurrence
+        return self._fit_recurrence(recurrences)
+
+    def _fit_recurrence(self, recurrences: dict[int, float]) -> Curve:
+        """Return a constant, rising or falling curve through the recurrences by size."""
         if len(recurrences) < 2:
             return term(1.0)
         first, *_, last = recurrences.values()
@@ -219,9 +228,8 @@ class ScaleModel:
 
     def simulate(self, without: frozenset[Cost] = frozenset()) -> Trace | None:
         """Simulate the model without some costs. Return None if that fails."""
-        return self._simulate_with(
-            dict.fromkeys(without, 0.0), self._experiments.budget.left_s(0.85)
-        )
+        allowed_s = self._experiments.budget.left_s(0.85)
+        return self._simulate_with(dict.fromkeys(without, 0.0), allowed_s)
 
     def fail_with(self, timeouts: Mapping[Cost, float]) -> SimulationFailed | None:
         """Return how the model fails if these timeouts are scaled by their factors, if it does."""
@@ -235,15 +243,15 @@ class ScaleModel:
         cost_s: float,
         on_failure: Callable[[SimulationFailed], None] = lambda failure: None,
     ) -> Trace | None:
+        """Scale each cost by its growth up to the target, unless `changes` has its factor."""
         factors = {
             cost: self.time_scale * growth.path_s.at(self.target) / growth.path_s.at(self.n)
             for cost, growth in self.growths.items()
             if growth.path_s.at(self.n) > 0
         }
         pause_s = self._duration_s(self.n) / _PAUSES_PER_JOB
-        return self._simulate(
-            self.n, factors | dict(changes), self.time_scale, pause_s, cost_s, on_failure
-        )
+        factors.update(changes)
+        return self._simulate(self.n, factors, self.time_scale, pause_s, cost_s, on_failure)
 
     def seconds_at_target(self, trace: Trace) -> float:
         """Return the time at the target that a simulation of the model stands for."""
@@ -252,7 +260,3 @@ class ScaleModel:
             for piece in trace.path
             if piece.call is not None and Cost(piece.kind, piece.call.site) in self.growths
         )
-
-
-def _are_same(first: float, second: float) -> bool:
-    return abs(first - second) <= _SAME * max(first, second)

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from emucoll.harness.results.analysis.curves import Curve, add_up
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
+from emucoll.harness.scaling.profile.causes.breakdown import Breakdown
 from emucoll.harness.scaling.profile.causes.corrections import Corrections
-from emucoll.harness.scaling.profile.causes.ranking import Ranking
 from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Observation,
     Stack,
@@ -57,7 +57,7 @@ def _is_retried_at(line: Line, runs: Iterable[Observation]) -> bool:
 
 
 def find_unforeseen_stack(
-    ranking: Ranking, corrections: Corrections, target_run: TargetRun
+    breakdown: Breakdown, corrections: Corrections, target_run: TargetRun
 ) -> Stack:
     """Return the line with which an unfinished run has refuted the projection, if it has."""
     run, observation = target_run.result, target_run.observation
@@ -65,20 +65,18 @@ def find_unforeseen_stack(
         return ()
     busy = observation.busy
     # Polls that overload their server are known to take an unknown time.
-    if any(
-        judgement.saturates and (judgement.suspect.site.line,) == busy[-1:]
-        for judgement in ranking.judgements
-    ):
+    overloading = {impact.cause.site.line for impact in breakdown.impacts if impact.saturates}
+    if busy and busy[-1] in overloading:
         return ()
     if run.outcome == "too-slow" and not run.is_expected:
         return busy
-    total = add_up(judgement.time for judgement in ranking.judgements)
+    total = add_up(impact.time for impact in breakdown.impacts)
     if observation.times and observation.reached_s > _CONTRADICTION * total.high:
         longest = max(observation.times, key=lambda time: time.seconds)
         # The ranks of a job that hangs only wait for their timeout.
         is_hang = run.outcome == "failed" and location_of(longest.stack[-1]) == run.location
         return () if is_hang else longest.stack
-    is_new = bool(busy) and corrections.begins_late(ranking, busy[-1])
+    is_new = bool(busy) and corrections.begins_late(breakdown, busy[-1])
     return busy if is_new and run.outcome == "too-slow" else ()
 
 
@@ -87,7 +85,8 @@ def fit_above_threshold(baseline: Baseline, search: ThresholdSearch, line: Line)
     # Retries cause further retries, so they grow faster and faster.
     if _is_retried_at(line, search.observations.values()):
         return None
-    first, sizes = baseline.first_size_with(line), list(baseline.traces)
+    first = baseline.first_size_with(line)
+    sizes = list(baseline.traces)
     below = max((n for n in sizes if sizes[0] < n < first), default=sizes[-1])
     is_known = first == 2 * below or baseline.busy[-1:] == (line,)
     threshold = below if is_known else search.find_threshold(line, below)

@@ -50,6 +50,16 @@ def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
     )
 
 
+def _was_foreseen(observation: Observation, expected: Expectation) -> bool:
+    """Return whether the small sizes explain the time or the memory that a run has used."""
+    if observation.ending == "out-of-memory":
+        free_bytes = observation.max_bytes - 4 * _MIN_BYTES_PER_RANK * observation.n
+        return 2 * expected.own_bytes > free_bytes
+    if observation.ending == "stopped" and not expected.is_known:
+        return True
+    return observation.cpu_s < 2 * (expected.cpu_s + _START_S)
+
+
 class TargetRun(ExitStack):
     """The sampled run of the target, which begins with the `with` block if the profile has one."""
 
@@ -81,7 +91,8 @@ class TargetRun(ExitStack):
     def cancel(self, reason: str) -> None:
         """End the run without looking at it."""
         if self._run is not None:
-            self._run, self.result = None, self._not_tried(reason)
+            self._run = None
+            self.result = self._not_tried(reason)
             self.close()
 
     def finish(
@@ -105,17 +116,11 @@ class TargetRun(ExitStack):
         self.observation = observation
         self._run = None
         self.close()
-        is_expected = observation.cpu_s < 2 * (expected.cpu_s + _START_S)
-        if observation.ending == "out-of-memory":
-            free_bytes = observation.max_bytes - 4 * _MIN_BYTES_PER_RANK * target
-            is_expected = 2 * expected.own_bytes > free_bytes
-        elif observation.ending == "refused" and observation.cpu_s < _REFUSAL_S:
+        if observation.ending == "refused" and observation.cpu_s < _REFUSAL_S:
             self.observation = None
             self.result = self._not_tried(describe_run(observation).reason or "")
             return
-        elif observation.ending == "stopped" and not expected.is_known:
-            is_expected = True
-        self.result = describe_run(observation, is_expected)
+        self.result = describe_run(observation, _was_foreseen(observation, expected))
         if allowance.reason is not None and self.result.outcome == "too-slow":
             stopped = f"emucoll stopped it after {format_duration(observation.cpu_s)} of CPU time."
             self.result = replace(self.result, reason=f"{stopped} {allowance.reason}")

@@ -96,18 +96,20 @@ class ThresholdSearch:
         return None
 
     def _fit(self, line: Line, seconds: dict[int, float]) -> Curve | None:
+        """Fit a line's time by size, through its number of requests if each takes a steady time."""
         target = self._experiments.spec.target
         requests = {n: self._requests_at(line, self.observations[n]) for n in seconds}
         waits_s = self.observations[max(seconds)].seconds_by_line(is_computation=False)
         growth = fit_growth(seconds, _NOISE if line in waits_s else CPU_TIME, target)
         if all(requests.values()):
             *_, smaller, larger = seconds
-            before_s, each_s = (seconds[n] / requests[n] for n in (smaller, larger))
-            exponent = exponent_between(smaller, before_s, larger, each_s)
+            request_s = {n: seconds[n] / requests[n] for n in seconds}
+            exponent = exponent_between(smaller, request_s[smaller], larger, request_s[larger])
             if exponent < -_MAX_STEADY_EXPONENT:  # a larger job will saturate the store
                 return None
             if exponent < _MAX_STEADY_EXPONENT:  # the count has none of the samples' noise
-                growth = fit_growth(requests, None, target).times(term(each_s, spread=_SPREAD))
+                count = fit_growth(requests, None, target)
+                growth = count.times(term(request_s[larger], spread=_SPREAD))
         return growth if growth.estimate(target).is_supported else None
 
     @staticmethod

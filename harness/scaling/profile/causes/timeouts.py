@@ -12,7 +12,7 @@ from emucoll.harness.results.analysis.curves import add_up
 from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.results.schema import JobFailure, RunWarning
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
-from emucoll.harness.scaling.profile.causes.ranking import Ranking
+from emucoll.harness.scaling.profile.causes.breakdown import Breakdown
 from emucoll.harness.scaling.profile.causes.scale_model import ScaleModel
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.schema import NEAR_TIMEOUT
@@ -39,9 +39,10 @@ class ProjectedTimeouts(NamedTuple):
     """Names a timeout that expires if the job is somewhat slower."""
 
 
-def project_timeouts(baseline: Baseline, ranking: Ranking) -> ProjectedTimeouts:
+def project_timeouts(baseline: Baseline, breakdown: Breakdown) -> ProjectedTimeouts:
     """Compare the projected waits with their timeouts, if the projection has a total."""
-    model, total = ranking.model, add_up(judgement.time for judgement in ranking.judgements)
+    model = breakdown.model
+    total = add_up(impact.time for impact in breakdown.impacts)
     if model is None or not total.is_supported:
         return ProjectedTimeouts()
     near = _find_expiring_timeout(baseline, model, total.value, _NEAR_TIMEOUT)
@@ -80,7 +81,8 @@ def _find_expiring_timeout(
 
 def _timeouts_at_target(baseline: Baseline, model: ScaleModel) -> dict[Site, float]:
     """Return the timeouts that can be scaled. Some programs compute them from the size."""
-    timeouts_s, largest = {}, baseline.largest
+    timeouts_s = {}
+    largest = baseline.largest
     for site, in_model in baseline.traces[model.n].timeouts.items():
         # One that expires in a small job is a cost, which the model scales as such.
         if site not in largest.timeouts or Cost("sleep", site) in largest.loads:

@@ -114,7 +114,8 @@ class TracedFormation(TracedRun):
         emucoll's that the user's innermost line has called.
         """
         frame: FrameType | None = sys._getframe(1)
-        innermost, callee, stage = None, FORM, FORM
+        innermost = None  # of the user's frames
+        callee = stage = FORM  # the stage stands in for a line if the user has none on the stack
         while frame is not None and frame.f_code.co_name != TURN:
             if owner_of(frame.f_code.co_filename) is Owner.USER:
                 innermost = innermost or frame
@@ -123,8 +124,11 @@ class TracedFormation(TracedRun):
                 stage = callee if callee in self._lines else stage
             frame = frame.f_back
         *callers, line = users_stack(innermost) or (self._lines[stage],)
-        callee = EXCHANGE if callee == Comm._exchange.__name__ else callee
-        site = Site(line, operation or (callee if innermost else stage))
+        if innermost is None:
+            callee = stage
+        elif callee == Comm._exchange.__name__:
+            callee = EXCHANGE
+        site = Site(line, operation or callee)
         return self.note_call(Call(site, self._running[-1], tuple(callers)))
 
     def begin_sleep(self) -> float:

@@ -96,10 +96,7 @@ class _TracedShared(Shared):
         next_call = loop.call
         call = self.note_call(line_of(*users_line()), SLEEP if is_sleep else TIMEOUT)
         loop.call = next_call
-        delay_s, expire = loop.trace_timer(
-            call, delay_s, partial(self._wake, callback), not is_sleep
-        )
-        return delay_s, expire
+        return loop.trace_timer(call, delay_s, partial(self._wake, callback), not is_sleep)
 
     def _wake(self, callback: Callback, *arguments: object) -> None:
         self.run.skip_pause(self._rank)
@@ -107,7 +104,8 @@ class _TracedShared(Shared):
 
     def begin_turn(self, rank: Rank) -> None:
         """See Shared."""
-        loop, self._rank = self.run.loop, rank.rank
+        loop = self.run.loop
+        self._rank = rank.rank
         if loop.call is not None and loop.call.rank != rank.rank:
             # Another rank has resumed this one. An empty step records where this one was waiting.
             loop.call = self._waits.get(rank.rank, loop.call)._replace(rank=rank.rank)

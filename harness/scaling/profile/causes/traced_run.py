@@ -71,14 +71,6 @@ class Trace:
         return max(self.cpu_s, key=self.cpu_s.__getitem__)
 
 
-@dataclass(frozen=True, kw_only=True)
-class Limits:
-    """When a simulation is given up."""
-
-    cost_s: float = math.inf
-    events: float = math.inf
-
-
 class TracedRun(VirtualRun):
     """A simulation in which every event has its trail. Subclasses report what their ranks do."""
 
@@ -95,14 +87,17 @@ class TracedRun(VirtualRun):
         scaling: Scaling,
         meter: Meter,
         pauses: frozenset[Site],
-        limits: Limits,
+        max_cost_s: float,
+        max_events: float,
     ) -> None:
         """`entry` is the line that defines the user's code. `pauses` are the sleeps with which
-        ranks poll.
+        ranks poll. The run is given up after `max_cost_s` of CPU time, or after `max_events`.
         """
         super().__init__(resolved, setting)
         self.loop.scaling, self.meter, self.pauses = scaling, meter, pauses
-        self.entry, self._limits, self._began_s = entry, limits, thread_time()
+        self.entry = entry
+        self._max_cost_s, self._max_events = max_cost_s, max_events
+        self._began_s = thread_time()
         self.was_given_up = False
         self.blocked_at: tuple[Line, ...] = ()
         """The lines of a rank that the watchdog has stopped."""
@@ -127,7 +122,7 @@ class TracedRun(VirtualRun):
     @property
     def max_turn_s(self) -> float | None:
         """How long a rank may run without waiting. No event could end such a turn."""
-        return None if self._limits.cost_s == math.inf else max(1.0, self._limits.cost_s)
+        return None if self._max_cost_s == math.inf else max(1.0, self._max_cost_s)
 
     @property
     def batches(self) -> Mapping[Site, Batches]:
@@ -143,9 +138,8 @@ class TracedRun(VirtualRun):
     def rank_failed(self, rank: Rank, error: BaseException) -> None:
         """See VirtualRun."""
         if isinstance(error, Blocked) and self.outcome.trouble is None:
-            lines = (
-                line_of(frame.f_code, number) for frame, number in walk_tb(error.__traceback__)
-            )
+            frames = walk_tb(error.__traceback__)
+            lines = (line_of(frame.f_code, number) for frame, number in frames)
             own = tuple(line for line in lines if owner_of(line.file) is Owner.USER)
             self.blocked_at = own or (self.entry,)
         super().rank_failed(rank, error)
@@ -227,7 +221,7 @@ class TracedRun(VirtualRun):
         return events + _EVENTS_PER_LOOK
 
     def _check_limits(self) -> None:
-        is_over = self.cost_s > self._limits.cost_s or self.loop.events > self._limits.events
+        is_over = self.cost_s > self._max_cost_s or self.loop.events > self._max_events
         if is_over and self.outcome.trouble is None and self.done < self.spec.nranks:
             self.was_given_up = True
             self.fail(DeadlineMissed(self.outcome.stage))
@@ -245,9 +239,7 @@ class TracedRun(VirtualRun):
         super()._count_finished(rank)
         self.last_trail = self.loop.trail
         if self.done == self.spec.nranks:  # what follows is emucoll's cleanup
-            self.loads = {
-                cost: _summarize(by_process) for cost, by_process in self.loop.loads.items()
-            }
+            self.loads = {cost: _summarize(seconds) for cost, seconds in self.loop.loads.items()}
 
 
 def _summarize(seconds: Mapping[int, float]) -> Load:

@@ -100,9 +100,8 @@ def users_stack(frame: FrameType | None) -> tuple[Line, ...]:
 def enclosing_loop(line: Line) -> tuple[int, int] | None:
     """Return the first and the last line of the innermost loop or comprehension around a line."""
     spans = _loop_spans("".join(linecache.getlines(line.file)))
-    return max(
-        ((first, last) for first, last in spans if first <= line.number <= last), default=None
-    )
+    around = [(first, last) for first, last in spans if first <= line.number <= last]
+    return max(around, default=None)
 
 
 @cache

@@ -2,7 +2,7 @@
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -179,66 +179,79 @@ def _find_costs(
         simulate_sizes(smallest, cluster, locations={}, progress=lambda *_: None)
 
     if spec.follows_causes and spec.chooses_sizes:
-        try:
-            return follow_causes(result, spec, cluster, progress)
-        except SimulationFailed as failure:
-            if failure.is_interruption:
-                raise
+        simulated = _try_simulation(lambda: follow_causes(result, spec, cluster, progress))
+        if isinstance(simulated, Costs):
+            return simulated
         # Runs over sockets show whether the program or only its simulation fails.
         deadline_s = min(spec.deadline_s, (spec.budget_s or BUDGET_S) / 2)
         spec = msgspec.structs.replace(spec, deadline_s=deadline_s)
 
-    # Measure. If a run fails, the simulation can still give findings.
     series: Series = {}
-    try:
-        measuring = _stage_progress(progress, begin=0.0, end=0.5)
-        runs = _measure(result, spec, series, measuring, budget.left_s(_MEASURING_SHARE))
-    except RunFailed as failure:
-        if failure.result.exit_code == INTERRUPTED:
-            raise
+    measuring = _stage_progress(progress, begin=0.0, end=0.5)
+    runs = _measure(result, spec, series, measuring, budget.left_s(_MEASURING_SHARE))
+    if isinstance(runs, RunFailed):  # the simulation can still give findings
         remaining_progress = _stage_progress(progress, begin=0.5, end=1.0)
-        return _simulate_after(failure, result, spec, cluster, series, remaining_progress)
+        return _simulate_after(runs, result, spec, cluster, series, remaining_progress)
     result.spec = spec = msgspec.structs.replace(spec, repeat=runs.passes)
     result.warnings = [*_run_warnings(runs), *_few_sizes_warnings(spec)]
     if spec.out is not None:
         progress(f"recording a run of {max(spec.n):,} ranks", 0.5)
         result.warnings += record_largest_run(spec, os.path.join(spec.out, RUN_FOLDER))
 
-    # Sample the call stacks.
     sampled = _sample(result, spec, runs, _stage_progress(progress, begin=0.5, end=0.7), budget)
     functions = _function_times(sampled, spec)
-    result.figures += [each.figure() for each in functions]  # in case the simulation fails
+    result.figures += [time.figure() for time in functions]  # in case the simulation fails
     usable = filter_to_target_regime(spec, series)
 
-    # Simulate, and derive the costs from all three kinds of evidence.
     simulating = _stage_progress(progress, begin=0.7, end=1.0)
+    found = _simulate_or_estimate(result, spec, cluster, runs, simulating, budget)
+    if isinstance(found, Evidence):
+        evidence = replace(found, series=usable, sampled=sampled, hot_keys=runs.hot_keys)
+        costs = collect_costs(result, evidence, cluster, runs.programs)
+    else:
+        # Retries over sockets may be due to shared cores, but no finding rests on them.
+        unused = ("shared-cores", "too-few-sizes")
+        result.warnings = [warning for warning in result.warnings if warning.code not in unused]
+        costs = replace(found, quantities=[*found.quantities, *_background(usable, spec)])
+    return replace(costs, quantities=[*costs.quantities, *functions])
+
+
+def _simulate_or_estimate(
+    result: ProfileResult,
+    spec: ProfileSpec,
+    cluster: Cluster,
+    runs: RunsSummary,
+    progress: Progress,
+    budget: Budget,
+) -> Costs | Evidence:
+    """Return the costs of the user's lines, or else the evidence about the job's phases."""
+    if (socket_use := _real_socket(runs.programs)) is not None:
+        return _estimate_from_sockets(result, spec, cluster, runs, socket_use)
+    if spec.follows_causes:
+        found = _try_simulation(lambda: follow_causes(result, spec, cluster, progress))
+    else:
+        # A built-in workload takes seconds, and its answer must not depend on other load.
+        is_quick = _is_builtin(spec) and spec.groups is None and spec.budget_s is None
+        limit_s = math.inf if is_quick else budget.left_s(0.95)
+        found = _try_simulation(lambda: simulated_evidence(spec, cluster, progress, limit_s))
+    if not isinstance(found, SimulationFailed):
+        return found
+    # If sockets have run the size that failed, only its simulation is at fault.
+    if _runs_users_code(spec) and found.n in spec.n:
+        return _estimate_from_sockets(result, spec, cluster, runs, _describe_obstacle(found))
+    raise found
+
+
+def _try_simulation(
+    simulate: Callable[[], Costs | Evidence],
+) -> Costs | Evidence | SimulationFailed:
+    """Return a failure as an outcome. Only trying shows whether code can run in virtual time."""
     try:
-        obstacle = _real_socket(runs.programs)
-        if obstacle is None and spec.follows_causes:
-            costs = follow_causes(result, spec, cluster, simulating)
-            # Retries over sockets may be due to shared cores, but no finding rests on them.
-            unused = ("shared-cores", "too-few-sizes")
-            result.warnings = [each for each in result.warnings if each.code not in unused]
-            costs.quantities = [*costs.quantities, *_background(usable, spec), *functions]
-            return costs
-        evidence = None
-        if obstacle is None:
-            # A built-in workload takes seconds, and its answer must not depend on other load.
-            is_quick = _is_builtin(spec) and spec.groups is None and spec.budget_s is None
-            limit_s = math.inf if is_quick else budget.left_s(0.95)
-            evidence = simulated_evidence(spec, cluster, simulating, limit_s)
+        return simulate()
     except SimulationFailed as failure:
-        # Sockets have run these sizes, so only the simulation is at fault. A larger size may have
-        # met a real limit.
-        if failure.is_interruption or not _runs_users_code(spec) or failure.n not in spec.n:
+        if failure.is_interruption:
             raise
-        evidence, obstacle = None, _describe_obstacle(failure)
-    if evidence is None:
-        evidence = _estimate_from_sockets(result, spec, cluster, runs, obstacle)
-    evidence = replace(evidence, series=usable, sampled=sampled, hot_keys=runs.hot_keys)
-    costs = collect_costs(result, evidence, cluster, runs.programs)
-    costs.quantities = [*costs.quantities, *functions]
-    return costs
+        return failure
 
 
 def _runs_users_code(spec: ProfileSpec) -> bool:
@@ -268,7 +281,7 @@ def _estimate_from_sockets(
     spec: ProfileSpec,
     cluster: Cluster,
     runs: RunsSummary,
-    obstacle: str | None,
+    obstacle: str,
 ) -> Evidence:
     """Return evidence without a simulation, and give `result` a warning about that."""
     text = (
@@ -296,12 +309,16 @@ def _follow_lines(
 
 def _measure(
     result: ProfileResult, spec: ProfileSpec, series: Series, progress: Progress, limit_s: float
-) -> RunsSummary:
+) -> RunsSummary | RunFailed:
     """Run all sizes and add their values to `series`. `result` gets the figures even if a run
     fails.
     """
     try:
         return measure(spec, progress, series, limit_s)
+    except RunFailed as failure:
+        if failure.result.exit_code == INTERRUPTED:
+            raise
+        return failure
     finally:
         measured = _background(filter_to_target_regime(spec, series), spec)
         result.figures = [each.figure() for each in measured]

@@ -260,7 +260,7 @@ def test_plotly_takes_every_chart(tmp_path: Path, of: str) -> None:
     assert figures.keys() >= (
         {"phases", "heat", "lanes", "path", "server-cpu", "accept-queue", "progress"}
         if of == "run"
-        else {"stacked", "growth-seconds", "growth-bytes", "scaling-rank", "flame-root", "path"}
+        else {"stacked", "growth-seconds", "growth-bytes", "flame-rank", "flame-root", "path"}
     )
     for name, figure in figures.items():
         assert figure["data"], name
@@ -328,17 +328,14 @@ def test_rates_and_sums_are_those_of_the_samples(tmp_path: Path) -> None:
     assert (formed["x"], formed["y"]) == ([0.0, 0.1, 0.2, 0.3, 0.3], [0, 0, 30, 50, 50])
 
 
-def test_flame_widths_follow_the_fitted_growth(tmp_path: Path) -> None:
+def test_flame_widths_are_the_sampled_times(tmp_path: Path) -> None:
     write_report(str(profile_in(tmp_path)))
-    [icicle] = read(tmp_path).figures["scaling-rank"]["data"]
+    [icicle] = read(tmp_path).figures["flame-rank"]["data"]
     by_name = dict(zip(icicle["labels"], icicle["values"], strict=True))
-    # 256 samples of 10 ms in 2 bring-ups of 256 ranks, grown with the square from 256 to 2,048
-    assert by_name["hot (mine.py:3)"] == pytest.approx(256 * 0.01 / 2 / 256 * 64)
+    # 256 samples of 10 ms in 2 initializations
+    assert by_name["hot (mine.py:3)"] == pytest.approx(256 * 0.01 / 2)
     [other] = [value for name, value in by_name.items() if "script" in name]
-    assert other == pytest.approx(500 * 0.01 / 2 / 256)
-    # Of the root's functions no law is known: there is nothing to carry.
-    assert "scaling-root" not in read(tmp_path).figures
-    assert "no function of the root has a known growth" in "".join(read(tmp_path).words)
+    assert other == pytest.approx(500 * 0.01 / 2)
 
 
 def test_a_failed_run_is_reported_as_far_as_it_came(tmp_path: Path) -> None:

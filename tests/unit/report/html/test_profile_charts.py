@@ -92,9 +92,8 @@ def test_a_real_ranks_time_is_divided_by_function_only(tmp_path: Path) -> None:
     charts = read(tmp_path).figures
     assert charts["stacked"]["data"][0]["name"] == "ncclBuildRings (CPU time)"
     assert charts["stacked"]["data"][0]["x"] == [1.0] * 6
-    # libc's time grows with the function that calls it: 1 s at 256 ranks, and 64 times that.
-    [flame] = charts["scaling-rank"]["data"]
-    assert (flame["labels"], flame["values"]) == (["rank", "ncclBuildRings"], [64.0, 64.0])
+    [flame] = charts["flame-rank"]["data"]
+    assert (flame["labels"], flame["values"]) == (["rank", *stacks[1]], [1.0, 1.0, 0.4])
 
 
 @pytest.mark.parametrize(

@@ -2,19 +2,16 @@
 
 import json
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.harness.results.analysis.call_tree import (
     SPEEDSCOPE_SCHEMA,
     CallTree,
-    FunctionGrowth,
     Profile,
     build_tree,
     prune_tree,
     to_speedscope,
-    unknown_growth_share,
 )
 
 STACKS = [["main", "a", "b"], ["main", "a"], ["main", "c"], ["main", "a", "b"], []]
@@ -39,7 +36,6 @@ def test_equal_stacks_are_merged() -> None:
         "all/main/c": (4, 4),
     }
     assert flame.depths == [0, 1, 2, 3, 2]
-    assert flame.exponents == [None] * 5
 
 
 def test_recursion_keeps_its_depth() -> None:
@@ -50,28 +46,6 @@ def test_recursion_keeps_its_depth() -> None:
         "all/f/f": (0, 1),
         "all/f/f/f": (1, 1),
     }
-
-
-def test_each_function_is_extrapolated_by_its_own_growth() -> None:
-    laws = {"b": FunctionGrowth(10.0, 2.0), "a": FunctionGrowth(2.0, 1.0)}
-    flame = build_tree("all", STACKS[:4], SECONDS[:4], laws)
-    ways = exported(flame)
-    assert ways["all/main/a/b"] == (90, 90)
-    assert ways["all/main/a"] == (4, 94)
-    assert ways["all/main/c"] == (4, 4), "of which nothing is known: as before"
-    exponents = dict(zip(ways, flame.exponents, strict=True))
-    assert exponents["all/main/a/b"] == 2.0
-    assert exponents["all/main/a"] == pytest.approx((90 * 2 + 4 * 1) / 94)
-    assert exponents["all/main/c"] is None
-    assert exponents["all"] == exponents["all/main"] == exponents["all/main/a"]
-
-
-def test_no_exponent_if_most_of_the_time_has_none() -> None:
-    laws = {"a": FunctionGrowth(1.0, 1.0)}
-    assert build_tree("all", [["a"], ["b"]], [1.0, 3.0], laws).exponents == [None, 1.0, None]
-    assert build_tree("all", [["a"], ["b"]], [3.0, 1.0], laws).exponents == [1.0, 1.0, None]
-    assert unknown_growth_share([["a"], ["b"], []], [3, 1, 4], laws) == 5 / 8
-    assert unknown_growth_share([], [], laws) == 0.0
 
 
 def test_pruned_nodes_stay_in_the_totals() -> None:

@@ -109,6 +109,10 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         seconds = self.seconds_by_line(is_computation=True).get(self.busy[-1], 0.0)
         return 2 * seconds > self.reached_s
 
+    def times_at(self, line: Line) -> list[TimeOfStack]:
+        """Return the times of the stacks that end at a line."""
+        return [time for time in self.times if time.stack[-1] == line]
+
     def seconds_by_line(self, is_computation: bool) -> dict[Line, float]:
         """Return the waiting or the computation by innermost line."""
         seconds: dict[Line, float] = defaultdict(float)

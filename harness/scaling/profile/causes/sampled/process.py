@@ -177,7 +177,8 @@ def _serve() -> NoReturn:
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=Request)
     _end_with_parent()
     # The user's code may print. And while it runs, `os` has emulated functions.
-    answers, exit_at_once = os.fdopen(os.dup(1), "wb"), os._exit
+    answers = os.fdopen(os.dup(1), "wb")
+    exit_at_once = os._exit
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     look_in(os.getcwd(), *request.search_path)
     entered_blocks = mark_blocks_at_import()

@@ -110,6 +110,7 @@ class Timeline:
         self._sampled_until_s = now_s
 
     def _watch_for_return(self, frame: FrameType, event: str, _value: object) -> None:
+        """A profile function that gives the pending samples to the first user's frame to resume."""
         if event == "call":  # a coroutine is resumed from its outermost frame, so wait for the rest
             resumed = frame if _is_users(frame) and _is_starting(frame) else None
         elif _is_users(frame):
@@ -144,13 +145,16 @@ class Timeline:
             now_s -= sum(seconds for seconds, _ in self._unassigned)
             self._unassigned.clear()
         self._assign(is_polling=True)
-        last = max(self._computations, default=None)
-        for computation in self._computations:
-            if last is not None and computation.rank == last.rank:
-                from_s = max(now_s, computation.from_s)
-                self._seconds[computation.stack, True] += computation.until_s - from_s
+        end_s = now_s
+        if self._computations:  # the job lasts until the last rank has finished computing
+            last = max(self._computations)
+            end_s = last.until_s
+            for computation in self._computations:
+                if computation.rank == last.rank:
+                    from_s = max(now_s, computation.from_s)
+                    self._seconds[computation.stack, True] += computation.until_s - from_s
         times = [TimeOfStack(*key, seconds) for key, seconds in self._seconds.items() if seconds]
-        return (now_s if last is None else last.until_s) - self._counts_from_s, times
+        return end_s - self._counts_from_s, times
 
     def only_ranks(self) -> dict[Line, int]:
         """Return the lines at which nearly all computation is that of one rank, with that rank."""
@@ -199,7 +203,9 @@ class CpuSampler:
             self._on_computation(stack, seconds)
             self._refine_if_slow(working, seconds)
         if now_s > self._memory_read_s + _MEMORY_INTERVAL_S:
-            before_bytes, self._rss_bytes, self._memory_read_s = self._rss_bytes, rss_bytes(), now_s
+            before_bytes = self._rss_bytes
+            self._rss_bytes = rss_bytes()
+            self._memory_read_s = now_s
             own_stack = () if working is None else stack
             self._on_memory(own_stack, self._rss_bytes, self._rss_bytes - before_bytes)
 
@@ -224,6 +230,7 @@ class CpuSampler:
         running, since_s = sampled.number, perf_counter()
 
         def time_line(frame: FrameType, event: str, _value: object) -> Any:
+            """Time the line that has just ended, and note whether one line dominates the loop."""
             nonlocal running, since_s
             if not self._is_refining:
                 frame.f_trace = None
@@ -243,7 +250,8 @@ class CpuSampler:
             since_s = perf_counter()
             return time_line
 
-        self._is_refining, frame.f_trace = True, time_line
+        self._is_refining = True
+        frame.f_trace = time_line
         sys.settrace(lambda *_: None)
 
     def refined(self, stack: Stack) -> Stack:

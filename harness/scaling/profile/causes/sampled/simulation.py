@@ -95,7 +95,8 @@ class _Run(VirtualRun):
         program = super()._make_program(partial(make_ranks, make_shared=_SampledShared), job)
         assert isinstance(program.shared, _SampledShared)
         self.shared = program.shared
-        self.shared.on_turn, self.timeline.knows_turns = self.timeline.watch, True
+        self.shared.on_turn = self.timeline.watch
+        self.timeline.knows_turns = True
         return program
 
     def before_fault(self) -> None:
@@ -163,7 +164,8 @@ class SampledSimulation:
             run.trace.on_store_request = self._keys.note
             run.on_end = self._end_with_outcome
             run.on_lack_of_memory = partial(self._end, "out-of-memory")
-            run.timeline, self._run = Timeline(run.loop, self._is_polling), run
+            run.timeline = Timeline(run.loop, self._is_polling)
+            self._run = run
             run.run()
         except MemoryError:
             self._end("out-of-memory")
@@ -202,7 +204,8 @@ class SampledSimulation:
         run = self._run
         if run is None:
             return Status()
-        busy, places = self._sampler.busiest_stack(), describe_places(run)
+        busy = self._sampler.busiest_stack()
+        places = describe_places(run)
         turn_s = 0.0 if run.shared is None else run.shared.sampled_s
         if turn_s > _NOTICEABLE_TURN_S and busy:
             places = f"rank {run.running_rank()} computes at {location_of(busy[-1])}, {places}"
@@ -247,6 +250,7 @@ class SampledSimulation:
             run.networks[rank].cpu.spend(run.loop.now, seconds)
 
     def _note_memory(self, stack: Stack, used_bytes: int, growth_bytes: int) -> None:
+        """Attribute a large change of memory to the running rank, and enforce the run's limits."""
         rank = self._run.running_rank() if self._run is not None and stack else None
         if rank is not None and abs(growth_bytes) > _MIN_ALLOCATED_BYTES:
             self._allocated_bytes[rank][stack] += max(0, growth_bytes)
@@ -281,7 +285,8 @@ class SampledSimulation:
         refined = self._sampler.refined
         retried = [line_of(site.code, site.line) for site in self._sites() if is_retried(site)]
         memory = None
-        for rank, peak_bytes in self._peak_bytes.most_common(1):
+        if self._peak_bytes:
+            [(rank, peak_bytes)] = self._peak_bytes.most_common(1)
             [(stack, _)] = self._allocated_bytes[rank].most_common(1)
             memory = MemoryOfRank(rank, refined(stack), peak_bytes)
         observation = Observation(
@@ -320,8 +325,7 @@ def _by_cause(
     """Return the sampled times at the lines that have caused them."""
     seconds: dict[tuple[Stack, bool], float] = defaultdict(float)
     for time in times:
-        stack = _at_retried_call(
-            refined(time.stack) if time.is_computation else time.stack, retried
-        )
+        stack = refined(time.stack) if time.is_computation else time.stack
+        stack = _at_retried_call(stack, retried)
         seconds[stack, time.is_computation and stack[-1] not in retried] += time.seconds
     return [TimeOfStack(*key, value) for key, value in seconds.items()]

@@ -1,0 +1,366 @@
+"""Finds what each cause takes at the target, and simulates what the job gains without it."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from emucoll.harness.results.analysis.curves import LINEAR, Curve, Estimate, Order, add_up, term
+from emucoll.harness.results.analysis.growth import fit_growth
+from emucoll.harness.scaling.profile.causes.adaptive import Addition, find_additions
+from emucoll.harness.scaling.profile.causes.baseline import Baseline
+from emucoll.harness.scaling.profile.causes.blame import (
+    Blame,
+    Cause,
+    blame_path,
+    cause_of,
+    costs_of,
+)
+from emucoll.harness.scaling.profile.causes.computation import (
+    Computation,
+    charges_at,
+    uncounted_computation,
+)
+from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.meters import ChargingMeter
+from emucoll.harness.scaling.profile.causes.scale_model import ScaleModel
+from emucoll.harness.scaling.profile.causes.traced_run import Trace
+from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE
+from emucoll.harness.scaling.profile.schema import Experiment
+from emucoll.sim.causes.trail import Cost, Scaling
+
+MAX_REMOVED = 4
+"""The number of causes without which the job is simulated. The others save less than these take.
+"""
+_PAUSE_FACTOR = 0.05
+"""What is left of a pause that is removed. With nothing left, polls would never let time pass."""
+_MIN_HIDDEN_SHARE = 0.5
+"""The share of a cause's time that another must take over to count as hidden by it."""
+_PROOF_SHARE = 0.2
+"""The share of the budget that the proof at a real size may take."""
+_CHARGED_LINE_S = 0.25e-6
+"""About how long it takes to count one execution of a line that is charged."""
+_MODEL_ERROR = Estimate(low=1 / 1.1, value=1.0, high=1.1)
+"""The error of the scale model itself, whose queues are shorter than those at the target."""
+_CHEAP_S = 0.3
+_RUNS_AT_TARGET = 3
+"""How many more simulations of the target must fit into the budget for it to replace the model."""
+
+
+@dataclass
+class Impact:
+    """What one cause costs at the target."""
+
+    cause: Cause
+    blame: Blame
+    time: Estimate
+    """If it is not supported, it is a guess that may rank the cause, but must not be printed."""
+    growth: Curve
+    saturates: bool = False
+    """Whether its polls overload their server at the target."""
+    saves_s: float | None = None
+    """What the job gains without it. None: that was not simulated."""
+    hidden: Cause | None = None
+    """The cause that would take this one's place."""
+    saves_with_hidden_s: float | None = None
+    experiment: Experiment | None = None
+    is_confirmed: bool = False
+    is_unforeseen: bool = False
+    """Whether only a large job has shown it."""
+    only_rank: int | None = None
+    """The one rank that has done such a computation there."""
+    is_lower_bound: bool = False
+    has_stalled_target: bool = False
+    """`JobCost` describes these two."""
+    at_least_s: float = 0.0
+    """Its longest time in a smaller or an unfinished run."""
+
+    @property
+    def seconds(self) -> float:
+        """Its likeliest time."""
+        return self.time.value
+
+    @property
+    def is_computation(self) -> bool:
+        """Whether the user's code computes for this time, and does not wait."""
+        return self.cause.activity == "computation"
+
+    @property
+    def order(self) -> Order:
+        """How its time grows."""
+        return self.growth.order
+
+    @property
+    def weight(self) -> float:
+        """What it is ranked by. Two costs that hide each other share what both would save. A call
+        that only queues behind a slow one would save that wait too, but is not its cause.
+        """
+        if self.saves_s is None:
+            return 0.0
+        return min(self.seconds, max(self.saves_s, (self.saves_with_hidden_s or 0.0) / 2))
+
+
+@dataclass
+class Breakdown:
+    """The job's total time at the target, and how it divides among the causes."""
+
+    impacts: list[Impact]
+    """One for each cause on the critical path. A profile ranks them with its other costs."""
+    total_s: float
+    at_target: Trace | None = None
+    """The simulation of the target, if there was time for one."""
+    is_complete: bool = True
+    """False if the model could not be simulated, so that costs may be hidden or overlap."""
+    blames: dict[int, dict[Cause, Blame]] = field(default_factory=dict)
+    """The baseline's critical paths by size."""
+    model: ScaleModel | None = None
+    is_simulated: bool = False
+    """Whether the times are those of the target's sampled run."""
+    is_confirmed: bool = True
+    """False if that run has contradicted the projected waiting."""
+
+
+def _find_hidden(
+    removed: Impact, impacts: Sequence[Impact], path: dict[Cause, Blame], total_s: float
+) -> Cause | None:
+    """Return the cause that takes the place of `removed` on the `path` without it, if one does.
+    `impacts` and `total_s` are those before the removal.
+    """
+    shares = {impact.cause: impact.blame.seconds / (total_s or 1.0) for impact in impacts}
+    gains = {}
+    for cause, blame in path.items():
+        if cause.site != removed.cause.site:
+            gains[cause] = blame.seconds / total_s - shares.get(cause, 0.0)
+    if not gains or max(gains.values()) < _MIN_HIDDEN_SHARE * shares[removed.cause]:
+        return None
+    return max(gains, key=gains.__getitem__)
+
+
+class Estimator:
+    """Computes the breakdown of one profile."""
+
+    def __init__(
+        self, experiments: Experiments, baseline: Baseline, computations: Sequence[Computation]
+    ) -> None:
+        self._experiments, self._baseline = experiments, baseline
+        self._computations = {computation.cost: computation for computation in computations}
+        self._target = experiments.spec.target
+        self._costs = {*baseline.largest.loads, *self._computations}
+        on_path = blame_path(baseline.largest).values()
+        self._chains = {blame.chain_site for blame in on_path if blame.chain_site is not None}
+        self._blames = {n: self._blame(trace) for n, trace in baseline.traces.items()}
+
+    def _blame(self, trace: Trace) -> dict[Cause, Blame]:
+        return blame_path(trace, self._chains)
+
+    def estimate(self) -> Breakdown:
+        """Return the breakdown, from the target itself where it can be simulated."""
+        breakdown = self._simulate_target() or self._project_with_model()
+        breakdown.blames = self._blames
+        return breakdown
+
+    def _simulate(self, n: int, without: frozenset[Cost], cost_s: float) -> Trace | None:
+        """Simulate a real size with its computation, and without some costs."""
+        if not without and not self._computations:
+            return self._baseline.traces[n]
+        charged = [self._computations[cost] for cost in self._computations if cost not in without]
+        meter = ChargingMeter(charges_at(charged, n)) if charged else None
+        return self._experiments.attempt(n, self._scaling_without(without), meter, cost_s)
+
+    def _scaling_without(self, removed: frozenset[Cost]) -> Scaling:
+        """Return the scaling that removes some costs. Polls keep their round trips."""
+        polls = {cost for cost in self._costs if cost.site in self._baseline.elastic}
+        factors = dict.fromkeys(removed, 0.0)
+        for cost in removed:
+            is_poll = cost.site in self._baseline.elastic
+            if is_poll and cost.kind == "sleep":
+                # The remedy is a wait, which sends nothing.
+                factors |= {poll: 0.0 for poll in polls if poll.kind not in ("latency", "sleep")}
+                factors[cost] = _PAUSE_FACTOR
+            elif cost.kind == "backlog" or (is_poll and cost.kind == "latency"):
+                del factors[cost]
+        return Scaling(factors, has_backlogs=all(cost.kind != "backlog" for cost in removed))
+
+    def _simulate_target(self) -> Breakdown | None:
+        """Return the breakdown from experiments at the target, if the budget has room for them."""
+        experiments, n = self._experiments, self._target
+        if n not in self._baseline.traces or uncounted_computation(experiments, self._baseline):
+            return None
+        allowed_s = experiments.budget.left_s(0.9) / _RUNS_AT_TARGET
+        if self._expected_s(n) > allowed_s:
+            return None
+        experiments.report(f"simulating {n:,} ranks without each cost")
+        if (trace := self._simulate(n, frozenset(), allowed_s)) is None:
+            return None
+        impacts = []
+        for cause, blame in self._blame(trace).items():
+            growth = self._growth_on_path(cause, blame)
+            time = Estimate.exactly(blame.seconds)
+            if cause.activity == "computation":  # it is charged as it was timed
+                time = growth.estimate(n).scaled_to(blame.seconds)._replace(is_supported=True)
+            impacts.append(Impact(cause, blame, time, growth))
+        self._remove_each(
+            impacts,
+            trace,
+            lambda without: self._simulate(n, without, self._allowed_s(n)),
+            lambda run: run.total_s,
+        )
+        for impact in impacts:
+            if impact.saves_s is not None:
+                without_s = max(0.0, trace.total_s - impact.saves_s)
+                impact.experiment = Experiment(n=n, with_s=trace.total_s, without_s=without_s)
+                impact.is_confirmed = impact.saves_s > 0
+        return Breakdown(impacts, trace.total_s, at_target=trace)
+
+    def _growth_on_path(self, cause: Cause, blame: Blame) -> Curve:
+        """Return the growth of a cause that was simulated at the target."""
+        cost = blame.main_cost
+        traces = self._baseline.traces
+        if cost in self._computations:
+            load_s = self._computations[cost].seconds
+            return load_s if blame.chain_site is None else load_s.times(term(1.0, LINEAR))
+        loads = {n: trace.loads[cost] for n, trace in traces.items() if cost in trace.loads}
+        is_serial = blame.chain_site is not None
+        seconds = {n: load.total_s if is_serial else load.most_s for n, load in loads.items()}
+        # Other costs hide a varying part of it on the path, so its load shows the growth better.
+        recurs = blame.costs_s[cost] > 1.5 * seconds.get(self._target, 0.0)
+        if recurs or cost.site in self._baseline.elastic or cost.kind == "backlog":
+            seconds = {n: path.get(cause, Blame()).seconds for n, path in self._blames.items()}
+        return fit_growth(seconds, None, self._target)
+
+    def _project_with_model(self) -> Breakdown:
+        """Return the breakdown from the scale model, plus the costs that the model cannot have."""
+        experiments, baseline = self._experiments, self._baseline
+        model = ScaleModel(experiments, baseline, list(self._computations.values()))
+        additions = list(find_additions(experiments, baseline, model, self._blames))
+        if (uncounted := uncounted_computation(experiments, baseline)) is not None:
+            cost, seconds = uncounted
+            additions.append(Addition(Cause(cost.site, "computation"), Blame.of(cost, 1), seconds))
+        experiments.report(f"simulating a scale model of {self._target:,} ranks")
+        trace = model.simulate()
+        blames = self._standalone_blames(model) if trace is None else self._blame(trace)
+        impacts = []
+        for cause, blame in blames.items():
+            if any(seconds for cost, seconds in blame.costs_s.items() if cost in model.growths):
+                impacts.append(self._impact_in_model(model, cause, blame))
+        impacts.sort(key=lambda impact: -impact.seconds)
+        if trace is None:
+            for impact in impacts:
+                impact.saves_s = impact.seconds
+        else:
+            self._remove_each(impacts, trace, model.simulate, model.seconds_at_target)
+        for addition in additions:
+            self._add(impacts, addition)
+        total_s = sum(impact.seconds for impact in impacts)
+        if trace is None:
+            return Breakdown(impacts, total_s, is_complete=False)
+        return Breakdown(impacts, total_s, model=model)
+
+    def _standalone_blames(self, model: ScaleModel) -> dict[Cause, Blame]:
+        """Return blames as if no two costs overlapped, for a model that cannot be simulated."""
+        on_path = self._blames[self._baseline.largest.n]
+        # A cost that is part of a chain in the largest job belongs to that chain here, too.
+        chain_of_cost: dict[Cost, Cause] = {}
+        for cause, blame in on_path.items():
+            if blame.chain_site is not None:
+                chain_of_cost = dict.fromkeys(blame.costs_s, cause) | chain_of_cost
+        blames: dict[Cause, Blame] = {}
+        for cost, growth in model.growths.items():
+            cause = chain_of_cost.get(cost, cause_of(cost))
+            if cause not in blames:
+                blames[cause] = Blame.of(cost, 0.0)
+                blames[cause].chain_site = on_path.get(cause, Blame()).chain_site
+            blames[cause].costs_s[cost] += model.time_scale * growth.path_s.at(self._target)
+        return blames
+
+    def _impact_in_model(self, model: ScaleModel, cause: Cause, blame: Blame) -> Impact:
+        """Convert a cause's time on the model's path to its time at the target."""
+        times = {}
+        for cost, model_s in blame.costs_s.items():
+            if cost in model.growths:
+                # The time is as uncertain as the growth by which the cost was scaled.
+                projected = model.growths[cost].path_s.estimate(self._target)
+                times[cost] = projected.scaled_to(model_s / model.time_scale)
+        main = model.growths[max(times, key=lambda cost: times[cost].value)]
+        # The model may be too small for a chain of a few ranks to stand out on its path.
+        if blame.chain_site is None and main.recurrence.order >= LINEAR:
+            in_largest = self._blames[self._baseline.largest.n].get(cause, blame)
+            blame.chain_site = in_largest.waiting_site or blame.waiting_site
+        blame.is_in_groups = main.recurrence.at(self._target) < self._target / 16
+        return Impact(cause, blame, add_up(times.values()).times(_MODEL_ERROR), main.path_s)
+
+    def _add(self, impacts: list[Impact], addition: Addition) -> None:
+        cause, blame, curve, saturates = addition
+        time = curve.estimate(self._target).times(_MODEL_ERROR)
+        added = Impact(cause, blame, time, curve, saturates, saves_s=time.value)
+        # A line that has a part in the model keeps one impact, that of its larger part.
+        for index, other in enumerate(impacts):
+            if other.cause == cause:
+                larger = impacts[index] = max(other, added, key=lambda part: part.seconds)
+                larger.saves_s = time.value + (other.saves_s or 0.0)
+                larger.time = add_up([time, other.time])
+                return
+        impacts.append(added)
+
+    def _remove_each(
+        self,
+        impacts: Sequence[Impact],
+        whole: Trace,
+        simulate: Callable[[frozenset[Cost]], Trace | None],
+        total_s: Callable[[Trace], float],
+    ) -> None:
+        """Find what removing each of the largest causes saves. `impacts` are by their time."""
+        whole_s = total_s(whole)
+        for impact in impacts[:MAX_REMOVED]:
+            # A cause saves at most its own time, so those that cannot come first are optional.
+            can_lead = impact.seconds > max(other.weight for other in impacts)
+            is_cheap = whole.cost_s < _CHEAP_S
+            if impact.seconds < MIN_FINDING_SHARE * whole_s or not (can_lead or is_cheap):
+                break
+            costs = costs_of(impact.cause, impact.blame, self._costs)
+            if (without := simulate(costs)) is None:
+                continue
+            impact.saves_s = max(0.0, whole_s - total_s(without))
+
+            # If another cause takes its place, only removing both shows what can be saved.
+            blames = self._blame(without)
+            hidden = _find_hidden(impact, impacts, blames, whole.total_s)
+            if hidden is None:
+                continue
+            neither = simulate(costs | costs_of(hidden, blames[hidden], self._costs))
+            if neither is None:
+                continue
+            both_s = whole_s - total_s(neither)
+            if both_s > 2 * impact.saves_s:
+                impact.hidden, impact.saves_with_hidden_s = hidden, both_s
+        if impacts and impacts[0].saves_s is None:  # its time is then all that is known
+            impacts[0].saves_s = impacts[0].seconds
+
+    def _expected_s(self, n: int) -> float:
+        """Return about how long it takes to simulate a size with its computation."""
+        return self._baseline.traces[n].cost_s + _CHARGED_LINE_S * sum(
+            computation.lines_in_all_ranks(n) for computation in self._computations.values()
+        )
+
+    def _allowed_s(self, n: int) -> float:
+        """Return when an experiment at a real size is given up. A removal can add polls."""
+        return min(self._experiments.budget.left_s(0.9), max(1.0, 2.5 * self._expected_s(n)))
+
+    def prove(self, impact: Impact) -> None:
+        """Simulate the largest size that the time allows, with and without the cause."""
+        experiments = self._experiments
+        costs = costs_of(impact.cause, impact.blame, self._costs)
+        if not costs or impact.experiment is not None:
+            return
+        runs = 2 if self._computations else 1
+        for n in reversed(self._baseline.traces):
+            left_s = min(experiments.budget.left_s(0.85), _PROOF_SHARE * experiments.budget.total_s)
+            if runs * self._expected_s(n) > left_s and n > min(self._baseline.traces):
+                continue
+            experiments.report(f"simulating {n:,} ranks without the bottleneck")
+            whole = self._simulate(n, frozenset(), self._allowed_s(n))
+            without = whole and self._simulate(n, costs, self._allowed_s(n))
+            if whole is not None and without is not None:
+                impact.experiment = Experiment(n=n, with_s=whole.total_s, without_s=without.total_s)
+                on_path_s = self._blame(whole).get(impact.cause, Blame()).seconds
+                expected_s = on_path_s * (impact.saves_s or 0.0) / impact.seconds
+                impact.is_confirmed = whole.total_s - without.total_s > expected_s / 2 > 0
+                return
