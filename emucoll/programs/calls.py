@@ -15,6 +15,7 @@ PROGRAM = "program"
 MAX_HELPER_DEPTH = 4
 RETURN = "return"
 """In place of an operation, the moment before a rank returns from the program."""
+SLEEP = "sleep"
 _is_users_file = cache(is_users_file)
 
 
@@ -44,6 +45,12 @@ class CallSite:
 
     def __post_init__(self) -> None:
         self.phase_name = f"{PROGRAM}.{self.operation}"
+
+
+class LocalCall(CallSite):
+    """A change to a file, or a sleep. It is not counted, but a fault can strike before it."""
+
+    __slots__ = ()
 
 
 class CallLog:

@@ -12,7 +12,9 @@ from functools import partial
 from typing import Any
 
 from emucoll.net.base import Clock
+from emucoll.programs.calls import SLEEP, LocalCall, users_line
 from emucoll.programs.green import block, current_thread
+from emucoll.programs.locks import Lock
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
 
@@ -73,13 +75,30 @@ def is_seconds(value: Any) -> bool:
 def _sleep(process: EmulatedProcess, seconds: Any, /) -> None:
     if not is_seconds(seconds) or seconds < 0:
         _real_sleep(seconds)  # raises Python's own error
+    if process.shared.on_call is not None:
+        _announce_sleep(process, float(seconds))
     pause(process, float(seconds))
+
+
+def _announce_sleep(process: EmulatedProcess, seconds: float) -> None:
+    """A real signal mostly comes during a sleep, so a search has to be able to send one there."""
+    process.shared.usage.note_wait(seconds)
+    thread = current_thread()
+    if process.handles_sigterm and thread is not None and thread.is_main:
+        on_end = process.observe_call(LocalCall(*users_line(), SLEEP))
+        if on_end is not None:
+            on_end(None)
 
 
 def pause(process: EmulatedProcess, seconds: float) -> None:
     """Suspend the running thread for a time on its rank's clock."""
     site = process.shared.calls.count("sleep")
     clock, seconds = process.rank.clock, max(seconds, MIN_SLEEP_S)
+    if process.shared.sends_signals:
+        never_released = Lock()
+        never_released.acquire()
+        never_released.wait(process, seconds, site)
+        return
     is_exact = process.shared.is_virtual
     block(clock.sleep(seconds) if is_exact else _sleep_at_least(clock, seconds), site)
 

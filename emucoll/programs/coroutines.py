@@ -34,7 +34,7 @@ def run_main(process: EmulatedProcess, main: Callable[..., Any], *arguments: int
         result = loop.run_until_complete(main(*arguments))
     except BaseException as error:
         # The tasks get to run when they are cancelled, and must not change what is reported.
-        if isinstance(error, Exception | Stopped):
+        if isinstance(error, Exception | Stopped) and process.end is None:
             process.fail(error)
         loop.end(error)
         raise

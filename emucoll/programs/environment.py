@@ -13,9 +13,11 @@ from types import SimpleNamespace
 from typing import Any, NoReturn, TextIO
 
 from emucoll.hosts import host_address, host_name, host_number
+from emucoll.programs.green import suspend
 from emucoll.programs.modules import is_asked_at_import, note_host_name_at_import
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess
+from emucoll.programs.usage import calling_line
 
 MASTER_PORT = 29500
 """The port at which ranks believe the store to be, on the first host: PyTorch's default."""
@@ -187,6 +189,7 @@ def patch_environment(patches: Patches) -> None:
             patches.set(sys, name, _RankOutput(stream))
     patches.rebind([*_host_name_redirects(), *_process_redirects()])
     patches.method(BaseProcess, "start", refuse("multiprocessing", f"{_SHARED}; use threads"))
+    patches.method(Popen, "_execute_child", _note_subprocess)
     for name in ("wait", "communicate"):
         patches.method(Popen, name, _wait_for_subprocess)
 
@@ -233,7 +236,9 @@ def _host_name_redirects() -> list[Redirect]:
 
 
 def _process_redirects() -> list[Redirect]:
-    def exit_rank(_process: EmulatedProcess, status: int) -> NoReturn:
+    def exit_rank(process: EmulatedProcess, status: int) -> NoReturn:
+        if process.end is not None:
+            suspend(process.end())
         raise SystemExit(status)
 
     real_getpid = os.getpid
@@ -249,6 +254,11 @@ def _process_redirects() -> list[Redirect]:
         Redirect(os.chdir, refuse("os.chdir", f"{_SHARED}; use absolute paths")),
         Redirect(os.fork, refuse("os.fork", f"{_SHARED}; use a thread")),
     ]
+
+
+def _note_subprocess(process: EmulatedProcess, original: Any, *arguments: Any) -> None:
+    process.shared.usage.subprocesses.add(calling_line())
+    original(*arguments)
 
 
 def _wait_for_subprocess(_process: object, original: Any, *arguments: Any, **keywords: Any) -> Any:

@@ -253,6 +253,23 @@ def suspend(awaitable: Awaitable[T] | DirectWait) -> T:
             thread.loop.swap()
 
 
+def let_signals_interrupt(process: EmulatedProcess, wake: Callable[[], None] | None) -> None:
+    """Say what ends the wait that the running thread is about to begin; None once it is over."""
+    if process.shared.sends_signals and thread_ident(process) == process.main_ident:
+        process.interrupt = wake
+        if wake is not None and process.pending_signal is not None:
+            wake()
+
+
+def handle_signal(process: EmulatedProcess) -> bool:
+    """Run the handler of a pending signal if this is the main thread, and return whether it is."""
+    if process.pending_signal is None or thread_ident(process) != process.main_ident:
+        return False
+    deliver, process.pending_signal = process.pending_signal, None
+    deliver()
+    return True
+
+
 def call_in_workers_loop(function: Callable[[], None]) -> None:
     """Call a function that may resume tasks of the worker, for which its loop must be running."""
     thread = current_thread()

@@ -13,13 +13,14 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
-from emucoll.programs.green import block
+from emucoll.programs.calls import CallSite
+from emucoll.programs.green import block, handle_signal, let_signals_interrupt
 from emucoll.programs.modules import OwnedByRank, copy_modules_if_imported_by, is_programs_import
 from emucoll.programs.patching import Patches, Redirect, namespace, patchable_modules
-from emucoll.programs.process import CURRENT
+from emucoll.programs.process import CURRENT, EmulatedProcess
 from emucoll.programs.thread_locals import REAL_LOCAL, Local
 from emucoll.source_files import is_installed, is_users_file
 
@@ -53,15 +54,32 @@ class Lock:
         process = CURRENT.get()
         if process is None:
             return self._acquire_outside_of_ranks(timeout)
+        if process.shared.on_call is not None:
+            process.shared.usage.note_wait(timeout)
+        return self.wait(process, timeout, process.shared.calls.count("lock"))
+
+    def wait(self, process: EmulatedProcess, timeout: float, site: CallSite) -> bool:
+        """Wait for a lock that is taken. As in Python, the wait goes on after a signal."""
+        began_s = process.shared.loop.time()
+        if self._wait_once(process, timeout, site):
+            return True
+        if not handle_signal(process):
+            return False
+        left_s = max(0.0, began_s + timeout - process.shared.loop.time())
+        return self.acquire(timeout=-1 if timeout == -1 else left_s)
+
+    def _wait_once(self, process: EmulatedProcess, timeout: float, site: CallSite) -> bool:
         loop = process.shared.loop
         waiter: asyncio.Future[bool] = loop.create_future()
         if self._waiters is None:
             self._waiters = deque()
         self._waiters.append(waiter)
         timer = loop.call_later(timeout, self._give_up, waiter) if timeout > 0 else None
+        let_signals_interrupt(process, partial(self._give_up, waiter))
         try:
-            return block(waiter, process.shared.calls.count("lock"))
+            return block(waiter, site)
         finally:
+            let_signals_interrupt(process, None)
             waiter.cancel()  # if the thread is killed, `release` must pass it over
             if timer is not None:
                 timer.cancel()

@@ -35,9 +35,14 @@ def patch_polling(patches: Patches) -> None:
     )
 
 
-def _wait(look: Callable[[float], T], timeout_s: float | None, has_descriptors: bool) -> T:
+def _wait(
+    look: Callable[[float], T],
+    timeout_s: float | None,
+    has_descriptors: bool,
+    is_among_ranks: bool = False,
+) -> T:
     """Return what `look` finds once there is something, or after the timeout. `look` gets the real
-    seconds for which it may wait.
+    seconds for which it may wait, which it need not if only ranks can end the wait.
     """
     process = CURRENT.get()
     assert process is not None
@@ -55,7 +60,8 @@ def _wait(look: Callable[[float], T], timeout_s: float | None, has_descriptors: 
         pause(process, min(left_s, max(MIN_PAUSE_S, min(PAUSE_SHARE * waited_s, MAX_PAUSE_S))))
         waited_s = process.rank.clock.now() - began_s
         # The other end may be a subprocess, which must get as much real time as has been simulated.
-        found = look(max(0.0, waited_s - (monotonic() - really_began_s)))
+        behind_s = max(0.0, waited_s - (monotonic() - really_began_s))
+        found = look(0 if is_among_ranks else behind_s)
         if timeout_s is not None and (left_s := timeout_s - waited_s) <= 0:
             break
     return found
@@ -70,11 +76,18 @@ def _select(
     return _wait(partial(_real_select, *lists), timeout, any(lists))
 
 
-def wait_until_readable(fd: int, timeout_s: float | None) -> bool:
+def wait_until_readable(fd: int, timeout_s: float | None, is_among_ranks: bool) -> bool:
     """Suspend the running thread until a descriptor can be read. Return False after the timeout."""
     poll = _real_poll()
     poll.register(fd, select.POLLIN)
-    return bool(_wait(lambda wait_s: poll.poll(wait_s * 1e3), timeout_s, has_descriptors=True))
+    return bool(
+        _wait(
+            lambda wait_s: poll.poll(wait_s * 1e3),
+            timeout_s,
+            has_descriptors=True,
+            is_among_ranks=is_among_ranks,
+        )
+    )
 
 
 class _Poll:

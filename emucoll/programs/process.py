@@ -6,14 +6,17 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from socket import socket
 from time import perf_counter, thread_time
 from types import ModuleType
 from typing import Any, Protocol, TypeAlias
+from weakref import WeakKeyDictionary
 
 from emucoll.hosts import HostMap
 from emucoll.net.waits import DirectTask
 from emucoll.programs.calls import CallLog, CallSite
 from emucoll.programs.ports import PortTable
+from emucoll.programs.usage import Usage
 from emucoll.rank import Job, Rank
 from emucoll.trace import LONG_STRETCH_S, Metered
 
@@ -76,6 +79,15 @@ class Shared:
     """Makes a rank's connection to the store from its channel, if that is not an ordinary one."""
     store_owner: int | None = None
     """The rank that has opened the store with `is_master=True`."""
+    reopen_store: Callable[[], Awaitable[None]] | None = None
+    """Starts a new store. It is set while the store has ended with that rank."""
+    sends_signals: bool = False
+    """Whether a fault may have to interrupt a sleep."""
+    usage: Usage = field(default_factory=Usage)
+    sockets: "WeakKeyDictionary[socket, EmulatedProcess]" = field(default_factory=WeakKeyDictionary)
+    """The plain sockets of a run with faults."""
+    socket_ports: set[int] = field(default_factory=set)
+    """The ports at which such sockets listen."""
     max_turn_s: float | None = None
     """The longest that a rank may run without a pause, if not the watchdog's usual limit."""
     ports: PortTable | None = None
@@ -158,11 +170,15 @@ class EmulatedProcess:
     """One rank of a program."""
 
     __slots__ = (
+        "end",
         "environment",
+        "handles_sigterm",
+        "interrupt",
         "is_dead",
         "main_thread",
         "modules",
         "partial_line",
+        "pending_signal",
         "private",
         "rank",
         "restarts",
@@ -177,6 +193,13 @@ class EmulatedProcess:
         self.resumption: asyncio.Event | None = None
         """What the threads wait for while a fault has stopped the process."""
         self.is_dead = False
+        self.handles_sigterm = False
+        self.pending_signal: Callable[[], None] | None = None
+        """Runs the handler of a signal that has come from outside."""
+        self.interrupt: Callable[[], None] | None = None
+        """Ends the main thread's present wait, if a signal would."""
+        self.end: Callable[[], Awaitable[None]] | None = None
+        """Ends the process. It is set once SIGTERM has come."""
         self.environment: dict[str, str | None] | None = None
         """The variables that the rank has set, or deleted (None)."""
         self.main_thread: Any = None

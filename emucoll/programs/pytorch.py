@@ -29,6 +29,7 @@ from emucoll.programs.store import (
     builtin_class,
     connect,
     get_by_name,
+    host_store,
     pytorch_class,
 )
 from emucoll.programs.store_arguments import as_bytes, as_integer, as_timeout
@@ -192,7 +193,7 @@ def _init_tcp_store(
             f"{_USE_THE_STORE}, or connect to it at the rank's MASTER_ADDR and MASTER_PORT",
         )
     if is_master:
-        process.shared.store_owner = process.rank.rank
+        host_store(process)
     TCPStore.__init__(self, connect(self, process, timeout), timeout, (host_name, port))
     # As in PyTorch, every client counts itself, but only the master waits for the others.
     if wait_for_workers and world_size > 0:

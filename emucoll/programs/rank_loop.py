@@ -22,7 +22,14 @@ from greenlet import GreenletExit
 
 from emucoll.net.waits import READY
 from emucoll.programs.calls import STARTED_AT, users_line
-from emucoll.programs.green import MAX_KILLS, GreenThread, current_thread, suspend
+from emucoll.programs.green import (
+    MAX_KILLS,
+    GreenThread,
+    current_thread,
+    handle_signal,
+    let_signals_interrupt,
+    suspend,
+)
 from emucoll.programs.process import CURRENT, Callback, EmulatedProcess, NotEmulated, Stopped
 from emucoll.programs.watchdog import limit_s
 
@@ -137,7 +144,7 @@ class RankLoop(asyncio.BaseEventLoop):
     def select(self, timeout: float | None) -> tuple[()]:
         """Wait until `call_soon_threadsafe` is called or `timeout` seconds have passed."""
         shared = self.process.shared
-        if self.is_ending:
+        if self.is_ending or handle_signal(self.process):
             return ()
         if timeout == 0:
             # A busy loop still makes progress, so the watchdog must not take it for stuck.
@@ -153,9 +160,11 @@ class RankLoop(asyncio.BaseEventLoop):
                 timeout = math.ceil(timeout * 1e3) * 1e-3
             # The timeout counts from this rank's clock, which its CPU time may have put ahead.
             timer = shared.loop.call_later(timeout + shared.ahead_s(), self._write_to_self)
+        let_signals_interrupt(self.process, self._write_to_self)
         try:
             suspend(self._wakeup)
         finally:
+            let_signals_interrupt(self.process, None)
             self._wakeup = None
             if timer is not None:
                 timer.cancel()
@@ -165,6 +174,8 @@ class RankLoop(asyncio.BaseEventLoop):
         self, when: float, callback: Callback, *args: object, context: Context | None = None
     ) -> asyncio.TimerHandle:
         """See asyncio."""
+        if self.process.shared.on_call is not None and callback != self.report_unseen_exceptions:
+            self.process.shared.usage.note_wait(when - self.time())
         if (on_timer := self.process.shared.on_timer) is not None:
             now = self.time()
             delay, callback = on_timer(when - now, callback)

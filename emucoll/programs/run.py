@@ -16,14 +16,15 @@ from emucoll.programs.calls import RETURN, CallSite
 from emucoll.programs.coroutines import run_main
 from emucoll.programs.emulation import emulate
 from emucoll.programs.environment import divert_stdout, show_line
-from emucoll.programs.green import GreenThread, run_thread
+from emucoll.programs.green import GreenThread, handle_signal, run_thread
 from emucoll.programs.modules import ModuleCopier
 from emucoll.programs.ports import SimulatedPorts
 from emucoll.programs.process import CallObserver, EmulatedProcess, Shared
 from emucoll.programs.program import PROGRAM, Program
 from emucoll.programs.shared_state import SharedGlobals
-from emucoll.programs.store import TCPStore
+from emucoll.programs.store import LateStore, TCPStore
 from emucoll.programs.store_connection import StoreConnection
+from emucoll.programs.termination import exit_in_order, is_way_of_leaving
 from emucoll.programs.threads import call_program
 from emucoll.programs.watchdog import watch
 from emucoll.rank import Rank
@@ -68,7 +69,7 @@ class ProgramRun:
         that it starts go on until `finish`, as they would in a process that goes on to train.
         """
         may_be_stopped = self.shared.on_call is not None
-        process = self._process_of(rank) if may_be_stopped else EmulatedProcess(rank, self.shared)
+        process = self.process_of(rank) if may_be_stopped else EmulatedProcess(rank, self.shared)
         arguments = rank.rank, self.shared.job.nranks
         call: tuple[Any, ...]
         result = None
@@ -80,11 +81,13 @@ class ProgramRun:
                         main = partial(self._call_own_copy, self._copier, process)
                     if self.program.is_async:
                         call = run_main, process, main
+                    elif self.shared.reopen_store is not None:
+                        call = main, LateStore(process)
                     else:
                         with rank.span(f"{PROGRAM}.connect", peer="store"):
                             call = main, TCPStore(await StoreConnection.open(process))
                     if may_be_stopped:
-                        call = self._call_and_announce_return, process, *call
+                        call = self._call_until_exit, process, *call
                     result = await run_thread(GreenThread(process), call_program, *call, *arguments)
                     _check_result(self.program, result)
                 except SystemExit as exit_request:
@@ -99,6 +102,18 @@ class ProgramRun:
             if process.partial_line and not process.is_dead:
                 show_line(process, process.partial_line)
 
+    def _call_until_exit(self, process: EmulatedProcess, *call: Any) -> object:
+        """A rank that has got SIGTERM leaves the job when its program ends, without a result."""
+        result = None
+        try:
+            result = self._call_and_announce_return(process, *call)
+        except BaseException as error:
+            if process.end is None or not is_way_of_leaving(error):
+                raise
+        if process.end is not None:
+            exit_in_order(process)
+        return result
+
     def _call_and_announce_return(
         self, process: EmulatedProcess, main: Callable[..., object], *arguments: object
     ) -> object:
@@ -110,6 +125,7 @@ class ProgramRun:
             on_end := process.observe_call(CallSite(code, code.co_firstlineno, RETURN))
         ) is not None:
             on_end(result)
+        handle_signal(process)
         return result
 
     def _call_own_copy(
@@ -153,14 +169,15 @@ class ProgramRun:
             with suppress(EmucollError):  # the program has broken this connection
                 await connection.settle()
 
-    def _process_of(self, rank: Rank) -> EmulatedProcess:
+    def process_of(self, rank: Rank) -> EmulatedProcess:
+        """Return the present process of a rank in a run with faults."""
         if rank.rank not in self._processes:
             self._processes[rank.rank] = EmulatedProcess(rank, self.shared)
         return self._processes[rank.rank]
 
     def crash(self, rank: Rank) -> None:
         """End a rank's process, so that none of its threads runs another line."""
-        process = self._process_of(rank)
+        process = self.process_of(rank)
         process.is_dead, process.resumption = True, asyncio.Event()
         for task in self.shared.tasks:
             if task.get_coro().rank is rank:  # type: ignore[attr-defined]
@@ -170,14 +187,14 @@ class ProgramRun:
 
     def replace_process(self, rank: Rank) -> None:
         """Give a rank that has crashed a new process, for the next call of `run`."""
-        restarts = self._process_of(rank).restarts + 1
+        restarts = self.process_of(rank).restarts + 1
         self._processes[rank.rank] = EmulatedProcess(rank, self.shared, restarts)
         self.returned.pop(rank.rank, None)
         rank.youngest = None  # the spans of the old process never end
 
     def pause(self, rank: Rank) -> Callable[[], None]:
         """Stop all threads of a rank, as SIGSTOP does. Return the function that resumes them."""
-        process = self._process_of(rank)
+        process = self.process_of(rank)
         resumption = process.resumption = process.resumption or asyncio.Event()
         self._pauses[process] += 1
 

@@ -1,8 +1,9 @@
 """Signals within a rank. The real ones belong to the worker, so each rank has its own handlers,
 masks and timer here.
 
-A signal that the main thread sends to its own process is handled at once, as in CPython. Any other
-would have to interrupt the main thread where it waits, and is refused when it is due.
+A signal that the main thread sends to its own process is handled at once, as in CPython. The
+SIGTERM of a fault interrupts a sleep, a lock or an event loop, but no call of the store, which
+waits in C++. Any other signal is refused when it is due.
 """
 
 import _thread
@@ -19,10 +20,11 @@ from functools import partial
 from typing import Any
 
 from emucoll.programs.calls import innermost_users_frame, users_line
-from emucoll.programs.green import thread_ident
+from emucoll.programs.green import handle_signal, suspend, thread_ident
 from emucoll.programs.modules import copy_modules_if_imported_by
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import EmulatedProcess, NotEmulated
+from emucoll.programs.usage import calling_line
 
 _INITIAL_HANDLERS: dict[int, Any] = {
     signal.SIGINT: signal.default_int_handler,
@@ -42,6 +44,10 @@ class _Signals:
     handlers: dict[int, Any] = field(default_factory=_INITIAL_HANDLERS.copy)
     masks: dict[int, frozenset[int]] = field(default_factory=dict)
     """The blocked signals, by thread."""
+    installed_at: dict[int, str] = field(default_factory=dict)
+    """In a run with faults, the line that has installed each handler, by its `id`."""
+    is_sigterm_blocked: bool = False
+    """Whether a SIGTERM has come that waits to be unblocked."""
     wakeup_fd: int = -1
     alarm: asyncio.TimerHandle | None = None
     alarm_due_s: float = 0.0
@@ -126,7 +132,37 @@ def set_handler(process: EmulatedProcess, signalnum: int, handler: Any) -> Any:
     _signals(process).handlers[signalnum] = (
         handler if callable(handler) else signal.Handlers(handler)
     )
+    if signalnum == signal.SIGTERM:
+        process.handles_sigterm = callable(handler)
+    if process.shared.on_call is not None and _is_programs_handler(signalnum, handler):
+        # A handler that is put back later is still the same one.
+        lines = _signals(process).installed_at
+        process.shared.usage.handlers.add(
+            (int(signalnum), lines.setdefault(id(handler), calling_line()))
+        )
     return previous
+
+
+def _is_programs_handler(number: int, handler: Any) -> bool:
+    """Return False for the handlers of Ctrl-C that Python and `asyncio.run` install."""
+    module = getattr(getattr(handler, "func", handler), "__module__", None)
+    return (
+        callable(handler)
+        and handler != _INITIAL_HANDLERS.get(number)
+        and module != "asyncio.runners"
+    )
+
+
+def send_sigterm(process: EmulatedProcess) -> bool:
+    """Send SIGTERM from outside. Return False if that kills the process at once."""
+    signals = _signals(process)
+    signals.is_sigterm_blocked = signal.SIGTERM in signals.masks.get(process.main_ident, ())
+    if signals.is_sigterm_blocked:
+        return True
+    process.pending_signal = partial(_send, "SIGTERM", process, signal.SIGTERM)
+    if process.interrupt is not None:
+        process.interrupt()
+    return get_handler(process, signal.SIGTERM) is not signal.SIG_DFL
 
 
 def reset_handler(process: EmulatedProcess, number: int) -> None:
@@ -163,6 +199,9 @@ def _change_mask(process: EmulatedProcess, how: int, mask: Any) -> set[int]:
     if how not in changed:
         raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
     masks[thread] = changed[how]
+    if _signals(process).is_sigterm_blocked:
+        send_sigterm(process)
+        handle_signal(process)
     return {number for number in signal.valid_signals() if number in previous}  # with their names
 
 
@@ -183,6 +222,8 @@ def _send(call: str, process: EmulatedProcess, number: int, /) -> None:
         return
     signals, handler = _signals(process), get_handler(process, number)
     if not callable(handler):
+        if process.end is not None:  # a handler may pass its signal on to the default action
+            suspend(process.end())
         raise NotEmulated(
             f"{call} of a rank's own process", "thousands of ranks share this process; use sys.exit"
         )
@@ -192,6 +233,8 @@ def _send(call: str, process: EmulatedProcess, number: int, /) -> None:
         raise NotEmulated(f"{call} of a blocked signal", _NO_INTERRUPTS)
     if signals.wakeup_fd != -1:
         os.write(signals.wakeup_fd, bytes([number]))
+    if (line := signals.installed_at.get(id(handler))) is not None:
+        process.shared.usage.handlers_run.add((int(number), line))
     handler(int(number), innermost_users_frame())
 
 

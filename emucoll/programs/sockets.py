@@ -3,6 +3,7 @@
 import errno
 import os
 import socket
+from contextlib import suppress
 from typing import Any
 from weakref import WeakSet
 
@@ -12,6 +13,7 @@ from emucoll.programs.green import current_thread
 from emucoll.programs.patching import Patches
 from emucoll.programs.polling import wait_until_readable
 from emucoll.programs.process import EmulatedProcess, NotEmulated
+from emucoll.programs.usage import calling_line
 
 _store_listeners: WeakSet[socket.socket] = WeakSet()
 """Sockets that are bound to MASTER_ADDR and MASTER_PORT, as vLLM does before it hands one to a
@@ -23,8 +25,37 @@ def _wait_for_data(sock: socket.socket, flags: int = 0) -> None:
     """Let other threads and ranks run until a call that receives would not block."""
     timeout_s = sock.gettimeout()
     would_wait = timeout_s != 0 and not flags & socket.MSG_DONTWAIT and sock.fileno() >= 0
-    if would_wait and current_thread() and not wait_until_readable(sock.fileno(), timeout_s):
+    thread = current_thread()
+    if not would_wait or thread is None:
+        return
+    if not wait_until_readable(sock.fileno(), timeout_s, _is_among_ranks(sock, thread.process)):
         raise TimeoutError("timed out")
+
+
+def _is_among_ranks(sock: socket.socket, process: EmulatedProcess) -> bool:
+    """Return whether a socket's peer must be a rank. That is known only in a run with faults."""
+    shared = process.shared
+    if not shared.socket_ports or shared.usage.subprocesses or sock.family != socket.AF_INET:
+        return False
+    ports = {sock.getsockname()[1]}
+    with suppress(OSError):  # a listener has no peer
+        ports.add(sock.getpeername()[1])
+    return not ports.isdisjoint(shared.socket_ports)
+
+
+def _note_owner(process: EmulatedProcess, sock: socket.socket) -> None:
+    if process.shared.on_call is not None:
+        process.shared.sockets[sock] = process
+        if sock not in _store_listeners:
+            process.shared.usage.sockets.add(calling_line())
+
+
+def close_sockets(process: EmulatedProcess) -> None:
+    """Close the plain sockets of a process that has ended, as the kernel does."""
+    for sock, owner in list(process.shared.sockets.items()):
+        # The method `close` would leave a socket open for the files of `makefile`.
+        if owner is process and sock.fileno() >= 0:
+            os.close(sock.detach())
 
 
 class _Connection(socket.socket):
@@ -73,6 +104,7 @@ def _reach(process: EmulatedProcess, original: Any, sock: socket.socket, *argume
     if arguments and (host := _host_in(arguments[-1], sock, process)) is not None:
         arguments = *arguments[:-1], (host_address(host), *arguments[-1][1:])
     _receive_without_blocking(sock)
+    _note_owner(process, sock)
     return original(sock, *arguments)
 
 
@@ -105,20 +137,26 @@ def _listen(process: EmulatedProcess, original: Any, sock: socket.socket, *argum
     if sock not in _store_listeners:
         process.shared.calls.count("socket")
     original(sock, *arguments)
+    _note_owner(process, sock)
+    if process.shared.on_call is not None and sock.family == socket.AF_INET:
+        process.shared.socket_ports.add(sock.getsockname()[1])
 
 
-def _accept(_process: EmulatedProcess, original: Any, sock: socket.socket) -> Any:
+def _accept(process: EmulatedProcess, original: Any, sock: socket.socket) -> Any:
     if sock in _store_listeners:
         raise NotEmulated(
             "socket.accept at MASTER_ADDR and MASTER_PORT",
             "that address belongs to the run's store; use another port, or asyncio.start_server",
         )
     if sock.gettimeout() == 0:  # as are all of emucoll's own listeners
-        return original(sock)
+        connection, address = original(sock)
+        _note_owner(process, connection)
+        return connection, address
     if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):  # otherwise the call fails at once
         _wait_for_data(sock)
     connection, address = original(sock)
     _receive_without_blocking(connection)
+    _note_owner(process, connection)
     return connection, address
 
 

@@ -18,7 +18,7 @@ from typing import Any, NoReturn, TypeVar
 from emucoll.errors import LocalProtocolError, NetworkError, RemoteProtocolError
 from emucoll.hosts import host_name
 from emucoll.programs.environment import MASTER_PORT
-from emucoll.programs.green import require_thread
+from emucoll.programs.green import handle_signal, require_thread, suspend
 from emucoll.programs.process import EmulatedProcess, NotEmulated
 from emucoll.programs.store_arguments import (
     MILLISECOND,
@@ -49,6 +49,10 @@ class QueueEmptyError(DistStoreError):
 
 class DistNetworkError(RuntimeError):
     """The store's connection has failed. A program that imports PyTorch gets its class instead."""
+
+
+class ReplyLost(Exception):
+    """The observer of a call raises this if a fault has cut the connection before the reply."""
 
 
 def pytorch_class(own: type[T]) -> type[T]:
@@ -257,6 +261,38 @@ class TCPStore(Store):
         return clone
 
 
+class LateStore(TCPStore):
+    """The store that a rank is given if it restarts while there is no server. It connects at its
+    first use, since the program may not need it, or may first have to open the server itself.
+    """
+
+    __slots__ = ("_emucoll_process",)
+
+    def __init__(self, process: EmulatedProcess) -> None:
+        self._emucoll_process = process
+        self._emucoll_timeout, self._emucoll_address = DEFAULT_TIMEOUT, _MASTER
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return pytorch_class(TCPStore)
+
+    def __getattr__(self, name: str) -> Any:
+        if name != "_emucoll_connection":
+            raise AttributeError(name)
+        process = self._emucoll_process
+        if process.shared.store_owner == process.rank.rank:
+            host_store(process)
+        self._emucoll_connection = connect(self, process, self._emucoll_timeout)
+        return self._emucoll_connection
+
+
+def host_store(process: EmulatedProcess) -> None:
+    """Let the store live in this process from now on, as after `is_master=True`."""
+    process.shared.store_owner = process.rank.rank
+    if process.shared.reopen_store is not None:
+        suspend(process.shared.reopen_store())
+
+
 def connect(store: TCPStore, process: EmulatedProcess, timeout: timedelta) -> StoreConnection:
     """Open the connection of a new client."""
     try:
@@ -310,13 +346,21 @@ def call(
         site = connection.site = shared.calls.count_method(operation, sys._getframe(2))
         on_end = None
         if shared.on_call is not None:
+            if wait is not None and timeout != DEFAULT_TIMEOUT:
+                shared.usage.note_wait(timeout.total_seconds())
             on_end = connection.process.observe_call(site, *_shown_arguments(request, wait))
+            _handle_signal_before_call(connection)
         try:
             result = connection.exchange(wait, timeout, request)
+            if on_end is not None:
+                on_end(result)
+        except ReplyLost as error:
+            connection.close()
+            failure: Exception = pytorch_class(DistNetworkError)(str(error))
         except TimeoutError:
             assert wait is not None
             site.retries += 1
-            failure: Exception = pytorch_class(DistStoreError)(_describe_timeout(wait, timeout))
+            failure = pytorch_class(DistStoreError)(_describe_timeout(wait, timeout))
         # PyTorch sends a key or value that is too long, and its server then closes the connection.
         except (NetworkError, RemoteProtocolError, LocalProtocolError) as error:
             failure = pytorch_class(DistNetworkError)(str(error))
@@ -324,14 +368,27 @@ def call(
             rank = connection.process.rank
             if request is not None and rank.trace.on_store_request is not None:
                 rank.trace.on_store_request(rank.rank, request, result)
-            if on_end is not None:
-                on_end(result)
             return result
         if on_end is not None:
             on_end(failure)
         raise failure
     finally:
         connection.lock.release()
+        if shared.sends_signals:
+            handle_signal(connection.process)
+
+
+def _handle_signal_before_call(connection: StoreConnection) -> None:
+    """The handler may use the same store, so it runs without the connection's lock."""
+    if connection.process.pending_signal is None:
+        return
+    site = connection.site
+    connection.lock.release()
+    try:
+        handle_signal(connection.process)
+    finally:
+        connection.lock.acquire()
+        connection.site = site
 
 
 def _shown_arguments(request: Request | None, wait: Request | None) -> tuple[object, ...]:

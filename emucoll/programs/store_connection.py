@@ -75,7 +75,12 @@ class StoreConnection:
         if process.shared.on_call is None or timeout_s <= 0:
             return block(opening(), site, peer="store")
         on_end = process.observe_call(site)
-        connection = block(within(timeout_s, opening()), site, peer="store")
+        try:
+            connection = block(within(timeout_s, opening()), site, peer="store")
+        except TimeoutError as error:
+            if on_end is not None:
+                on_end(error)
+            raise
         if on_end is not None:
             on_end(None)
         return connection

@@ -68,7 +68,11 @@ class Links:
         """Stop the processes of `hosts` between these times: nothing that they write or that is
         written to them is read meanwhile. `to_s` is None if they never resume.
         """
-        self._rules.append(Link(hosts, everyone, cut_from_s=from_s, cut_to_s=to_s, is_pause=True))
+        self.add(Link(hosts, everyone, cut_from_s=from_s, cut_to_s=to_s, is_pause=True))
+
+    def add(self, rule: Link) -> None:
+        """Add a rule that applies in both directions."""
+        self._rules.append(rule)
         self._by_hosts.clear()
 
     def passes(self, host: int, other: int, at_s: float) -> bool:

@@ -3,6 +3,7 @@ prints the result, and turns errors into a message, a JSON document and an exit 
 """
 
 import functools
+import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import closing
@@ -98,12 +99,21 @@ class Invocation:
 
     def failure_for_stderr(self, result: Document) -> str:
         """Return the result's failure if the user would not see it on stdout, and else nothing."""
-        return "" if self.as_json or sys.stdout.isatty() else render_failure(result)
+        is_seen = self.as_json or sys.stdout.isatty() or _share_one_file()
+        return "" if is_seen else render_failure(result)
 
     def close(self) -> None:
         """Remove the progress bar."""
         if self._progress is not None:
             self._progress.close()
+
+
+def _share_one_file() -> bool:
+    """Return whether stdout and stderr go to the same place, as after `2>&1`."""
+    try:
+        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    except (AttributeError, OSError, ValueError):  # one of them is closed, or is no file
+        return False
 
 
 class Command(DocumentedCommand):

@@ -1,5 +1,6 @@
 """`emucoll ft`: runs fault-tolerant training jobs, and measures what a failure costs them."""
 
+from collections.abc import Callable
 from typing import Any
 
 import click
@@ -10,15 +11,20 @@ from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command, 
 from emucoll.harness.cli.forkserver import start_fork_server
 from emucoll.harness.cli.help import DocumentedGroup
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
-from emucoll.harness.exit_codes import OK, WRONG
+from emucoll.harness.exit_codes import INTERRUPTED, OK, WRONG
+from emucoll.harness.report.model import Report
 from emucoll.harness.resilience.ft.coordination.schema import CoordinationResult
 from emucoll.harness.resilience.ft.coordination.spec import CoordinationSpec, parse_managers
+from emucoll.harness.resilience.ft.known_violations import SearchInterrupted
 from emucoll.harness.resilience.ft.program_search.options import (
     PROGRAM_OPTIONS,
+    SCRIPT_OPTIONS,
     SEED_OPTIONS,
+    make_script_search_spec,
     make_search_spec,
 )
 from emucoll.harness.resilience.ft.schema import FtResult, FuzzResult
+from emucoll.harness.resilience.ft.search_spec import ScriptSearchSpec
 from emucoll.harness.resilience.ft.spec import FtSpec, parse_fault
 from emucoll.harness.spec.options.option import (
     BANDWIDTH,
@@ -297,6 +303,7 @@ _FUZZED_POLICY_OPTIONS = [
 
 _FUZZ_OPTIONS = {
     "Your own recovery code": PROGRAM_OPTIONS,
+    "A trainer's checkpoints": SCRIPT_OPTIONS,
     "A quorum policy": _FUZZED_POLICY_OPTIONS,
     "Random faults": SEED_OPTIONS,
     OUTPUT: [],
@@ -308,12 +315,18 @@ def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) ->
     """Search for faults that break your recovery code, or a quorum policy.
 
     With --program, the command crashes, restarts and pauses a rank before each of its calls of the
-    store or the network. It then tries pairs and triples of faults. A schedule of faults fails if a
-    rank raises an exception, if the job hangs, or if your invariant does not hold.
+    store or the network, and before each change to a file. It then tries pairs and triples of
+    faults. A schedule fails if a rank raises an exception, if the job hangs, or if your invariant
+    does not hold.
 
         emucoll ft fuzz --program mine:main -np 4 --invariant mine:one_leader
 
-    Without --program, it tests the policy that chooses which replicas train the next step together.
+    With --script, it kills a trainer at each state of its files. Each restart must go on from a
+    complete checkpoint. Neither search changes your files.
+
+        emucoll ft fuzz --script train.py -np 16 -- --steps 3 --save-every 1
+
+    Without either, it tests the policy that chooses which replicas train the next step together.
     It simulates many small jobs, with one to three random faults in each. It verifies that each job
     ends, that no step is lost or done twice, that all replicas have the same state, and that the
     reported times add up.
@@ -326,19 +339,24 @@ def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) ->
 
     For a guide, see docs/guides/test-your-recovery-code.md.
     """
-    for_program = {option.name: options.pop(option.name) for option in PROGRAM_OPTIONS}
-    has_program = is_on_command_line("program")
-    for option in _FUZZED_POLICY_OPTIONS if has_program else PROGRAM_OPTIONS:
-        if is_on_command_line(option.name):
-            problem = "does not apply to" if has_program else "needs"
-            raise UsageError(f"{option.flag} {problem} --program")
-    if has_program:
-        from emucoll.harness.resilience.ft.program_search.report import build_search_report
-        from emucoll.harness.resilience.ft.program_search.search import search
+    of_search = {
+        option.name: options.pop(option.name) for option in (*PROGRAM_OPTIONS, *SCRIPT_OPTIONS)
+    }
+    _refuse_options_of_other_searches()
+    if is_on_command_line("script"):
+        from emucoll.harness.resilience.ft.script_search import report, search
 
-        spec = make_search_spec({**for_program, "seeds": seeds, "first_seed": first_seed})
-        result, exit_code = search(spec, invocation.progress)
-        return Output(result, build_search_report(result), exit_code)
+        script = make_script_search_spec(of_search)
+        return _search(
+            lambda: search.search(script, invocation.progress), report.build_script_report
+        )
+    if is_on_command_line("program"):
+        from emucoll.harness.resilience.ft.program_search.report import build_search_report
+        from emucoll.harness.resilience.ft.program_search.search import search as search_program
+
+        of_program = {option.name: of_search[option.name] for option in PROGRAM_OPTIONS}
+        spec = make_search_spec({**of_program, "seeds": seeds, "first_seed": first_seed})
+        return _search(lambda: search_program(spec, invocation.progress), build_search_report)
 
     from emucoll.harness.resilience.ft.fuzz import fuzz as run_fuzzer
     from emucoll.harness.resilience.ft.fuzz_case import make_fuzz_job
@@ -347,6 +365,31 @@ def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) ->
     look_in_working_folder()  # lets the user's own policy be imported from there
     result = run_fuzzer(make_fuzz_job(options), seeds, first_seed, invocation.progress)
     return Output(result, build_fuzz_report(result), OK if result.ok else WRONG)
+
+
+def _refuse_options_of_other_searches() -> None:
+    options = (option for group in _FUZZ_OPTIONS.values() for option in group)
+    for option in (option for option in options if is_on_command_line(option.name)):
+        if is_on_command_line("script"):
+            if option.name not in ScriptSearchSpec.__struct_fields__:
+                raise UsageError(f"{option.flag} does not apply to --script")
+        elif option in SCRIPT_OPTIONS:
+            raise UsageError(f"{option.flag} needs --script")
+        elif is_on_command_line("program"):
+            if option in _FUZZED_POLICY_OPTIONS:
+                raise UsageError(f"{option.flag} does not apply to --program")
+        elif option in PROGRAM_OPTIONS:
+            raise UsageError(f"{option.flag} needs --program")
+
+
+def _search(
+    search: Callable[[], tuple[FuzzResult, int]], build_report: Callable[[FuzzResult], Report]
+) -> Output:
+    try:
+        result, exit_code = search()
+    except SearchInterrupted as interruption:
+        result, exit_code = interruption.result, INTERRUPTED
+    return Output(result, build_report(result), exit_code)
 
 
 _TORCHFT_OPTIONS = [

@@ -44,6 +44,8 @@ class Recovery(msgspec.Struct, kw_only=True):
     """The time from the start of the last fault to the end of the job. It is None if the run
     failed, or if no fault happened.
     """
+    store_ended: str | None = None
+    """A sentence, if the store has ended because the rank that hosted it had returned."""
     last_calls: list[RecentCall] = msgspec.field(default_factory=list)
     """If a run of up to 64 ranks failed, the last calls of each rank, in the order of time."""
     shared_globals: list[str] = msgspec.field(default_factory=list)

@@ -12,11 +12,9 @@ messages and the help find it by themselves. Then let it act where `spec.faults(
 # ruff: noqa: D102
 
 import difflib
-import os
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import cache
 from typing import Annotated, Any, ClassVar, Literal, TypeAlias, get_args
 
 import msgspec
@@ -26,7 +24,7 @@ from emucoll.harness.spec.numbers import parse_number, parse_share, strip_thousa
 from emucoll.harness.spec.units import parse_time
 from emucoll.harness.spec.user_text import quoted
 from emucoll.hosts import HostMap
-from emucoll.programs.calls import RETURN, CallSite
+from emucoll.programs.calls import RETURN, SLEEP
 from emucoll.sim.faults import Link
 from emucoll.spans import NO_PEER, PEER_ALL, PEER_STORE
 
@@ -42,7 +40,7 @@ _HOST_RANGE = r"store|\d{1,9}(?:-\d{1,9})?"
 _LINK = rf"link=(?P<hosts>{_HOST_RANGE})/(?P<others>{_HOST_RANGE})"
 
 _TIME = r"(?P<at_s>[^a-z_,:#][^,:#]*)"
-_CALL = r"(?P<call>[a-z_]+|[\w./-]+:\d{1,9})(?:#(?P<nth>\d{1,9}))?"
+_CALL = r"(?P<call>[a-z_]+|(?:[a-z-]+:)?[\w./-]+:\d{1,9})(?:#(?P<nth>\d{1,9}))?"
 _BACK = r"(?:\s*,\s*back=(?P<back_s>.+))?"
 _OPERATIONS = (
     *("set", "get", "add", "compare_set", "check", "wait", "barrier", "append", "delete_key"),
@@ -50,11 +48,14 @@ _OPERATIONS = (
     *("connect", "read", "write", RETURN),
 )
 """The calls of a program before which a fault can strike."""
+FILE_OPERATIONS = ("open", "write", "half-write", "rename", "remove", "mkdir", "link")
+"""These are named together with their line, as in `rename:mine.py:17`."""
 
 _OUTAGE_SYNONYMS = {
     "restart|reboot|relaunch|respawn|recover|rejoin": "crash@{when},back=1s",
     "hang|freeze|stall|stop|suspend|sleep": "pause@{when},back=10s",
     "kill|die|dead|exit|fail": "crash@{when}",
+    "sigterm|signal|terminate|preempt": "term@{when}",
 }
 """Other words for what happens to a rank or the store. No similarity of spelling finds these."""
 
@@ -482,12 +483,13 @@ class Outage(Fault, frozen=True, kw_only=True, tag="outage"):
 
     rank: int | None = None
     """The rank that is struck. It is None for the store."""
-    what: Literal["crash", "pause"]
+    what: Literal["crash", "pause", "term", "dead", "lost-reply"]
+    """`term` is SIGTERM, and `dead` is the silent death of the rank's host."""
     at_s: float | None = None
     """When the fault strikes, unless it waits for a call."""
     call: str | None = None
-    """The call before which the fault strikes: an operation such as `set`, `file.py:line`, or
-    `return` for the end of the program.
+    """The call before which the fault strikes: an operation such as `set`, `file.py:line`,
+    `rename:file.py:line` for a change to a file, or `return` for the end of the program.
     """
     nth: int = 1
     """Which of these calls it is. The calls of a rank are counted over all its restarts."""
@@ -508,6 +510,17 @@ class Outage(Fault, frozen=True, kw_only=True, tag="outage"):
         return f"{target}:{self.what}@{when}{back}"
 
     @property
+    def local_operation(self) -> str | None:
+        """The `rename` of a call such as `rename:mine.py:17`."""
+        parts = (self.call or "").split(":")
+        return parts[0] if len(parts) == 3 else None
+
+    @property
+    def is_for_good(self) -> bool:
+        """Whether the process ends and does not come back."""
+        return self.back_s is None and self.what != "lost-reply"
+
+    @property
     def calling_rank(self) -> int | None:
         """The rank whose call the fault waits for; None if it strikes at a time."""
         if self.call is None:
@@ -520,21 +533,32 @@ class Outage(Fault, frozen=True, kw_only=True, tag="outage"):
     def check_values(self) -> None:
         if self.what == "pause" and not self.back_s:
             raise ValueError("a pause needs its length, as in pause@5s,back=10s")
+        if self.what in ("dead", "lost-reply") and self.back_s is not None:
+            raise ValueError(f"{self.what} takes no time after which the rank is back")
+        if self.what == "lost-reply" and self.call is None:
+            raise ValueError("expected a call of the store, as in lost-reply@add")
+        if self.local_operation not in (None, SLEEP, *FILE_OPERATIONS):
+            raise ValueError(f"the operations on files are {', '.join(FILE_OPERATIONS)}")
         if self.nth < 1:
             raise ValueError("calls are counted from 1")
         if self.call is not None and ":" not in self.call and self.call not in _OPERATIONS:
             raise ValueError(
-                "expected a time such as 5s, a line such as mine.py:17, or one of the calls "
-                + ", ".join(_OPERATIONS)
+                "expected a time such as 5s, a line such as mine.py:17, a change to a file such as "
+                f"rename:mine.py:17, or one of the calls {', '.join(_OPERATIONS)}"
             )
 
     def describe(self) -> str:
         subject = "the store" if self.rank is None else f"rank {self.rank}"
+        if self.what == "dead":
+            return f"the host of {subject} died silently"
+        if self.what == "lost-reply":
+            return f"{subject} lost the store's reply and its connection"
+        ending = "got SIGTERM" if self.what == "term" else "crashed"
         if self.back_s is None:
-            return f"{subject} crashed"
+            return f"{subject} {ending}"
         if self.what == "pause":
             return f"{subject} paused for {self.back_s:g} s"
-        return f"{subject} crashed and was restarted {self.back_s:g} s later"
+        return f"{subject} {ending} and was restarted {self.back_s:g} s later"
 
 
 class RankOutage(Outage, frozen=True, kw_only=True):
@@ -542,11 +566,12 @@ class RankOutage(Outage, frozen=True, kw_only=True):
 
     rank: int
 
-    pattern = rf"{_RANK}:(?P<what>crash|pause)@(?:{_TIME}|{_CALL}){_BACK}"
-    form = "rank=R:crash|pause@T|CALL[,back=T]"
+    pattern = rf"{_RANK}:(?P<what>crash|pause|term|dead|lost-reply)@(?:{_TIME}|{_CALL}){_BACK}"
+    form = "rank=R:crash|pause|term|dead|lost-reply@T|CALL[,back=T]"
     examples = (
         *("rank={n}:crash@5s,back=1s", "rank={n}:pause@5s,back=10s"),
         *("rank={n}:crash@mine.py:17#2", "rank={n}:pause@set,back=10s"),
+        *("rank={n}:term@5s", "rank={n}:lost-reply@add"),
     )
 
 
@@ -560,16 +585,9 @@ class StoreOutage(Outage, frozen=True, kw_only=True):
     examples = ("store:crash@5s,back=1s", "store:pause@rank={n}:mine.py:17,back=10s")
 
 
-def name_call(site: CallSite) -> str:
-    """Return the name by which a fault waits for the calls at a line, such as `mine.py:17`."""
-    if site.operation == RETURN:
-        return RETURN
-    return f"{_simplify_file_name(site.code.co_filename)}:{site.line}"
-
-
-@cache
-def _simplify_file_name(path: str) -> str:
-    return re.sub(r"[^\w.-]", "_", os.path.basename(path).lower(), flags=re.ASCII)
+def _parse_call(text: str) -> str:
+    """Reports show a line with its path from the working folder, which may begin with `../`."""
+    return re.sub(r"(^|(?<=:))(\.{0,2}/)+", "", text)
 
 
 def _parse_host_range(text: str) -> HostRange:
@@ -611,7 +629,7 @@ _FIELD_PARSERS: dict[str, Callable[[str], Any]] = {
     **dict.fromkeys(("rank", "worker", "host", "caller", "nth"), int),
     **dict.fromkeys(("at_s", "back_s", "delay_s", "cut_from_s", "cut_to_s"), parse_time),
     **dict.fromkeys(("hosts", "others"), _parse_host_range),
-    "call": os.path.basename,  # reports show a line with its folders
+    "call": _parse_call,
     "factor": parse_number,
     "loss": parse_share,
 }

@@ -3,7 +3,14 @@
 from typing import Any
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.spec.faults import HostDead, Outage, RankCorrupt, RankCrash, WorkerKill
+from emucoll.harness.spec.faults import (
+    FILE_OPERATIONS,
+    HostDead,
+    Outage,
+    RankCorrupt,
+    RankCrash,
+    WorkerKill,
+)
 from emucoll.harness.spec.workload import RING_METRICS, Metrics, Workload
 from emucoll.loading import find_invariant, find_program
 from emucoll.plans.steps import Plan
@@ -49,6 +56,9 @@ class ProgramWorkload(Workload):
     @classmethod
     def fill_in(cls, fields: dict[str, Any]) -> None:
         fields["formation"] = PROGRAM
+        outages = (fault for fault in fields.get("inject", ()) if isinstance(fault, Outage))
+        if any(outage.local_operation in FILE_OPERATIONS for outage in outages):
+            fields["private_files"] = True
 
     def load_plan(self) -> Plan:
         return self.load_program().plan

@@ -202,6 +202,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """`module:function` of the user's check of what the ranks of a program have returned."""
     exercise: bool = False
     """Whether the ranks of a library use their communicator after they have initialized it."""
+    private_files: bool = False
+    """Whether a program's changes to files are seen only by its ranks, and then discarded."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into a base class such as RankFault. Convert each to its

@@ -26,6 +26,7 @@ _ONLY_FOR = {
     "plan_revision": "--plan",
     "charge_cpu": "--program",
     "invariant": "--program",
+    "private_files": "--program",
     "exercise": "--library",
     **dict.fromkeys(("real", "real_ranks"), "--library or --script"),
     **dict.fromkeys(("script_args", "until"), "--script"),

@@ -1,6 +1,7 @@
 """`emucoll ft fuzz --program`: what it finds, what it passes, and what it refuses."""
 
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -8,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.reflow import fit
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.report.text import render_full
+from emucoll.harness.resilience.ft.program_search.report import build_search_report
 from emucoll.harness.resilience.ft.program_search.search import search as search_program
 from emucoll.harness.resilience.ft.search_spec import SearchSpec
 from tests.cli.command import CHECKOUT, Commands, Ended
@@ -143,6 +145,9 @@ def test_a_schedule_that_takes_too_long_to_simulate_is_no_pass(emucoll: Commands
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
+        ("--program examples.election:elect -np 3 --accept all", "expected the id"),
+        ("--program examples.election:elect -np 3 --compare README.md", "expected the --json"),
+        ("--script train.py -np 3 --faults crash", "does not apply to --script"),
         ("-np 3", "-np needs --program"),
         ("--program examples.election:elect", "needs the number of ranks"),
         ("--program examples.election:elect -np 3 --replicas 2", "does not apply to --program"),
@@ -192,26 +197,84 @@ def test_the_pytest_fixture_fails_with_a_command_that_replays(tmp_path: Path) ->
 class _InterruptedAtAViolation(Progress):
     """Stands for a user who presses Ctrl-C as soon as the progress mentions a violation."""
 
-    def __init__(self) -> None:
-        super().__init__(enabled=False)
-        self.notes: list[str] = []
-
     def step(self, stage: str, share: float, detail: str, *_: object, **__: object) -> None:
         if "violation" in detail:
             raise KeyboardInterrupt
 
-    def note(self, text: str) -> None:
-        self.notes.append(text)
-
 
 @pytest.mark.full
-def test_an_interrupted_search_prints_commands_that_survive_a_narrow_terminal() -> None:
+def test_an_interrupted_search_reports_what_it_had_found(emucoll: Commands) -> None:
     spec = SearchSpec(program="examples.election:racy", nranks=3, invariant=AGREE[1])
-    progress = _InterruptedAtAViolation()
-    with pytest.raises(KeyboardInterrupt):
-        search_program(spec, progress)
-    on_one_line, wrapped = (fit(progress.notes[0], width) for width in (None, 60))
-    assert max(map(len, wrapped.splitlines())) <= 60 < len(on_one_line)
-    pasted = f"printf '%s\\n' {wrapped.partition('failed:')[2].strip()}"
-    words = subprocess.run(["sh", "-c", pasted], capture_output=True, text=True, check=True).stdout
-    assert words.splitlines() == shlex.split(on_one_line.partition("failed:")[2])
+    with pytest.raises(KeyboardInterrupt) as interruption:
+        search_program(spec, _InterruptedAtAViolation(enabled=False))
+    result = interruption.value.result
+    assert "interrupted after 50 schedules" in render_full(build_search_report(result))
+    assert emucoll(*shlex.split(result.violations[0].command)[1:], cwd=CHECKOUT).exit_code == 1
+
+
+ENDINGS = "tests.unit.programs.ending_samples"
+SAVES = """
+import os, pathlib
+def main(store, rank, world_size):
+    step = pathlib.Path("step")
+    if rank == 0:
+        new = str(int(step.read_text()) + 1)
+        step.write_text(new)
+"""
+
+
+@pytest.mark.ci
+def test_a_torn_file_is_found_accepted_and_seen_to_be_fixed(emucoll: Commands, tmp_path) -> None:
+    def search_in(source: str, *flags: object) -> Ended:
+        (tmp_path / "saves.py").write_text(source)
+        options = "--program", "saves:main", "-np", 2, "--seeds", 0, "--faults", "restart"
+        return emucoll("ft", "fuzz", *options, *flags, "--json", cwd=tmp_path)
+
+    (tmp_path / "step").write_text("5")
+    first = search_in(SAVES)
+    (tmp_path / "first.json").write_text(first.out, encoding="utf-16")
+    [violation] = first.document["violations"]
+    assert violation["calls"] == ["write:saves.py:7"]
+    assert emucoll(*shlex.split(violation["command"])[1:], cwd=tmp_path).exit_code == 1
+
+    known = "--accept", violation["id"], "--compare", "first.json"
+    moved = search_in(f"\n\n{SAVES}", *known)
+    assert (moved.exit_code, moved.document["accepted"][0]["earlier_schedules"]) == (0, 2)
+    assert search_in(f"{SAVES}        step.write_text(new)\n", *known).exit_code == 1
+    atomic = 'pathlib.Path("new").write_text(new); os.replace("new", step)'
+    fixed = search_in(SAVES.replace("step.write_text(new)", atomic), *known[2:])
+    assert (fixed.exit_code, fixed.document["no_longer_found"]) == (0, [violation])
+    assert (tmp_path / "step").read_text() == "5" and not (tmp_path / "new").exists()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("program", "flags", "fault"),
+    [
+        ("has_a_broken_handler", (), "rank=0:term@sleep:"),
+        ("expects_a_farewell", (), "rank=1:dead@"),
+        ("trusts_a_sleep", ("--faults", "pause"), "back=110s"),
+        ("adds_again", ("--faults", "store-pause"), "lost-reply@"),
+    ],
+)
+def test_the_faults_follow_from_what_a_program_uses(
+    emucoll: Commands, program, flags, fault
+) -> None:
+    violations = search(emucoll, f"{ENDINGS}:{program}", *flags, np=2).document["violations"]
+    assert violations and fault in violations[0]["command"]
+
+
+@pytest.mark.ci
+def test_a_timeout_is_no_violation_if_emucoll_has_chosen_to_outlast_it(emucoll: Commands) -> None:
+    ended = search(emucoll, f"{ENDINGS}:gives_up", "--faults", "pause", np=2)
+    assert (ended.exit_code, ended.document["search"]["timed_out"]) == (0, 2)
+
+
+@pytest.mark.ci
+def test_a_pass_names_the_code_that_it_has_not_tested(emucoll: Commands) -> None:
+    ended = search(emucoll, f"{ENDINGS}:has_untested_code", "--faults", "crash", np=2)
+    branches, handler, subprocesses, *_ = ended.document["not_checked"]
+    source = (CHECKOUT / "tests/unit/programs/ending_samples.py").read_text().splitlines()
+    named = [source[int(line) - 1].strip() for line in re.findall(r":(\d+)", branches)]
+    assert named == ["except RuntimeError:", "except FileNotFoundError:"]
+    assert ended.exit_code == 0 and "SIGUSR1" in handler and "subprocesses" in subprocesses

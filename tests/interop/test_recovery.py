@@ -152,3 +152,39 @@ def test_the_search_finds_nvrxs_reopened_round_until_it_is_fixed(
     # These are the two places that check whether a round is open, and then open it.
     racy = {"ft_rendezvous_barrier.py:665", "ft_rendezvous_barrier.py:2313"}
     assert (document["ok"], calls) == ((True, set()) if is_fixed else (False, racy))
+
+
+HOSTED = """
+import os, time
+from datetime import timedelta
+from torch.distributed import TCPStore
+def main(_, rank, world_size):
+    time.sleep(5 * rank + 20 * int(os.environ["TORCHELASTIC_RESTART_COUNT"]))
+    address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    store = TCPStore(*address, is_master=rank == 0, timeout=timedelta(seconds=3))
+    store.add("calls", 1)
+    time.sleep(10)
+"""
+
+
+@pytest.mark.parametrize(
+    ("faults", "is_ok"),
+    [
+        pytest.param(["rank=1:pause@add,back=10s"], False, marks=pytest.mark.ci),
+        pytest.param(["rank=0:crash@1s,back=1s"], False, marks=pytest.mark.full),
+        pytest.param(
+            ["rank=0:crash@1s,back=1s", "rank=1:pause@1s,back=25s"], True, marks=pytest.mark.ci
+        ),
+    ],
+)
+def test_a_store_lives_only_while_its_rank_has_it_open(
+    emucoll: Commands, torch_path, tmp_path: Path, faults: list[str], is_ok: bool
+) -> None:
+    (tmp_path / "hosted.py").write_text(HOSTED)
+    document = document_of(
+        emucoll,
+        {"PYTHONPATH": f"{torch_path['PYTHONPATH']}:{tmp_path}"},
+        *("run", "-np", 2, "--program", "hosted:main", "--world", "virtual"),
+        *("--cluster", "h100-roce-98k", *(f"--inject={fault}" for fault in faults)),
+    )
+    assert document["ok"] if is_ok else "DistNetworkError" in document["error"]["what"]

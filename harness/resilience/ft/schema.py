@@ -8,7 +8,7 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 from msgspec.structs import astuple
 
-from emucoll.harness.resilience.ft.search_spec import SearchSpec
+from emucoll.harness.resilience.ft.search_spec import ScriptSearchSpec, SearchSpec
 from emucoll.harness.resilience.ft.spec import FtSpec
 from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.schema import Document, RunError
@@ -230,6 +230,21 @@ class FtResult(Document, kw_only=True, tag="emucoll.ft/1"):
     work: JobWork = JobWork()
 
 
+class Crash(msgspec.Struct, frozen=True, kw_only=True):
+    """The moment at which a script was killed."""
+
+    steps: int
+    """The number of steps that it had made."""
+    what: str
+    """Its last change to a file, in words."""
+    after: str
+    """The line that had made this change, or had opened the file for it."""
+    before: str | None
+    """The line of its next change or step. It is None at the script's end."""
+    files: dict[str, str]
+    """What the job had done to each path, such as `512 bytes` or `removed`. Logs are left out."""
+
+
 class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """A correctness rule that was violated in a job with random faults."""
 
@@ -249,6 +264,12 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """With `--program`, the error that `command` ends with."""
     recovery: Recovery | None = None
     """With `--program`, the faults of `command` and the last calls of each rank."""
+    crash: Crash | None = None
+    """With `--script`, when the job was killed. `schedules`, `calls` and `error` are set, too."""
+    id: str | None = None
+    """What `--accept` takes. It stays the same when lines move."""
+    earlier_schedules: int | None = None
+    """With `--compare`, the number of schedules that failed in this way before."""
 
 
 class ProgramSearch(msgspec.Struct, frozen=True, kw_only=True):
@@ -273,6 +294,33 @@ class ProgramSearch(msgspec.Struct, frozen=True, kw_only=True):
     """The rank that has opened the store with `is_master=True`, if any."""
     cpu_s: float
     """The CPU time that simulating the schedules took on this machine."""
+    tried_faults: list[str] = []
+    """The kinds of fault that have struck. `term`, for example, needs a handler."""
+    long_pauses_s: list[float] = []
+    """The pauses that were added because of the program's own sleeps and timeouts."""
+    timed_out: int = 0
+    """The number of schedules that a timeout ended during such a pause, which is no violation."""
+    uses_store: bool = False
+    uses_streams: bool = False
+    only_server: int | None = None
+    """The one rank to which the others connect their streams, if there is one."""
+
+
+class ScriptSearch(msgspec.Struct, frozen=True, kw_only=True):
+    """Which crashes were tried on your script."""
+
+    spec: ScriptSearchSpec
+    steps: int
+    """The number of steps in the run without faults."""
+    states: int
+    """The number of states through which its files passed. `schedules` of them were tried."""
+    restarts: int
+    """How often the script was restarted. One restart stands for all states that differ only in
+    the content of files that it has not read.
+    """
+    undecided: int
+    compared: list[str]
+    """The parts of the training's state that were compared, such as `weights`."""
 
 
 class FuzzResult(Document, kw_only=True, tag="emucoll.ft-fuzz/1"):
@@ -293,6 +341,14 @@ class FuzzResult(Document, kw_only=True, tag="emucoll.ft-fuzz/1"):
     """How long the simulation of all jobs took."""
     search: ProgramSearch | None = None
     """With `--program`, what the search has covered."""
+    script_search: ScriptSearch | None = None
+    """The same with `--script`."""
+    accepted: list[Violation] = msgspec.field(default_factory=list)
+    """The violations that `--accept` names. They are not in `violations`."""
+    no_longer_found: list[Violation] = msgspec.field(default_factory=list)
+    """The violations that only the search of `--compare` had."""
+    not_checked: list[str] = msgspec.field(default_factory=list)
+    """A sentence for each thing that the search has not tested in this program or script."""
 
 
 class GridRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,7 +14,10 @@ from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
 from emucoll.hosts import host_sizes
 
-FaultKind = Literal["crash", "restart", "pause", "store-restart", "store-pause"]
+FaultKind = Literal[
+    "crash", "restart", "pause", "term", "dead", "store-restart", "store-pause", "lost-reply"
+]
+STORE_FAULTS = frozenset(("store-restart", "store-pause", "lost-reply"))
 MAX_RANKS = 64
 """The largest job that is searched. Every known fault showed with far fewer ranks."""
 MAX_SEEDS = 10**7
@@ -26,7 +29,7 @@ class SearchSpec(msgspec.Struct, frozen=True, kw_only=True):
     program: str
     nranks: int
     invariant: str | None = None
-    faults: tuple[FaultKind, ...] = ("crash", "restart", "pause")
+    faults: tuple[FaultKind, ...] = ("crash", "restart", "pause", "term", "dead")
     """The kinds of fault that are tried."""
     back_s: tuple[float, ...] = (1.0, 30.0)
     """The lengths of a pause, and the times between a crash and its restart."""
@@ -41,11 +44,37 @@ class SearchSpec(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str = DEFAULT_CLUSTER
     ranks_per_host: int = 1
     start_skew: StartSkew | None = None
+    adds_long_pauses: bool = False
+    """Whether pauses that fit the program's own sleeps and timeouts are added to `back_s`."""
+    accept: tuple[str, ...] = ()
+    """The ids of the violations that do not fail the search."""
+    compare: str | None = None
+    """The file with the JSON of an earlier search."""
 
     @property
     def allowed_crashes(self) -> int:
         """`max_crashes`, or its default."""
         return max(1, (self.nranks - 1) // 2) if self.max_crashes is None else self.max_crashes
+
+
+class ScriptSearchSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of `emucoll ft fuzz --script`."""
+
+    script: str
+    nranks: int
+    script_args: tuple[str, ...] = ()
+    real: Literal["all"] | None = None
+    real_ranks: tuple[int, ...] = ()
+    """The ranks that run the script. By default these are the first and the last."""
+    crash_after: str | None = None
+    """The one change to a file after which a crash is tried."""
+    budget_s: float = 480.0
+    deadline_s: float = 600.0
+    """The real time that one run of the script may take."""
+    cluster: str = DEFAULT_CLUSTER
+    ranks_per_host: int = 8
+    accept: tuple[str, ...] = ()
+    compare: str | None = None
 
 
 def parse_fault_kinds(text: str) -> tuple[str, ...]:
@@ -89,6 +118,8 @@ def format_command(run: Spec) -> str:
         words += ["--start-skew", format_skew(run.start_skew)]
     if run.deadline_s != Spec(nranks=1).deadline_s:
         words += ["--deadline", f"{run.deadline_s:g}s"]
+    if run.private_files:
+        words.append("--private-files")
     for fault in run.inject:
         words += ["--inject", str(fault)]
     return shlex.join(words)

@@ -1,9 +1,7 @@
 """Judges a program whose surviving ranks have all returned, and explains a failure after faults."""
 
-import dis
 import reprlib
 from collections.abc import Mapping, Sequence
-from types import TracebackType
 
 from msgspec.structs import replace
 
@@ -14,8 +12,9 @@ from emucoll.harness.results.recovery import Recovery, StruckFault
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.ranks.state import users_traceback
 from emucoll.harness.runtime.state_machine import Rejection
-from emucoll.harness.spec.faults import Fault
+from emucoll.harness.spec.faults import FILE_OPERATIONS, Fault
 from emucoll.loading import describe_failure, find_invariant, find_users_line
+from emucoll.programs.termination import comes_from_raise
 
 _MAX_FAULTS_NAMED, _MAX_GLOBALS_NAMED = 4, 5
 PROGRAMS_FAILURES = (
@@ -68,7 +67,8 @@ def _check_invariant(name: str, returned: Mapping[int, object]) -> Rejection | N
     try:
         holds = find_invariant(name)(dict(sorted(returned.items())))
     except (Exception, SystemExit) as error:
-        if not _is_deliberate(error):
+        # An invariant that has only stumbled, as over a missing key, shows no violation.
+        if not (isinstance(error, AssertionError) or comes_from_raise(error)):
             what = describe_failure(f"the invariant {name}", error)
             mistake = replace(violation, code=ErrorCode.INVALID_INPUT, what=what, next=advice)
             return Rejection(mistake, USAGE)
@@ -89,25 +89,24 @@ def _check_invariant(name: str, returned: Mapping[int, object]) -> Rejection | N
     return None if holds else Rejection(violation, WRONG)
 
 
-def _is_deliberate(error: BaseException) -> bool:
-    """Return whether an invariant has asserted or raised, rather than stumbled as over a key."""
-    last: TracebackType | None = error.__traceback__
-    while last is not None and last.tb_next is not None:
-        last = last.tb_next
-    if last is None or isinstance(error, AssertionError):
-        return True
-    return dis.opname[last.tb_frame.f_code.co_code[last.tb_lasti]] == "RAISE_VARARGS"
-
-
 def describe_struck(faults: Sequence[StruckFault]) -> str:
     """Return sentences such as `At 5 s, rank 1 crashed before its call at mine.py:7.`"""
     sentences = []
     if len(faults) > _MAX_FAULTS_NAMED:
         sentences.append(f"Of {len(faults):,} faults, these were the last.")
     for fault in faults[-_MAX_FAULTS_NAMED:]:
-        call = f", just before the call at {fault.location}" if fault.location else ""
+        call = f", {_moment_of(fault)} at {fault.location}" if fault.location else ""
         sentences.append(f"At {format_duration(fault.at_s)}{call}, {fault.what}.")
     return " ".join(sentences)
+
+
+def _moment_of(fault: StruckFault) -> str:
+    if ":lost-reply@" in fault.fault:
+        return "during the call"
+    if "@half-write:" in fault.fault:
+        return "in the middle of the write"
+    operation = next((name for name in FILE_OPERATIONS if f"@{name}:" in fault.fault), "call")
+    return f"just before the {operation}"
 
 
 def describe_shared_globals(names: Sequence[str]) -> str:
@@ -120,6 +119,8 @@ def describe_shared_globals(names: Sequence[str]) -> str:
 
 def blame_faults(error: RunError, exit_code: int, recovery: Recovery) -> tuple[RunError, int]:
     """Add the faults that preceded a program's failure to its error."""
+    if recovery.store_ended and error.code in PROGRAMS_FAILURES:
+        error = replace(error, cause=f"{recovery.store_ended} {error.cause or ''}".strip())
     if not recovery.faults or error.code not in PROGRAMS_FAILURES:
         return error, exit_code
     named = recovery.faults if len(recovery.faults) <= _MAX_FAULTS_NAMED else recovery.faults[-1:]

@@ -4,6 +4,9 @@ Native code and other programs call the kernel themselves, so they see the real 
 line gets the layer's locations in place of the paths that exist only there.
 """
 
+# Most methods of `Calls` act like the functions of `os` with the same names.
+# ruff: noqa: D102
+
 import errno
 import functools
 import importlib._bootstrap_external
@@ -119,10 +122,10 @@ def _path_of(path: Any, folder: int | None = None) -> str:
     return text if folder is None or not text else os.path.join(_path_of(folder), text)
 
 
-class _Calls:
+class Calls:
     """The replacements of the functions of `os` with the same names."""
 
-    def __init__(self, layer: Layer, is_ordinary: Callable[[str], bool]) -> None:
+    def __init__(self, layer: Layer, is_ordinary: Callable[[str], bool] = lambda _: False) -> None:
         self._layer, self._is_ordinary = layer, is_ordinary
 
     def inspect(self, name: str, path: Any, *rest: Any, **options: Any) -> Any:
@@ -218,8 +221,9 @@ class _Calls:
                 shutil.copytree(old, new, symlinks=True)
                 shutil.rmtree(old)
             else:
-                with suppress(FileNotFoundError):
-                    self.remove(new)
+                if os.path.islink(old) or os.path.islink(new):
+                    with suppress(FileNotFoundError):
+                        self.remove(new)
                 shutil.copy2(old, new, follow_symlinks=False)
                 self.remove(old)
 
@@ -264,6 +268,49 @@ class _Calls:
             return text
         return _SHELL_WORD.sub(lambda word: self.for_other_program(word[0], folder), text)
 
+    def open_database(self, connect: Any, /, database: Any, *rest: Any, **options: Any) -> Any:
+        """Call SQLite's `connect` for the layer's version of a database."""
+        path, query = os.fsdecode(database), ""
+        if options.get("uri") and path.startswith("file:"):
+            parts = urlsplit(path)
+            path, query = unquote(parts.path), parts.query
+        if path in ("", ":memory:") or "mode=memory" in query:
+            return connect(database, *rest, **options)
+        try:
+            if "mode=ro" not in query:
+                posix.close(self._layer.open(path, os.O_RDWR | os.O_CREAT, 0o644))
+        except OSError:  # it is too large to copy, or the user may not write to it
+            query = "mode=ro"
+        with suppress(OSError):  # SQLite has its own error for a missing file
+            path = self._layer.locate(path)
+        options["uri"] = True
+        return connect(f"file:{quote(path)}?{query}", *rest, **options)
+
+    def start_process(
+        self, start: Any, /, process: Any, args: Any, *rest: Any, **options: Any
+    ) -> None:
+        """Call the constructor of `Popen` with the locations of the layer's files."""
+        folder = os.fsdecode(options.get("cwd") or ".")
+        if options.get("cwd") is not None:
+            options["cwd"] = self.for_other_program(os.path.abspath(folder))
+        if isinstance(args, str | bytes) and options.get("shell"):
+            args = self.for_shell(args, folder)
+        elif isinstance(args, list | tuple) and args and args[0] != "git":
+            is_shell = str(args[0]).endswith("sh") and len(args) == 3 and args[1] == "-c"
+            translate = self.for_shell if is_shell else self.for_other_program
+            args = [translate(word, folder) for word in args]
+        start(process, args, *rest, **options)
+
+
+NAMES_IN_OS = (
+    *_READERS,
+    *_ATTRIBUTE_WRITERS,
+    *(vars(Calls).keys() & os.__all__),
+    "fchmod",
+    "fchown",
+)
+"""The functions that `functions_of_os` replaces."""
+
 
 def _is_real_file(descriptor: int) -> bool:
     location = posix.readlink(f"/proc/self/fd/{descriptor}")
@@ -286,11 +333,12 @@ def _with_given_names(function: Callable[..., Any], count: int) -> Callable[...,
     return call
 
 
-def _functions_of_os(calls: _Calls) -> dict[str, Callable[..., Any]]:
+def functions_of_os(calls: Calls) -> dict[str, Callable[..., Any]]:
+    """Return the replacements by their names."""
     functions: dict[str, Callable[..., Any]] = {
         **{name: functools.partial(calls.inspect, name) for name in _READERS},
         **{name: functools.partial(calls.set_attribute, name) for name in _ATTRIBUTE_WRITERS},
-        **{name: getattr(calls, name) for name in vars(_Calls) if name in os.__all__},
+        **{name: getattr(calls, name) for name in vars(Calls) if name in os.__all__},
         "fchmod": functools.partial(calls.set_attribute, "chmod"),
         "fchown": functools.partial(calls.set_attribute, "chown"),
     }
@@ -322,50 +370,22 @@ def _replace_open(opener: Callable[[Any, int], int]) -> None:
     io.FileIO = FileIO  # type: ignore[misc,assignment]
 
 
-def _replace_sqlite(layer: Layer) -> None:
+def _replace_sqlite(calls: Calls) -> None:
     try:
         import sqlite3
     except ImportError:  # Python can be built without it
         return
-    connect = sqlite3.connect
-
-    def connect_in_layer(database: Any, *rest: Any, **options: Any) -> Any:
-        path, query = os.fsdecode(database), ""
-        if options.get("uri") and path.startswith("file:"):
-            parts = urlsplit(path)
-            path, query = unquote(parts.path), parts.query
-        if path in ("", ":memory:") or "mode=memory" in query:
-            return connect(database, *rest, **options)
-        try:
-            if "mode=ro" not in query:
-                posix.close(layer.open(path, os.O_RDWR | os.O_CREAT, 0o644))
-        except OSError:  # it is too large to copy, or the user may not write to it
-            query = "mode=ro"
-        with suppress(OSError):  # SQLite has its own error for a missing file
-            path = layer.locate(path)
-        options["uri"] = True
-        return connect(f"file:{quote(path)}?{query}", *rest, **options)
-
-    replace(sqlite3, {"connect": connect_in_layer})
+    replace(sqlite3, {"connect": functools.partial(calls.open_database, sqlite3.connect)})
 
 
-def _replace_popen(calls: _Calls) -> None:
+def _replace_popen(calls: Calls) -> None:
     start = subprocess.Popen.__init__
 
     @functools.wraps(start)
-    def start_with_locations(process: Any, args: Any, *rest: Any, **options: Any) -> None:
-        folder = os.fsdecode(options.get("cwd") or ".")
-        if options.get("cwd") is not None:
-            options["cwd"] = calls.for_other_program(os.path.abspath(folder))
-        if isinstance(args, str | bytes) and options.get("shell"):
-            args = calls.for_shell(args, folder)
-        elif isinstance(args, list | tuple) and args and args[0] != "git":
-            is_shell = str(args[0]).endswith("sh") and len(args) == 3 and args[1] == "-c"
-            translate = calls.for_shell if is_shell else calls.for_other_program
-            args = [translate(word, folder) for word in args]
-        start(process, args, *rest, **options)
+    def start_with_locations(*arguments: Any, **keywords: Any) -> None:
+        calls.start_process(start, *arguments, **keywords)
 
-    subprocess.Popen.__init__ = start_with_locations  # type: ignore[method-assign,assignment]
+    subprocess.Popen.__init__ = start_with_locations  # type: ignore[method-assign]
 
 
 def replace(module: Any, functions: Mapping[str, Callable[..., Any]]) -> None:
@@ -392,11 +412,11 @@ def install(
     `mark` into its names, so that they can be among the layer's direct paths.
     """
     tempfile.gettempdir()  # its test of the folder must be a real one
-    calls = _Calls(layer, is_ordinary)
-    replace(os, _functions_of_os(calls))
+    calls = Calls(layer, is_ordinary)
+    replace(os, functions_of_os(calls))
     _replace_open(_with_given_names(functools.partial(calls.open, mode=0o666), 1))
     _replace_popen(calls)
-    _replace_sqlite(layer)
+    _replace_sqlite(calls)
     # An import may need a module that the script has generated. Its bytecode is not private.
     readers = {name: getattr(os, name) for name in ("stat", "listdir", "getcwd")}
     importlib._bootstrap_external._os = SimpleNamespace(**(vars(posix) | readers))  # type: ignore[attr-defined]

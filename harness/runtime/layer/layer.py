@@ -5,7 +5,6 @@ real files as they were. Like `view`, this module must not call the replaced fun
 """
 
 import errno
-import fcntl
 import json
 import os
 import posix
@@ -14,6 +13,7 @@ import stat
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from fcntl import LOCK_EX, lockf  # bound before the ranks of a program get their own
 from io import FileIO
 from typing import Literal, NamedTuple
 
@@ -37,7 +37,7 @@ _MAX_VERSION_BYTES = 4096
 """Earlier versions are kept of files that are as small as a pointer to the latest checkpoint."""
 _PARTIAL = b"\0emucoll has only the end of this file, which a script has appended.\n"
 """The start of a sparse file that stands for a large one with something appended."""
-_CHANGES = os.O_WRONLY | os.O_RDWR | os.O_TRUNC | os.O_CREAT
+CHANGING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC | os.O_CREAT
 _EXCLUSIVE = os.O_CREAT | os.O_EXCL
 _thread_lock = threading.RLock()
 os.register_at_fork(after_in_child=_thread_lock._at_fork_reinit)  # type: ignore[attr-defined]
@@ -201,9 +201,9 @@ class Layer:
         """Open a file, after giving the layer its own version if it may be written."""
         is_exclusive = flags & _EXCLUSIVE == _EXCLUSIVE
         follows = not (is_exclusive or flags & os.O_NOFOLLOW)
-        if not flags & _CHANGES:
+        if not flags & CHANGING_FLAGS:
             return posix.open(self.locate(path, follows), flags)
-        with self._locked():
+        with self.locked():
             entry = self._claim(path, follows)
             is_file = stat.S_ISREG(entry.mode) or not entry.location
             if is_file and not self.now.is_direct(entry.path):
@@ -241,7 +241,7 @@ class Layer:
         """Return a location at which the mode, the owner or the times of a path may be changed.
         Return None for a real folder, link or large file, which keep theirs.
         """
-        with self._locked():
+        with self.locked():
             entry = self._claim(path, follows)
             if not entry.location:
                 raise error(errno.ENOENT)
@@ -258,7 +258,7 @@ class Layer:
 
     def mkdir(self, path: str, mode: int = 0o777) -> None:
         """Make a folder."""
-        with self._locked():
+        with self.locked():
             is_hidden = self.now.find(path, follows=False).path in self.view.earlier
             entry = self._claim(path, follows=False)
             if is_hidden and entry.is_folder and not self.before.at(entry.path).location:
@@ -274,13 +274,13 @@ class Layer:
 
     def add_stand_in(self, path: str) -> None:
         """Make an empty real folder for a new folder of the layer, which other layers ignore."""
-        with suppress(OSError), self._locked():
+        with suppress(OSError), self.locked():
             posix.mkdir(path, STAND_IN_MODE)
             self.note(Record("stand-in", path))
 
     def symlink(self, target: str, path: str) -> None:
         """Make a link."""
-        with self._locked():
+        with self.locked():
             entry = self._claim(path, follows=False)
             self._require_new(entry)
             if self.now.is_direct(entry.path):
@@ -291,7 +291,7 @@ class Layer:
 
     def remove(self, path: str, is_folder: bool = False) -> None:
         """Remove a file, or an empty folder."""
-        with self._locked():
+        with self.locked():
             entry = self._claim(path, follows=False)
             # A socket's file is made by the kernel, which would refuse to make it again.
             if self.now.is_direct(entry.path) or (entry.is_real and stat.S_ISSOCK(entry.mode)):
@@ -307,7 +307,7 @@ class Layer:
         """Rename a file or a folder without copying it. `keeps_old` makes a hard link instead.
         A direct path and a layered one are like two file systems.
         """
-        with self._locked():
+        with self.locked():
             source, target = self._claim(old, follows=False), self._claim(new, follows=False)
             if not source.location:
                 raise error(errno.ENOENT)
@@ -351,11 +351,11 @@ class Layer:
     # -- the parts of a change
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
         """Keep out other threads and processes. A forked child inherits no such lock."""
         with _thread_lock, FileIO(self._lock, "a") as file:
             with suppress(OSError):  # some network file systems have no locks
-                fcntl.lockf(file, fcntl.LOCK_EX)
+                lockf(file, LOCK_EX)
             try:
                 yield
             finally:

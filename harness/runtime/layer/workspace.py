@@ -61,14 +61,14 @@ _current: ContextVar["Workspace | None"] = ContextVar("workspace", default=None)
 class Workspace:
     """Gives each run of a command a layer over the same files, and applies them at its end."""
 
-    def __init__(self, keeps_apart: bool) -> None:
+    def __init__(self, keeps_apart: bool, is_discarded: bool = False) -> None:
         """`keeps_apart` says whether later commands see the changes that may not appear."""
         self.changes: FileChanges | None = None
         """What the last run has changed. It is known once the command has ended."""
         self.warnings: list[RunWarning] = []
         self.root = self.home = ""
         """The folder for all working folders, and that for this one. The first run sets them."""
-        self._is_discarded = bool(os.environ.get(DISCARD_VARIABLE))
+        self._is_discarded = is_discarded or bool(os.environ.get(DISCARD_VARIABLE))
         self._keeps_apart = keeps_apart and not self._is_discarded
         self._layers: list[Layer] = []
         self._cleanup = ExitStack()
@@ -127,6 +127,11 @@ class Workspace:
             layer.create()
         self._layers.append(layer)
         return layer
+
+    def new_folder(self) -> str:
+        """Return an empty folder that lasts as long as the command. Raises UsageError."""
+        with self._explaining():
+            return tempfile.mkdtemp(dir=self._folder)
 
     def discard_latest(self) -> None:
         """Drop the latest layer, as if its attempt had not happened."""
@@ -309,6 +314,16 @@ def private_files(keeps_apart: bool = False) -> Iterator[Workspace]:
         if not (is_complete and keeps_apart):  # there may be no result to which they could be added
             for warning in workspace.warnings:
                 remark(warning.text, warning.code)
+
+
+@contextmanager
+def discarded_files() -> Iterator[Workspace]:
+    """Yield a workspace that starts from the real files alone, and leaves nothing."""
+    workspace = Workspace(keeps_apart=False, is_discarded=True)
+    try:
+        yield workspace
+    finally:
+        workspace.close(is_complete=True)
 
 
 def shorten(path: str) -> str:

@@ -58,6 +58,10 @@ class ScriptStopped(Exception):
         error = replace(self._error, code=ErrorCode.UNDECIDED, what=what, cause=doubt, next=advice)
         return error, UNDECIDED
 
+    def error_if_answers_hold(self) -> RunError | None:
+        """Return the script's error, unless something but an inexact answer may be its cause."""
+        return self._error if self._exit_code == WRONG and self._doubt is None else None
+
 
 def _inexact_events(recording: Recording, ranks: Iterable[int]) -> list[Event]:
     events = (event for rank in ranks for event in recording.ranks[rank].events.values())

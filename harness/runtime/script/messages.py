@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple, TypeAlias
 from emucoll.harness.runtime.script.fit.objects import ObjectModel
 from emucoll.harness.runtime.script.fit.tensors import Array, TensorModel
 from emucoll.harness.runtime.script.fit.terms import Integers
+from emucoll.harness.runtime.script.save_log import SaveLogSpec
 
 DUMP_SIGNAL = signal.SIGRTMIN + 3
 """Makes a rank write its stack, even in the middle of a long call into C++."""
@@ -113,6 +114,7 @@ class Job(NamedTuple):
     layer: LayerSpec
     locates_memory: bool = False
     """True if the ranks spend some time on finding the lines that allocate."""
+    save_log: SaveLogSpec | None = None
 
 
 class KindKey(NamedTuple):

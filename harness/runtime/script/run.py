@@ -20,6 +20,7 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.places import direct_paths, likely_checkpoint_paths
 from emucoll.harness.runtime.layer.workspace import Workspace, private_files
 from emucoll.harness.runtime.library.limits import free_memory
 from emucoll.harness.runtime.preflight.machine import read_machine
@@ -28,11 +29,11 @@ from emucoll.harness.runtime.script.coordinator import Coordinator
 from emucoll.harness.runtime.script.failure import RankFailed, ScriptStopped
 from emucoll.harness.runtime.script.fit.population import JobShape
 from emucoll.harness.runtime.script.messages import Job, LayerSpec
-from emucoll.harness.runtime.script.places import direct_paths, likely_checkpoint_paths
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import Recording
 from emucoll.harness.runtime.script.result import build_result
 from emucoll.harness.runtime.script.roster import MAX_CHOSEN_RANKS, first_ranks, host_mates
+from emucoll.harness.runtime.script.save_log import SaveLogSpec
 from emucoll.harness.runtime.script.until_search import require_file, require_function
 from emucoll.harness.runtime.script.written_files import WrittenFiles
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -92,6 +93,20 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
 
     with private_files() as files, files.watching(paths):
         return _attempt_until_settled(spec, attempt, files, progress)
+
+
+def record_saves(
+    spec: Spec, search_folder: str, folder: str, below: str | None, log: SaveLogSpec
+) -> Outcome:
+    """Run the script for `ft fuzz`, silently and with a layer in `folder` that is never applied."""
+    source, mark = parse_script(spec), secrets.token_hex(4)
+    direct = direct_paths(likely_checkpoint_paths(source, spec.script_args), search_folder, mark)
+    layer = Layer(f"{folder}/layer", below, direct)
+    layer.create()
+    layer_spec = LayerSpec(layer.folder, below, direct, folder, mark)
+    job = _make_job(spec, time.time(), layer_spec, locates_memory=False)._replace(save_log=log)
+    numbers = _numbers_in(source, spec.script_args)
+    return _attempt(spec, job, first_ranks(spec), numbers, layer, Progress(enabled=False))
 
 
 def _attempt_until_settled(

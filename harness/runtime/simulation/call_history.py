@@ -1,15 +1,15 @@
-"""Keeps the calls that the ranks of a program make of the store and the network, and tells idle
-polls from calls that achieve something.
+"""Keeps the calls that the ranks of a program make of the store, the network and files, and tells
+idle polls from calls that achieve something.
 """
 
 import reprlib
-from collections import defaultdict
-from collections.abc import Callable
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 
 from emucoll.harness.results.recovery import RecentCall
 from emucoll.harness.runtime.ranks.frames import short_path
-from emucoll.programs.calls import RETURN, CallSite
+from emucoll.harness.runtime.simulation.call_names import name_call
+from emucoll.programs.calls import RETURN, SLEEP, CallSite, LocalCall
 from emucoll.programs.green import current_thread
 from emucoll.programs.process import EmulatedProcess
 
@@ -19,6 +19,13 @@ _CALLS_PER_RANK, _CALLS_OF_SMALL_JOB = 6, 48
 """A failed run shows so many last calls of each rank, or so many together if that is more."""
 _WRITES = frozenset(("set", "append", "multi_set", "delete_key", "queue_push", "barrier"))
 """The operations of the store that are never polls, even if they repeat."""
+WITH_REPLY = frozenset(
+    (
+        *("add", "compare_set", "delete_key", "queue_pop", "barrier", "get", "multi_get"),
+        *("check", "wait", "num_keys", "list_keys", "queue_len"),
+    )
+)
+"""The operations that the store answers."""
 _WAITING, _NOT_MADE = "was still waiting", "was not made"
 _brief = reprlib.Repr()
 _brief.maxstring = _brief.maxother = 60
@@ -33,9 +40,12 @@ class Call:
     restarts: int
     at_s: float
     site: CallSite
+    name: str
+    """The name by which a fault waits for it."""
     nth: int
     """The number of the rank's calls at this line so far, including this one."""
     arguments: tuple[object, ...]
+    handles_sigterm: bool
     outcome: object = _NOT_MADE
     has_ended: bool = False
     repeats: int = 1
@@ -50,6 +60,7 @@ class CallHistory:
 
     def __init__(self) -> None:
         self._calls: dict[Call, None] = {}
+        self._counts: Counter[tuple[int, str]] = Counter()
         self._polls: defaultdict[object, dict[object, Call]] = defaultdict(dict)
 
     @property
@@ -57,12 +68,23 @@ class CallHistory:
         """The calls in the order in which they began."""
         return list(self._calls)
 
-    def add(
-        self, process: EmulatedProcess, site: CallSite, nth: int, arguments: tuple[object, ...]
-    ) -> Call:
+    def add(self, process: EmulatedProcess, site: CallSite, arguments: tuple[object, ...]) -> Call:
         """Record a call that the running thread is about to make."""
         rank = process.rank
-        call = Call(rank.rank, process.restarts, rank.clock.now(), site, nth, arguments)
+        name = name_call(site)
+        self._counts[rank.rank, name] += 1
+        nth = self._counts[rank.rank, name]
+        handles_sigterm = process.handles_sigterm and process.end is None
+        call = Call(
+            rank.rank,
+            process.restarts,
+            rank.clock.now(),
+            site,
+            name,
+            nth,
+            arguments,
+            handles_sigterm,
+        )
         self._calls[call] = None
         return call
 
@@ -70,9 +92,9 @@ class CallHistory:
         """Note that no fault has kept the rank from making a call."""
         call.at_s, call.outcome = now_s, _WAITING
 
-    def end(self, call: Call, now: Callable[[], float], outcome: object) -> None:
+    def end(self, call: Call, now_s: float, outcome: object) -> None:
         """Record what a call of the running thread has returned or raised."""
-        call.at_s = now()
+        call.at_s = now_s
         if isinstance(outcome, BaseException):
             call.outcome = f"raised {type(outcome).__name__}"
         else:
@@ -81,7 +103,8 @@ class CallHistory:
         key = id(call.site.code), call.site.line, call.site.operation, repr(call.arguments)
         polls = self._polls[current_thread()]
         earlier = polls.get(key)
-        if call.site.operation in _WRITES:
+        is_on_file = isinstance(call.site, LocalCall) and call.site.operation != SLEEP
+        if call.site.operation in _WRITES or (is_on_file and call.has_ended):
             polls.clear()
         elif earlier is not None and earlier.outcome == call.outcome:
             earlier.repeats += 1
@@ -95,10 +118,21 @@ class CallHistory:
         """Return the last calls of each rank, in the order of time."""
         by_rank: defaultdict[int, list[Call]] = defaultdict(list)
         for call in self._calls:
-            by_rank[call.rank].append(call)
+            if call.site.operation != SLEEP:
+                by_rank[call.rank].append(call)
         shown = max(_CALLS_PER_RANK, _CALLS_OF_SMALL_JOB // max(1, len(by_rank)))
-        last = [call for calls in by_rank.values() for call in calls[-shown:]]
+        last = [call for calls in by_rank.values() for call in _most_telling(calls, shown)]
         return [_describe(call) for call in sorted(last, key=lambda call: call.at_s)]
+
+
+def _most_telling(calls: list[Call], count: int) -> list[Call]:
+    """Return a rank's last call at each line, and then its other last calls. A loop of heartbeats
+    before a hang would otherwise push out the recovery that went wrong.
+    """
+    last_at_line = {(call.restarts, call.name): call for call in calls}
+    by_worth = sorted(calls, key=lambda call: last_at_line[call.restarts, call.name] is call)
+    chosen = set(by_worth[-count:])
+    return [call for call in calls if call in chosen]
 
 
 def locate(site: CallSite) -> str:

@@ -32,7 +32,7 @@ from emucoll.harness.runtime.state_machine import (
     Stage,
     Trouble,
 )
-from emucoll.harness.spec.faults import STORE_HOST, HostSlow, Outage
+from emucoll.harness.spec.faults import STORE_HOST, HostDead, HostSlow, Outage
 from emucoll.harness.spec.group_plan import group_phase_name
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.profiles.jitter import Jitter
@@ -87,7 +87,8 @@ class SimulatedCluster:
         nhosts = int(setting.hosts.max()) + 1
         rules = [rule for fault in spec.inject if (rule := fault.network_rule(nhosts)) is not None]
         pauses_s = [fault.back_s or 0.0 for fault in spec.faults(Outage) if fault.what == "pause"]
-        links = Links(rules, loss_rng.random) if rules or pauses_s else None
+        kills_hosts = any(fault.what == "dead" for fault in spec.faults(Outage))
+        links = Links(rules, loss_rng.random) if rules or pauses_s or kills_hosts else None
         self.store_handshake_s = spec.handshake_s + sum(pauses_s)
         """A store that is paused must not take the silence of its clients for their fault."""
         self.world = self.world_type(self.loop, setting.costs, jitter, links, path)
@@ -266,8 +267,15 @@ class SimulatedCluster:
     def restart_store(self) -> None:
         """Start an empty store at the address of the one that has crashed."""
         assert self.store is not None and self.store_network is not None
-        self.crashed_stores.append(self.store)
-        self._serve_store(self.store_network)
+        if not self.is_store_up:
+            self.crashed_stores.append(self.store)
+            self._serve_store(self.store_network)
+
+    def cut_off(self, host: int) -> None:
+        """Let nothing reach or leave a host from now on."""
+        assert self.world.links is not None
+        death = HostDead(host=host, at_s=self.loop.now)
+        self.world.links.add(death.network_rule(int(self.setting.hosts.max()) + 1))
 
     def pause_store(self, seconds: float) -> None:
         """Let the store read nothing for some time. Its kernel still accepts connections."""

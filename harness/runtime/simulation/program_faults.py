@@ -4,16 +4,31 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
 
+from emucoll.harness.formatting import format_duration
 from emucoll.harness.results.recovery import Recovery, StruckFault
 from emucoll.harness.runtime.ranks.program import ProgramRanks
-from emucoll.harness.runtime.simulation.call_history import MAX_RANKS, CallHistory, locate
+from emucoll.harness.runtime.simulation.call_history import (
+    MAX_RANKS,
+    WITH_REPLY,
+    CallHistory,
+    locate,
+)
+from emucoll.harness.runtime.simulation.call_names import is_named
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
-from emucoll.harness.spec.faults import Fault, HostDead, Outage, RankCrash, name_call
+from emucoll.harness.spec.faults import STORE_HOST, Fault, HostDead, Outage, RankCrash
 from emucoll.programs.calls import RETURN, CallSite
 from emucoll.programs.green import suspend
 from emucoll.programs.process import EmulatedProcess
+from emucoll.programs.signals import send_sigterm
+from emucoll.programs.sockets import close_sockets
+from emucoll.programs.store import ReplyLost
 from emucoll.rank import Rank
 from emucoll.sim.sleep import Sleeper
+
+GRACE_S = 30.0
+"""The time from SIGTERM to SIGKILL. It is the default of Slurm and of Kubernetes."""
+_EXIT_S = 0.1
+"""About how long Python takes to exit. Until then, a store in its process still answers."""
 
 
 class ProgramFaults:
@@ -36,7 +51,11 @@ class ProgramFaults:
         self.waiting_for_calls: defaultdict[int, list[Outage]] = defaultdict(list)
         """The faults that have not struck yet, by the rank whose call they wait for."""
         self._call_counts: Counter[tuple[int, str]] = Counter()
+        """How many calls of a rank each name of a waiting fault has stood for."""
         self._down: set[int] = set()
+        program.shared.sends_signals = any(
+            fault.what == "term" for fault in cluster.spec.faults(Outage)
+        )
         program.expect_faults(self._before_call, is_small_job=self.history is not None)
 
     def schedule(self) -> None:
@@ -60,23 +79,35 @@ class ProgramFaults:
         rank, history = process.rank.rank, self.history
         if self._has_ended() or (history is None and rank not in self.waiting_for_calls):
             return None
-        # A fault may name a call by its line or by its operation.
-        line = name_call(site)
-        counts = self._call_counts
-        counts.update({(rank, line), (rank, site.operation)})
-        names = {(line, counts[rank, line]), (site.operation, counts[rank, site.operation])}
-        call = (
-            None if history is None else history.add(process, site, counts[rank, line], arguments)
-        )
-        waiting = self.waiting_for_calls.get(rank, [])
-        if due := [fault for fault in waiting if (fault.call, fault.nth) in names]:
-            self.waiting_for_calls[rank] = [fault for fault in waiting if fault not in due]
+        call = None if history is None else history.add(process, site, arguments)
+        due = self._take_due_faults(rank, site)
+        if due:
             # The faults strike outside of this thread, which goes on only if its process does.
             suspend(self._strike_all(due, None if site.operation == RETURN else locate(site)))
-        if history is None or call is None:
-            return None
-        history.begin(call, self._cluster.loop.now)
-        return partial(history.end, call, lambda: self._cluster.loop.now)
+        if history is not None and call is not None:
+            history.begin(call, self._cluster.loop.now)
+
+        def on_end(outcome: object) -> None:
+            if any(fault.what == "lost-reply" for fault in due) and not isinstance(
+                outcome, Exception
+            ):
+                raise ReplyLost("Connection reset by peer")
+            if history is not None and call is not None:
+                history.end(call, self._cluster.loop.now, outcome)
+
+        return on_end
+
+    def _take_due_faults(self, rank: int, site: CallSite) -> list[Outage]:
+        """Count a call, and return the faults that have waited for it."""
+        waiting = self.waiting_for_calls.get(rank, [])
+        here = [fault for fault in waiting if is_named(site, str(fault.call))]
+        self._call_counts.update({(rank, str(fault.call)) for fault in here})
+        due = [fault for fault in here if self._call_counts[rank, str(fault.call)] == fault.nth]
+        if site.operation not in WITH_REPLY:
+            due = [fault for fault in due if fault.what != "lost-reply"]
+        for fault in due:
+            waiting.remove(fault)
+        return due
 
     async def _strike_all(self, faults: list[Outage], location: str | None) -> None:
         for fault in faults:
@@ -93,30 +124,83 @@ class ProgramFaults:
         cluster.before_fault()
         self._note(fault, location)
         back_s = fault.back_s if isinstance(fault, Outage) else None
-        # A store that a rank has opened with `is_master=True` lives in that rank's process.
-        stops_store = is_of_store or self._program.shared.store_owner in ranks
-        if isinstance(fault, Outage) and fault.what == "pause":
+        if fault.what == "pause":
             assert back_s is not None
-            if stops_store:
+            if is_of_store or self._program.shared.store_owner in ranks:
                 cluster.pause_store(back_s)
             for rank in ranks:
                 self._later(back_s, self._program.pause(cluster.ranks[rank]))
-            return
-        if stops_store and cluster.is_store_up:
+        elif is_of_store:
             cluster.crash_store()
             if back_s is not None:
                 self._later(back_s, cluster.restart_store)
-        for rank in ranks:
-            self._crash(rank, back_s)
+        elif fault.what == "term":
+            self._terminate(ranks[0], back_s)
+        elif fault.what == "crash":
+            self._crash(ranks[0], back_s)
+        elif fault.what == "dead":
+            cluster.cut_off(cluster.networks[ranks[0]].host)
+            if self._program.shared.store_owner in ranks:
+                cluster.cut_off(STORE_HOST)
+            for rank in ranks:
+                self._crash(rank, back_s=None, is_silent=True)
+
+    def _terminate(self, rank: int, back_s: float | None) -> None:
+        """Send SIGTERM, and SIGKILL after the grace period. `back_s` counts from the exit."""
+        process = self._program.process_of(self._cluster.ranks[rank])
+
+        def kill() -> None:
+            if not process.is_dead and not self._has_ended():
+                self._crash(rank, back_s)
+
+        async def end() -> None:
+            kill()
+
+        process.end = process.end or end
+        if rank not in self._program.returned and send_sigterm(process):
+            self._later(GRACE_S, kill)
+        else:
+            kill()
+
+    def note_return(self, rank: int) -> None:
+        """Let the store end soon, if the rank that has returned hosts it."""
+        process = self._program.process_of(self._cluster.ranks[rank])
+
+        def exit_process() -> None:
+            if not process.is_dead and not self._has_ended():
+                self.recovery.store_ended = (
+                    f"The store ended at {format_duration(self._cluster.loop.now)}, because rank "
+                    f"{rank}, which hosted it, had returned."
+                )
+                self._end_hosted_store()
+
+        if rank == self._program.shared.store_owner:
+            self._later(_EXIT_S, exit_process)
+
+    def _end_hosted_store(self) -> None:
+        """End a store that a rank has opened with `is_master=True`, until a rank does so again."""
+
+        async def reopen() -> None:
+            self._program.shared.reopen_store = None
+            self._cluster.restart_store()
+
+        self._program.shared.reopen_store = reopen
+        if self._cluster.is_store_up:
+            self._cluster.crash_store()
 
     def _has_ended(self) -> bool:
         cluster = self._cluster
         return cluster.done == cluster.spec.nranks or cluster.outcome.trouble is not None
 
     def _ranks_of(self, fault: Outage | RankCrash | HostDead) -> range:
+        hosts = self._cluster.spec.host_map
         if isinstance(fault, HostDead):
-            return self._cluster.spec.host_map.ranks_of(fault.host)
-        return range(0) if fault.rank is None else range(fault.rank, fault.rank + 1)
+            return hosts.ranks_of(fault.host)
+        if fault.rank is None:
+            return range(0)
+        if fault.what == "dead":
+            return hosts.ranks_of(hosts.host_of(fault.rank))
+        return range(fault.rank, fault.rank + 1)
 
     def _note(self, fault: Fault, location: str | None) -> None:
         what = f"host {fault.host} died" if isinstance(fault, HostDead) else fault.describe()
@@ -125,7 +209,11 @@ class ProgramFaults:
             StruckFault(fault=str(fault), what=what, at_s=now_s, location=location)
         )
 
-    def _crash(self, rank: int, back_s: float | None) -> None:
+    def _crash(self, rank: int, back_s: float | None, is_silent: bool = False) -> None:
+        if rank == self._program.shared.store_owner:
+            self._end_hosted_store()
+        if not is_silent:
+            close_sockets(self._program.process_of(self._cluster.ranks[rank]))
         self._down.add(rank)
         self._program.crash(self._cluster.ranks[rank])
         self._end_rank(self._cluster.ranks[rank], back_s is not None)

@@ -166,7 +166,19 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
     """Run the simulation, and return its result together with what it cost this machine."""
     resolved, spec = simulator.resolved, simulator.spec
     start_s, cpu_before_s = time.monotonic(), cpu_s()
-    outcome = simulator.run()
+    warnings: list[RunWarning] = []
+    if spec.private_files:
+        from emucoll.harness.runtime.simulation import program_files
+
+        with (
+            program_files.folder_for_layers() as (workspace, folder),
+            program_files.patch_files(),
+            program_files.using_files(folder) as simulator.files,
+        ):
+            outcome = simulator.run()
+        warnings = workspace.warnings
+    else:
+        outcome = simulator.run()
     simulation = Simulation(
         seconds=time.monotonic() - start_s,
         cpu_s=cpu_s() - cpu_before_s,
@@ -178,7 +190,7 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
         environment=msgspec.structs.replace(read_environment("virtual"), loop="virtual"),
         controller_cpu_s=0.0,
         kernel_socket_bytes=None,
-        warnings=[],
+        warnings=warnings,
         charges=simulator.charges,
     )
     return finish_run(

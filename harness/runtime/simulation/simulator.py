@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, nullcontext, redirect_stdout, suppress
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
@@ -71,6 +71,9 @@ from emucoll.sim.sleep import sleep_until
 from emucoll.sim.store_link import supports
 from emucoll.trace import IDLE
 
+if TYPE_CHECKING:
+    from emucoll.harness.runtime.simulation.program_files import ProgramFiles
+
 MAX_STUCK_KEYS = 8
 """The largest number of the store's unset keys that a failed run reports."""
 _SHORTEST_TOTAL_S = 1e-12
@@ -91,6 +94,7 @@ class VirtualRun(SimulatedCluster):
         self._job: Job | None = None
         self._program: ProgramRanks | None = None
         self.program_faults: ProgramFaults | None = None
+        self.files: ProgramFiles | None = None
         self._cleanup = ExitStack()
         self.on_output: Callable[[str], None] = lambda line: None
         """Gets each line that the ranks of a user's program print."""
@@ -175,7 +179,8 @@ class VirtualRun(SimulatedCluster):
         assert self._program is not None
         if self.outcome.trouble is None:
             missed = [fault for waiting in faults.waiting_for_calls.values() for fault in waiting]
-            rejection = judge_returns(self._program.returned, self.spec.invariant, missed)
+            with nullcontext() if self.files is None else self.files.shown_outside_of_ranks():
+                rejection = judge_returns(self._program.returned, self.spec.invariant, missed)
             if rejection is not None:
                 self.fail(rejection)
         faults.conclude()
@@ -187,7 +192,7 @@ class VirtualRun(SimulatedCluster):
     def watches_calls(self) -> bool:
         """Return whether a program's calls and results are needed, for faults or an invariant."""
         has_faults = any(isinstance(fault, STOPPING_FAULTS) for fault in self.spec.inject)
-        return has_faults or self.spec.invariant is not None
+        return has_faults or self.spec.invariant is not None or self.spec.private_files
 
     def _prepare_program(self, job: Job) -> None:
         """Patch this process for the user's code, if the ranks run any, until the end."""
@@ -252,6 +257,8 @@ class VirtualRun(SimulatedCluster):
         if (task := self._tasks.get(rank.slot)) is not None:
             task.cancel()
         rank.phase, rank.peer = self.trace.phase(CRASHED), None
+        if self.files is not None:
+            self.files.release_locks()
         has_returned = bool(self.totals[rank.slot])
         if comes_back and has_returned:
             self.totals[rank.slot] = 0.0
@@ -289,6 +296,8 @@ class VirtualRun(SimulatedCluster):
             self.rank_failed(rank, error)
             return
         self._count_finished(rank)
+        if self.program_faults is not None:
+            self.program_faults.note_return(rank.rank)
 
     def _count_finished(self, rank: Rank) -> None:
         # A total of 0 would mean that the rank has not finished.

@@ -25,12 +25,12 @@ from emucoll.harness.report.progress import last_step
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE
 from emucoll.harness.runtime.processes.compiled_loops import load_engine
 from emucoll.harness.runtime.processes.helper import log_tail
 from emucoll.harness.runtime.processes.signals import postpone_signals
 from emucoll.harness.runtime.script.import_cache import CACHE_VARIABLE
-from emucoll.harness.runtime.script.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.tcp.driver_choice import runs_engine_here
 from emucoll.harness.scaling.check.core_swapping import (
     LONG_INTERVAL_S,

@@ -284,6 +284,13 @@ RUN_OPTIONS: OptionGroups = {
             only_in="virtual",
         ),
         Option(
+            "--private-files",
+            "Discard what the program changes in your files, as `ft fuzz` does. A fault at a "
+            "change to a file implies this.",
+            only_in="virtual",
+            rare=True,
+        ),
+        Option(
             "--charge-cpu/--no-charge-cpu",
             "Advance virtual time by the CPU time that your program uses. This can reveal races, "
             "but the results then vary from run to run. Default: off.",

@@ -6,34 +6,50 @@ import random
 import shlex
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple, get_args
 
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE, WRONG
-from emucoll.harness.formatting import as_sentence, format_duration, pluralize, printable
-from emucoll.harness.reflow import Reflowable, fit_command
+from emucoll.harness.exit_codes import USAGE
+from emucoll.harness.formatting import as_sentence, format_duration, pluralize
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.resilience.ft.known_violations import (
+    KnownViolations,
+    SearchInterrupted,
+    identify,
+    refusal,
+)
+from emucoll.harness.resilience.ft.program_search.faults import FaultChooser
+from emucoll.harness.resilience.ft.program_search.gaps import gaps_in_code, gaps_in_faults
 from emucoll.harness.resilience.ft.program_search.trial import Outcome, Point, Trial, run_trial
 from emucoll.harness.resilience.ft.schema import FuzzResult, ProgramSearch, Violation
-from emucoll.harness.resilience.ft.search_spec import SearchSpec, check_search, format_command
+from emucoll.harness.resilience.ft.search_spec import (
+    STORE_FAULTS,
+    FaultKind,
+    SearchSpec,
+    check_search,
+    format_command,
+)
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.failures import failure_result
-from emucoll.harness.results.schema import RunError, RunFailed, RunWarning
+from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.runtime.failure.recovery import (
     KEEP_STATE_LOCAL,
     PROGRAMS_FAILURES,
     describe_shared_globals,
 )
 from emucoll.harness.runtime.processes.pool import ProcessPool
-from emucoll.harness.spec.faults import Outage, RankOutage, StoreOutage
+from emucoll.harness.runtime.simulation.program_faults import GRACE_S
+from emucoll.harness.runtime.simulation.program_files import folder_for_layers
+from emucoll.harness.spec.faults import Outage
 from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.program import ProgramWorkload
 from emucoll.harness.spec.run import Spec
 from emucoll.loading import own_search_path
 from emucoll.programs.modules import root_of
+from emucoll.programs.usage import Usage
+from emucoll.source_files import loaded_files
 
 Schedule = tuple[Outage, ...]
 _BATCH = 256
@@ -55,63 +71,61 @@ def search(spec: SearchSpec, progress: Progress) -> tuple[FuzzResult, int]:
     RunFailed for a program that cannot be searched.
     """
     check_search(spec)
+    known = KnownViolations(spec.accept, spec.compare)
+    job = _job_without_faults(spec)
     # Two processes have different seeds for their hashes, which shows a program that depends on it.
-    with ProcessPool(max(2, len(os.sched_getaffinity(0)))) as pool:
-        searching = _Search(spec, pool, progress)
-        try:
-            return searching.run()
-        except KeyboardInterrupt:
-            for command in searching.failing_commands():
-                progress.note(_note_on_failure(command))
-            raise
-
-
-def _note_on_failure(command: str) -> Reflowable:
-    """Return a note whose command can be pasted even where a terminal wraps it."""
-    label, command = "this schedule had failed: ", printable(command)
-    return Reflowable(
-        lambda width: "\n".join(fit_command(command, width, label)) if width else label + command
-    )
+    processes = max(2, len(os.sched_getaffinity(0)))
+    with folder_for_layers() as (workspace, folder), ProcessPool(processes) as pool:
+        result, exit_code = _Search(spec, job, pool, folder, progress).run(known)
+    result.warnings[:0] = workspace.warnings
+    return result, exit_code
 
 
 class _Search:
-    def __init__(self, spec: SearchSpec, pool: ProcessPool, progress: Progress) -> None:
-        self._spec, self._pool, self._progress = spec, pool, progress
+    def __init__(
+        self, spec: SearchSpec, job: Spec, pool: ProcessPool, folder: str, progress: Progress
+    ) -> None:
+        self._spec, self._job, self._pool = spec, job, pool
+        self._folder, self._progress = folder, progress
         self._began_s = time.monotonic()
-        self._job = _job_without_faults(spec)
         self._search_path = own_search_path()
         self._baseline = Outcome()
         self._max_cpu_s = _MAX_BASELINE_CPU_S
         self._tried: dict[Schedule, Outcome] = {}
         self._violations: dict[object, list[_Tried]] = {}
         self._undecided: list[_Tried] = []
-        self._planned = 0
+        self._singles: dict[Point, list[Schedule]] = {}
+        self._planned = self._timed_out = 0
+        self._usage = Usage()
+        self._entered: set[tuple[str, int]] = set()
 
-    def run(self) -> tuple[FuzzResult, int]:
+    def run(self, known: KnownViolations) -> tuple[FuzzResult, int]:
         self._progress.step("searching", 0.0, "running without faults", time_left_s=None)
         self._baseline = baseline = self._run_without_faults()
         self._max_cpu_s = max(_MIN_TRIAL_CPU_S, _TRIAL_CPU_FACTOR * baseline.cpu_s)
+        self._faults = FaultChooser(self._spec, self._job.host_map, baseline)
         # If time runs out, each line should have been tried once rather than one of them often.
-        points = sorted(baseline.points, key=lambda point: point.nth)
-        singles = {point: [(fault,) for fault in self._faults_at(point)] for point in points}
-        singles = {point: schedules for point, schedules in singles.items() if schedules}
-        if not singles:
+        for point in sorted(baseline.points, key=lambda point: point.nth):
+            if faults := list(self._faults.at(point)):
+                self._singles[point] = [(fault,) for fault in faults]
+        if not self._singles:
+            hint = ". SIGTERM needs a handler" if "term" in self._spec.faults else ""
             raise UsageError(
                 f"program {self._spec.program}: it makes no call before which one of these faults "
-                "could strike"
+                f"could strike{hint}"
             )
-        self._planned = sum(map(len, singles.values())) + self._spec.seeds
-        self._try([schedule for schedules in singles.values() for schedule in schedules])
+        singles = [schedule for schedules in self._singles.values() for schedule in schedules]
+        self._planned = len(singles) + self._spec.seeds
         rng, triples = random.Random(self._spec.first_seed), self._spec.seeds // 3
-        self._try(self._extend(1, self._spec.seeds - triples, rng))
-        self._try(self._extend(2, triples, rng))
-        decided = self._tried.keys() - {tried.schedule for tried in self._undecided}
-        covered = sum(decided.issuperset(schedules) for schedules in singles.values())
-        return self._conclude(len(singles), covered)
-
-    def failing_commands(self) -> list[str]:
-        """Return a command for each kind of violation that has been found so far."""
-        return [self._command(same_kind[0].schedule) for same_kind in self._violations.values()]
+        try:
+            self._try(singles)
+            self._try(self._extend(1, self._spec.seeds - triples, rng))
+            self._try(self._extend(2, triples, rng))
+            return self._conclude(known)
+        except KeyboardInterrupt:
+            found = [self._describe(same[0], same) for same in self._violations.values()]
+            result, _ = known.judge(self._result(found, self._undecided_warnings()), None)
+            raise SearchInterrupted(result) from None
 
     # -- running schedules
 
@@ -120,16 +134,22 @@ class _Search:
         # After each fault, the job may have to begin again.
         expected_s = self._baseline.ended_s * (1 + len(schedule))
         expected_s += sum(fault.back_s or 0.0 for fault in schedule)
+        expected_s += sum(GRACE_S for fault in schedule if fault.what == "term")
         if expected_s > deadline_s / 2:  # the faults alone must not make the job look hung
             deadline_s += math.ceil(expected_s)
         return replace(self._job, inject=schedule, deadline_s=deadline_s)
 
     def _command(self, schedule: Schedule) -> str:
-        return _python_path_for(self._spec.program) + format_command(self._run_spec(schedule))
+        # Without a fault, a run needs this option also to end a store together with its host.
+        is_private = self._usage.changes_files or bool(self._usage.exit_handlers) or not schedule
+        run = replace(self._run_spec(schedule), private_files=is_private)
+        return _python_path_for(self._spec.program) + format_command(run)
 
     def _trial(self, schedule: Schedule) -> Trial:
         spec = self._run_spec(schedule)
-        return Trial(spec=spec, search_path=self._search_path, max_cpu_s=self._max_cpu_s)
+        return Trial(
+            spec=spec, search_path=self._search_path, folder=self._folder, max_cpu_s=self._max_cpu_s
+        )
 
     def _simulate(self, trials: Sequence[Trial], pool: ProcessPool | None = None) -> list[Outcome]:
         outcomes = (pool or self._pool).map(run_trial, trials, lambda *_: None)
@@ -139,12 +159,13 @@ class _Search:
         """Return the run without faults. Raises RunFailed if it is no basis for a search."""
         trial = self._trial(())
         outcomes = []
-        # The first runs alone, since two at a time could collide, as over a file.
+        # The first runs alone, since two at a time could collide, as over a port.
         for count in (1, 2, 2):
             outcomes += self._simulate([trial] * count)
+            self._note_coverage(outcomes[-1])
             if error := _why_not_searchable(outcomes, self._spec.program):
                 command = f"To see this run, use `{self._command(())}`."
-                raise _refusal(replace(error, next=f"{error.next or ''} {command}".strip()))
+                raise refusal(replace(error, next=f"{error.next or ''} {command}".strip()))
         return outcomes[-1]
 
     def _try(self, schedules: Sequence[Schedule]) -> None:
@@ -168,36 +189,26 @@ class _Search:
             detail += f", {pluralize(len(self._violations), 'kind')} of violation found"
         self._progress.step("searching", min(1.0, max(used, done / self._planned)), detail, None)
 
+    def _note_coverage(self, outcome: Outcome) -> None:
+        self._usage.update(outcome.usage)
+        self._entered |= outcome.entered
+        outcome.entered = set()  # thousands of outcomes are kept
+
     def _add(self, tried: _Tried) -> None:
         self._tried[tried.schedule] = outcome = tried.outcome
+        self._note_coverage(outcome)
         error = _mistake_of(outcome)
         if error is not None:
             command = f"To see this run, use `{self._command(tried.schedule)}`."
-            raise _refusal(replace(error, next=f"{error.next} {command}"))
-        if (kind := _kind_of(outcome)) is not None:
+            raise refusal(replace(error, next=f"{error.next} {command}"))
+        if self._faults.has_forced_timeout(*tried):
+            self._timed_out += 1
+        elif (kind := _kind_of(outcome)) is not None:
             self._violations.setdefault(kind, []).append(tried)
         elif outcome.error is not None or outcome.stopped_at is not None:
             self._undecided.append(tried)
 
     # -- choosing schedules
-
-    def _faults_at(self, point: Point, earlier: Schedule = ()) -> Iterator[Outage]:
-        """Yield the faults that may strike before a call, after the `earlier` ones."""
-        spec, (rank, call, nth) = self._spec, point
-        crashes = sum(fault.back_s is None for fault in earlier)
-        # A crash of this rank would take the store along, which few programs are meant to survive.
-        owns_store = rank == self._baseline.store_owner
-        if "crash" in spec.faults and crashes < spec.allowed_crashes and not owns_store:
-            yield RankOutage(rank=rank, what="crash", call=call, nth=nth)
-        for back_s in spec.back_s:
-            if "pause" in spec.faults:
-                yield RankOutage(rank=rank, what="pause", call=call, nth=nth, back_s=back_s)
-            if ("store-restart" if owns_store else "restart") in spec.faults:
-                yield RankOutage(rank=rank, what="crash", call=call, nth=nth, back_s=back_s)
-            if "store-pause" in spec.faults:
-                yield StoreOutage(caller=rank, what="pause", call=call, nth=nth, back_s=back_s)
-            if "store-restart" in spec.faults and self._baseline.store_owner is None:
-                yield StoreOutage(caller=rank, what="crash", call=call, nth=nth, back_s=back_s)
 
     def _extend(self, length: int, count: int, rng: random.Random) -> list[Schedule]:
         """Return up to `count` schedules that add a fault to one of `length` that has passed."""
@@ -211,7 +222,7 @@ class _Search:
         # A small program has fewer schedules than were asked for, so the attempts are limited.
         for _ in range(4 * min(count, most)):
             schedule, outcome = rng.choice(passed)
-            if faults := list(self._faults_at(rng.choice(outcome.points), schedule)):
+            if faults := list(self._faults.at(rng.choice(outcome.points), schedule)):
                 schedules[*schedule, rng.choice(faults)] = None
             if len(schedules) == count:
                 break
@@ -241,22 +252,28 @@ class _Search:
                 [replace(self._trial(schedule), preloads=False)], new_process
             )
             if outcome.error is not None and _kind_of(outcome) == _kind_of(found):
-                return Violation(
-                    what=outcome.error.what,
-                    seed=self._spec.first_seed,
-                    faults=len(schedule),
-                    command=self._command(schedule),
-                    schedules=len(same_kind),
-                    calls=_calls_of_single_faults(same_kind),
-                    error=outcome.error,
-                    recovery=outcome.recovery,
-                )
+                return self._describe(_Tried(schedule, outcome), same_kind)
         return None
 
-    def _conclude(self, points: int, covered: int) -> tuple[FuzzResult, int]:
+    def _describe(self, example: _Tried, same_kind: list[_Tried]) -> Violation:
+        schedule, outcome = example
+        assert outcome.error is not None
+        return Violation(
+            id=_kind_of(outcome),
+            what=outcome.error.what,
+            seed=self._spec.first_seed,
+            faults=len(schedule),
+            command=self._command(schedule),
+            schedules=len(same_kind),
+            calls=_calls_of_single_faults(same_kind),
+            error=outcome.error,
+            recovery=outcome.recovery,
+        )
+
+    def _conclude(self, known: KnownViolations) -> tuple[FuzzResult, int]:
         was_cut_short = time.monotonic() > self._began_s + self._spec.budget_s
         self._progress.step("searching", 1.0, "replaying what was found", time_left_s=None)
-        violations, doubts = [], []
+        violations, warnings = [], []
         with ProcessPool(1) as new_process:
             for same_kind in sorted(self._violations.values(), key=len, reverse=True):
                 if (violation := self._confirm(same_kind, new_process)) is not None:
@@ -266,52 +283,60 @@ class _Search:
                     text = (
                         f"The program is not deterministic, since `{command}` did not fail again."
                     )
-                    doubts.append(RunWarning(code="not-deterministic", text=text))
-        if self._undecided:
-            doubts.append(self._describe_undecided())
-        warnings = list(doubts)
+                    warnings.append(RunWarning(code="not-deterministic", text=text))
+        warnings += self._undecided_warnings()
+        is_complete = not warnings and self._covered_points() == len(self._singles)
         if was_cut_short:
             text = (
                 f"The budget of {format_duration(self._spec.budget_s)} ended the search after "
                 f"{pluralize(len(self._tried), 'schedule')}. Raise --budget, or use fewer ranks."
             )
             warnings.append(RunWarning(code="budget", text=text))
-        violated = sum(violation.schedules or 0 for violation in violations)
-        error, exit_code = None, OK
-        if violations:
-            what = f"{violated:,} of {pluralize(len(self._tried), 'schedule')} of faults failed"
-            error, exit_code = RunError(code=ErrorCode.INVARIANT_VIOLATED, what=what), WRONG
-        elif doubts or covered < points:
-            what = "no violation was found, but the search is incomplete"
-            error = RunError(code=ErrorCode.UNDECIDED, what=what, cause=warnings[0].text)
-            exit_code = UNDECIDED
-        lengths = Counter(map(len, self._tried))
-        result = FuzzResult(
+        why_incomplete = None if is_complete else warnings[0].text
+        return known.judge(self._result(violations, warnings), why_incomplete)
+
+    def _covered_points(self) -> int:
+        decided = self._tried.keys() - {tried.schedule for tried in self._undecided}
+        return sum(decided.issuperset(schedules) for schedules in self._singles.values())
+
+    def _result(self, violations: list[Violation], warnings: list[RunWarning]) -> FuzzResult:
+        lengths, baseline = Counter(map(len, self._tried)), self._baseline
+        kinds = {self._faults.kind_of(fault) for schedule in self._tried for fault in schedule}
+        search = ProgramSearch(
+            spec=self._spec,
+            points=len(self._singles),
+            covered_points=self._covered_points(),
+            singles=lengths[1],
+            pairs=lengths[2],
+            triples=lengths[3],
+            undecided=len(self._undecided),
+            store_owner=baseline.store_owner,
+            cpu_s=sum(outcome.cpu_s for outcome in self._tried.values()),
+            tried_faults=[kind for kind in get_args(FaultKind) if kind in kinds],
+            long_pauses_s=self._faults.long_pauses_s,
+            timed_out=self._timed_out,
+            uses_store=baseline.uses_store,
+            uses_streams=baseline.uses_streams,
+            only_server=baseline.only_server,
+        )
+        module = self._spec.program.partition(":")[0]
+        in_code = gaps_in_code(self._usage, self._entered, loaded_files([module]).get(module))
+        return FuzzResult(
             kind="simulated",
             environment=read_environment("virtual"),
             seed=self._spec.first_seed,
-            ok=error is None,
+            ok=False,
             warnings=warnings,
-            error=error,
             schedules=len(self._tried),
             violations=violations,
-            violated=violated,
             seconds=time.monotonic() - self._began_s,
-            search=ProgramSearch(
-                spec=self._spec,
-                points=points,
-                covered_points=covered,
-                singles=lengths[1],
-                pairs=lengths[2],
-                triples=lengths[3],
-                undecided=len(self._undecided),
-                store_owner=self._baseline.store_owner,
-                cpu_s=sum(outcome.cpu_s for outcome in self._tried.values()),
-            ),
+            search=search,
+            not_checked=[*in_code, *gaps_in_faults(search, self._usage)],
         )
-        return result, exit_code
 
-    def _describe_undecided(self) -> RunWarning:
+    def _undecided_warnings(self) -> list[RunWarning]:
+        if not self._undecided:
+            return []
         schedule, outcome = self._undecided[0]
         if outcome.error is None:
             reason = f"{_describe_stop(outcome)} If that is a hang, a shorter --deadline shows it."
@@ -321,7 +346,7 @@ class _Search:
             f"emucoll could not judge {pluralize(len(self._undecided), 'schedule')}. The first is "
             f"`{self._command(schedule)}`. {reason}"
         )
-        return RunWarning(code="undecided-schedules", text=text)
+        return [RunWarning(code="undecided-schedules", text=text)]
 
 
 def _job_without_faults(spec: SearchSpec) -> Spec:
@@ -329,7 +354,7 @@ def _job_without_faults(spec: SearchSpec) -> Spec:
     shared = ("program", "nranks", "invariant", "cluster", "ranks_per_host", "start_skew")
     fields = {name: getattr(spec, name) for name in (*shared, "deadline_s")}
     job = complete_spec({**fields, "world": "virtual"})
-    is_about_store = any(kind.startswith("store-") for kind in spec.faults)
+    is_about_store = not STORE_FAULTS.isdisjoint(spec.faults)
     if is_about_store and ProgramWorkload(job).load_program().is_async:
         raise UsageError(f"--faults: {spec.program} is a coroutine, which gets no store")
     return job
@@ -348,10 +373,6 @@ def _python_path_for(program: str) -> str:
 def _calls_of_single_faults(same_kind: list[_Tried]) -> list[str]:
     calls = (schedule[0].call for schedule, _ in same_kind if len(schedule) == 1)
     return [call for call in dict.fromkeys(calls) if call is not None]
-
-
-def _refusal(error: RunError) -> RunFailed:
-    return RunFailed(replace(failure_result(error.what, exit_code=USAGE), error=error))
 
 
 def _describe_stop(outcome: Outcome) -> str:
@@ -394,24 +415,16 @@ def _why_not_searchable(outcomes: Sequence[Outcome], program: str) -> RunError |
             what=f"{program} is not deterministic, so no schedule could be replayed",
             evidence="Two runs without faults made different calls, or made them in another order.",
             cause="The program depends on something that emucoll does not seed or reset, such as "
-            "os.urandom, uuid4, the order of a set of strings, or a file from an earlier run.",
+            "os.urandom, uuid4, the order of a set of strings, or a file from a subprocess.",
             next="Take random numbers from the module `random`, sort sets, and keep state in the "
             "store.",
         )
     return None
 
 
-def _kind_of(outcome: Outcome) -> object:
+def _kind_of(outcome: Outcome) -> str | None:
     """Return what violations with the same cause are likely to share; None for no violation."""
     error = outcome.error
     if error is None or error.code not in PROGRAMS_FAILURES:
         return None
-    frames = [line for line in error.traceback if line.lstrip().startswith("File ")]
-    exception = (
-        (error.evidence or "").partition(":")[0] if frames and error.rank is not None else ""
-    )
-    # After a timeout or a hang, the cause is where the other ranks are. Their functions are
-    # compared, since a rank that polls is now at one line of its loop, and now at another.
-    places = error.stacks.places if error.stacks else []
-    functions = frozenset((place.file, place.function) for place in places)
-    return error.code, exception, tuple(frames[-1:]), functions
+    return identify(error)

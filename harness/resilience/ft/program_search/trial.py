@@ -26,20 +26,24 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from emucoll.errors import Deadlock, HarnessError
+from emucoll.harness.resilience.ft.program_search.gaps import blocks_to_mark
 from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.schema import RunError
+from emucoll.harness.runtime.block_marks import mark_blocks_at_import
 from emucoll.harness.runtime.failure.errors import explain_failure
+from emucoll.harness.runtime.layer.layer import remove_tree
 from emucoll.harness.runtime.simulation.call_history import Call
 from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
+from emucoll.harness.runtime.simulation.program_files import patch_files, using_files
 from emucoll.harness.runtime.simulation.run import prepare
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.spec.faults import name_call
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.loading import find_invariant, look_in
-from emucoll.programs.calls import users_line
+from emucoll.programs.calls import LocalCall, users_line
 from emucoll.programs.emulation import keep_emulating
+from emucoll.programs.usage import Usage
 from emucoll.source_files import is_own_file, loaded_files
 
 _PR_SET_PDEATHSIG = 1
@@ -54,6 +58,10 @@ class Point(NamedTuple):
     rank: int
     call: str
     nth: int
+    operation: str
+    is_local: bool
+    """True for a change to a file, and for a sleep."""
+    handles_sigterm: bool
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +70,8 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     spec: Spec
     search_path: list[str]
     """The folders in which the user's modules are looked for."""
+    folder: str
+    """Where the layers of files are."""
     max_cpu_s: float
     not_after: float = float("inf")
     """The time on the monotonic clock after which the trial is skipped."""
@@ -82,6 +92,12 @@ class Outcome(msgspec.Struct, kw_only=True):
     points: list[Point] = []
     """Without faults, all calls that are no idle polls. Else a sample of those after the faults."""
     store_owner: int | None = None
+    uses_store: bool = False
+    uses_streams: bool = False
+    only_server: int | None = None
+    usage: Usage = msgspec.field(default_factory=Usage)
+    entered: set[tuple[str, int]] = set()
+    """The marked blocks of the user's code that have run."""
     digest: str = ""
     """A hash of the order of the calls."""
     cpu_s: float = 0.0
@@ -94,6 +110,7 @@ def run_trial(trial: Trial) -> Outcome | None:
     if monotonic() > trial.not_after:
         return None
     look_in(os.getcwd(), *trial.search_path)
+    _entered_blocks()
     resolved, setting = _prepare(msgspec.structs.replace(trial.spec, inject=(), deadline_s=1.0))
     reading, writing = os.pipe()
     if (pid := os.fork()) == 0:
@@ -104,6 +121,7 @@ def run_trial(trial: Trial) -> Outcome | None:
         # A subprocess of the program may hold the pipe open, so this must not wait for its end.
         reply = pipe.readline()
     _, status = os.waitpid(pid, 0)
+    remove_tree(f"{trial.folder}/{pid}")
     if not reply:
         code = os.waitstatus_to_exitcode(status)
         ending = (
@@ -120,10 +138,17 @@ def run_trial(trial: Trial) -> Outcome | None:
 
 
 @cache
+def _entered_blocks() -> set[tuple[str, int]]:
+    """The first call has to come before the program is imported."""
+    return mark_blocks_at_import(blocks_to_mark)
+
+
+@cache
 def _prepare(spec: Spec) -> tuple[Resolved, Setting]:
     prepared = prepare(spec)
     if spec.invariant is not None:
         find_invariant(spec.invariant)
+    patch_files()  # for as long as this process lives
     _preload(str(spec.program), [])
     return prepared
 
@@ -155,7 +180,8 @@ class _TrialRun(VirtualRun):
             _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
             signal.signal(signal.SIGPROF, self._stop)
             signal.setitimer(signal.ITIMER_PROF, trial.max_cpu_s)
-            self.run()
+            with using_files(f"{trial.folder}/{os.getpid()}") as self.files:
+                self.run()
         except BaseException:
             traceback.print_exc()
         _exit(1)
@@ -192,7 +218,17 @@ class _TrialRun(VirtualRun):
         assert self._program is not None and self.outcome.recovery is not None
         calls = self._calls()
         order = repr([(call.rank, call.site.line, call.site.operation) for call in calls])
+        remote = [call for call in calls if not isinstance(call.site, LocalCall)]
+        with_streams = {call.rank for call in remote if call.site.operation in ("read", "write")}
+        # A connection to the store is shown without an address.
+        connects = (call for call in remote if call.site.operation == "connect" and call.arguments)
+        servers = with_streams - {call.rank for call in connects}
         outcome = Outcome(
+            uses_store=any(call.site.requests for call in remote),
+            uses_streams=bool(with_streams),
+            only_server=servers.pop() if len(servers) == 1 else None,
+            usage=self._program.shared.usage,
+            entered=_entered_blocks(),
             recovery=self.outcome.recovery,
             store_owner=self._program.shared.store_owner,
             digest=hashlib.blake2b(order.encode(), digest_size=8).hexdigest(),
@@ -204,7 +240,17 @@ class _TrialRun(VirtualRun):
         self._exit_with(outcome)
 
     def _points(self, calls: list[Call]) -> list[Point]:
-        points = [Point(call.rank, name_call(call.site), call.nth) for call in calls]
+        points = [
+            Point(
+                call.rank,
+                call.name,
+                call.nth,
+                call.site.operation,
+                isinstance(call.site, LocalCall),
+                call.handles_sigterm,
+            )
+            for call in calls
+        ]
         if not self.spec.inject:
             return points
         # Lines are sampled first, so that a rare step of the recovery is as likely as a heartbeat.

@@ -14,9 +14,9 @@ import torch.distributed as dist
 
 from emucoll.harness.runtime.layer.layer import TooLarge
 from emucoll.harness.runtime.layer.names import has_checkpoint_name
+from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.script.lines import OWN_FOLDERS, is_worth_naming
 from emucoll.harness.runtime.script.messages import Failed, Frame, Stack, Trust
-from emucoll.harness.runtime.script.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.script.rank import backends, cuda, cuda_memory, generators, tensors
 from emucoll.harness.runtime.script.rank.environment import OBSERVER
 from emucoll.harness.runtime.script.rank.file_calls import absolute

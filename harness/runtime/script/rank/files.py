@@ -19,6 +19,7 @@ from emucoll.harness.runtime.layer import interception
 from emucoll.harness.runtime.layer.checkpoints import RealFiles, read_written
 from emucoll.harness.runtime.layer.layer import Kind, Layer
 from emucoll.harness.runtime.layer.names import NUMBER, is_hidden, without_numbers
+from emucoll.harness.runtime.layer.places import named_paths
 from emucoll.harness.runtime.script.last_call import is_last_call
 from emucoll.harness.runtime.script.lines import is_users_own, is_worth_naming
 from emucoll.harness.runtime.script.messages import (
@@ -31,10 +32,10 @@ from emucoll.harness.runtime.script.messages import (
     StoreRequest,
     Trust,
 )
-from emucoll.harness.runtime.script.places import named_paths
 from emucoll.harness.runtime.script.rank.absent_files import AbsentFiles
 from emucoll.harness.runtime.script.rank.frames import STACKS, current_stack
 from emucoll.harness.runtime.script.rank.link import LINK
+from emucoll.harness.runtime.script.rank.saves import RecordingLayer
 from emucoll.source_files import installed_path
 
 Place = Literal["shared", "local", "system"]
@@ -52,6 +53,8 @@ class RankFiles:
     """The one instance is `FILES`. All paths are absolute."""
 
     layer: Layer
+    saves: RecordingLayer | None = None
+    """The same layer, in a run of `ft fuzz`."""
     absent: AbsentFiles
     real_files: Callable[[], RealFiles]
 
@@ -79,12 +82,16 @@ class RankFiles:
     def install_layer(self) -> None:
         """Give this process, and the ranks that it forks, the layer of the job."""
         spec = LINK.job.layer
-        self.layer = Layer(spec.folder, spec.below, spec.direct)
+        if LINK.job.save_log is not None:
+            self.saves = RecordingLayer(spec, LINK.job.save_log)
+        self.layer = self.saves or Layer(spec.folder, spec.below, spec.direct)
         self.absent = AbsentFiles(self.layer)
         self.real_files = partial(RealFiles, read_written(spec.home), os.getcwd())
-        interception.install(
-            self.layer, lambda new: self.real_files().is_far_from_checkpoints(new), spec.mark
-        )
+        interception.install(self.layer, self._may_really_create, spec.mark)
+
+    def _may_really_create(self, folder: str) -> bool:
+        """In a search, what native code writes into a real folder would outlast its run."""
+        return self.saves is None and self.real_files().is_far_from_checkpoints(folder)
 
     def has_private_files(self) -> bool:
         """Return whether the script sees other files than native code does."""

@@ -133,6 +133,8 @@ def _execute(stop_at: Breakpoint | None) -> None:
             raise
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
+    if FILES.saves is not None:
+        FILES.saves.record("end")
 
 
 def _exit(status: int) -> NoReturn:

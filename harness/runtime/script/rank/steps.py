@@ -11,7 +11,10 @@ from statistics import median_low
 from typing import Any, NamedTuple
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from emucoll.harness.runtime.script.messages import Stack, Steps
 from emucoll.harness.runtime.script.rank.files import FILES
@@ -85,11 +88,15 @@ class _Steps:
         if self.has_gradients:
             self.has_gradients = False
             self._optimizer.add()
+            if FILES.saves is not None:
+                FILES.saves.record("step", hashes=FILES.saves.hashes)
 
     def note_pass(self, loop: str) -> None:
         self._first_loop = self._first_loop or loop
         if loop == self._first_loop:
             self._loop.add()
+            if FILES.saves is not None and LINK.is_rank:
+                FILES.saves.record("pass")
 
     def summarize(self) -> Steps | None:
         """Return None if the script has not run several steps."""
@@ -112,4 +119,6 @@ def install(_replacements: Replacements) -> None:
 
     torch.autograd.backward = note_backward
     register_optimizer_step_post_hook(STEPS.note_optimizer)
+    if FILES.saves is not None:
+        register_optimizer_step_pre_hook(FILES.saves.hash_state)
     setattr(builtins, PASS, STEPS.note_pass)

@@ -1,23 +1,15 @@
-"""Finds the branches of the user's code that depend on the size or the rank, and that never ran.
-
-A trace function would slow a large simulation too much. So its process compiles the user's modules
-with one more statement in each such branch, which notes that the branch has run.
-"""
+"""Finds the branches of the user's code that depend on the size or the rank, and that never ran."""
 
 import ast
-import builtins
 import linecache
 from collections.abc import Iterable, Set
-from importlib.machinery import SourceFileLoader
-from types import CodeType
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
+from emucoll.harness.runtime.block_marks import Block, first_line
 from emucoll.harness.runtime.conditions import ORDERINGS, SIZE_OR_RANK, Dependence
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.source_files import is_own_file
 
-Block: TypeAlias = list[ast.stmt]
-_ENTERED = "__emucoll_entered__"
 _MAX_CONDITION = 80
 
 
@@ -72,44 +64,11 @@ def _blocks_in(statement: ast.stmt) -> list[Block]:
     return list(filter(None, blocks))
 
 
-def _first_index(block: Block) -> int:
-    """Return the index of a block's first statement that is executed. A docstring is not."""
-    for index, statement in enumerate(block):
-        is_constant = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
-        if not is_constant and not isinstance(statement, ast.Global | ast.Nonlocal):
-            return index
-    return len(block) - 1
-
-
-def _first_line(block: Block) -> int:
-    return block[_first_index(block)].lineno
-
-
-def mark_blocks_at_import() -> set[tuple[str, int]]:
-    """Change how this process imports the user's own modules. The returned set gets the file and
-    the first line of each branch that runs, and of the blocks around such branches.
-    """
-    entered: set[tuple[str, int]] = set()
-    setattr(builtins, _ENTERED, entered)
-    get_code = SourceFileLoader.get_code
-
-    def get_marked_code(loader: SourceFileLoader, name: str) -> CodeType | None:
-        file = loader.get_filename(name)
-        if not is_own_file(file):
-            return get_code(loader, name)
-        tree = ast.parse(loader.get_data(file), file)
-        branches = find_branches(tree)
-        blocks = [block for branch in branches for block in (branch.block, branch.outer) if block]
-        for block in {id(block): block for block in blocks}.values():
-            index = _first_index(block)
-            mark = ast.parse(f"{_ENTERED}.add({(file, block[index].lineno)!r})").body[0]
-            for node in ast.walk(mark):
-                ast.copy_location(node, block[index])
-            block.insert(index, mark)
-        return loader.source_to_code(tree, file)  # through which a check follows changed lines
-
-    SourceFileLoader.get_code = get_marked_code  # type: ignore[assignment, method-assign]
-    return entered
+def blocks_to_mark(tree: ast.Module) -> list[Block]:
+    """Return the branches of a module, and the blocks around them."""
+    return [
+        block for branch in find_branches(tree) for block in (branch.block, branch.outer) if block
+    ]
 
 
 def branches_not_run(executed: Set[tuple[str, int]]) -> Iterable[tuple[str, Branch]]:
@@ -122,8 +81,8 @@ def branches_not_run(executed: Set[tuple[str, int]]) -> Iterable[tuple[str, Bran
         except (SyntaxError, ValueError):  # the file has changed since it was imported
             continue
         for branch in find_branches(tree):
-            is_reached = branch.outer is not None and (file, _first_line(branch.outer)) in executed
-            if is_reached and (file, _first_line(branch.block)) not in executed:
+            is_reached = branch.outer is not None and (file, first_line(branch.outer)) in executed
+            if is_reached and (file, first_line(branch.block)) not in executed:
                 yield file, branch
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.runtime.script.places import direct_paths
+from emucoll.harness.runtime.layer.places import direct_paths
 
 
 @pytest.mark.parametrize(

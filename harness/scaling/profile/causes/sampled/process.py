@@ -19,11 +19,12 @@ import psutil
 
 from emucoll.errors import ErrorCode, HarnessError, UsageError
 from emucoll.harness.results.schema import RunError
+from emucoll.harness.runtime.block_marks import mark_blocks_at_import
 from emucoll.harness.runtime.library.limits import free_memory
 from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.processes.helper import Helper, init_helper
 from emucoll.harness.runtime.processes.usage import read_process_cpu_s
-from emucoll.harness.scaling.profile.causes.branches import mark_blocks_at_import
+from emucoll.harness.scaling.profile.causes.branches import blocks_to_mark
 from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Observation,
     Request,
@@ -181,7 +182,7 @@ def _serve() -> NoReturn:
     exit_at_once = os._exit
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     look_in(os.getcwd(), *request.search_path)
-    entered_blocks = mark_blocks_at_import()
+    entered_blocks = mark_blocks_at_import(blocks_to_mark)
     _limit_memory(request.max_bytes)
     memory_limits = resource.getrlimit(resource.RLIMIT_DATA)
 

@@ -1,0 +1,179 @@
+"""Records a rank's steps and files for `ft fuzz --script`. This must not call the functions of
+`os`, which lead back into the layer.
+"""
+
+import ctypes
+import hashlib
+import posix
+import stat
+import sys
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from io import FileIO
+from itertools import takewhile
+from traceback import walk_stack
+from typing import Any
+
+import msgspec
+import torch
+
+from emucoll.harness.runtime.layer.observed import ObservedLayer
+from emucoll.harness.runtime.layer.view import Entry, visible_path
+from emucoll.harness.runtime.script.lines import describe_caller, name_place
+from emucoll.harness.runtime.script.messages import LayerSpec, Sleep, Trust
+from emucoll.harness.runtime.script.rank.frames import NotEmulated, current_stack
+from emucoll.harness.runtime.script.rank.link import LINK
+from emucoll.harness.runtime.script.save_log import EVENTS_FILE, MAX_BYTES, Event, Node, SaveLogSpec
+from emucoll.source_files import is_users_file
+
+_HEAD_START_S = 5.0
+"""How long another rank waits for rank 0 at most, which may be spinning until a file appears."""
+_SMALL_BYTES = 1 << 16
+"""A file of this size can be rewritten within one tick of the clock that stamps it. A step changes
+all of a tensor, so this much of it is also enough to tell two steps apart.
+"""
+_TESTS = frozenset(("exists", "lexists", "isfile", "isdir", "islink", "is_file", "is_dir"))
+
+
+class RecordingLayer(ObservedLayer):
+    """The layer of a run of a search."""
+
+    def __init__(self, layer: LayerSpec, log: SaveLogSpec) -> None:
+        super().__init__(self._record_change, layer.folder, layer.below, layer.direct)
+        self._log = log
+        self.hashes: dict[str, str] = {}
+        self._copies: dict[tuple[int, int, int], str] = {}
+        self._copied_bytes = 0
+        self._read: set[str] = set()
+
+    def _write(self, kind: Any, **fields: Any) -> None:
+        rank = getattr(LINK, "rank", 0)  # the fork server has none while it imports
+        event = Event(kind=kind, rank=rank, **fields)
+        with FileIO(f"{self._log.folder}/{EVENTS_FILE}", "a") as file:
+            file.write(msgspec.json.encode(event) + b"\n")
+
+    def record(self, kind: str, **fields: Any) -> None:
+        """Record an event together with the present files."""
+        if not self._log.copies_files:
+            self._write(kind, **fields)
+            return
+        line = describe_caller(current_stack())
+        place = name_place(line)
+        with self.locked():
+            tree = dict(self._walk(self.tree))
+            self._write(kind, location=line["location"], place=place, tree=tree, **fields)
+
+    @contextmanager
+    def _record_change(self, operation: str, *paths: str) -> Iterator[None]:
+        if not self._log.copies_files:
+            yield
+            return
+        _let_rank_0_go_first()
+        self.record("before", operation=operation, path=paths[-1])
+        yield
+        self.record("after", operation=operation, path=paths[-1])
+
+    def _walk(self, folder: str) -> Iterator[tuple[str, Node]]:
+        for name in sorted(posix.listdir(folder)):
+            location = f"{folder}/{name}"
+            with suppress(FileNotFoundError):  # native code has just renamed it
+                status = posix.lstat(location)
+                content, size = "", 0
+                if stat.S_ISLNK(status.st_mode):
+                    content = posix.readlink(location)
+                elif stat.S_ISREG(status.st_mode):
+                    content, size = self._copy(location, status), status.st_size
+                node = Node(status.st_mode, content, size, status.st_mtime_ns, status.st_ino)
+                yield visible_path(location), node
+                if stat.S_ISDIR(status.st_mode):
+                    yield from self._walk(location)
+
+    def _copy(self, location: str, status: posix.stat_result) -> str:
+        """Keep the present content of a file, and return the name of that copy."""
+        version = status.st_ino, status.st_size, status.st_mtime_ns
+        if status.st_size > _SMALL_BYTES and version in self._copies:
+            return self._copies[version]
+        if self._copied_bytes + status.st_size > MAX_BYTES:
+            self._write("too-large", path=visible_path(location))
+            raise NotEmulated("The script saves too much for a search.")
+        with FileIO(location) as file:
+            content = file.readall()
+        name = self._copies[version] = hashlib.sha256(content).hexdigest()
+        with suppress(FileExistsError), FileIO(f"{self._log.folder}/{name}", "x") as copy:
+            self._copied_bytes += len(content)
+            rest = memoryview(content)
+            while rest:
+                rest = rest[copy.write(rest) :]
+        return name
+
+    def require(self, path: str, follows: bool = True) -> Entry:
+        """Also note the files of the crashed job whose content or size a restart looks at."""
+        entry = super().require(path, follows)
+        if self._is_unread(entry) and not _only_tests_existence():
+            self._note_read(entry)
+        return entry
+
+    def open(self, path: str, flags: int, mode: int = 0o777) -> int:
+        """Also note the files whose content a restart takes over."""
+        if not flags & posix.O_TRUNC and self._is_unread(entry := self.now.find(path)):
+            self._note_read(entry, "append" if flags & posix.O_WRONLY else "read")
+        return super().open(path, flags, mode)
+
+    def _is_unread(self, entry: Entry) -> bool:
+        is_left = not self._log.copies_files and entry.location.startswith(self.before.trees[0])
+        return is_left and stat.S_ISREG(entry.mode) and entry.location not in self._read
+
+    def _note_read(self, entry: Entry, operation: str = "read") -> None:
+        self._read.add(entry.location)
+        self._write("read", operation=operation, path=visible_path(entry.location))
+
+    def hash_state(self, optimizer: Any, *_arguments: object) -> None:
+        """Set `hashes` to the state with which an optimizer is about to step."""
+        weights = [weight for group in optimizer.param_groups for weight in group["params"]]
+        states = (optimizer.state.get(weight, {}) for weight in weights)
+        parts = {
+            "weights": weights,
+            "optimizer state": [state[key] for state in states for key in sorted(state, key=str)],
+            "learning rate": [group.get("lr") for group in optimizer.param_groups],
+        }
+        self.hashes = {name: _hash(values) for name, values in parts.items()}
+
+
+def _let_rank_0_go_first() -> None:
+    """Rank 0 usually declares a checkpoint complete. Its head start shows if it does not wait for
+    the other ranks, and makes the order of the changes repeatable.
+    """
+    if LINK.is_rank and LINK.rank > 0 and threading.current_thread() is threading.main_thread():
+        sleep = Sleep(
+            stack=current_stack(),
+            trust=Trust.EXACT,
+            seconds=_HEAD_START_S,
+            is_polling=False,
+            has_helpers=False,
+        )
+        LINK.ask(sleep)
+
+
+def _only_tests_existence() -> bool:
+    codes = (frame.f_code for frame, _ in walk_stack(sys._getframe()))
+    below_script = takewhile(lambda code: not is_users_file(code.co_filename), codes)
+    return any(code.co_name in _TESTS for code in below_script)
+
+
+def _hash(values: Iterable[Any]) -> str:
+    """Hash numbers and tensors. Their memory is read directly, so the emulation sees no read."""
+    digest = hashlib.sha256()
+    base = torch._C.TensorBase
+    with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
+        for value in values:
+            local = getattr(value, "_local_tensor", value)
+            if isinstance(local, int | float):
+                digest.update(repr(local).encode())
+            elif isinstance(local, base):
+                with suppress(RuntimeError):  # a sparse or wrapped tensor has no plain memory
+                    dense = base.contiguous(base.detach(local))
+                    if base.untyped_storage(dense).nbytes() and base.data_ptr(dense):
+                        size = min(dense.nbytes, _SMALL_BYTES)
+                        digest.update(ctypes.string_at(base.data_ptr(dense), size))
+    return digest.hexdigest()[:16]

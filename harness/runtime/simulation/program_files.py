@@ -1,0 +1,320 @@
+"""Gives the ranks of a program a private layer of files, in which each change is a call before
+which a fault can strike.
+
+A script has a process of its own, so its layer replaces Python's functions for good. These ranks
+share a process with emucoll, so the replacements act only within ranks, and can be undone.
+"""
+
+import atexit
+import errno
+import fcntl
+import io
+import os
+import posix
+import secrets
+import subprocess
+import sys
+import tempfile
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from importlib.machinery import SourceFileLoader
+from io import FileIO
+from traceback import walk_stack
+from types import ModuleType
+from typing import Any
+
+from emucoll.harness.runtime.layer import interception
+from emucoll.harness.runtime.layer.layer import Layer, TooLarge
+from emucoll.harness.runtime.layer.observed import HALF_WRITE, WRITE, ObservedLayer
+from emucoll.harness.runtime.layer.places import direct_paths
+from emucoll.harness.runtime.layer.view import visible_path
+from emucoll.harness.runtime.layer.workspace import Workspace, discarded_files, shorten
+from emucoll.programs.calls import LocalCall, users_line
+from emucoll.programs.clocks import pause
+from emucoll.programs.green import current_thread, handle_signal
+from emucoll.programs.patching import Patches, Redirect
+from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
+from emucoll.programs.termination import exit_handlers
+from emucoll.programs.usage import calling_line
+from emucoll.source_files import is_own_file
+
+_SHARED_BY_RANKS = ("logging", "importlib")
+"""These modules hold locks that all ranks share, so a rank must not stop within them."""
+_FIRST_WRITES = 8
+"""Of the later writes to an open file, only the 16th, the 32nd and so on are points. A checkpoint
+has thousands, between which a crash leaves the same kind of damage.
+"""
+_LOCK_POLL_S = 0.1
+_real_flock = fcntl.flock
+_active: "ProgramFiles | None" = None
+
+
+def _calling_process() -> EmulatedProcess | None:
+    """Return the running rank, if a fault may stop it here."""
+    process = CURRENT.get()
+    if process is None or current_thread() is None:
+        return None
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
+    return None if any(name.partition(".")[0] in _SHARED_BY_RANKS for name in modules) else process
+
+
+@contextmanager
+def _point(operation: str, *paths: str) -> Iterator[None]:
+    """Enclose a change to a file, before which a fault can strike."""
+    if (rank := CURRENT.get()) is not None:
+        rank.shared.usage.changes_files = True
+    on_end = None
+    if (process := _calling_process()) is not None:
+        on_end = process.observe_call(LocalCall(*users_line(), operation), *map(shorten, paths))
+        handle_signal(process)
+    try:
+        yield
+    except TooLarge as error:
+        raise NotEmulated("this change to a large file", str(error.strerror)) from None
+    except OSError as error:
+        if on_end is not None:
+            on_end(error)
+        raise
+    if on_end is not None:
+        on_end(None)
+
+
+class _Writer:
+    """Takes the place of the method `write` of a file, below Python's buffers."""
+
+    def __init__(self, descriptor: int, path: str, owner: EmulatedProcess) -> None:
+        self._descriptor, self._path, self._owner = descriptor, path, owner
+        self._writes = 0
+
+    def __call__(self, data: Any) -> int:
+        content = bytes(memoryview(data))
+        if self._owner.is_dead:  # Python has freed a file whose buffer went with its process
+            return len(content)
+        self._writes += 1
+        is_point = self._writes <= _FIRST_WRITES or self._writes.bit_count() == 1
+        if not is_point or CURRENT.get() is not self._owner:
+            return posix.write(self._descriptor, content)
+        middle = len(content) // 2
+        with _point(WRITE, self._path):
+            written = posix.write(self._descriptor, content[: middle or None])
+        if middle:
+            # Other writers cannot get between the halves, since only a crash strikes here.
+            with _point(HALF_WRITE, self._path):
+                written += posix.write(self._descriptor, content[written:])
+        return written
+
+
+class ProgramFiles:
+    """The files of one run. A method that gets an `original` function replaces that function."""
+
+    def __init__(self, folder: str) -> None:
+        """`folder` is an empty one in a workspace."""
+        tempfile.gettempdir()  # its test of the folder must be a real one
+        direct = direct_paths([os.getcwd()], folder, mark=secrets.token_hex(8))
+        self._layer: Layer = ObservedLayer(_point, folder, None, direct)
+        self._layer.create()
+        self._calls = interception.Calls(self._layer)
+        self._functions_of_os = interception.functions_of_os(self._calls)
+        self._lock_holders: dict[int, EmulatedProcess] = {}
+        self.serves_invariant = False
+
+    @contextmanager
+    def shown_outside_of_ranks(self) -> Iterator[None]:
+        """Let an invariant see the files that the ranks have left."""
+        self.serves_invariant = True
+        try:
+            yield
+        finally:
+            self.serves_invariant = False
+
+    def call_os(self, original: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        """Call a function of `os` that takes a path."""
+        return self._functions_of_os[original.__name__](*arguments, **keywords)
+
+    def open(self, original: Any, /, file: Any, *arguments: Any, **keywords: Any) -> Any:
+        """Open a file object."""
+        # The program's own opener calls `os.open`. As a positional argument, it is the last.
+        if len(arguments) < 7 and keywords.get("opener") is None:
+            keywords["opener"] = partial(self._functions_of_os["open"], mode=0o666)
+        opened = original(file, *arguments, **keywords)
+        writer = self._writer_for(opened.fileno()) if opened.writable() else None
+        if writer is not None and (process := CURRENT.get()) is not None:
+            buffer = getattr(opened, "buffer", opened)
+            getattr(buffer, "raw", buffer).write = writer
+            exit_handlers(process).insert(0, partial(_flush, weakref.ref(opened)))
+        return opened
+
+    def _path_of(self, descriptor: int) -> str | None:
+        """Return the path of an open file, if that is in the layer."""
+        with suppress(OSError):
+            location = posix.readlink(f"/proc/self/fd/{descriptor}")
+            if location.startswith(self._layer.tree):
+                return visible_path(location)
+        return None
+
+    def _writer_for(self, descriptor: int) -> _Writer | None:
+        path, process = self._path_of(descriptor), _calling_process()
+        return None if path is None or process is None else _Writer(descriptor, path, process)
+
+    def write(self, original: Any, descriptor: int, data: Any, /) -> Any:
+        """Write to a descriptor."""
+        writer = self._writer_for(descriptor)
+        return original(descriptor, data) if writer is None else writer(data)
+
+    def send_file(self, original: Any, /, out_fd: int, *arguments: Any, **keywords: Any) -> Any:
+        """Refuse to copy within the kernel, so that `shutil` makes ordinary writes instead."""
+        if self._path_of(out_fd) and sys._getframe(2).f_globals.get("__name__") == "shutil":
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+        return original(out_fd, *arguments, **keywords)
+
+    def lock(self, original: Any, file: Any, operation: int, /, *part: int) -> None:
+        """Lock a file while other ranks go on. Only `flock` excludes ranks that share a process."""
+        process = CURRENT.get()
+        if process is None or any(part):
+            original(file, operation, *part)
+            return
+        descriptor = file if isinstance(file, int) else file.fileno()
+        while True:
+            try:
+                _real_flock(descriptor, operation | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                if operation & fcntl.LOCK_NB:
+                    raise
+            pause(process, _LOCK_POLL_S)
+        self._lock_holders[descriptor] = process
+
+    def release_locks(self) -> None:
+        """Unlock the files of dead processes, as the kernel does."""
+        for descriptor, process in list(self._lock_holders.items()):
+            if process.is_dead:
+                del self._lock_holders[descriptor]
+                with suppress(OSError):  # the process had closed it
+                    _real_flock(descriptor, fcntl.LOCK_UN)
+
+    def register_at_exit(self, _original: Any, function: Any, /, *rest: Any, **options: Any) -> Any:
+        """Keep an exit handler for its rank. At emucoll's exit, it would change the real files."""
+        process = CURRENT.get()
+        if process is not None and is_own_file(sys._getframe(2).f_code.co_filename):
+            process.shared.usage.exit_handlers.add(calling_line())
+            exit_handlers(process).append(partial(function, *rest, **options))
+        return function
+
+    def start_process(self, original: Any, /, *arguments: Any, **keywords: Any) -> None:
+        """Start a subprocess."""
+        self._calls.start_process(original, *arguments, **keywords)
+
+    def run_shell(self, _original: Any, /, command: Any) -> int:
+        """Run a command of `os.system`."""
+        if (process := CURRENT.get()) is not None:
+            process.shared.usage.subprocesses.add(calling_line())
+        return self._calls.system(command)
+
+    def open_database(self, original: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        """Connect to SQLite."""
+        return self._calls.open_database(original, *arguments, **keywords)
+
+    def save_tensors(self, original: Any, /, obj: Any, f: Any, *rest: Any, **options: Any) -> None:
+        """Do `torch.save`. Its C++ would bypass the layer, and a rank cannot stop within that."""
+        content = io.BytesIO()
+        original(obj, content, *rest, **options)
+        if hasattr(f, "write"):
+            f.write(content.getbuffer())
+            f.flush()
+            return
+        with open(f, "wb") as file:
+            file.write(content.getbuffer())
+
+    def write_natively(self, original: Any, /, data: Any, filename: Any, **options: Any) -> None:
+        """Let safetensors write a file, which it replaces in one step."""
+        posix.close(self._layer.open(os.fsdecode(filename), os.O_CREAT | os.O_TRUNC, 0o666))
+        original(data, self._layer.locate(os.fsdecode(filename)), **options)
+
+    def read_natively(self, original: Any, /, filename: Any, *rest: Any, **options: Any) -> Any:
+        """Let native code read a file."""
+        return original(self._layer.locate(os.fsdecode(filename)), *rest, **options)
+
+
+def _flush(reference: "weakref.ref[Any]") -> None:
+    file = reference()
+    if file is not None and not file.closed:
+        file.flush()
+
+
+class _FileCall(Redirect):
+    """Calls a method of the active `ProgramFiles`, if the running code is to see them."""
+
+    def __call__(self, /, *arguments: Any, **keywords: Any) -> Any:
+        if _active is None or (CURRENT.get() is None and not _active.serves_invariant):
+            return self.__wrapped__(*arguments, **keywords)
+        return self._emulated(_active, self.__wrapped__, *arguments, **keywords)
+
+
+_LIBRARIES: dict[str, dict[str, Callable[..., Any]]] = {
+    "sqlite3": {"connect": ProgramFiles.open_database},
+    "torch.serialization": {"save": ProgramFiles.save_tensors},
+    "safetensors": {
+        "serialize_file": ProgramFiles.write_natively,
+        "safe_open": ProgramFiles.read_natively,
+    },
+}
+"""The functions that reach files without Python's, by module."""
+
+
+def patch_files() -> Patches:
+    """Lead the functions for files to the active `ProgramFiles`, until the result is closed."""
+    patches = Patches()
+    methods: dict[Any, Callable[..., Any]] = {
+        **{getattr(posix, name): ProgramFiles.call_os for name in interception.NAMES_IN_OS},
+        **dict.fromkeys((io.open, FileIO), ProgramFiles.open),
+        **dict.fromkeys((fcntl.flock, fcntl.lockf), ProgramFiles.lock),
+        os.write: ProgramFiles.write,
+        os.sendfile: ProgramFiles.send_file,
+        os.system: ProgramFiles.run_shell,
+        atexit.register: ProgramFiles.register_at_exit,
+    }
+    del methods[posix.chdir]  # ranks may not call it at all
+
+    def patch_library(name: str) -> None:
+        functions = _LIBRARIES[name].items()
+        patches.rebind(_FileCall(getattr(sys.modules[name], key), new) for key, new in functions)
+
+    with patches.rebinding_together():
+        patches.rebind(_FileCall(original, method) for original, method in methods.items())
+        for name in _LIBRARIES.keys() & sys.modules.keys():
+            patch_library(name)
+    # An import writes its bytecode with this class, and renames it without the layer.
+    patches.set(sys.modules["_io"], "FileIO", FileIO)
+    start = _FileCall(subprocess.Popen.__init__, ProgramFiles.start_process)
+    patches.set(subprocess.Popen, "__init__", lambda *given, **named: start(*given, **named))
+    execute = SourceFileLoader.exec_module
+
+    def execute_and_patch(loader: SourceFileLoader, module: ModuleType) -> None:
+        execute(loader, module)
+        if loader.name in _LIBRARIES:
+            patch_library(loader.name)
+
+    patches.set(SourceFileLoader, "exec_module", execute_and_patch)
+    return patches
+
+
+@contextmanager
+def using_files(folder: str) -> Iterator[ProgramFiles]:
+    """Let the ranks that run within the block use a new layer, after `patch_files`."""
+    global _active
+    _active = ProgramFiles(folder)
+    try:
+        yield _active
+    finally:
+        _active = None
+
+
+@contextmanager
+def folder_for_layers() -> Iterator[tuple[Workspace, str]]:
+    """Yield a folder that is removed afterwards. Its workspace warns if native code has changed a
+    real checkpoint meanwhile.
+    """
+    with discarded_files() as workspace, workspace.watching([os.getcwd()]):
+        yield workspace, workspace.new_folder()
