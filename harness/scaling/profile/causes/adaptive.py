@@ -50,7 +50,8 @@ def find_additions(
     yield from overloads.values()
     for cost, load_s in model.absent.items():
         on_path = _fit_on_path(cause_of(cost), blames, {cost})
-        # The ranks may well wait for it at the target even if another cost hides it so far.
+        # A cost that is hidden so far may show at the target, so project its whole load. Use its
+        # time on the path only if that is clearly more.
         seconds = on_path if on_path.at(largest.n) > 2 * load_s.at(largest.n) else load_s
         blame = blames[largest.n].get(cause_of(cost)) or Blame.of(cost, load_s.at(largest.n))
         yield Addition(cause_of(cost), blame, seconds)
@@ -64,19 +65,20 @@ def find_additions(
 
 
 def _project_adaptive(
-    cause: Cause, blame: Blame, on_path: Curve, baseline: Baseline, target: int
+    cause: Cause, blame: Blame, path_fit: Curve, baseline: Baseline, target: int
 ) -> Curve:
     """Return the growth of polls or of a full accept queue, from their time on real paths."""
-    last_s = on_path.at(baseline.largest.n)
+    at_largest_s = path_fit.at(baseline.largest.n)
     if cause.activity == "backlog":
-        # The kernel retries at fixed times, so this time grows in steps that no curve follows.
-        return as_guess(term(last_s / baseline.largest.n, LINEAR))
+        # The kernel retries at fixed times, which makes steps that no curve fits, so guess linear.
+        return as_guess(term(at_largest_s / baseline.largest.n, LINEAR))
     if blame.chain_site is not None:
-        return fit_growth({n: on_path.at(n) for n in baseline.traces}, _POLLING_NOISE, target)
-    if not on_path.estimate(target).is_supported:
-        # It is a single pause, of which a different part is left each time.
-        return term(last_s, spread=_PAUSE_SPREAD)
-    return on_path
+        # Each link of the chain adds a random part of a pause, so fit again allowing for noise.
+        return fit_growth({n: path_fit.at(n) for n in baseline.traces}, _POLLING_NOISE, target)
+    if not path_fit.estimate(target).is_supported:
+        # No chain and no fit: this is the random rest of one pause, so take it as constant.
+        return term(at_largest_s, spread=_PAUSE_SPREAD)
+    return path_fit
 
 
 def _fit_on_path(
@@ -99,9 +101,10 @@ def _server_costs(trace: Trace) -> set[Cost]:
 
 
 def _saturates(experiments: Experiments, trace: Trace, site: Site) -> bool:
-    """Return whether a site's polls would keep their server busy at the target."""
+    """Return whether a site's polls would keep their server over half busy at the target."""
     callers = trace.loads.get(Cost("latency", site))
-    if callers is None or callers.peers < max(2, trace.n / 16):
+    min_pollers = max(2, trace.n / 16)
+    if callers is None or callers.peers < min_pollers:
         return False
     served_s = sum(trace.loads[cost].most_s for cost in _server_costs(trace) if cost.site == site)
     pauses_s = []
@@ -121,7 +124,7 @@ def _simulate_overload(experiments: Experiments, baseline: Baseline, n: int) -> 
     """
     factors = dict.fromkeys(_server_costs(baseline.largest), 1.0)
     for cost in baseline.traces[n].loads:
-        # Long sleeps would only be filled with polls, without anybody waiting for those.
+        # Long sleeps would only be filled with polls that nobody waits for, so remove the sleeps.
         if cost.kind == "sleep" and cost.site not in experiments.pauses:
             factors[cost] = 0.0
     scaling = Scaling(factors, default=n / experiments.spec.target, has_backlogs=False)
@@ -147,7 +150,7 @@ def _overloads(experiments: Experiments, baseline: Baseline) -> Iterator[Additio
         seconds = fit_growth(by_size, _POLLING_NOISE, target)
         cost = min(cost for cost in _server_costs(largest) if cost.site == site)
         load_s = largest.loads[cost].most_s
-        if not seconds.at(target):  # it takes at least one round of all ranks' polls
+        if not seconds.at(target):  # no path shows it, so assume one round of all ranks' polls
             seconds = as_guess(term(load_s / largest.calls[site] * target))
         blame = paths[max(paths)].get(cause) if paths else None
         yield Addition(cause, blame or Blame.of(cost, load_s), seconds, saturates=True)

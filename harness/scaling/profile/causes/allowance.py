@@ -72,21 +72,22 @@ def expect(
     target = spec.target
     events = fit_growth({n: trace.events for n, trace in baseline.traces.items()}, None, target)
     if spec.workload.forms_ring and spec.allgather != NO_ALLGATHER:
-        # A large AllGather is computed without events, up to a limit on its messages.
+        # A large AllGather is computed without events, up to a limit on its messages. So it
+        # counts as free below that limit, and as impossible above it.
         share_of_limit = events.at(target) / _EVENTS_PER_MESSAGE / MAX_MESSAGES
         cpu_s = math.inf if share_of_limit > 1 else 0.0
         least_cpu_s = math.inf if share_of_limit > _SURPRISE_FACTOR else 0.0
         return Expectation(cpu_s=cpu_s, least_cpu_s=least_cpu_s, is_known=False)
-    event_s = min(trace.cost_s / trace.events for trace in baseline.traces.values())
+    per_event_s = min(trace.cost_s / trace.events for trace in baseline.traces.values())
     all_events = max(events.at(target), largest.events * target / largest.n)
-    events_s = all_events * event_s / _TRACING_SLOWDOWN
+    all_events_s = all_events * per_event_s / _TRACING_SLOWDOWN
 
-    computing_s = least_s = 0.0
+    computing_s = least_computing_s = 0.0
     seconds_by_line: dict[Line, float] = {}
     for computation in computations:
         rank_s = computation.seconds.at(target)
         computing_s += rank_s * computation.ranks(target)
-        least_s += rank_s * (target if computation.is_uniform else 1)
+        least_computing_s += rank_s * (target if computation.is_uniform else 1)
         seconds_by_line |= dict.fromkeys(computation.counts, rank_s)
 
     own_bytes = least_own_bytes = 0.0
@@ -96,8 +97,8 @@ def expect(
         if allocation.is_in_all_ranks:
             least_own_bytes += size_bytes
     return Expectation(
-        cpu_s=events_s + computing_s,
-        least_cpu_s=events_s + min(least_s, computing_s),
+        cpu_s=all_events_s + computing_s,
+        least_cpu_s=all_events_s + min(least_computing_s, computing_s),
         own_bytes=own_bytes,
         least_own_bytes=least_own_bytes,
         work=_expected_calls(baseline, target) or {EVENTS: all_events},
@@ -164,6 +165,7 @@ class Allowance:
                 return self._allows_computation(foreseen_s, status.turn_s, left_s)
         if status.turn_s > self._request.long_turn_s:
             return False
+        # Beyond its granted time, a run goes on only if its pace may let it finish.
         return cpu_s <= self._granted_s() or self._time_to_finish_s() < _ERROR_FACTOR * left_s
 
     def _will_lack_memory(self) -> bool:
@@ -181,7 +183,7 @@ class Allowance:
         """Return whether one rank should go on with a computation that the small sizes know."""
         if _ERROR_FACTOR * foreseen_s - turn_s < left_s:
             return True
-        # Only an early end could still be news, as that of a loop with a limit on its length.
+        # It may not fit, but a loop with a limit on its length can end early, so try a part of it.
         if turn_s < _CONFIRMING_SHARE * min(foreseen_s, self._request.max_cpu_s):
             return True
         self.reason = (

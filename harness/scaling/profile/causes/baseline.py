@@ -91,7 +91,8 @@ def simulate_baseline(experiments: Experiments, max_size: int) -> Baseline:
     smallest fits into the budget.
     """
     given = sorted(experiments.spec.n)
-    # The experiments need small jobs. The user's code may not work at sizes that were not given.
+    # The experiments need small jobs, so add some. The user's code may not work at sizes that were
+    # not given, so start again without them after a failure.
     fractions = [given[0] // divisor for divisor in (16, 8, 4, 2)]
     smaller = [n for n in fractions if n >= _MIN_ADDED_SIZE]
     if smaller:
@@ -174,12 +175,13 @@ def simulate_uneven_sizes(experiments: Experiments, baseline: Baseline) -> list[
         if next_larger is None or experiments.was_interrupted:
             break
         experiments.report(f"simulating {n:,} ranks")
-        meter = TimeMeter({0, n - 1, n - n % ranks_per_host})
+        first_on_partial_host = n - n % ranks_per_host
+        meter = TimeMeter({0, n - 1, first_on_partial_host})
         baseline.uneven_meters.append(meter)
         try:
             with experiments.budget.paused():
-                cost_s = 2 + 4 * baseline.traces[next_larger].cost_s
-                experiments.run(n, meter=meter, cost_s=cost_s, watches_keys=True)
+                allowed_s = 2 + 4 * baseline.traces[next_larger].cost_s
+                experiments.run(n, meter=meter, cost_s=allowed_s, watches_keys=True)
             runs.append(SizeRun(n=n, outcome="finished"))
         except GivenUp as stop:
             if not experiments.was_interrupted:
@@ -200,9 +202,9 @@ def _run(experiments: Experiments, n: int, meter: TimeMeter | None) -> Trace:
     if _is_required(experiments, n):
         with experiments.budget.paused():
             return experiments.run(n, meter=meter, watches_keys=True)
-    # A prediction may be a little too low, and giving up would waste what was simulated.
-    cost_s = experiments.budget.left_s(1.4 * BUDGET_SHARE)
-    return experiments.run(n, meter=meter, cost_s=cost_s, watches_keys=True)
+    # A prediction may be a little too low, and giving up wastes the run, so allow a larger share.
+    allowed_s = experiments.budget.left_s(1.4 * BUDGET_SHARE)
+    return experiments.run(n, meter=meter, cost_s=allowed_s, watches_keys=True)
 
 
 def _simulate_size(experiments: Experiments, baseline: Baseline, n: int) -> None:
@@ -260,20 +262,21 @@ def _sites_that_poll_with(
     shorter_s = min(_SHORT_PAUSE_S, total_s / trace.calls[sleep.site] / 4)
     scaling = Scaling(fixed_s={sleep: shorter_s})
     try:
-        cost_s = 1.0 + 10 * trace.cost_s
-        calls = experiments.run(trace.n, scaling, None, cost_s, 4 * trace.events + 2000).calls
+        allowed_s = 1.0 + 10 * trace.cost_s
+        max_events = 4 * trace.events + 2000
+        calls = experiments.run(trace.n, scaling, None, allowed_s, max_events).calls
     except GivenUp as stop:
-        calls = stop.calls
+        calls = stop.calls  # fast polls may hit a limit, and the calls so far show them too
     except SimulationFailed as failure:
         if failure.is_interruption:
             raise
         return set()
-    more = {site for site, count in calls.items() if count > trace.calls[site]}
-    return more if sleep.site in more else set()
+    called_more = {site for site, count in calls.items() if count > trace.calls[site]}
+    return called_more if sleep.site in called_more else set()
 
 
 def _is_same(first: Trace, second: Trace) -> bool:
-    # A thread pool joins its threads in the order of their addresses, so its waits vary.
+    # A thread pool joins its threads in the order of their addresses, so ignore waits for locks.
     sites = (site for site in {*first.calls, *second.calls} if site.operation != "lock")
     has_same_calls = all(first.calls[site] == second.calls[site] for site in sites)
     return has_same_calls and math.isclose(first.total_s, second.total_s, rel_tol=1e-3)
@@ -289,7 +292,7 @@ def _watched_ranks(baseline: Baseline, n: int) -> set[int]:
         return set(range(n))
     ranks = dict.fromkeys((0, n - 1, n // 2 + 1))
     for rank in _special_ranks(baseline, previous):
-        # Such a rank may be fixed, or keep its distance from the end, or its place in the job.
+        # It may keep its number, its distance from the end or its fraction, so watch all three.
         ranks |= dict.fromkeys((rank, n - (previous.n - rank), rank * n // previous.n))
     return set(list(ranks)[:_MAX_WATCHED])
 
@@ -316,7 +319,7 @@ def _special_ranks(baseline: Baseline, previous: Trace) -> list[int]:
             special.append(rank)
         for use in uses[rank]:
             highest_counts[use.line] = max(highest_counts.get(use.line, 0), use.count)
-    # A rank that was not watched may still have computed most, if it is special only in large jobs.
+    # A rank may be special only in large jobs, so add an unwatched one whose CPU time stands out.
     unwatched_s = {rank: cpu_s for rank, cpu_s in previous.cpu_s.items() if rank not in uses}
     if unwatched_s:
         busiest = max(unwatched_s, key=unwatched_s.__getitem__)

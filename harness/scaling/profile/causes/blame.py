@@ -86,32 +86,36 @@ def blame_path(trace: Trace, known_chains: Set[Site] = frozenset()) -> dict[Caus
     def is_chain(site: Site, ranks: Set[int]) -> bool:
         if site in known_chains:
             return len(ranks) > 1
-        return len(ranks) >= max(min(_MIN_CHAIN_RANKS, trace.n - 1), _MIN_CHAIN_SHARE * trace.n, 3)
+        min_ranks = min(_MIN_CHAIN_RANKS, trace.n - 1)  # a tiny job has only n - 1 handovers
+        return len(ranks) >= max(min_ranks, _MIN_CHAIN_SHARE * trace.n, 3)
 
-    # A chain shows as a site through which the path enters many ranks.
+    # In a chain, each rank waits for the one before it. So find the sites at which the path passes
+    # to many different ranks.
     visits = _visits(trace.path)
-    entered: dict[Site, set[int]] = defaultdict(set)
+    ranks_waiting_at: dict[Site, set[int]] = defaultdict(set)
     for visit in visits[1:]:
-        entered[visit.entry.site].add(visit.rank)
-    chain_sites = {site for site, ranks in entered.items() if is_chain(site, ranks)}
+        ranks_waiting_at[visit.entry.site].add(visit.rank)
+    chain_sites = {site for site, ranks in ranks_waiting_at.items() if is_chain(site, ranks)}
 
+    # Add up each cause's time, and note the ranks in which it delays the next rank of a chain.
     blames: dict[Cause, Blame] = defaultdict(Blame)
-    chain_ranks: dict[tuple[Cause, Site], set[int]] = defaultdict(set)
-    for visit, following in zip(visits, [*visits[1:], None], strict=False):
-        # The last rank of a chain hands nothing on, so the rest of its work is not the chain's.
-        link = None
-        if following is not None and following.entry.site in chain_sites:
-            link = following.entry
-        for cause, call, piece in _causes(visit, link):
+    delaying_ranks: dict[tuple[Cause, Site], set[int]] = defaultdict(set)
+    for visit, next_visit in zip(visits, [*visits[1:], None], strict=False):
+        # A visit is part of a chain only if the next rank waits for it at one of those sites.
+        chain_wait = None
+        if next_visit is not None and next_visit.entry.site in chain_sites:
+            chain_wait = next_visit.entry
+        for cause, call, piece in _causes(visit, chain_wait):
             blame = blames[cause]
             assert piece.call is not None
             blame.costs_s[Cost(piece.kind, piece.call.site)] += piece.seconds
             blame.stacks_s[call.callers] += piece.seconds
-            if link is not None and piece.call.rank == visit.rank:
-                chain_ranks[cause, link.site].add(visit.rank)
-            if following is not None and blame.waiting_site is None:
-                blame.waiting_site = following.entry.site
-    for (cause, site), ranks in chain_ranks.items():
+            if chain_wait is not None and piece.call.rank == visit.rank:
+                delaying_ranks[cause, chain_wait.site].add(visit.rank)
+            if next_visit is not None and blame.waiting_site is None:
+                blame.waiting_site = next_visit.entry.site
+    # A cause that does so in many ranks is one that the ranks go through one after another.
+    for (cause, site), ranks in delaying_ranks.items():
         if is_chain(site, ranks):
             blames[cause].chain_site = site
     return dict(sorted(blames.items(), key=lambda item: -item[1].seconds))
@@ -125,16 +129,16 @@ def _visits(path: Sequence[Piece]) -> list[_Visit]:
             continue
         if not visits or visits[-1].rank != waiter.rank:
             visits.append(_Visit(waiter.rank, waiter, []))
-        # A rank that polls is reached in its pause, but it is the next call that waits.
+        # A rank that polls is reached in its pause, so the call after that becomes the entry.
         elif [earlier.kind for earlier in visits[-1].pieces[:2]] == ["sleep"]:
             visits[-1] = visits[-1]._replace(entry=waiter)
         visits[-1].pieces.append(piece)
     return visits
 
 
-def _causes(visit: _Visit, link: Call | None) -> Iterator[tuple[Cause, Call, Piece]]:
-    """Yield the pieces of a visit, each with its cause and the call that stands for that. `link`
-    is the call in which the next rank of a chain waits for this one.
+def _causes(visit: _Visit, chain_wait: Call | None) -> Iterator[tuple[Cause, Call, Piece]]:
+    """Yield the pieces of a visit, each with its cause and the call that stands for that.
+    `chain_wait` is the call in which the next rank of a chain waits for this one.
     """
     messages = Counter(
         piece.call.site for piece in visit.pieces if piece.call and piece.kind == "latency"
@@ -142,14 +146,14 @@ def _causes(visit: _Visit, link: Call | None) -> Iterator[tuple[Cause, Call, Pie
     for piece in visit.pieces:
         if (call := piece.call) is None or piece.seconds <= 0:
             continue
-        # The few messages of a hop are harmless by themselves. What makes them add up is the wait.
+        # The few messages of a hop add up only because of the chain, so blame the chain's wait.
         is_hop = (
             piece.kind in ("latency", "cpu", "store-cpu")
             and call.rank == visit.rank
             and messages[call.site] <= _MAX_MESSAGES_OF_HOP
         )
-        if link is not None and is_hop:
-            yield Cause(link.site, "chain"), link, piece
+        if chain_wait is not None and is_hop:
+            yield Cause(chain_wait.site, "chain"), chain_wait, piece
         else:
             yield cause_of(Cost(piece.kind, call.site)), call, piece
 

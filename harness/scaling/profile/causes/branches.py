@@ -43,16 +43,16 @@ def find_branches(tree: ast.Module) -> list[Branch]:
     def visit(block: Block, outer: Block | None) -> None:
         for index, statement in enumerate(block):
             if isinstance(statement, ast.If) and dependence.holds_for(statement.test):
-                leaves = isinstance(statement.body[-1], ast.Return | ast.Continue | ast.Break)
-                if leaves and not statement.orelse:
+                exits_early = isinstance(statement.body[-1], ast.Return | ast.Continue | ast.Break)
+                if exits_early and not statement.orelse:
                     statement.orelse = block[index + 1 :]
                     del block[index + 1 :]
                 branches.append(Branch(statement.test, statement.body, outer, is_else=False))
                 if statement.orelse:
                     branches.append(Branch(statement.test, statement.orelse, outer, is_else=True))
-            is_entered = isinstance(statement, ast.If | ast.FunctionDef | ast.AsyncFunctionDef)
+            becomes_outer = isinstance(statement, ast.If | ast.FunctionDef | ast.AsyncFunctionDef)
             for inner in _blocks_in(statement):
-                visit(inner, inner if is_entered else outer)
+                visit(inner, inner if becomes_outer else outer)
 
     visit(tree.body, None)
     return branches

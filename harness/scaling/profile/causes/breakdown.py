@@ -125,13 +125,13 @@ def _find_hidden(
     `impacts` and `total_s` are those before the removal.
     """
     shares = {impact.cause: impact.blame.seconds / (total_s or 1.0) for impact in impacts}
-    gains = {}
+    gained_shares = {}
     for cause, blame in path.items():
         if cause.site != removed.cause.site:
-            gains[cause] = blame.seconds / total_s - shares.get(cause, 0.0)
-    if not gains or max(gains.values()) < _MIN_HIDDEN_SHARE * shares[removed.cause]:
+            gained_shares[cause] = blame.seconds / total_s - shares.get(cause, 0.0)
+    if not gained_shares or max(gained_shares.values()) < _MIN_HIDDEN_SHARE * shares[removed.cause]:
         return None
-    return max(gains, key=gains.__getitem__)
+    return max(gained_shares, key=gained_shares.__getitem__)
 
 
 class Estimator:
@@ -157,13 +157,13 @@ class Estimator:
         breakdown.blames = self._blames
         return breakdown
 
-    def _simulate(self, n: int, without: frozenset[Cost], cost_s: float) -> Trace | None:
+    def _simulate(self, n: int, without: frozenset[Cost], allowed_s: float) -> Trace | None:
         """Simulate a real size with its computation, and without some costs."""
         if not without and not self._computations:
             return self._baseline.traces[n]
         charged = [self._computations[cost] for cost in self._computations if cost not in without]
         meter = ChargingMeter(charges_at(charged, n)) if charged else None
-        return self._experiments.attempt(n, self._scaling_without(without), meter, cost_s)
+        return self._experiments.attempt(n, self._scaling_without(without), meter, allowed_s)
 
     def _scaling_without(self, removed: frozenset[Cost]) -> Scaling:
         """Return the scaling that removes some costs. Polls keep their round trips."""
@@ -172,11 +172,11 @@ class Estimator:
         for cost in removed:
             is_poll = cost.site in self._baseline.elastic
             if is_poll and cost.kind == "sleep":
-                # The remedy is a wait, which sends nothing.
+                # The remedy is a wait, which sends nothing, so remove the polls' load as well.
                 factors |= {poll: 0.0 for poll in polls if poll.kind not in ("latency", "sleep")}
                 factors[cost] = _PAUSE_FACTOR
             elif cost.kind == "backlog" or (is_poll and cost.kind == "latency"):
-                del factors[cost]
+                del factors[cost]  # a round trip stays, and `has_backlogs` removes a backlog
         return Scaling(factors, has_backlogs=all(cost.kind != "backlog" for cost in removed))
 
     def _simulate_target(self) -> Breakdown | None:
@@ -185,7 +185,7 @@ class Estimator:
         if n not in self._baseline.traces or uncounted_computation(experiments, self._baseline):
             return None
         allowed_s = experiments.budget.left_s(0.9) / _RUNS_AT_TARGET
-        if self._expected_s(n) > allowed_s:
+        if self._simulation_cost_s(n) > allowed_s:
             return None
         experiments.report(f"simulating {n:,} ranks without each cost")
         if (trace := self._simulate(n, frozenset(), allowed_s)) is None:
@@ -194,10 +194,10 @@ class Estimator:
         for cause, blame in self._blame(trace).items():
             growth = self._growth_on_path(cause, blame)
             time = Estimate.exactly(blame.seconds)
-            if cause.activity == "computation":  # it is charged as it was timed
+            if cause.activity == "computation":  # its time was fitted, so keep the fit's error
                 time = growth.estimate(n).scaled_to(blame.seconds)._replace(is_supported=True)
             impacts.append(Impact(cause, blame, time, growth))
-        self._remove_each(
+        self._measure_savings(
             impacts,
             trace,
             lambda without: self._simulate(n, without, self._allowed_s(n)),
@@ -220,9 +220,11 @@ class Estimator:
         loads = {n: trace.loads[cost] for n, trace in traces.items() if cost in trace.loads}
         is_serial = blame.chain_site is not None
         seconds = {n: load.total_s if is_serial else load.most_s for n, load in loads.items()}
-        # Other costs hide a varying part of it on the path, so its load shows the growth better.
+        # Other costs hide a varying part of it on the path, so fit its load. Use the path only if
+        # the load does not explain the time: the cost recurs, or it adapts to the other costs.
         recurs = blame.costs_s[cost] > 1.5 * seconds.get(self._target, 0.0)
-        if recurs or cost.site in self._baseline.elastic or cost.kind == "backlog":
+        is_adaptive = cost.site in self._baseline.elastic or cost.kind == "backlog"
+        if recurs or is_adaptive:
             seconds = {n: path.get(cause, Blame()).seconds for n, path in self._blames.items()}
         return fit_growth(seconds, None, self._target)
 
@@ -233,7 +235,8 @@ class Estimator:
         additions = list(find_additions(experiments, baseline, model, self._blames))
         if (uncounted := uncounted_computation(experiments, baseline)) is not None:
             cost, seconds = uncounted
-            additions.append(Addition(Cause(cost.site, "computation"), Blame.of(cost, 1), seconds))
+            blame = Blame.of(cost, seconds=1)  # a placeholder: the curve has the time
+            additions.append(Addition(Cause(cost.site, "computation"), blame, seconds))
         experiments.report(f"simulating a scale model of {self._target:,} ranks")
         trace = model.simulate()
         blames = self._standalone_blames(model) if trace is None else self._blame(trace)
@@ -242,13 +245,13 @@ class Estimator:
             if any(seconds for cost, seconds in blame.costs_s.items() if cost in model.growths):
                 impacts.append(self._impact_in_model(model, cause, blame))
         impacts.sort(key=lambda impact: -impact.seconds)
-        if trace is None:
+        if trace is None:  # no removal can be simulated, so assume that each saves its own time
             for impact in impacts:
                 impact.saves_s = impact.seconds
         else:
-            self._remove_each(impacts, trace, model.simulate, model.seconds_at_target)
+            self._measure_savings(impacts, trace, model.simulate, model.seconds_at_target)
         for addition in additions:
-            self._add(impacts, addition)
+            self._merge_addition(impacts, addition)
         total_s = sum(impact.seconds for impact in impacts)
         if trace is None:
             return Breakdown(impacts, total_s, is_complete=False)
@@ -279,15 +282,17 @@ class Estimator:
                 # The time is as uncertain as the growth by which the cost was scaled.
                 projected = model.growths[cost].path_s.estimate(self._target)
                 times[cost] = projected.scaled_to(model_s / model.time_scale)
-        main = model.growths[max(times, key=lambda cost: times[cost].value)]
-        # The model may be too small for a chain of a few ranks to stand out on its path.
-        if blame.chain_site is None and main.recurrence.order >= LINEAR:
+        main_growth = model.growths[max(times, key=lambda cost: times[cost].value)]
+        # The model may be too small for a chain of a few ranks to stand out on its path. So a cost
+        # that recurs linearly counts as a chain, at the site where the next rank waits for it.
+        if blame.chain_site is None and main_growth.recurrence.order >= LINEAR:
             in_largest = self._blames[self._baseline.largest.n].get(cause, blame)
             blame.chain_site = in_largest.waiting_site or blame.waiting_site
-        blame.is_in_groups = main.recurrence.at(self._target) < self._target / 16
-        return Impact(cause, blame, add_up(times.values()).times(_MODEL_ERROR), main.path_s)
+        # With more than 16 ranks for each link of the chain, the links are called groups.
+        blame.is_in_groups = main_growth.recurrence.at(self._target) < self._target / 16
+        return Impact(cause, blame, add_up(times.values()).times(_MODEL_ERROR), main_growth.path_s)
 
-    def _add(self, impacts: list[Impact], addition: Addition) -> None:
+    def _merge_addition(self, impacts: list[Impact], addition: Addition) -> None:
         cause, blame, curve, saturates = addition
         time = curve.estimate(self._target).times(_MODEL_ERROR)
         added = Impact(cause, blame, time, curve, saturates, saves_s=time.value)
@@ -300,25 +305,26 @@ class Estimator:
                 return
         impacts.append(added)
 
-    def _remove_each(
+    def _measure_savings(
         self,
         impacts: Sequence[Impact],
         whole: Trace,
         simulate: Callable[[frozenset[Cost]], Trace | None],
-        total_s: Callable[[Trace], float],
+        duration_of: Callable[[Trace], float],
     ) -> None:
-        """Find what removing each of the largest causes saves. `impacts` are by their time."""
-        whole_s = total_s(whole)
+        """Find what removing each of the largest causes saves. `impacts` has them first."""
+        whole_s = duration_of(whole)
         for impact in impacts[:MAX_REMOVED]:
             # A cause saves at most its own time, so those that cannot come first are optional.
             can_lead = impact.seconds > max(other.weight for other in impacts)
             is_cheap = whole.cost_s < _CHEAP_S
-            if impact.seconds < MIN_FINDING_SHARE * whole_s or not (can_lead or is_cheap):
+            is_negligible = impact.seconds < MIN_FINDING_SHARE * whole_s
+            if is_negligible or not (can_lead or is_cheap):
                 break
             costs = costs_of(impact.cause, impact.blame, self._costs)
             if (without := simulate(costs)) is None:
                 continue
-            impact.saves_s = max(0.0, whole_s - total_s(without))
+            impact.saves_s = max(0.0, whole_s - duration_of(without))
 
             # If another cause takes its place, only removing both shows what can be saved.
             blames = self._blame(without)
@@ -328,13 +334,13 @@ class Estimator:
             neither = simulate(costs | costs_of(hidden, blames[hidden], self._costs))
             if neither is None:
                 continue
-            both_s = whole_s - total_s(neither)
-            if both_s > 2 * impact.saves_s:
-                impact.hidden, impact.saves_with_hidden_s = hidden, both_s
+            both_save_s = whole_s - duration_of(neither)
+            if both_save_s > 2 * impact.saves_s:
+                impact.hidden, impact.saves_with_hidden_s = hidden, both_save_s
         if impacts and impacts[0].saves_s is None:  # its time is then all that is known
             impacts[0].saves_s = impacts[0].seconds
 
-    def _expected_s(self, n: int) -> float:
+    def _simulation_cost_s(self, n: int) -> float:
         """Return about how long it takes to simulate a size with its computation."""
         return self._baseline.traces[n].cost_s + _CHARGED_LINE_S * sum(
             computation.lines_in_all_ranks(n) for computation in self._computations.values()
@@ -342,7 +348,7 @@ class Estimator:
 
     def _allowed_s(self, n: int) -> float:
         """Return when an experiment at a real size is given up. A removal can add polls."""
-        return min(self._experiments.budget.left_s(0.9), max(1.0, 2.5 * self._expected_s(n)))
+        return min(self._experiments.budget.left_s(0.9), max(1.0, 2.5 * self._simulation_cost_s(n)))
 
     def prove(self, impact: Impact) -> None:
         """Simulate the largest size that the time allows, with and without the cause."""
@@ -350,10 +356,10 @@ class Estimator:
         costs = costs_of(impact.cause, impact.blame, self._costs)
         if not costs or impact.experiment is not None:
             return
-        runs = 2 if self._computations else 1
+        runs = 2 if self._computations else 1  # else the baseline has the run with the cause
         for n in reversed(self._baseline.traces):
             left_s = min(experiments.budget.left_s(0.85), _PROOF_SHARE * experiments.budget.total_s)
-            if runs * self._expected_s(n) > left_s and n > min(self._baseline.traces):
+            if runs * self._simulation_cost_s(n) > left_s and n > min(self._baseline.traces):
                 continue
             experiments.report(f"simulating {n:,} ranks without the bottleneck")
             whole = self._simulate(n, frozenset(), self._allowed_s(n))
@@ -361,6 +367,7 @@ class Estimator:
             if whole is not None and without is not None:
                 impact.experiment = Experiment(n=n, with_s=whole.total_s, without_s=without.total_s)
                 on_path_s = self._blame(whole).get(impact.cause, Blame()).seconds
-                expected_s = on_path_s * (impact.saves_s or 0.0) / impact.seconds
-                impact.is_confirmed = whole.total_s - without.total_s > expected_s / 2 > 0
+                expected_saving_s = on_path_s * (impact.saves_s or 0.0) / impact.seconds
+                saved_s = whole.total_s - without.total_s
+                impact.is_confirmed = expected_saving_s > 0 and saved_s > expected_saving_s / 2
                 return

@@ -26,7 +26,9 @@ one after another, their messages would take longer.
 _MIN_LINE_S = 25e-9
 """The least that CPython takes for a line. The meter's delay is too uncertain to measure less."""
 _HEAVY_S = 2e-6
-"""The time of one execution from which on a line does measurable work of its own, mostly in C."""
+"""The time of one execution from which on a line does measurable work of its own, mostly in C.
+Such a line is called heavy, and any other cheap.
+"""
 _CLEAR_LINE_S = 100e-6
 """A line's total time from which on cold caches cannot imitate growth. In recorded runs, they added
 up to 55 µs to a line that ran once.
@@ -53,6 +55,7 @@ _MAX_UNTRACED_S = 2.0
 _MAX_TIMINGS, _TIMING_SHARE = 5, 0.05
 """How often lines are timed without the meter, and the share of the budget for that."""
 _LONG_LOOP, _MAX_DELAY_FACTOR = 500, 4.0
+"""The executions that make a loop long, and the most that a run may lengthen the meter's delay."""
 
 
 class _Observation(NamedTuple):
@@ -73,8 +76,8 @@ class _Observation(NamedTuple):
         return self.use.amount / self.use.count
 
 
-class _Speed(NamedTuple):
-    """The factor by which simple lines take longer than the meter has estimated at size `n`."""
+class _Calibration(NamedTuple):
+    """The factor by which cheap lines take longer than the meter has estimated at size `n`."""
 
     n: int
     factor: float
@@ -139,26 +142,26 @@ def find_computations(experiments: Experiments, baseline: Baseline) -> list[Comp
         for line, observation in _observe(meter, _delay_in_run_s(meter, delay_s)).items():
             by_line[line][n] = observation
     largest = max(meters)
-    by_line = {line: sizes for line, sizes in by_line.items() if largest in sizes}
+    by_line = {line: by_size for line, by_size in by_line.items() if largest in by_size}
     _measure_again(experiments, baseline, meters, by_line, delay_s)
-    speed = _speed_of_light_lines(experiments, baseline, meters, delay_s)
+    calibration = _calibrate_cheap_lines(experiments, baseline, meters, delay_s)
 
-    # The light lines of a loop form one computation, and any other line is one by itself.
+    # A loop's cheap lines with the same growth form one computation. Any other line is its own.
     groups: dict[object, list[Line]] = defaultdict(list)
     counts, each_s = dict[Line, Curve](), dict[Line, Curve]()
-    for line, sizes in by_line.items():
-        executions = {n: sizes[n].executions if n in sizes else 0 for n in meters}
+    for line, by_size in by_line.items():
+        executions = {n: by_size[n].executions if n in by_size else 0 for n in meters}
         counts[line] = fit_growth(executions, None, target)
-        each_s[line] = _fit_each_s(sizes, speed, target)
+        each_s[line] = _fit_each_s(by_size, calibration, target)
         loop = enclosing_loop(line)
-        if loop is None or sizes[largest].each_s > _HEAVY_S:
+        if loop is None or by_size[largest].each_s > _HEAVY_S:
             groups[line].append(line)
         else:
             groups[line.file, loop, counts[line].order].append(line)
 
     computations = []
     for lines in groups.values():
-        # Counts decide and times do not, so that every profile names the same line.
+        # Times vary between profiles, so the line that stands for a group is chosen by its count.
         line = max(lines, key=lambda line: (by_line[line][largest].executions, -line.number))
         computation = Computation(
             Call(Site(line, COMPUTE), rank=0, callers=by_line[line][largest].use.callers),
@@ -189,10 +192,10 @@ def _measure_again(
     budget, target = experiments.budget, experiments.spec.target
     end_s = budget.used_s + _REPEAT_SHARE * budget.total_s
     for _ in range(_MAX_REPEATS):
-        short = [
+        short_lines = [
             sizes for sizes in by_line.values() if sizes[max(sizes)].each_s < _SHORT_EXECUTION_S
         ]
-        if all(_fit_each_s(sizes, None, target).order == ONE for sizes in short):
+        if all(_fit_each_s(sizes, None, target).order == ONE for sizes in short_lines):
             return
         experiments.report("timing the computation again")
         for n in reversed(list(meters)[-2:]):
@@ -233,15 +236,15 @@ def uncounted_computation(
     if uses and not experiments.has_own_tracer:
         line = max(uses, key=lambda use: use.count).line
 
-    # Only the sizes that the meter has not slowed have a true time.
+    # The meter slows a rank down, so use only the sizes that ran without it.
     busiest_s = {}
     for n, trace in baseline.traces.items():
         if n not in baseline.meters or experiments.has_own_tracer:
             busiest_s[n] = max(_own_cpu_s(trace, rank) for rank in trace.cpu_s)
     clear_s = {n: cpu_s for n, cpu_s in busiest_s.items() if cpu_s > _CLEAR_RANK_S}
-    if not busiest_s:  # the warm-up always runs without the meter
+    if not busiest_s:  # all were metered, so fall back on the warm-up, which never is
         clear_s = {baseline.warm_up.n: max(baseline.warm_up.cpu_s.values())}
-    elif max(busiest_s) not in clear_s:
+    elif max(busiest_s) not in clear_s:  # even the largest size computes too little to measure
         return None
     growth = fit_growth(clear_s, CPU_TIME, experiments.spec.target)
     return Cost("computation", Site(line, COMPUTE)), growth
@@ -267,16 +270,19 @@ def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Observation]:
     observations = {}
     for line, by_rank in by_line.items():
         uses = by_rank.values()
-        most = max(uses, key=lambda use: use.count)
-        times_s = sorted(_each_s(use, delay_s) for use in uses if 2 * use.count >= most.count)
-        # Ranks may differ, as in `range(rank)`, but a single slow one has probably met cold caches.
-        each_s = times_s[-2] if len(times_s) > 1 and times_s[-1] < 1e-3 else times_s[-1]
-        busy = [rank for rank, use in by_rank.items() if 10 * use.count > most.count]
-        only_rank = busy[0] if len(busy) == 1 else None
+        busiest = max(uses, key=lambda use: use.count)
+        times_s = sorted(_each_s(use, delay_s) for use in uses if 2 * use.count >= busiest.count)
+        # Ranks may differ, as in `range(rank)`, so take the slowest. But if that time is short, it
+        # has probably met cold caches, so take the second slowest.
+        may_be_outlier = len(times_s) > 1 and times_s[-1] < 1e-3
+        each_s = times_s[-2] if may_be_outlier else times_s[-1]
+        # A rank counts as busy, and the ranks as uniform, within a factor of 10 of the maximum.
+        busy_ranks = [rank for rank, use in by_rank.items() if 10 * use.count > busiest.count]
+        only_rank = busy_ranks[0] if len(busy_ranks) == 1 else None
         amounts = [by_rank[rank].amount if rank in by_rank else 0.0 for rank in watched]
         is_uniform = 10 * min(amounts) > max(amounts)
         observations[line] = _Observation(
-            most.count, each_s, most, only_rank, len(busy) / len(watched), is_uniform
+            busiest.count, each_s, busiest, only_rank, len(busy_ranks) / len(watched), is_uniform
         )
     return observations
 
@@ -292,21 +298,24 @@ def _only_ranks(sizes: Mapping[int, _Observation]) -> dict[int, int]:
     return ranks
 
 
-def _fit_each_s(sizes: Mapping[int, _Observation], speed: _Speed | None, target: int) -> Curve:
+def _fit_each_s(
+    sizes: Mapping[int, _Observation], calibration: _Calibration | None, target: int
+) -> Curve:
     """Return the time of one execution of a line. It grows if the fitter rules out a constant."""
-    last = sizes[max(sizes)]
-    if last.each_s * last.executions > _CLEAR_LINE_S:
+    at_largest = sizes[max(sizes)]
+    if at_largest.each_s * at_largest.executions > _CLEAR_LINE_S:
         # The fitter expects relative errors, but subtracting the meter's time has left an absolute
         # one. Without this offset, a time near zero would seem to rise from nothing.
-        offset_s = _RESUMPTION_S if last.use.resumptions else _METER_ERROR_S
-        fastest = _MAX_SHORT_GROWTH if last.each_s < _SHORT_EXECUTION_S else None
+        offset_s = _RESUMPTION_S if at_largest.use.resumptions else _METER_ERROR_S
+        max_order = _MAX_SHORT_GROWTH if at_largest.each_s < _SHORT_EXECUTION_S else None
         times_s = {n: seen.each_s + offset_s for n, seen in sizes.items()}
-        curve = fit_growth(times_s, CPU_TIME, target, fastest)
-        if min(curve.orders, default=curve.order).power > 0:
+        curve = fit_growth(times_s, CPU_TIME, target, max_order)
+        is_surely_growing = min(curve.orders, default=curve.order).power > 0
+        if is_surely_growing:
             return curve
-    # The meter's delay differs between sizes, so a speed holds only for the size that it is of.
-    if speed is not None and speed.n in sizes and sizes[speed.n].each_s <= _HEAVY_S:
-        return term(speed.factor * sizes[speed.n].each_s, spread=_TIMING_SPREAD)
+    # The meter's delay differs between sizes, so apply a calibration only to its own size.
+    if calibration and calibration.n in sizes and sizes[calibration.n].each_s <= _HEAVY_S:
+        return term(calibration.factor * sizes[calibration.n].each_s, spread=_TIMING_SPREAD)
     recent_s = [seen.each_s for seen in sizes.values()][-MIN_POINTS:]
     return term(median(recent_s), spread=_TIMING_SPREAD)
 
@@ -334,29 +343,29 @@ def _delay_in_run_s(meter: TimeMeter, quiet_delay_s: float) -> float:
     return delay_s if quiet_delay_s < delay_s < _MAX_DELAY_FACTOR * quiet_delay_s else quiet_delay_s
 
 
-def _speed_of_light_lines(
+def _calibrate_cheap_lines(
     experiments: Experiments, baseline: Baseline, meters: Mapping[int, TimeMeter], delay_s: float
-) -> _Speed | None:
-    """Time the simple lines again without the meter, whose own delay is several times their time.
+) -> _Calibration | None:
+    """Time the cheap lines again without the meter, whose own delay is several times their time.
     Return None if they take too little time for that.
     """
     affordable = [n for n in meters if baseline.traces[n].cost_s < _MAX_UNTRACED_S]
     n = max(affordable, default=min(meters))
     delay_s = _delay_in_run_s(meters[n], delay_s)
-    # Only a rank whose time is mostly in light lines shows their speed.
+    # Without the meter, a rank is timed as a whole, so use only those where cheap lines dominate.
     estimates = {}
     for rank, uses in meters[n].uses().items():
-        light_s, heavy_s = _light_and_heavy_s(uses, delay_s)
-        if light_s > 2 * (heavy_s + _TURN_S * baseline.traces[n].turns[rank]):
-            estimates[rank] = light_s, heavy_s
+        cheap_s, heavy_s = _cheap_and_heavy_s(uses, delay_s)
+        if cheap_s > 2 * (heavy_s + _TURN_S * baseline.traces[n].turns[rank]):
+            estimates[rank] = cheap_s, heavy_s
     traces = _run_without_meter(experiments, n) if estimates else []
     if not traces:
         return None
     factors = []
-    for rank, (light_s, heavy_s) in estimates.items():
-        real_light_s = min(_own_cpu_s(trace, rank) for trace in traces) - heavy_s
-        factors.append(max(0.05, real_light_s / light_s))
-    return _Speed(n, median(factors))
+    for rank, (cheap_s, heavy_s) in estimates.items():
+        real_cheap_s = min(_own_cpu_s(trace, rank) for trace in traces) - heavy_s
+        factors.append(max(0.05, real_cheap_s / cheap_s))  # the subtraction may leave 0 or less
+    return _Calibration(n, median(factors))
 
 
 def _run_without_meter(experiments: Experiments, n: int) -> list[Trace]:
@@ -373,7 +382,7 @@ def _run_without_meter(experiments: Experiments, n: int) -> list[Trace]:
     return traces
 
 
-def _light_and_heavy_s(uses: Sequence[LineUse], delay_s: float) -> tuple[float, float]:
+def _cheap_and_heavy_s(uses: Sequence[LineUse], delay_s: float) -> tuple[float, float]:
     times = [(_each_s(use, delay_s), use.count) for use in uses]
-    light_s = sum(each_s * count for each_s, count in times if each_s <= _HEAVY_S)
-    return light_s, sum(each_s * count for each_s, count in times) - light_s
+    cheap_s = sum(each_s * count for each_s, count in times if each_s <= _HEAVY_S)
+    return cheap_s, sum(each_s * count for each_s, count in times) - cheap_s

@@ -60,7 +60,7 @@ class Corrections:
 
     def use_finished(self, breakdown: Breakdown, observation: Observation) -> None:
         """Give the breakdown the times of the target's run."""
-        waits_s = observation.seconds_by_line(is_computation=False)
+        sampled_waits_s = observation.seconds_by_line(is_computation=False)
         computing_s: dict[Line, float] = defaultdict(float)
         for line, seconds in observation.seconds_by_line(is_computation=True).items():
             computing_s[self.line_standing_for(line)] += seconds
@@ -69,30 +69,36 @@ class Corrections:
         # no projection, so it is left out of that comparison.
         total_s = observation.reached_s
         projected = breakdown.impacts
-        new_waits_s = {line: seconds for line, seconds in waits_s.items() if self._is_new(line)}
+        new_waits_s = {
+            line: seconds for line, seconds in sampled_waits_s.items() if self._is_new(line)
+        }
         observed_s = total_s - sum(computing_s.values()) - sum(new_waits_s.values())
-        waits = [impact for impact in projected if not impact.is_computation]
-        projected_s = sum(wait.seconds for wait in waits)
+        projected_waits = [impact for impact in projected if not impact.is_computation]
+        projected_s = sum(wait.seconds for wait in projected_waits)
         is_negligible = abs(observed_s - projected_s) < MIN_FINDING_SHARE * total_s
         breakdown.is_confirmed = is_negligible or _agree(observed_s, projected_s, _TOTAL_TOLERANCE)
 
         impacts = []
+        unexplained_waits_s = dict(sampled_waits_s)
         unsampled_s = total_s - sum(time.seconds for time in observation.times)
         if breakdown.is_confirmed and projected_s:
+            # The model divides the waiting better than samples do, so only rescale its shares.
             factor = observed_s / projected_s
-            impacts = [_with_time(wait, factor * wait.seconds) for wait in waits]
-            waits_s = new_waits_s
+            impacts = [_with_time(wait, factor * wait.seconds) for wait in projected_waits]
+            unexplained_waits_s = new_waits_s
         elif unsampled_s > 0:
-            # emucoll computes a large AllGather without running the user's lines again.
+            # A large AllGather is computed without running the user's lines, so it has no samples.
+            # Give its time to the top projected wait, or else to the line that defines the code.
             line = self._entry
-            if waits:
-                line = max(waits, key=lambda wait: wait.weight).cause.site.line
-            waits_s[line] = waits_s.get(line, 0.0) + unsampled_s
+            if projected_waits:
+                line = max(projected_waits, key=lambda wait: wait.weight).cause.site.line
+            unexplained_waits_s[line] = sampled_waits_s.get(line, 0.0) + unsampled_s
 
-        # All other lines get the time that their samples show.
-        for is_computation, by_line in ((False, waits_s), (True, computing_s)):
+        # All other lines get their sampled time, unless that is far too little for a finding.
+        min_s = MIN_FINDING_SHARE * total_s / 10
+        for is_computation, by_line in ((False, unexplained_waits_s), (True, computing_s)):
             for line, seconds in by_line.items():
-                if seconds > MIN_FINDING_SHARE * total_s / 10:
+                if seconds > min_s:
                     seen = self._as_observed(projected, observation, line, is_computation, seconds)
                     impacts.append(seen)
         breakdown.impacts = impacts
@@ -110,38 +116,44 @@ class Corrections:
     ) -> None:
         """Put the line that a run was busy with into the breakdown. `growth` is its time, if sizes
         above its threshold have shown that, and `at_least_s` its longest time in any run.
+        `has_stalled` says that the target's run was stopped in a race at that line.
         """
         line = stack[-1]
-        seen = [run for run in observations if run.times_at(line)]
-        observation = max(seen, key=lambda run: run.n, default=None)
-        if observation is not None and len(stack) == 1:  # the traced run knows no callers
-            stack = observation.times_at(line)[0].stack
-        is_computation = self._computes(observation, line)
+        runs_with_line = [run for run in observations if run.times_at(line)]
+        largest_run = max(runs_with_line, key=lambda run: run.n, default=None)
+        # A stack from a traced run may lack the callers, so take them from a sample.
+        if largest_run is not None and len(stack) == 1:
+            stack = largest_run.times_at(line)[0].stack
+        is_computation = self._computes(largest_run, line)
         if is_computation:
             line = self.line_standing_for(line)
-        earlier = _find(breakdown.impacts, line, is_computation)
-        others = [impact for impact in breakdown.impacts if impact is not earlier]
+        projected = _largest_impact_at(breakdown.impacts, line, is_computation)
+        others = [impact for impact in breakdown.impacts if impact is not projected]
         is_lower_bound = False
         if growth is None or growth.estimate(self._target).high < at_least_s:
-            # All that is known is that the line is slower than was seen or projected.
-            projected_s = earlier.time.low if earlier else 0.0
+            # No fit explains what was seen, so report only a lower bound on the time.
+            projected_s = projected.time.low if projected else 0.0
             growth = as_guess(term(max(at_least_s, projected_s)))
             is_lower_bound = True
         time = growth.estimate(self._target)
-        impact = self._unforeseen(observation, (*stack[:-1], line), is_computation, time, growth)
+        impact = self._unforeseen_impact(
+            largest_run, (*stack[:-1], line), is_computation, time, growth
+        )
         impact.at_least_s = at_least_s
         impact.has_stalled_target = has_stalled
         impact.is_lower_bound = is_lower_bound
-        # In an unfinished run, the other ranks may not have come to that line yet.
-        finished = next((run for run in seen if run.is_finished), None)
-        impact.only_rank = self._only_rank(finished, line) if is_computation else None
+        # Other ranks may still come to the line, so only a finished run can single out one rank.
+        finished_run = next((run for run in runs_with_line if run.is_finished), None)
+        impact.only_rank = self._only_rank(finished_run, line) if is_computation else None
         breakdown.impacts = [impact, *others]
         breakdown.total_s = sum(impact.seconds for impact in breakdown.impacts)
 
     def begins_late(self, breakdown: Breakdown, line: Line) -> bool:
         """Return whether too few of the small sizes have run a line to project its time."""
         line = self.line_standing_for(line)
-        is_projected = any(impact.time.is_supported for impact in _at(breakdown.impacts, line))
+        is_projected = any(
+            impact.time.is_supported for impact in _impacts_at(breakdown.impacts, line)
+        )
         is_in_small_jobs = self._baseline.first_size_with(line) <= _LATE_SIZE
         return not is_projected and not is_in_small_jobs
 
@@ -173,21 +185,21 @@ class Corrections:
         seconds: float,
     ) -> Impact:
         """Return a line with its sampled time. It keeps its growth if that has predicted it."""
-        earlier = _find(projected, line, is_computation)
+        predicted = _largest_impact_at(projected, line, is_computation)
         tolerance = _COMPUTATION_TOLERANCE if is_computation else _WAITING_TOLERANCE
-        if earlier is not None and _agree(earlier.seconds, seconds, tolerance):
-            return _with_time(earlier, seconds)
+        if predicted is not None and _agree(predicted.seconds, seconds, tolerance):
+            return _with_time(predicted, seconds)
         time = Estimate.exactly(seconds)
         guessed_growth = as_guess(term(seconds / self._target, LINEAR))
-        # The samples give a line some of its neighbours' time, which is no reason to blame it.
+        # The samples give a line some of its neighbours' time, so a small excess is no surprise.
         margin_s = SURPRISING_SHARE * observation.reached_s
-        if earlier is not None and seconds < earlier.seconds + margin_s:
-            return Impact(earlier.cause, earlier.blame, time, guessed_growth, saves_s=seconds)
+        if predicted is not None and seconds < predicted.seconds + margin_s:
+            return Impact(predicted.cause, predicted.blame, time, guessed_growth, saves_s=seconds)
         samples = observation.times_at(line)
         stack = max(samples, key=lambda sample: sample.seconds).stack if samples else (line,)
-        return self._unforeseen(observation, stack, is_computation, time, guessed_growth)
+        return self._unforeseen_impact(observation, stack, is_computation, time, guessed_growth)
 
-    def _unforeseen(
+    def _unforeseen_impact(
         self,
         observation: Observation | None,
         stack: Stack,
@@ -220,9 +232,9 @@ class Corrections:
         here = [call for call in calls if call.location == location_of(line)]
         if here:
             return max(here, key=lambda call: call.wait_s).operation
-        sites = (site for site in self._baseline.sites if site.line == line)
+        operations = [site.operation for site in self._baseline.sites if site.line == line]
         default = CONNECT if _begins_function(line) else _UNKNOWN_OPERATION
-        return next((site.operation for site in sites), default)
+        return min(operations, default=default)
 
     def with_observed_memory(
         self, allocations: list[Allocation], observation: Observation
@@ -234,19 +246,22 @@ class Corrections:
         projected_bytes = sum(allocation.size_bytes.at(self._target) for allocation in allocations)
         if size_bytes < 2 * projected_bytes:
             return allocations
-        unknown = as_guess(term(size_bytes / self._target, LINEAR))
+        guessed_growth = as_guess(term(size_bytes / self._target, LINEAR))
         sizes = {self._target: float(size_bytes)}
-        observed = Allocation(line, tuple(callers), sizes, unknown, {self._target: rank})
+        observed = Allocation(line, tuple(callers), sizes, guessed_growth, {self._target: rank})
         return [observed, *(allocation for allocation in allocations if allocation.line != line)]
 
 
-def _at(impacts: Sequence[Impact], line: Line) -> list[Impact]:
+def _impacts_at(impacts: Sequence[Impact], line: Line) -> list[Impact]:
     return [impact for impact in impacts if impact.cause.site.line == line]
 
 
-def _find(impacts: Sequence[Impact], line: Line, is_computation: bool) -> Impact | None:
-    """Return the largest impact of this kind at a line."""
-    here = [impact for impact in _at(impacts, line) if impact.is_computation == is_computation]
+def _largest_impact_at(
+    impacts: Sequence[Impact], line: Line, is_computation: bool
+) -> Impact | None:
+    here = [
+        impact for impact in _impacts_at(impacts, line) if impact.is_computation == is_computation
+    ]
     return max(here, key=lambda impact: impact.seconds, default=None)
 
 

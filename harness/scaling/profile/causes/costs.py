@@ -85,12 +85,12 @@ class CostsOfLines:
 
     def _is_superlinear(self, cause: Cause) -> bool:
         """Return whether a cause's traffic grows faster than the ranks."""
-        line = self._counted(cause.site)
+        line = self._traffic_at(cause.site)
         if line is None or cause.activity != "traffic" or cause.site in self._baseline.elastic:
             return False
         return any(count.is_superlinear for count in line.quantities.values())
 
-    def _counted(self, site: Site) -> CountedLine | None:
+    def _traffic_at(self, site: Site) -> CountedLine | None:
         return self._lines.get((location_of(site.line), site.operation))
 
     # -- time
@@ -103,7 +103,7 @@ class CostsOfLines:
         is_traced = self._breakdown.at_target is not None
         if is_sampled or is_traced:
             values[self._target] = impact.seconds
-        # A traced run only charges the fitted time of a computation.
+        # A traced run only charges a computation's fitted time, so that still counts as projected.
         is_observed = is_sampled or (is_traced and not impact.is_computation)
         time = Quantity(
             resource="cpu" if impact.is_computation else "wait",
@@ -124,12 +124,12 @@ class CostsOfLines:
 
     def _time_cost(self, impact: Impact) -> JobCost:
         time = self._time(impact)
-        # No experiment was made without a small cause. It saves at most its own time.
-        most_s = max(impact.weight for impact in self._breakdown.impacts)
+        # A small cause has no simulated saving, so rank it by its time, but not above the top one.
+        top_weight_s = max(impact.weight for impact in self._breakdown.impacts)
         is_untested = impact.saves_s is None
         cost = JobCost(
             amount=time,
-            place=self._place(*self._place_of(impact)),
+            place=self._place(*self._site_to_change(impact)),
             proof=Proof(
                 saves_s=_saving_s(impact) if time.has_figure else None,
                 confirmed=impact.is_confirmed,
@@ -137,7 +137,7 @@ class CostsOfLines:
                 hides=impact.hidden and location_of(impact.hidden.site.line),
                 saves_with_hidden_s=impact.saves_with_hidden_s if time.has_figure else None,
             ),
-            weight_s=min(impact.seconds, most_s) if is_untested else impact.weight,
+            weight_s=min(impact.seconds, top_weight_s) if is_untested else impact.weight,
             is_always_listed=self._is_superlinear(impact.cause),
         )
         if impact.is_unforeseen:
@@ -174,7 +174,7 @@ class CostsOfLines:
                 who = self._name_rank(computation.only_ranks if computation else {})
                 return who, explanations.explain_computation(impact, computation, who, self._target)
             case "sleep":
-                who = self._only_process(cost)
+                who = self._dominant_process(cost)
                 is_pause = cost.site in self._experiments.pauses
                 largest = self._baseline.largest
                 sleepers = largest.loads[cost].peers if cost in largest.loads else largest.n
@@ -185,15 +185,16 @@ class CostsOfLines:
             case _:
                 return None, explanations.explain_serial(impact)
 
-    def _only_process(self, cost: Cost) -> str | None:
-        """Return the server or the rank that has most of a cost's load."""
+    def _dominant_process(self, cost: Cost) -> str | None:
+        """Return the server or the rank that has at least a third of a cost's load."""
         if cost.kind.startswith("store"):
             return "store"
         traces = list(self._baseline.traces.values())[-2:]
         loads = {trace.n: trace.loads[cost] for trace in traces if cost in trace.loads}
         if any(load.busiest >= n for n, load in loads.items()):  # servers come after the ranks
             return "root"
-        if any(3 * load.most_s < load.total_s for load in loads.values()):
+        is_spread_out = any(3 * load.most_s < load.total_s for load in loads.values())
+        if is_spread_out:
             return None
         return self._name_rank({n: load.busiest for n, load in loads.items()})
 
@@ -209,42 +210,52 @@ class CostsOfLines:
                 return f"rank {at_target.pop()}"
         return None
 
-    def _with_traffic(self, timed: JobCost, impact: Impact) -> JobCost:
-        """Describe the time of a busy server by the exact count that keeps it busy."""
+    def _with_traffic(self, time_cost: JobCost, impact: Impact) -> JobCost:
+        """Explain the time of a line's traffic. If it keeps a server busy, the cost's amount
+        becomes the count of requests, bytes or connections. Otherwise it stays the time.
+        """
         site, cost = impact.cause.site, impact.blame.main_cost
-        line = self._counted(site)
-        polls = site in self._baseline.elastic
-        resource = _resource_of(site, cost, line)
-        process = None if cost.kind == "latency" else self._only_process(cost)
-        server = None
-        if cost.kind == "store-bytes" or resource == "bytes" or self._has_several_callers(site):
-            server = f"the {process}" if process in ("store", "root") else process
+        traffic = self._traffic_at(site)
+        is_polling = site in self._baseline.elastic
+        resource = _resource_of(site, cost, traffic)
+        process = None if cost.kind == "latency" else self._dominant_process(cost)
+        busy_server = None
+        moves_bytes = cost.kind == "store-bytes" or resource == "bytes"
+        if moves_bytes or self._has_several_callers(site):
+            busy_server = f"the {process}" if process in ("store", "root") else process
 
-        has_count = line is not None and any(line.counts[resource].values())
-        is_steep = impact.order.power > MIN_SUPERLINEAR_EXPONENT
-        if line is not None and has_count:
-            is_steep = line.quantities[resource].is_superlinear
+        has_count = traffic is not None and any(traffic.counts[resource].values())
+        is_superlinear = impact.order.power > MIN_SUPERLINEAR_EXPONENT
+        if traffic is not None and has_count:
+            is_superlinear = traffic.quantities[resource].is_superlinear
         reparsing = fit_reparsing(self._baseline, cost)
-        if not is_steep and reparsing and 2 * reparsing.at(self._target) > impact.seconds:
-            amount = replace(timed.amount, entity="store")
-            return replace(timed, amount=amount, bottleneck=explanations.LONG_REQUEST)
-        bottleneck = explanations.explain_traffic(impact, resource, is_steep, server, polls)
+        is_mostly_reparsing = reparsing and 2 * reparsing.at(self._target) > impact.seconds
+        if is_mostly_reparsing and not is_superlinear:
+            amount = replace(time_cost.amount, entity="store")
+            return replace(time_cost, amount=amount, bottleneck=explanations.LONG_REQUEST)
+        bottleneck = explanations.explain_traffic(
+            impact, resource, is_superlinear, busy_server, is_polling
+        )
         if site == Site(self._experiments.entry, CONNECT):
             bottleneck = explanations.STORE_CONNECTIONS
-        time = replace(timed.amount, entity=process or "rank")
-        if line is None or not has_count or server is None or impact.blame.chain_site:
-            return replace(timed, amount=time, bottleneck=bottleneck)
-        count = replace(line.quantities[resource], entity=time.entity)
-        if count.is_projected and (polls or not time.has_figure):
+        time = replace(time_cost.amount, entity=process or "rank")
+        waits_for_server = busy_server is not None and not impact.blame.chain_site
+        if traffic is None or not has_count or not waits_for_server:
+            return replace(time_cost, amount=time, bottleneck=bottleneck)
+        count = replace(traffic.quantities[resource], entity=time.entity)
+        # Polls depend on timing, so withhold their projected count, like that of an unknown time.
+        if count.is_projected and (is_polling or not time.has_figure):
             count = replace(count, growth=time.growth, is_withheld=True)
-        return replace(timed, amount=count, time=time, ranks=self._target, bottleneck=bottleneck)
+        return replace(
+            time_cost, amount=count, time=time, ranks=self._target, bottleneck=bottleneck
+        )
 
     def _has_several_callers(self, site: Site) -> bool:
         """The requests of a single caller wait for round trips, and not in a server's queue."""
         callers = self._baseline.largest.loads.get(Cost("latency", site))
         return callers is not None and callers.total_s > 2 * callers.most_s
 
-    def _place_of(self, impact: Impact) -> tuple[Site, Sequence[Line]]:
+    def _site_to_change(self, impact: Impact) -> tuple[Site, Sequence[Line]]:
         """Return the site to change, and its callers. The server sets the size of its backlog."""
         listening = [site for site in self._baseline.largest.calls if site.operation == LISTEN]
         if impact.cause.activity == "backlog" and len(listening) == 1:
@@ -261,6 +272,7 @@ class CostsOfLines:
             callers=[f"{location_of(caller)} in {caller.function}" for caller in callers],
             excerpt=excerpt(line.file, line.number),
         )
+        # emucoll's own work is only booked at this line, so do not quote the line as its source.
         if site == Site(self._experiments.entry, CONNECT) or site.operation in _DONE_BY_EMUCOLL:
             return place
         own = [frame for frame in (*callers, line) if is_users_own(frame.file)]
@@ -282,7 +294,7 @@ class CostsOfLines:
         """Return the cost of a line's memory. `times` are the costs in time."""
         cluster = self._experiments.cluster
         who = self._name_rank(allocation.only_ranks)
-        in_rank = Quantity.of(
+        per_rank = Quantity.of(
             allocation.measured_bytes,
             allocation.size_bytes,
             self._target,
@@ -291,30 +303,30 @@ class CostsOfLines:
             phase=ALL_PHASES,
             location=location_of(allocation.line),
         )
-        amount = in_rank
+        amount = per_rank
         ranks = 1
         note = None
-        host_bytes = rank_bytes = in_rank.at_target.value
+        host_bytes = rank_bytes = per_rank.at_target.value
         if not allocation.only_ranks:
-            # A result gives the memory of all ranks together, and the growth of that.
+            # Every rank allocates this, and a result gives their sum, so multiply by the ranks.
             ranks = self._target
             host_bytes *= self._experiments.spec.ranks_per_host or cluster.gpus_per_host
             amount = replace(
-                in_rank,
-                values={n: n * size_bytes for n, size_bytes in in_rank.values.items()},
-                growth=in_rank.growth.times(term(1.0, LINEAR)),
-                at_target=in_rank.at_target.scaled_to(rank_bytes * ranks),
-                is_withheld=not in_rank.has_figure,
+                per_rank,
+                values={n: n * size_bytes for n, size_bytes in per_rank.values.items()},
+                growth=per_rank.growth.times(term(1.0, LINEAR)),
+                at_target=per_rank.at_target.scaled_to(rank_bytes * ranks),
+                is_withheld=not per_rank.has_figure,
             )
-            is_constant = in_rank.growth.order == ONE
-            growth = "is constant" if is_constant else f"grows as {in_rank.growth.law}"
-            note = f"One rank needs {format_size(rank_bytes)}, which {growth}."
+            is_constant = per_rank.growth.order == ONE
+            growth_text = "is constant" if is_constant else f"grows as {per_rank.growth.law}"
+            note = f"One rank needs {format_size(rank_bytes)}, which {growth_text}."
         place = self._place(Site(allocation.line, COMPUTE), allocation.callers)
         if not amount.has_figure:
             bottleneck = explanations.explain_memory(None, cluster.host_memory_bytes, who)
             return JobCost(amount=amount, ranks=ranks, place=place, bottleneck=bottleneck)
-        # A line that fills much memory takes its time for that, and would save it.
-        filling = [
+        # A line that fills much memory spends its CPU time on that, so reuse that time's proof.
+        cpu_proofs = [
             time.proof
             for time in times
             if (time.place.location, time.amount.resource) == (place.location, "cpu")
@@ -324,10 +336,10 @@ class CostsOfLines:
             ranks=ranks,
             place=place,
             note=note,
-            proof=filling[0] if filling and rank_bytes > LARGE_BYTES else Proof(),
+            proof=cpu_proofs[0] if cpu_proofs and rank_bytes > LARGE_BYTES else Proof(),
             bottleneck=explanations.explain_memory(host_bytes, cluster.host_memory_bytes, who),
-            # Memory that fits and does not grow is no bottleneck of a large job.
-            weight_s=None if in_rank.growth.order > ONE else 0.0,
+            # Memory that fits and does not grow is no bottleneck, so it gets no weight.
+            weight_s=None if per_rank.growth.order > ONE else 0.0,
             is_prohibitive=host_bytes > cluster.host_memory_bytes,
             is_always_listed=True,
         )
@@ -341,15 +353,15 @@ class CostsOfLines:
             yield time
             computation = self._computations.get(impact.blame.main_cost)
             if computation is not None and not impact.is_unforeseen:
-                lines = sum_of(computation.counts.values(), self._target)
+                executed_lines = sum_of(computation.counts.values(), self._target)
                 yield replace(
                     time,
                     resource="lines",
-                    values={n: lines.at(n) for n in time.values},
-                    growth=lines,
-                    at_target=lines.estimate(self._target),
+                    values={n: executed_lines.at(n) for n in time.values},
+                    growth=executed_lines,
+                    at_target=executed_lines.estimate(self._target),
                     is_projected=True,
-                    is_withheld=not lines.estimate(self._target).is_supported,
+                    is_withheld=not executed_lines.estimate(self._target).is_supported,
                 )
 
     def _hidden_at_target(self) -> list[Impact]:
@@ -369,7 +381,7 @@ class CostsOfLines:
         for impact in self._breakdown.impacts:
             site, activity = impact.cause
             stacks_s = impact.blame.stacks_s
-            what = {
+            leaf_labels = {
                 "chain": f"{site.operation}, in a chain of ranks",
                 "backlog": "full accept queue",
             }
@@ -377,7 +389,7 @@ class CostsOfLines:
                 lines = (*callers, site.line)
                 frames = [f"{line.function} ({location_of(line)})" for line in lines]
                 stack = StackTime(
-                    frames=[*frames, what.get(activity, site.operation)],
+                    frames=[*frames, leaf_labels.get(activity, site.operation)],
                     activity="computation" if activity == "computation" else "waiting",
                     seconds=impact.seconds * seconds / sum(stacks_s.values()),
                 )
@@ -421,7 +433,8 @@ class CostsOfLines:
 def _saving_s(impact: Impact) -> float | None:
     if (saves_s := impact.saves_s) is None:
         return None
-    # A removal reorders some queues. A saving just above the line's own time would only puzzle.
+    # A removal reorders queues, and may save a little more than the line takes. That would only
+    # puzzle, so report the line's own time then.
     return impact.seconds if 1 < saves_s / impact.seconds < 1.05 else saves_s
 
 

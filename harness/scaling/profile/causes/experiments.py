@@ -100,10 +100,10 @@ class Experiments:
     def _check_signals(self) -> None:
         if self._signals:
             self._signals.clear()
-            if not self._hurry():
+            if not self._try_shortening_budget():
                 raise KeyboardInterrupt
 
-    def _hurry(self) -> bool:
+    def _try_shortening_budget(self) -> bool:
         """Cut the budget after Ctrl-C. Return False if the profile has to end at once instead."""
         if self.was_interrupted or not self.may_be_interrupted:
             return False
@@ -120,21 +120,21 @@ class Experiments:
         events: float = math.inf,
         watches_keys: bool = False,
     ) -> Trace:
-        """Simulate `n` ranks for at most `cost_s` and `events`. With `watches_keys`, add to
-        `key_habits` or `collisions`. Raises GivenUp and SimulationFailed.
+        """Simulate `n` ranks within `cost_s` of CPU time and `events` events. With `watches_keys`,
+        add to `key_habits` or `collisions`. Raises GivenUp at a limit, and SimulationFailed.
         """
         self._check_signals()
         if self._uncollected_events > _EVENTS_PER_COLLECTION:
             gc.collect()
             self._uncollected_events = 0
         spec = msgspec.structs.replace(self.spec.virtual_run_spec(n), charge_cpu=False)
-        traced_run = TracedFormation if self.spec.workload.forms_ring else TracedProgram
+        run_class = TracedFormation if self.spec.workload.forms_ring else TracedProgram
         resolved = resolve(spec)
         try:
-            resolved.plan.scripts(n)
+            resolved.plan.scripts(n)  # called only to report a wrong algorithm before the run
         except AlgorithmError as error:
             raise SimulationFailed.with_error(spec, error_from_exception(error), WRONG) from None
-        run = traced_run(
+        run = run_class(
             resolved,
             replace(setting_of(spec, self.cluster), times_only=False, vectorize_above=math.inf),
             entry=self.entry,
@@ -148,14 +148,17 @@ class Experiments:
         self._uncollected_events += run.loop.events
         if outcome.trouble is not None:
             failure = SimulationFailed.of(run.spec, outcome)
-            if failure.is_interruption and self._hurry():
-                raise GivenUp(run)
-            # The watchdog ends a rank that computes beyond the limit, which is not its failure.
-            is_blocked = bool(run.blocked_at) and cost_s < math.inf
-            if not failure.is_interruption and (run.was_given_up or is_blocked):
+            if failure.is_interruption:
+                if self._try_shortening_budget():
+                    raise GivenUp(run)
+                raise failure
+            # The watchdog enforces our limit within a turn, so its stop is no failure of the job.
+            has_overrun_in_turn = bool(run.blocked_at) and cost_s < math.inf
+            if run.was_given_up or has_overrun_in_turn:
                 raise GivenUp(run)
             raise failure
-        if outcome.recovery is not None and not outcome.recovery.faults:
+        has_ended_before_fault = outcome.recovery is not None and not outcome.recovery.faults
+        if has_ended_before_fault:
             what = f"the job had ended before --inject {spec.inject[0]}, so there is no recovery"
             too_late = RunError(code=ErrorCode.INVALID_INPUT, what=what, next="Inject it earlier.")
             raise SimulationFailed.with_error(spec, too_late, USAGE)
@@ -179,7 +182,8 @@ class Experiments:
     def _run_watching_keys(self, run: TracedRun) -> Outcome:
         n = run.spec.nranks
         # Where -np has left no small size, the smallest one has to stand in.
-        is_small = n <= MAX_SMALL_JOB or (n == min(self.spec.n) and not self.key_habits.own)
+        stands_in = n == min(self.spec.n) and not self.key_habits.own
+        is_small = n <= MAX_SMALL_JOB or stands_in
         log = SmallJobLog() if is_small else CollisionLog()
         run.trace.on_store_request = log.note
         outcome = run.run()

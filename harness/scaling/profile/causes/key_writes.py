@@ -42,6 +42,8 @@ _ADD, _COMPARE_SET, _DELETE_KEY = Op.ADD, Op.COMPARE_SET, Op.DELETE_KEY
 _BITS = 24
 """The width of a packed rank. A simulation of more ranks would need 100 GiB."""
 _NO_RANK = _MASK = (1 << _BITS) - 1
+_RANK_SHIFT, _SITE_SHIFT, _CHECKSUM_SHIFT = _BITS, 2 * _BITS, 3 * _BITS
+"""Where the fields of a `CollisionLog` entry begin. Its lowest bits hold the lowest writer."""
 _DELETED, _COUNTER = 1 << 32, 2 << 32
 """Stand in place of a value's checksum, which has 32 bits."""
 
@@ -88,16 +90,16 @@ class _Sites:
     def find(self, op: Op, caller: FrameType) -> WriteSite:
         """Return the site of the request that `caller` makes."""
         # A program's thread has a stack of its own, but a formation runs on top of the event loop.
-        frames = _thread_frames if CURRENT.get() is not None else awaiting_frames
+        walk_frames = _thread_frames if CURRENT.get() is not None else awaiting_frames
         started_at = STARTED_AT.get()
-        # This runs for every write, and the numbers of lines take long to compute.
+        # Line numbers are too slow to compute for every write, so cache by bytecode offsets.
         path: list[int] = [op, 0 if started_at is None else started_at[1]]
-        for frame in frames(caller):
+        for frame in walk_frames(caller):
             path += id(frame.f_code), frame.f_lasti
-        instructions = hash(tuple(path))
-        site = self._by_instructions.get(instructions)
+        cache_key = hash(tuple(path))
+        site = self._by_instructions.get(cache_key)
         if site is None:
-            lines = map(running_line, frames(caller))
+            lines = map(running_line, walk_frames(caller))
             own = [line for line in lines if owner_of(line.file) is Owner.USER]
             # Each line counts once, so that a deeper recursion has the same stack.
             stack = tuple(dict.fromkeys(own))[::-1]
@@ -106,7 +108,7 @@ class _Sites:
             if (stack, op) not in self._by_stack:
                 self.all.append(WriteSite(len(self.all), stack, op))
                 self._by_stack[stack, op] = self.all[-1]
-            site = self._by_instructions[instructions] = self._by_stack[stack, op]
+            site = self._by_instructions[cache_key] = self._by_stack[stack, op]
         return site
 
 
@@ -117,7 +119,7 @@ def _thread_frames(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def _is_write(request: Request) -> bool:
-    # Adding 0 is a way to poll.
+    # Adding 0 is a way to poll, so it does not count.
     return request.op in _WRITES and (request.op is not _ADD or request.number != 0)
 
 
@@ -159,6 +161,7 @@ class SmallJobLog:
         for key, writers in self._writers.items():
             pattern = pattern_of(key)
             # In `if not store.check([key]): store.set(key, ...)`, timing decides how many write.
+            # So such a key counts as shared even if only one rank has written it in this run.
             is_race = key in self._checked_first and len(self._checkers[key]) > 1
             for stack, ranks in writers.items():
                 ranks_by_pattern[stack][pattern] |= ranks
@@ -190,8 +193,9 @@ class CollisionLog:
         """See Trace.on_store_request."""
         op, keys, values, _ = request
         if op is _DELETE_KEY and (entry := self._keys.get(keys[0])) is not None:
-            # Replace the checksum, and keep who has written the key.
-            self._keys[keys[0]] = (_DELETED << 3 * _BITS) | (entry % (1 << 3 * _BITS))
+            # The next write destroys no value, so mark the key as deleted, but keep its writers.
+            writers = entry % (1 << _CHECKSUM_SHIFT)
+            self._keys[keys[0]] = (_DELETED << _CHECKSUM_SHIFT) | writers
         if not _is_write(request):
             return
         site = self._sites.find(op, sys._getframe(1))
@@ -200,7 +204,8 @@ class CollisionLog:
         if op is _ADD:
             self._write(site, rank, keys[0], _COUNTER)
         elif op is _COMPARE_SET:
-            self._compare_set(site, rank, keys[0], values[1], has_won=reply == values[1])
+            desired = values[1]
+            self._compare_set(site, rank, keys[0], desired, has_won=reply == desired)
         else:
             for key, value in zip(keys, values, strict=True):
                 self._write(site, rank, key, crc32(value))
@@ -209,25 +214,27 @@ class CollisionLog:
         lowest_rank = rank
         if (entry := self._keys.get(key)) is not None:
             lowest_rank = min(rank, entry & _MASK)
-            collision = self._meet(entry, site, rank, key, checksum)
-            # A `compare_set` that wins has named the value that it replaces.
+            collision = self._note_next_writer(entry, site, rank, key, checksum)
+            # A `compare_set` that wins has named the value that it replaces, so it is no mistake.
             if collision is not None and site.op is not Op.COMPARE_SET:
-                self._keep(collision)
-        self._keys[key] = ((checksum << _BITS | site.index) << _BITS | rank) << _BITS | lowest_rank
+                self._keep_example(collision)
+        writers = (site.index << _SITE_SHIFT) | (rank << _RANK_SHIFT) | lowest_rank
+        self._keys[key] = (checksum << _CHECKSUM_SHIFT) | writers
 
-    def _meet(
+    def _note_next_writer(
         self, entry: int, site: WriteSite, rank: int, key: bytes, checksum: int
     ) -> Collision | None:
         """Note that a rank writes to a key that has an `entry`. Return the collision, if any."""
-        lowest_rank, earlier_rank = entry & _MASK, entry >> _BITS & _MASK
+        lowest_rank, earlier_rank = entry & _MASK, (entry >> _RANK_SHIFT) & _MASK
         if earlier_rank == rank:
             return None
-        earlier_site = self._sites.all[entry >> 2 * _BITS & _MASK]
+        earlier_site = self._sites.all[(entry >> _SITE_SHIFT) & _MASK]
         if rank != lowest_rank:
             second_writer = max(rank, lowest_rank)
             site.shared_from = min(site.shared_from, second_writer)
             earlier_site.shared_from = min(earlier_site.shared_from, second_writer)
-        if entry >> 3 * _BITS in (checksum, _DELETED):
+        earlier_checksum = entry >> _CHECKSUM_SHIFT
+        if earlier_checksum in (checksum, _DELETED):  # no value is lost
             return None
         return Collision(key.decode("latin-1"), (earlier_site, site), (earlier_rank, rank))
 
@@ -237,20 +244,21 @@ class CollisionLog:
         """A win is a write. A loss counts as a collision unless the rank wins a later attempt."""
         if has_won:
             self._write(site, rank, key, crc32(value))
-            if rank in self._lost_claims:  # it has tried again, perhaps with the next free key
+            # This may be a retry with the next free key, so drop losses at this site or pattern.
+            if rank in self._lost_claims:
                 self._lost_claims[rank] = [
                     lost
                     for lost in self._lost_claims[rank]
                     if lost.sites[1] is not site and pattern_in(lost) != pattern_of(key)
                 ]
         elif (entry := self._keys.get(key)) is not None:
-            lost = self._meet(entry, site, rank, key, crc32(value))
+            lost = self._note_next_writer(entry, site, rank, key, crc32(value))
             self._keys[key] = entry & ~_MASK | min(rank, entry & _MASK)  # update the lowest writer
-            is_election = site.shared_from <= MAX_SHARDS
+            is_election = site.shared_from <= MAX_SHARDS  # its losers are meant to lose
             if lost is not None and not is_election and lost not in self._lost_claims[rank]:
                 self._lost_claims[rank].append(lost)
 
-    def _keep(self, collision: Collision) -> None:
+    def _keep_example(self, collision: Collision) -> None:
         """Keep the example with the lowest ranks, which the smallest job would show."""
         earlier, later = collision.sites
         examples = self._examples[earlier.index, later.index]
@@ -266,7 +274,7 @@ class CollisionLog:
         if has_finished:
             for claims in self._lost_claims.values():
                 for lost in claims:
-                    self._keep(lost)
+                    self._keep_example(lost)
         return [example for examples in self._examples.values() for example in examples.values()]
 
 

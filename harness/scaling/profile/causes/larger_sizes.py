@@ -104,7 +104,7 @@ class LargerSizes:
                 target_run.cancel("The profile was interrupted.")
                 self._note_target(target_run)
         self._judge_keys()
-        if self._fails or is_refuted:
+        if self._fails or is_refuted:  # real runs say more, so leave out the projected timeouts
             return
         if timeouts.expiring is not None and not self._has_finished_target():
             self._fails.append(timeouts.expiring)
@@ -117,7 +117,8 @@ class LargerSizes:
         """
         baseline, corrections, breakdown = self._baseline, self._corrections, self._breakdown
         slow_stack = find_race(baseline, self._search) if self._computations else ()
-        if not slow_stack and baseline.given_up is not None and not baseline.given_up.is_expected:
+        was_surprisingly_slow = baseline.given_up is not None and not baseline.given_up.is_expected
+        if not slow_stack and was_surprisingly_slow:
             slow_stack = baseline.busy
         if baseline.failure is not None and baseline.failure.n == self._target:
             target_run.cancel("It has failed among the small sizes.")
@@ -128,6 +129,7 @@ class LargerSizes:
 
         observation = target_run.observation
         if self._has_finished_target():
+            # A traced run of the target has its critical path, so samples do not replace it.
             if observation is not None and observation.is_finished and not breakdown.at_target:
                 corrections.use_finished(breakdown, observation)
                 self.allocations = corrections.with_observed_memory(self.allocations, observation)

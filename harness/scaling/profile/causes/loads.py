@@ -17,6 +17,7 @@ def fit_load(baseline: Baseline, cost: Cost, target: int) -> Curve:
     }
     if (reparsing := fit_reparsing(baseline, cost)) is None:
         return fit_growth(loads_s, None, target)
+    # Reparsing begins at a threshold and has its own curve, so fit only the rest of the load.
     batches = _batches(baseline, cost)
     rest_s = {n: loads_s[n] - batches[n].reparsing_s for n in batches}
     both = sum_of([fit_growth(rest_s, None, target), reparsing], target)

@@ -19,7 +19,7 @@ _MIN_CLEAR_BYTES = 4096
 _BUDGET_SHARE = 0.12
 _SLOWDOWN = 3.0
 """Roughly how much longer a simulation takes under tracemalloc."""
-_SIZES = 4
+_MEASURED_SIZES = 4
 _MAX_SIZE = 256
 """CPython shares the integers up to here, so the memory of a table of ranks jumps above it."""
 _MIN_UNFITTED_BYTES = 2**20
@@ -48,20 +48,23 @@ def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Alloc
         return None
     allowed_s = _BUDGET_SHARE * experiments.budget.total_s
     sizes = [n for n, meter in baseline.meters.items() if not meter.unfinished]
-    while len(sizes) > _SIZES and (
+    # Drop the sizes that are too large. They double, so all together take twice the last one.
+    while len(sizes) > _MEASURED_SIZES and (
         sizes[-1] > _MAX_SIZE or _SLOWDOWN * 2 * baseline.traces[sizes[-1]].cost_s > allowed_s
     ):
         sizes.pop()
-    kept_s = max(0.0, experiments.budget.left_s() - 1.5 * allowed_s)  # for the later stages
+    reserved_s = max(0.0, experiments.budget.left_s() - 1.5 * allowed_s)  # for the later stages
     by_size: dict[int, dict[int, list[LineUse]]] = {}
-    for n in sizes[-_SIZES:]:
+    for n in sizes[-_MEASURED_SIZES:]:
         experiments.report(f"measuring memory at {n:,} ranks")
         watched = baseline.meters[n].uses().keys()
         meter = MemoryMeter(watched if len(watched) < n else {0, n // 2 + 1, n - 1})
         gc.freeze()  # the meter collects garbage, which then skips everything older than the run
         tracemalloc.start()
         try:
-            trace = experiments.attempt(n, Scaling(), meter, experiments.budget.left_s() - kept_s)
+            trace = experiments.attempt(
+                n, Scaling(), meter, experiments.budget.left_s() - reserved_s
+            )
         finally:
             tracemalloc.stop()
             gc.unfreeze()
@@ -71,11 +74,11 @@ def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Alloc
     if len(by_size) < 2 and experiments.spec.target not in by_size:
         return None
     target = experiments.spec.target
-    allocations = _allocations(by_size, target)
+    allocations = _fit_allocations(by_size, target)
     return sorted(allocations, key=lambda allocation: -allocation.size_bytes.at(target))
 
 
-def _allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) -> list[Allocation]:
+def _fit_allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) -> list[Allocation]:
     """Fit the memory of each line. `by_size` has the measured lines by size and by rank."""
     uses: dict[Line, dict[int, dict[int, LineUse]]] = defaultdict(lambda: defaultdict(dict))
     for n, by_rank in by_size.items():
@@ -84,19 +87,25 @@ def _allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) -> l
                 uses[use.line][n][rank] = use
     allocations = []
     largest = max(by_size)
-    for line, sizes in uses.items():
-        most = {n: max((use.amount for use in sizes[n].values()), default=0.0) for n in by_size}
-        if most[largest] < _MIN_CLEAR_BYTES:
+    for line, uses_by_size in uses.items():
+        max_bytes = {
+            n: max((use.amount for use in uses_by_size[n].values()), default=0.0) for n in by_size
+        }
+        if max_bytes[largest] < _MIN_CLEAR_BYTES:
             continue
         # At the two largest sizes, find the ranks that need over a tenth of the most.
-        ranks = {}
+        heavy_ranks = {}
         for n in list(by_size)[-2:]:
-            ranks[n] = [rank for rank, use in sizes[n].items() if 10 * use.amount > most[n]]
-        callers = sizes[largest][ranks[largest][0]].callers
-        is_one_rank = all(len(ranks[n]) == 1 for n in ranks)
-        only_ranks = {n: ranks[n][0] for n in ranks} if is_one_rank else {}
-        curve = fit_growth(most, ALLOCATED, target)
-        if curve.estimate(target).is_supported or most[largest] > _MIN_UNFITTED_BYTES:
-            is_in_all_ranks = len(ranks[largest]) == len(by_size[largest])
-            allocations.append(Allocation(line, callers, most, curve, only_ranks, is_in_all_ranks))
+            heavy_ranks[n] = [
+                rank for rank, use in uses_by_size[n].items() if 10 * use.amount > max_bytes[n]
+            ]
+        callers = uses_by_size[largest][heavy_ranks[largest][0]].callers
+        is_one_rank = all(len(heavy_ranks[n]) == 1 for n in heavy_ranks)
+        only_ranks = {n: heavy_ranks[n][0] for n in heavy_ranks} if is_one_rank else {}
+        curve = fit_growth(max_bytes, ALLOCATED, target)
+        if curve.estimate(target).is_supported or max_bytes[largest] > _MIN_UNFITTED_BYTES:
+            is_in_all_ranks = len(heavy_ranks[largest]) == len(by_size[largest])
+            allocations.append(
+                Allocation(line, callers, max_bytes, curve, only_ranks, is_in_all_ranks)
+            )
     return allocations

@@ -137,19 +137,19 @@ class LineMeter(Meter, ABC):
         gets none, so its work counts for the calling line. emucoll's own work counts for no line.
         """
         file = frame.f_code.co_filename
-        outer = self._current
+        caller = self._current
         owner = owner_of(file)
-        if outer is not None:
-            outer.calls += 1
-        if owner is Owner.LIBRARY or (outer is None and owner is Owner.EMULATION):
+        if caller is not None:
+            caller.calls += 1
+        if owner is Owner.LIBRARY or (caller is None and owner is Owner.EMULATION):
             frame.f_trace = None  # a coroutine would keep the function of its previous step
             return None
-        if outer is not None:
-            self._settle(outer)
+        if caller is not None:
+            self._settle(caller)
         rank, lines_left = self._rank, self._lines_left
         lines = self._uses[rank][file] if owner is Owner.USER else {}
         frame.f_trace_lines = owner is Owner.USER
-        # A generator or a coroutine resumes in the middle of a line.
+        # A generator or a coroutine resumes without a line event, so look up its line here.
         self._current = lines.get(frame.f_lineno)
         if self._current is not None and frame.f_code.co_flags & inspect.CO_COROUTINE:
             self._current.resumptions += 1
@@ -171,7 +171,7 @@ class LineMeter(Meter, ABC):
                     self.unfinished.add(rank)
                     self.end_turn()
             elif event == "return":
-                self._current = outer
+                self._current = caller
             self._restart()
             return frame.f_trace
 

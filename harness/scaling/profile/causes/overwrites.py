@@ -79,7 +79,8 @@ class KeyJudge:
             return False
         owners = [site for site in collision.sites if self._has_own_keys(site, collision)]
         others = [site for site in collision.sites if site not in owners]
-        # A line that runs only in large jobs may take over another rank's key on purpose.
+        # A line that runs only in large jobs may take over another rank's key on purpose. So it is
+        # a mistake only if the small jobs have run the other line too.
         return bool(owners) and all(site.stack in self._habits.own for site in others)
 
     def _has_own_keys(self, site: WriteSite, collision: Collision) -> bool:

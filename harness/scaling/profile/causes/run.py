@@ -41,10 +41,10 @@ def follow_causes(
 
     Raises SimulationFailed if the smallest size or one of `-np` fails, and HarnessError.
     """
-    small_s = budget_s = spec.budget_s or (LONG_BUDGET_S if spec.runs_target else BUDGET_S)
-    if spec.runs_target:  # larger traced sizes would add little to the run of the target
-        small_s = min(budget_s, BUDGET_S * max(1.0, budget_s / LONG_BUDGET_S))
-    experiments = Experiments(spec, cluster, Budget(small_s, thread_time), progress)
+    traced_budget_s = budget_s = spec.budget_s or (LONG_BUDGET_S if spec.runs_target else BUDGET_S)
+    if spec.runs_target:  # larger traced sizes would then add little, so give them less time
+        traced_budget_s = min(budget_s, BUDGET_S * max(1.0, budget_s / LONG_BUDGET_S))
+    experiments = Experiments(spec, cluster, Budget(traced_budget_s, thread_time), progress)
     with TargetRun(spec, budget_s) as target_run:
         with experiments.surviving_interruption():
             baseline = simulate_baseline(experiments, min(spec.max_np or spec.target, spec.target))
@@ -57,16 +57,17 @@ def follow_causes(
             )
             lines = _follow_lines(experiments, larger)
             if times := CostsOfLines(experiments, baseline, computations, breakdown, lines).times():
-                # The cost that will come first deserves a proof.
-                estimator.prove(breakdown.impacts[times.index(group_by_line(times)[0][0])])
+                # Prove only the cost that the report will put first.
+                top_cost = group_by_line(times)[0][0]
+                estimator.prove(breakdown.impacts[times.index(top_cost)])
         larger.run(target_run)
     larger.describe_in(result)
 
     lines = _follow_lines(experiments, larger)
-    described = CostsOfLines(experiments, baseline, computations, breakdown, lines)
-    times = described.times()
+    line_costs = CostsOfLines(experiments, baseline, computations, breakdown, lines)
+    times = line_costs.times()
     memory = [
-        described.memory(allocation, times)
+        line_costs.memory(allocation, times)
         for allocation in larger.allocations
         if allocation.size_bytes.at(spec.target) >= MIN_BYTES
     ]
@@ -77,7 +78,7 @@ def follow_causes(
     result.simulated_sizes = sorted({*baseline.traces, *finished})
     result.kind = result.kind or "simulated"
     if breakdown.at_target is not None:
-        result.critical_path = merge_short_segments(described.path_segments(breakdown.at_target))
+        result.critical_path = merge_short_segments(line_costs.path_segments(breakdown.at_target))
     if spec.chooses_sizes:
         result.spec = msgspec.structs.replace(spec, n=tuple(baseline.traces))
     warnings = _warnings(experiments, baseline, breakdown, has_memory=allocations is not None)
@@ -88,18 +89,18 @@ def follow_causes(
         failure = RunFailed(interrupted_result("interrupted after the small sizes"))
     return Costs(
         costs=[*times, *memory],
-        quantities=[*described.quantities(), *counts, *(cost.amount for cost in memory)],
+        quantities=[*line_costs.quantities(), *counts, *(cost.amount for cost in memory)],
         whole=whole,
         total_s=whole.value if whole.is_supported else None,
         largest_total_s=0.0 if breakdown.is_simulated else baseline.largest.total_s,
-        stacks=described.stacks(),
+        stacks=line_costs.stacks(),
         advice="Raise --budget, so that larger sizes are simulated, or lower --target.",
         failure=failure,
     )
 
 
 def _counts(lines: Sequence[Line], baseline: Baseline) -> list[Quantity]:
-    # The number of polls changes its growth once their server is overloaded.
+    # The number of polls changes its growth once their server is overloaded, so do not project it.
     polls = {location_of(site.line) for site in baseline.elastic}
     return [
         replace(count, is_withheld=count.location in polls and count.is_projected)
@@ -168,7 +169,7 @@ def _warnings(
         )
     if not has_memory:
         yield "memory-not-measured", "Your code's memory could not be measured by line."
-    # The verdict explains the worst cost anyway.
+    # The verdict explains the worst cost anyway, so warn only of other overloads.
     worst = max(breakdown.impacts, key=lambda impact: impact.weight, default=None)
     overloads = [other for other in breakdown.impacts if other.saturates and other is not worst]
     if overloads:

@@ -7,7 +7,8 @@ small job is simulated again. Its critical path is then that of the large job.
 
 A cost grows in two ways. Its *load* is the time that it takes in the busiest process. Its
 *recurrence* is how many such loads lie on one path: one if the ranks sleep at the same time, and n
-if each sleeps while it holds a lock. The recurrence is found by making the cost dominate.
+if each sleeps while it holds a lock. It is 1/k if the load has k parts that overlap in time. A
+*probe* measures the recurrence, by simulating a job in which that cost dominates.
 """
 
 import math
@@ -44,7 +45,7 @@ _MIN_CHANGE = 0.9
 """The number of loads by which a recurrence must change for that to be growth."""
 _MAX_EXCESS = 1.6
 """The factor by which a real path may exceed a probed recurrence before that counts as wrong."""
-_SAME = 0.1
+_TOLERANCE = 0.1
 """The relative difference up to which two recurrences count as equal."""
 
 
@@ -108,7 +109,7 @@ class ScaleModel:
         }
         """The loads of costs that begin only above the model's size."""
         times_s = [growth.path_s.at(self.target) for growth in self.growths.values()]
-        # The model keeps the duration of the small job, which is known to meet its timeouts.
+        # The small job is known to meet its timeouts, so the model is shrunk to its duration.
         self.time_scale = self._duration_s(self.n) / (sum(times_s) or 1.0)
         """The model's seconds for each second at the target."""
 
@@ -120,9 +121,10 @@ class ScaleModel:
             if loads[cost].at(self.n) <= 0 or self.is_outside(cost):
                 continue
             recurrence = term(1.0)
-            # The store is one process, so its load cannot recur. Others can at most add up.
-            most_s = self._sum_over_ranks_s(cost, loads[cost])
-            if not cost.kind.startswith("store") and most_s > _NEGLIGIBLE_SHARE * least_total_s:
+            # At worst, the loads of all ranks add up. If even that is negligible, skip the probe.
+            worst_case_s = self._sum_over_ranks_s(cost, loads[cost])
+            can_recur = not cost.kind.startswith("store")  # the store is a single process
+            if can_recur and worst_case_s > _NEGLIGIBLE_SHARE * least_total_s:
                 recurrence = self._probe_recurrence(cost, loads[cost])
             recurrence = self._with_larger_sizes(cost, recurrence)
             growths[cost] = CostGrowth(loads[cost], recurrence)
@@ -148,31 +150,33 @@ class ScaleModel:
         factors: Mapping[Cost, float],
         default: float,
         pause_s: float,
-        cost_s: float,
+        allowed_s: float,
         on_failure: Callable[[SimulationFailed], None] = lambda failure: None,
     ) -> Trace | None:
         """Simulate `n` ranks with each cost multiplied by its factor, or else by `default`. Ranks
         that poll pause for `pause_s`.
         """
         small = self._baseline.traces[n]
-        # Timeouts are scaled only if they are listed.
+        # `default` does not apply to timeouts, so list every cost of the small job explicitly.
         factors = dict.fromkeys(small.loads, default) | dict(factors)
         pauses = {cost: pause_s for cost in small.loads if cost.site in self._experiments.pauses}
-        if not pauses:  # a rank that polls without a pause is held back only by its round trips
+        if not pauses:  # ranks may poll without sleeping, so pace them by their latency instead
             pauses = {Cost("latency", site): pause_s / 4 for site in self._baseline.elastic}
         charged = [self._computations[cost] for cost in self._computations if factors.get(cost)]
         meter = ChargingMeter(charges_at(charged, n)) if charged else None
         scaling = Scaling(factors, default, pauses, has_backlogs=False)
+        # Give up a run with far more events than the unscaled one, but leave room for polls.
         max_events = 20 * small.events
         if pauses:
             max_events += 40 * n * n + 20 * _PAUSES_PER_JOB * n
-        return self._experiments.attempt(n, scaling, meter, cost_s, max_events, on_failure)
+        return self._experiments.attempt(n, scaling, meter, allowed_s, max_events, on_failure)
 
     def _probe_recurrence(self, cost: Cost, load_s: Curve) -> Curve:
         self._experiments.report("finding which costs add up")
         recurrences: dict[int, float] = {}
         for n in self._sizes:
-            if len(recurrences) == 2 and math.isclose(*recurrences.values(), rel_tol=_SAME):
+            # If the first two sizes agree, the recurrence is constant, so skip the third.
+            if len(recurrences) == 2 and math.isclose(*recurrences.values(), rel_tol=_TOLERANCE):
                 break
             recurrence = self._probe(cost, n, load_s.at(n)) if load_s.at(n) > 0 else None
             if recurrence is not None:
@@ -184,14 +188,17 @@ class ScaleModel:
         if len(recurrences) < 2:
             return term(1.0)
         first, *_, last = recurrences.values()
-        # A recurrence is a number of loads, or one part in a number of loads that overlap.
-        if min(first, last) <= 0 or max(last - first, 1 / last - 1 / first) < _MIN_CHANGE:
-            # A cost that no rank waits for keeps its load, and the model shows that it is hidden.
+        is_off_path = min(first, last) <= 0
+        # A recurrence of k means k loads in a row, and 1/k means k parts that overlap. So it is
+        # constant unless k rises in one of these two senses.
+        if is_off_path or max(last - first, 1 / last - 1 / first) < _MIN_CHANGE:
+            # 0 would drop the cost from the model, so use 1 and let the model show it as hidden.
             return term(last or 1.0)
         if last > first:
             curve = fit_growth(recurrences, None, self.target)
-            # A load cannot recur more often than there are ranks.
+            # A load cannot recur more often than there are ranks, so cap the growth at linear.
             return curve if curve.order <= LINEAR else term(last / max(recurrences), LINEAR)
+        # It falls, so fit the rising number of overlapping parts, and invert that.
         overlaps = {n: 1 / value for n, value in recurrences.items() if value}
         return fit_growth(overlaps, None, self.target).inverse()
 
@@ -204,7 +211,7 @@ class ScaleModel:
             {cost: scaled_s / load_s},
             default=scaled_s / _DOMINANCE / self._duration_s(n),
             pause_s=scaled_s / _PAUSES_PER_LOAD,
-            cost_s=self._experiments.budget.left_s(BUDGET_SHARE),
+            allowed_s=self._experiments.budget.left_s(BUDGET_SHARE),
         )
         if trace is None or cost not in trace.loads:
             return None
@@ -215,15 +222,15 @@ class ScaleModel:
         take turns in groups of 256, for example, all overlap in the probes.
         """
 
-        def on_path(trace: Trace) -> float:
+        def recurrence_in(trace: Trace) -> float:
             load = trace.loads.get(cost)
             return seconds_on_path(trace, cost) / load.most_s if load and load.most_s else 0.0
 
         largest = self._baseline.largest
-        if on_path(largest) <= _MAX_EXCESS * max(1.0, probed.at(largest.n)):
+        if recurrence_in(largest) <= _MAX_EXCESS * max(1.0, probed.at(largest.n)):
             return probed
         traces = self._baseline.traces
-        recurrences = {n: max(on_path(trace), probed.at(n)) for n, trace in traces.items()}
+        recurrences = {n: max(recurrence_in(trace), probed.at(n)) for n, trace in traces.items()}
         return fit_growth(recurrences, None, self.target)
 
     def simulate(self, without: frozenset[Cost] = frozenset()) -> Trace | None:
@@ -240,7 +247,7 @@ class ScaleModel:
     def _simulate_with(
         self,
         changes: Mapping[Cost, float],
-        cost_s: float,
+        allowed_s: float,
         on_failure: Callable[[SimulationFailed], None] = lambda failure: None,
     ) -> Trace | None:
         """Scale each cost by its growth up to the target, unless `changes` has its factor."""
@@ -251,7 +258,7 @@ class ScaleModel:
         }
         pause_s = self._duration_s(self.n) / _PAUSES_PER_JOB
         factors.update(changes)
-        return self._simulate(self.n, factors, self.time_scale, pause_s, cost_s, on_failure)
+        return self._simulate(self.n, factors, self.time_scale, pause_s, allowed_s, on_failure)
 
     def seconds_at_target(self, trace: Trace) -> float:
         """Return the time at the target that a simulation of the model stands for."""

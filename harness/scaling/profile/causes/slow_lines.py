@@ -28,10 +28,10 @@ def find_race(baseline: Baseline, search: ThresholdSearch) -> Stack:
     the traced sizes. The ranks have to compute between reading and writing for that.
     """
     largest = baseline.largest
-    lost = {call.location for call in largest.program_calls if is_retried(call)}
+    already_retried = {call.location for call in largest.program_calls if is_retried(call)}
     sites = [site for site in largest.calls if site.operation == "compare_set"]
     lines = {location_of(site.line): site.line for site in sites}
-    candidates = lines.keys() - lost
+    candidates = lines.keys() - already_retried
     if not candidates:
         return ()
     observation = search.observe(max(largest.n, min(_RACE_FACTOR * largest.n, search.max_size)))
@@ -64,7 +64,7 @@ def find_unforeseen_stack(
     if observation is None:
         return ()
     busy = observation.busy
-    # Polls that overload their server are known to take an unknown time.
+    # Polls that overload their server have no reliable projection, so they refute nothing.
     overloading = {impact.cause.site.line for impact in breakdown.impacts if impact.saturates}
     if busy and busy[-1] in overloading:
         return ()
@@ -73,7 +73,7 @@ def find_unforeseen_stack(
     total = add_up(impact.time for impact in breakdown.impacts)
     if observation.times and observation.reached_s > _CONTRADICTION * total.high:
         longest = max(observation.times, key=lambda time: time.seconds)
-        # The ranks of a job that hangs only wait for their timeout.
+        # The ranks of a job that hangs only wait for their timeout, so that line is not slow.
         is_hang = run.outcome == "failed" and location_of(longest.stack[-1]) == run.location
         return () if is_hang else longest.stack
     is_new = bool(busy) and corrections.begins_late(breakdown, busy[-1])
@@ -82,12 +82,12 @@ def find_unforeseen_stack(
 
 def fit_above_threshold(baseline: Baseline, search: ThresholdSearch, line: Line) -> Curve | None:
     """Return the time of a slow line, if the sizes just above the one where it begins show it."""
-    # Retries cause further retries, so they grow faster and faster.
+    # Retries cause further retries, so no fit of smaller sizes would hold.
     if _is_retried_at(line, search.observations.values()):
         return None
-    first = baseline.first_size_with(line)
+    first_size = baseline.first_size_with(line)
     sizes = list(baseline.traces)
-    below = max((n for n in sizes if sizes[0] < n < first), default=sizes[-1])
-    is_known = first == 2 * below or baseline.busy[-1:] == (line,)
-    threshold = below if is_known else search.find_threshold(line, below)
+    below = max((n for n in sizes if sizes[0] < n < first_size), default=sizes[-1])
+    is_threshold_known = first_size == 2 * below or baseline.busy[-1:] == (line,)
+    threshold = below if is_threshold_known else search.find_threshold(line, below)
     return None if threshold is None else search.fit(line, threshold)

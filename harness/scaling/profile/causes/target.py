@@ -107,6 +107,7 @@ class TargetRun(ExitStack):
         def should_go_on(cpu_s: float, status: Status) -> bool:
             goes_on = allowance.allows(cpu_s, status)
             stage = ": ".join(filter(None, [f"simulating {target:,} ranks", status.places]))
+            # This run fills the second half of the progress bar.
             experiments.report(stage, (1 + allowance.share_done) / 2)
             return goes_on
 
@@ -125,6 +126,6 @@ class TargetRun(ExitStack):
             stopped = f"emucoll stopped it after {format_duration(observation.cpu_s)} of CPU time."
             self.result = replace(self.result, reason=f"{stopped} {allowance.reason}")
         if slow_line is not None and self.result.outcome == "too-slow":
-            # The traced size may have known only which line makes the most calls.
+            # `slow_line` may be just the line with most calls, so prefer one that was seen stuck.
             line = observation.busy[-1] if observation.is_stuck_computing else slow_line
             self.result = replace(self.result, location=location_of(line), is_expected=False)

@@ -49,8 +49,8 @@ class ThresholdSearch:
         if n in self.observations or n > self.max_size:
             return self.observations.get(n)
         allowed_s = min(self._left_s, _RUN_SHARE * self._max_cpu_s)
-        smaller_s = [run.cpu_s for size, run in self.observations.items() if size < n]
-        if allowed_s <= max(smaller_s, default=0.0):
+        smaller_runs_cpu_s = [run.cpu_s for size, run in self.observations.items() if size < n]
+        if allowed_s <= max(smaller_runs_cpu_s, default=0.0):
             return None
         stage = f"simulating {n:,} ranks with their computation"
         with SampledRun(self._experiments.spec, n, allowed_s) as run:
@@ -105,9 +105,10 @@ class ThresholdSearch:
             *_, smaller, larger = seconds
             request_s = {n: seconds[n] / requests[n] for n in seconds}
             exponent = exponent_between(smaller, request_s[smaller], larger, request_s[larger])
-            if exponent < -_MAX_STEADY_EXPONENT:  # a larger job will saturate the store
+            # Requests get cheaper only until a larger job saturates the store, so give no fit.
+            if exponent < -_MAX_STEADY_EXPONENT:
                 return None
-            if exponent < _MAX_STEADY_EXPONENT:  # the count has none of the samples' noise
+            if exponent < _MAX_STEADY_EXPONENT:  # steady, so fit the count, which has no noise
                 count = fit_growth(requests, None, target)
                 growth = count.times(term(request_s[larger], spread=_SPREAD))
         return growth if growth.estimate(target).is_supported else None

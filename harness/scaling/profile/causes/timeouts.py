@@ -72,7 +72,7 @@ def _find_expiring_timeout(
     if failure is None or failure.error.code != ErrorCode.TIMEOUT:
         return None
     location = failure_location(failure.error)
-    # With `asyncio.timeout`, the line that waits is not the one that has set the timeout.
+    # With `asyncio.timeout`, another line has set the timeout, so its length may be unknown.
     here = [seconds for site, seconds in timeouts_s.items() if location_of(site.line) == location]
     length = f" of {format_duration(min(here))}" if here else ""
     what = f"A rank waits for longer than its timeout{length}."
@@ -84,7 +84,7 @@ def _timeouts_at_target(baseline: Baseline, model: ScaleModel) -> dict[Site, flo
     timeouts_s = {}
     largest = baseline.largest
     for site, in_model in baseline.traces[model.n].timeouts.items():
-        # One that expires in a small job is a cost, which the model scales as such.
+        # One that expires in a small job is a cost that the model scales already, so skip it.
         if site not in largest.timeouts or Cost("sleep", site) in largest.loads:
             continue
         by_size = {n: t.timeouts[site] for n, t in baseline.traces.items() if site in t.timeouts}

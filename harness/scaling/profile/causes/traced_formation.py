@@ -114,17 +114,17 @@ class TracedFormation(TracedRun):
         emucoll's that the user's innermost line has called.
         """
         frame: FrameType | None = sys._getframe(1)
-        innermost = None  # of the user's frames
+        users_frame = None  # the innermost one
         callee = stage = FORM  # the stage stands in for a line if the user has none on the stack
         while frame is not None and frame.f_code.co_name != TURN:
             if owner_of(frame.f_code.co_filename) is Owner.USER:
-                innermost = innermost or frame
-            elif innermost is None:
+                users_frame = users_frame or frame
+            elif users_frame is None:
                 callee = frame.f_code.co_name
                 stage = callee if callee in self._lines else stage
             frame = frame.f_back
-        *callers, line = users_stack(innermost) or (self._lines[stage],)
-        if innermost is None:
+        *callers, line = users_stack(users_frame) or (self._lines[stage],)
+        if users_frame is None:
             callee = stage
         elif callee == Comm._exchange.__name__:
             callee = EXCHANGE

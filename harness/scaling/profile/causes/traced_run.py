@@ -109,7 +109,7 @@ class TracedRun(VirtualRun):
         self.cpu_s: dict[int, float] = defaultdict(float)
         self.turns: Counter[int] = Counter()
         self._turn_began_cpu_s = 0.0
-        self._inputs: dict[int, Step | None] = {}
+        self._last_wakeups: dict[int, Step | None] = {}
         """What has resumed each rank last, apart from its own pauses."""
         self.calls: Counter[Site] = Counter()
         self.loop.looks_at, self.loop.looks = _EVENTS_PER_LOOK, self._look
@@ -181,7 +181,7 @@ class TracedRun(VirtualRun):
         trail = self.loop.trail
         is_timer = trail is not None and trail.call is None
         if not self.skip_pause(rank) and not is_timer:
-            self._inputs[rank] = trail
+            self._last_wakeups[rank] = trail
         self.turns[rank] += 1
         self._turn_began_cpu_s = thread_time()
         self.meter.begin_turn(rank)
@@ -191,7 +191,7 @@ class TracedRun(VirtualRun):
         self.meter.end_turn()
         used_s = thread_time() - self._turn_began_cpu_s
         self.cpu_s[rank] += used_s
-        if used_s > 1e-3:  # events may be too rare to notice that time is up
+        if used_s > 1e-3:  # long turns make events rare, so check the limits here too
             self._check_limits()
 
     def skip_pause(self, rank: int) -> bool:
@@ -202,7 +202,7 @@ class TracedRun(VirtualRun):
         if pause is None or pause.call is None or pause.call.site not in self.pauses:
             return False
         began_s = 0.0 if pause.previous is None else pause.previous.until_s
-        if (cause := self._inputs.get(rank)) is not None and cause.until_s > began_s:
+        if (cause := self._last_wakeups.get(rank)) is not None and cause.until_s > began_s:
             self.loop.trail = graft(pause, cause)
         return True
 

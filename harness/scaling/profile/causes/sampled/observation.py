@@ -41,6 +41,13 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
         return self.max_bytes // 3
 
 
+class StackActivity(NamedTuple):
+    """Computing or waiting at one call stack. Samples are added up by this."""
+
+    stack: Stack
+    is_computation: bool
+
+
 class TimeOfStack(NamedTuple):
     """The virtual time that a job has spent at one call stack."""
 

@@ -107,12 +107,18 @@ class SampledRun:
         try:
             if not self._ends_while(is_wanted):
                 self._signal(STOP)
-                last_cpu_s = self._cpu_s + _ANSWER_CPU_S
-                self._ends_while(lambda: self._cpu_s <= last_cpu_s)
+                deadline_cpu_s = self._cpu_s + _ANSWER_CPU_S
+                self._ends_while(lambda: self._cpu_s <= deadline_cpu_s)
             if self._observation is not None:
                 return self._observation
-            busy = self._dump_stack()
-            return Observation(n=self.request.n, ending="stopped", busy=busy, cpu_s=self._cpu_s)
+            busy = self._dump_stack()  # it has not answered, so its stack is all that we can get
+            return Observation(
+                n=self.request.n,
+                ending="stopped",
+                busy=busy,
+                cpu_s=self._cpu_s,
+                max_bytes=self.request.max_bytes,
+            )
         except HarnessError as lost:
             what = f"its process was lost ({str(lost).partition(': ')[2]})"
             error = RunError(code=ErrorCode.PROCESS_LOST, what=what)
@@ -148,8 +154,8 @@ class SampledRun:
         """Return the user's lines of a process that is stuck in C code."""
         start = len(self._helper.log(0))
         self._signal(_DUMP_STACK)
-        last_cpu_s = self._cpu_s + _POLL_S
-        self._ends_while(lambda: self._cpu_s <= last_cpu_s)
+        deadline_cpu_s = self._cpu_s + _POLL_S
+        self._ends_while(lambda: self._cpu_s <= deadline_cpu_s)
         frames = _DUMPED_FRAME.findall(self._helper.log(start).decode(errors="replace"))
         lines = (Line(file, int(number), function) for file, number, function in reversed(frames))
         return tuple(line for line in lines if owner_of(line.file) is Owner.USER)
@@ -158,7 +164,7 @@ class SampledRun:
 def _limit_memory(max_bytes: int) -> None:
     """Keep one huge allocation, which no sample could interrupt, from exhausting the machine."""
     soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
-    # Libraries reserve much more than they use.
+    # Libraries reserve much more than they use, so allow an extra GiB.
     limit = psutil.Process().memory_info().data + max_bytes + 2**30
     if soft == resource.RLIM_INFINITY or limit < soft:
         resource.setrlimit(resource.RLIMIT_DATA, (limit, hard))
@@ -177,14 +183,15 @@ def _serve() -> NoReturn:
     init_helper()
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=Request)
     _end_with_parent()
-    # The user's code may print. And while it runs, `os` has emulated functions.
+    # The user's code may print, so answer on a copy of stdout and discard the original. While that
+    # code runs, `os` has emulated functions, so keep the real `_exit`.
     answers = os.fdopen(os.dup(1), "wb")
     exit_at_once = os._exit
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     look_in(os.getcwd(), *request.search_path)
     entered_blocks = mark_blocks_at_import(blocks_to_mark)
     _limit_memory(request.max_bytes)
-    memory_limits = resource.getrlimit(resource.RLIMIT_DATA)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
 
     def send(answer: Status | Observation) -> None:
         answers.write(msgspec.json.encode(answer) + b"\n")
@@ -192,7 +199,7 @@ def _serve() -> NoReturn:
 
     def report(observation: Observation) -> NoReturn:
         try:
-            resource.setrlimit(resource.RLIMIT_DATA, (memory_limits[1], memory_limits[1]))
+            resource.setrlimit(resource.RLIMIT_DATA, (hard_limit, hard_limit))  # room to answer
             send(msgspec.structs.replace(observation, entered_blocks=list(entered_blocks)))
         finally:
             exit_at_once(0)

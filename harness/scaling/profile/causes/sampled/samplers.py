@@ -10,7 +10,11 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from emucoll.harness.runtime.processes.usage import rss_bytes
-from emucoll.harness.scaling.profile.causes.sampled.observation import Stack, TimeOfStack
+from emucoll.harness.scaling.profile.causes.sampled.observation import (
+    Stack,
+    StackActivity,
+    TimeOfStack,
+)
 from emucoll.harness.scaling.profile.causes.users_lines import (
     Owner,
     owner_of,
@@ -48,6 +52,12 @@ class _Computation(NamedTuple):
     stack: Stack
 
 
+class _Sample(NamedTuple):
+    seconds: float
+    computation: _Computation | None
+    """One that was under way when the sample was taken."""
+
+
 class Timeline:
     """Samples virtual time. A sample belongs to the call that returns next in any rank, because the
     job could not go on without that. While a server is busy, these are the calls that it serves.
@@ -58,25 +68,28 @@ class Timeline:
     def __init__(self, loop: VirtualLoop, is_polling: Callable[[FrameType], bool]) -> None:
         """`is_polling` says whether a frame is resumed whether or not the job makes progress."""
         self._loop, self._is_polling = loop, is_polling
-        self._seconds: dict[tuple[Stack, bool], float] = defaultdict(float)
+        self._seconds: dict[StackActivity, float] = defaultdict(float)
         self._sampled_until_s = self._counts_from_s = 0.0
-        self._unassigned: list[tuple[float, _Computation | None]] = []
-        """The samples since the last call returned, each with a computation that was under way."""
+        """The virtual times of the latest sample, and from which on the result counts."""
+        self._unassigned: list[_Sample] = []
+        """The samples since the last call returned."""
         self._computations: list[_Computation] = []
-        """A heap of those that have not ended in virtual time."""
+        """A heap of the computations that have not ended in virtual time, the next to end first."""
         self._computing_until_s: dict[int, float] = {}
-        self._last_stack: Stack = ()
-        self._seconds_by_rank: dict[Line, dict[int, float]] = defaultdict(
+        """By rank, when its latest computation ends."""
+        self._resumed_stack: Stack = ()
+        self._cpu_s_by_line_and_rank: dict[Line, dict[int, float]] = defaultdict(
             lambda: defaultdict(float)
         )
-        self._patience = 0
+        self._events_left_to_watch = 0
         self.knows_turns = False
         """Whether `watch` is called whenever a rank resumes. Otherwise each sample calls it."""
-        loop.end_at(_FIRST_STEP_S, self._sample)  # such a timer does not hide a deadlock
+        # An ordinary timer would hide a deadlock, so samples are scheduled with `end_at`.
+        loop.end_at(_FIRST_STEP_S, self._sample)
 
     def add_computation(self, rank: int, stack: Stack, seconds: float) -> None:
         """Note that a rank computes for so much longer."""
-        self._seconds_by_rank[stack[-1]][rank] += seconds
+        self._cpu_s_by_line_and_rank[stack[-1]][rank] += seconds
         from_s = max(self._loop.now, self._computing_until_s.get(rank, 0.0))
         self._computing_until_s[rank] = from_s + seconds
         heapq.heappush(self._computations, _Computation(from_s + seconds, from_s, rank, stack))
@@ -85,7 +98,7 @@ class Timeline:
         """Leave the time so far out of the result."""
         self._sampled_until_s = self._counts_from_s = self._loop.now
         self._seconds.clear()
-        self._seconds_by_rank.clear()
+        self._cpu_s_by_line_and_rank.clear()
         self._unassigned.clear()
 
     def _sample(self) -> None:
@@ -98,7 +111,7 @@ class Timeline:
     def watch(self) -> None:
         """Give the samples since the last return to the next call that returns, if that is soon."""
         if self._unassigned:
-            self._patience = _MAX_WATCHED_CALLS
+            self._events_left_to_watch = _MAX_WATCHED_CALLS
             sys.setprofile(self._watch_for_return)
 
     def _note_time_until(self, now_s: float) -> None:
@@ -106,7 +119,7 @@ class Timeline:
         while computations and computations[0].until_s < now_s:
             heapq.heappop(computations)
         under_way = computations[0] if computations and computations[0].from_s <= now_s else None
-        self._unassigned.append((now_s - self._sampled_until_s, under_way))
+        self._unassigned.append(_Sample(now_s - self._sampled_until_s, under_way))
         self._sampled_until_s = now_s
 
     def _watch_for_return(self, frame: FrameType, event: str, _value: object) -> None:
@@ -119,19 +132,19 @@ class Timeline:
             resumed = frame.f_back if event == "return" and _is_users(frame.f_back) else None
         if resumed is not None:
             sys.setprofile(None)
-            self._last_stack = users_stack(resumed)
+            self._resumed_stack = users_stack(resumed)
             self._assign(self._is_polling(resumed))
             return
-        self._patience -= 1
-        if not self._patience:
+        self._events_left_to_watch -= 1
+        if not self._events_left_to_watch:
             sys.setprofile(None)
 
     def _assign(self, is_polling: bool) -> None:
         for seconds, computation in self._unassigned:
             if computation is not None and (is_polling or computation.until_s <= self._loop.now):
-                self._seconds[computation.stack, True] += seconds
-            elif self._last_stack:
-                self._seconds[self._last_stack, False] += seconds
+                self._seconds[StackActivity(computation.stack, is_computation=True)] += seconds
+            elif self._resumed_stack:
+                self._seconds[StackActivity(self._resumed_stack, is_computation=False)] += seconds
         self._unassigned.clear()
 
     def finish(self, has_failed: bool) -> tuple[float, list[TimeOfStack]]:
@@ -141,7 +154,7 @@ class Timeline:
         sys.setprofile(None)
         now_s = self._loop.now
         self._note_time_until(now_s)
-        if has_failed:  # emucoll may wait for long, to be sure that nobody handles an exception
+        if has_failed:  # emucoll has waited to see if anybody handles the error, so drop that time
             now_s -= sum(seconds for seconds, _ in self._unassigned)
             self._unassigned.clear()
         self._assign(is_polling=True)
@@ -152,14 +165,15 @@ class Timeline:
             for computation in self._computations:
                 if computation.rank == last.rank:
                     from_s = max(now_s, computation.from_s)
-                    self._seconds[computation.stack, True] += computation.until_s - from_s
+                    activity = StackActivity(computation.stack, is_computation=True)
+                    self._seconds[activity] += computation.until_s - from_s
         times = [TimeOfStack(*key, seconds) for key, seconds in self._seconds.items() if seconds]
         return end_s - self._counts_from_s, times
 
     def only_ranks(self) -> dict[Line, int]:
         """Return the lines at which nearly all computation is that of one rank, with that rank."""
         ranks = {}
-        for line, by_rank in self._seconds_by_rank.items():
+        for line, by_rank in self._cpu_s_by_line_and_rank.items():
             busiest = max(by_rank, key=by_rank.__getitem__)
             if by_rank[busiest] > 0.9 * sum(by_rank.values()):
                 ranks[line] = busiest
@@ -224,7 +238,8 @@ class CpuSampler:
         self._unrefined_s[sampled] += seconds
         if self._unrefined_s[sampled] < _MIN_REFINED_S or sys.gettrace() is not None:
             return
-        self._unrefined_s[sampled] = -10 * _MIN_REFINED_S  # the answer may change as data grows
+        # The answer may change as data grows, so time the loop again, but after a longer interval.
+        self._unrefined_s[sampled] = -10 * _MIN_REFINED_S
         line_s: dict[int, float] = defaultdict(float)
         counts: Counter[int] = Counter()
         running, since_s = sampled.number, perf_counter()
@@ -252,7 +267,7 @@ class CpuSampler:
 
         self._is_refining = True
         frame.f_trace = time_line
-        sys.settrace(lambda *_: None)
+        sys.settrace(lambda *_: None)  # `f_trace` is called only while a global function is set
 
     def refined(self, stack: Stack) -> Stack:
         """Return a sampled stack with the line that has really taken the time."""

@@ -28,6 +28,7 @@ from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Observation,
     Request,
     Stack,
+    StackActivity,
     Status,
     TimeOfStack,
     is_retried,
@@ -137,7 +138,7 @@ class SampledSimulation:
         send_status: Callable[[Status], None],
     ) -> None:
         self._request, self._report, self._send_status = request, report, send_status
-        self._is_watched = self._is_asked = False
+        self._is_watched = self._is_status_due = False
         self._sampler = CpuSampler(self._charge, self._note_memory)
         self._run: _Run | None = None
         self._keys = CollisionLog()
@@ -170,9 +171,9 @@ class SampledSimulation:
         except MemoryError:
             self._end("out-of-memory")
         except EmucollError as error:
-            # The profile has loaded the same code, so that cannot be the job's failure.
-            is_limit = isinstance(error, TooManyEvents) or not is_loaded
-            ending: Ending = "refused" if is_limit else "failed"
+            # The profile has loaded the same code, so an error in loading is not the job's.
+            is_emucolls_fault = isinstance(error, TooManyEvents) or not is_loaded
+            ending: Ending = "refused" if is_emucolls_fault else "failed"
             exit_code = exit_code_for_error(error)
             self._end(ending, error=error_from_exception(error), exit_code=exit_code)
         self._end_with_outcome()
@@ -180,8 +181,8 @@ class SampledSimulation:
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """Take a sample. This interrupts the user's code, so no exception may leave it."""
         self._is_stopping |= number == STOP
-        self._is_asked |= number == ASK
-        self._is_watched |= number != signal.SIGPROF
+        self._is_status_due |= number == ASK
+        self._is_watched |= number != signal.SIGPROF  # the other signals come from the profile
         if self._has_ended or self._is_sampling:
             return
         self._is_sampling = True
@@ -189,8 +190,8 @@ class SampledSimulation:
             self._sampler.sample(frame)
             if self._is_stopping:
                 self._end("stopped")
-            if self._is_asked:
-                self._is_asked = False
+            if self._is_status_due:
+                self._is_status_due = False
                 with self._sampler.paused():
                     self._send_status(self._status())
         except MemoryError:
@@ -269,7 +270,7 @@ class SampledSimulation:
         if self._run.outcome.trouble is None:
             self._end("finished")
         # A MemoryError in the store reaches the ranks as a closed connection, and the user's code
-        # may turn one into any other error.
+        # may turn one into any other error. So any failure near the limit counts as out of memory.
         limit_bytes, _ = resource.getrlimit(resource.RLIMIT_DATA)
         if 0 < limit_bytes < peak_data_bytes() + _NEAR_LIMIT_BYTES:
             self._end("out-of-memory")
@@ -323,9 +324,10 @@ def _by_cause(
     times: list[TimeOfStack], refined: Callable[[Stack], Stack], retried: list[Line]
 ) -> list[TimeOfStack]:
     """Return the sampled times at the lines that have caused them."""
-    seconds: dict[tuple[Stack, bool], float] = defaultdict(float)
+    seconds: dict[StackActivity, float] = defaultdict(float)
     for time in times:
         stack = refined(time.stack) if time.is_computation else time.stack
         stack = _at_retried_call(stack, retried)
-        seconds[stack, time.is_computation and stack[-1] not in retried] += time.seconds
+        is_computation = time.is_computation and stack[-1] not in retried
+        seconds[StackActivity(stack, is_computation)] += time.seconds
     return [TimeOfStack(*key, value) for key, value in seconds.items()]
