@@ -134,6 +134,7 @@ def _add_sizes(experiments: Experiments, baseline: Baseline, sizes: Iterator[int
             break
         if experiments.was_interrupted:
             break
+        # Ctrl-C ends the whole profile, until there are enough sizes for an answer.
         experiments.may_be_interrupted = len(baseline.traces) >= MIN_POINTS
         try:
             _simulate_size(experiments, baseline, n)
@@ -145,8 +146,8 @@ def _add_sizes(experiments: Experiments, baseline: Baseline, sizes: Iterator[int
                 baseline.sites.update(stop.calls)
             break
         except SimulationFailed as failure:
-            is_given = n in experiments.spec.n and _is_required(experiments, n)
-            if failure.is_interruption or is_given:
+            is_from_np = n in experiments.spec.n and not experiments.spec.chooses_sizes
+            if failure.is_interruption or is_from_np:
                 raise
             baseline.failure = failure
             break

@@ -112,7 +112,7 @@ class Breakdown:
     blames: dict[int, dict[Cause, Blame]] = field(default_factory=dict)
     """The baseline's critical paths by size."""
     model: ScaleModel | None = None
-    is_simulated: bool = False
+    is_sampled: bool = False
     """Whether the times are those of the target's sampled run."""
     is_confirmed: bool = True
     """False if that run has contradicted the projected waiting."""

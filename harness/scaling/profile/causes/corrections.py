@@ -103,7 +103,7 @@ class Corrections:
                     impacts.append(seen)
         breakdown.impacts = impacts
         breakdown.total_s = total_s
-        breakdown.is_simulated = True
+        breakdown.is_sampled = True
 
     def use_unfinished(
         self,

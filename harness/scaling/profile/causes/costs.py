@@ -99,7 +99,7 @@ class CostsOfLines:
         """Return a cause's time on the critical path by size."""
         site = impact.cause.site
         values = self._seconds_by_size(impact)
-        is_sampled = self._breakdown.is_simulated
+        is_sampled = self._breakdown.is_sampled
         is_traced = self._breakdown.at_target is not None
         if is_sampled or is_traced:
             values[self._target] = impact.seconds
@@ -303,46 +303,46 @@ class CostsOfLines:
             phase=ALL_PHASES,
             location=location_of(allocation.line),
         )
-        amount = per_rank
-        ranks = 1
-        note = None
-        host_bytes = rank_bytes = per_rank.at_target.value
-        if not allocation.only_ranks:
-            # Every rank allocates this, and a result gives their sum, so multiply by the ranks.
-            ranks = self._target
-            host_bytes *= self._experiments.spec.ranks_per_host or cluster.gpus_per_host
-            amount = replace(
-                per_rank,
-                values={n: n * size_bytes for n, size_bytes in per_rank.values.items()},
-                growth=per_rank.growth.times(term(1.0, LINEAR)),
-                at_target=per_rank.at_target.scaled_to(rank_bytes * ranks),
-                is_withheld=not per_rank.has_figure,
-            )
-            is_constant = per_rank.growth.order == ONE
-            growth_text = "is constant" if is_constant else f"grows as {per_rank.growth.law}"
-            note = f"One rank needs {format_size(rank_bytes)}, which {growth_text}."
+        rank_bytes = per_rank.at_target.value
+        if allocation.only_ranks:
+            cost, host_bytes = JobCost(amount=per_rank), rank_bytes
+        else:
+            ranks_per_host = self._experiments.spec.ranks_per_host or cluster.gpus_per_host
+            cost, host_bytes = self._in_all_ranks(per_rank), rank_bytes * ranks_per_host
         place = self._place(Site(allocation.line, COMPUTE), allocation.callers)
-        if not amount.has_figure:
+        if not cost.amount.has_figure:
             bottleneck = explanations.explain_memory(None, cluster.host_memory_bytes, who)
-            return JobCost(amount=amount, ranks=ranks, place=place, bottleneck=bottleneck)
+            return replace(cost, note=None, place=place, bottleneck=bottleneck)
         # A line that fills much memory spends its CPU time on that, so reuse that time's proof.
         cpu_proofs = [
             time.proof
             for time in times
             if (time.place.location, time.amount.resource) == (place.location, "cpu")
         ]
-        return JobCost(
-            amount=amount,
-            ranks=ranks,
+        return replace(
+            cost,
             place=place,
-            note=note,
             proof=cpu_proofs[0] if cpu_proofs and rank_bytes > LARGE_BYTES else Proof(),
             bottleneck=explanations.explain_memory(host_bytes, cluster.host_memory_bytes, who),
-            # Memory that fits and does not grow is no bottleneck, so it gets no weight.
+            # Growing memory is ranked by its size (None), and constant memory comes last.
             weight_s=None if per_rank.growth.order > ONE else 0.0,
             is_prohibitive=host_bytes > cluster.host_memory_bytes,
             is_always_listed=True,
         )
+
+    def _in_all_ranks(self, per_rank: Quantity) -> JobCost:
+        """Return memory that every rank allocates as their sum, which is what a result gives."""
+        rank_bytes, growth = per_rank.at_target.value, per_rank.growth
+        total = replace(
+            per_rank,
+            values={n: n * value for n, value in per_rank.values.items()},
+            growth=growth.times(term(1.0, LINEAR)),
+            at_target=per_rank.at_target.scaled_to(rank_bytes * self._target),
+            is_withheld=not per_rank.has_figure,
+        )
+        trend = "is constant" if growth.order == ONE else f"grows as {growth.law}"
+        note = f"One rank needs {format_size(rank_bytes)}, which {trend}."
+        return JobCost(amount=total, ranks=self._target, note=note)
 
     # -- figures
 

@@ -92,7 +92,7 @@ def follow_causes(
         quantities=[*line_costs.quantities(), *counts, *(cost.amount for cost in memory)],
         whole=whole,
         total_s=whole.value if whole.is_supported else None,
-        largest_total_s=0.0 if breakdown.is_simulated else baseline.largest.total_s,
+        largest_total_s=0.0 if breakdown.is_sampled else baseline.largest.total_s,
         stacks=line_costs.stacks(),
         advice="Raise --budget, so that larger sizes are simulated, or lower --target.",
         failure=failure,
@@ -109,7 +109,7 @@ def _counts(lines: Sequence[Line], baseline: Baseline) -> list[Quantity]:
 
 
 def _total_time(breakdown: Breakdown, times: list[JobCost]) -> Estimate:
-    if breakdown.is_simulated:
+    if breakdown.is_sampled:
         return Estimate.exactly(breakdown.total_s)
     total = sum_times(times).scaled_to(breakdown.total_s)
     if any(impact.saturates or impact.is_lower_bound for impact in breakdown.impacts):
@@ -136,13 +136,13 @@ def _warnings(
         f"The times are simulated for {spec.cluster}, whose costs are mostly assumptions. The "
         "speed of your own code was measured on this machine.",
     )
-    if breakdown.at_target is None and not breakdown.is_simulated:
+    if breakdown.at_target is None and not breakdown.is_sampled:
         yield (
             TARGET_NOT_SIMULATED,
             f"The figures for {spec.target:,} ranks are projected from simulations of up to "
             f"{largest.n:,} ranks. They miss whatever your code does only in larger jobs.",
         )
-    if not breakdown.is_complete and not breakdown.is_simulated:
+    if not breakdown.is_complete and not breakdown.is_sampled:
         yield (
             "no-scale-model",
             "Your code could not be simulated with the proportions of the target. Its costs were "

@@ -59,25 +59,30 @@ def _is_retried_at(line: Line, runs: Iterable[Observation]) -> bool:
 def find_unforeseen_stack(
     breakdown: Breakdown, corrections: Corrections, target_run: TargetRun
 ) -> Stack:
-    """Return the line with which an unfinished run has refuted the projection, if it has."""
+    """Return the stack of the line that has refuted the projection, or else an empty one. The run
+    of the target must have failed or been stopped.
+    """
     run, observation = target_run.result, target_run.observation
     if observation is None:
         return ()
-    busy = observation.busy
+    stopped_in = observation.busy  # its innermost line is the last
     # Polls that overload their server have no reliable projection, so they refute nothing.
     overloading = {impact.cause.site.line for impact in breakdown.impacts if impact.saturates}
-    if busy and busy[-1] in overloading:
+    if stopped_in and stopped_in[-1] in overloading:
         return ()
+    # The strongest evidence is that the run needed more of this machine than was predicted.
     if run.outcome == "too-slow" and not run.is_expected:
-        return busy
+        return stopped_in
+    # Next, the job may have outlasted its projected total before the run ended.
     total = add_up(impact.time for impact in breakdown.impacts)
     if observation.times and observation.reached_s > _CONTRADICTION * total.high:
         longest = max(observation.times, key=lambda time: time.seconds)
         # The ranks of a job that hangs only wait for their timeout, so that line is not slow.
         is_hang = run.outcome == "failed" and location_of(longest.stack[-1]) == run.location
         return () if is_hang else longest.stack
-    is_new = bool(busy) and corrections.begins_late(breakdown, busy[-1])
-    return busy if is_new and run.outcome == "too-slow" else ()
+    # Last, it may have been stopped at a line that only large jobs run, which has no projection.
+    lacks_projection = bool(stopped_in) and corrections.begins_late(breakdown, stopped_in[-1])
+    return stopped_in if lacks_projection and run.outcome == "too-slow" else ()
 
 
 def fit_above_threshold(baseline: Baseline, search: ThresholdSearch, line: Line) -> Curve | None:

@@ -138,14 +138,16 @@ class SampledSimulation:
         send_status: Callable[[Status], None],
     ) -> None:
         self._request, self._report, self._send_status = request, report, send_status
-        self._is_watched = self._is_status_due = False
+        self._is_watched = False
+        """Whether the profile has begun to follow this run, and would stop it if necessary."""
         self._sampler = CpuSampler(self._charge, self._note_memory)
         self._run: _Run | None = None
-        self._keys = CollisionLog()
+        self._collisions = CollisionLog()
         self._allocated_bytes: dict[int, Counter[Stack]] = defaultdict(Counter)
+        """By rank and stack. Unlike the held bytes of each rank, these never fall."""
         self._held_bytes: Counter[int] = Counter()
         self._peak_bytes: Counter[int] = Counter()
-        self._is_sampling = self._is_stopping = self._has_ended = False
+        self._is_in_handler = self._is_status_due = self._is_stopping = self._has_ended = False
 
     def run(self) -> NoReturn:
         """Simulate the job with its computation, its timeouts and the limits of its cluster."""
@@ -162,7 +164,7 @@ class SampledSimulation:
             is_loaded = True
             validate_run(resolved)
             run = _Run(resolved, replace(setting_of(spec, cluster), limits=cluster.limits))
-            run.trace.on_store_request = self._keys.note
+            run.trace.on_store_request = self._collisions.note
             run.on_end = self._end_with_outcome
             run.on_lack_of_memory = partial(self._end, "out-of-memory")
             run.timeline = Timeline(run.loop, self._is_polling)
@@ -183,9 +185,9 @@ class SampledSimulation:
         self._is_stopping |= number == STOP
         self._is_status_due |= number == ASK
         self._is_watched |= number != signal.SIGPROF  # the other signals come from the profile
-        if self._has_ended or self._is_sampling:
+        if self._has_ended or self._is_in_handler:
             return
-        self._is_sampling = True
+        self._is_in_handler = True
         try:
             self._sampler.sample(frame)
             if self._is_stopping:
@@ -199,7 +201,7 @@ class SampledSimulation:
         except RecursionError:  # the user's code is about to meet that limit by itself
             pass
         finally:
-            self._is_sampling = False
+            self._is_in_handler = False
 
     def _status(self) -> Status:
         run = self._run
@@ -298,7 +300,7 @@ class SampledSimulation:
             busy=_at_retried_call(self._sampler.busiest_stack(), retried),
             only_ranks=[(refined((line,))[-1], rank) for line, rank in only_ranks.items()],
             calls=list(map(describe_site, self._sites())),
-            collisions=self._keys.collisions(has_finished=ending == "finished"),
+            collisions=self._collisions.collisions(has_finished=ending == "finished"),
             memory=memory,
             cpu_s=process_time(),
             peak_rss_bytes=peak_rss_bytes(),
