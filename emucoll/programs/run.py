@@ -25,7 +25,7 @@ from emucoll.programs.shared_state import SharedGlobals
 from emucoll.programs.store import LateStore, TCPStore
 from emucoll.programs.store_connection import StoreConnection
 from emucoll.programs.termination import exit_in_order, is_way_of_leaving
-from emucoll.programs.threads import call_program
+from emucoll.programs.threads import call_program, has_threads_to_join
 from emucoll.programs.watchdog import watch
 from emucoll.rank import Rank
 from emucoll.source_files import is_users_file
@@ -110,8 +110,12 @@ class ProgramRun:
         except BaseException as error:
             if process.end is None or not is_way_of_leaving(error):
                 raise
+            if isinstance(error, Exception):
+                last = traceback.extract_tb(error.__traceback__)[-1]
+                self.shared.usage.exit_errors.add(f"{last.filename}:{last.lineno}")
         if process.end is not None:
             exit_in_order(process)
+        self.shared.usage.leaves_threads |= has_threads_to_join(process)
         return result
 
     def _call_and_announce_return(

@@ -114,6 +114,12 @@ def _other_threads(process: EmulatedProcess) -> dict[GreenThread, Any]:
     return process.own(_other_threads, dict)  # type: ignore[no-any-return]
 
 
+def has_threads_to_join(process: EmulatedProcess) -> bool:
+    """Return whether Python would wait for another thread before the process exits."""
+    handles = (process.private or {}).get(_other_threads, {}).values()
+    return any(not handle.daemon for handle in handles)
+
+
 def _enumerate(process: EmulatedProcess) -> list[threading.Thread]:
     listed = (
         handle for handle in _other_threads(process).values() if _UNLISTED not in vars(handle)

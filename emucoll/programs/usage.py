@@ -19,6 +19,11 @@ class Usage:
     exit_handlers: set[str] = field(default_factory=set)
     sockets: set[str] = field(default_factory=set)
     subprocesses: set[str] = field(default_factory=set)
+    exit_errors: set[str] = field(default_factory=set)
+    """The lines that have raised an exception with which a rank left after SIGTERM."""
+    moves_from_temporary: set[str] = field(default_factory=set)
+    leaves_threads: bool = False
+    """Whether a rank has returned while a thread ran for which Python would wait."""
     changes_files: bool = False
 
     def note_wait(self, seconds: float) -> None:

@@ -13,6 +13,7 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.spec.options.option import COUNT, Option
 from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, common_groups_first, make_spec
 from emucoll.harness.spec.run import Spec
+from emucoll.loading import look_in_working_folder
 
 _OPTIONS = {
     **RUN_OPTIONS,
@@ -57,6 +58,11 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     from emucoll.harness.scaling.history.recorder import HistoryRecorder
 
     progress = invocation.progress
+    if options["private_files"] and options["program"]:
+        from emucoll.harness.runtime.simulation.program_files import import_privately
+
+        look_in_working_folder()
+        import_privately(options["program"])
     spec = make_spec(options)
     # The JSON of a failure has these fields, too.
     invocation.known_fields = {"spec": spec, "seed": spec.seed, "nranks": spec.nranks}

@@ -232,7 +232,7 @@ def test_a_torn_file_is_found_accepted_and_seen_to_be_fixed(emucoll: Commands, t
 
     (tmp_path / "step").write_text("5")
     first = search_in(SAVES)
-    (tmp_path / "first.json").write_text(first.out, encoding="utf-16")
+    (tmp_path / "first.json").write_text(first.out.decode(), encoding="utf-16")
     [violation] = first.document["violations"]
     assert violation["calls"] == ["write:saves.py:7"]
     assert emucoll(*shlex.split(violation["command"])[1:], cwd=tmp_path).exit_code == 1
@@ -278,3 +278,24 @@ def test_a_pass_names_the_code_that_it_has_not_tested(emucoll: Commands) -> None
     named = [source[int(line) - 1].strip() for line in re.findall(r":(\d+)", branches)]
     assert named == ["except RuntimeError:", "except FileNotFoundError:"]
     assert ended.exit_code == 0 and "SIGUSR1" in handler and "subprocesses" in subprocesses
+
+
+AT_IMPORT = """
+import atexit, json, os
+journal = open("journal", "a", buffering=1)
+atexit.register(os.remove, "journal")
+def main(store, rank, world_size):
+    entries = list(map(json.loads, open("journal")))
+    print(json.dumps([rank]), file=journal)
+"""
+
+
+@pytest.mark.ci
+def test_what_an_import_opens_is_private_and_can_be_torn(emucoll: Commands, tmp_path) -> None:
+    (tmp_path / "journaling.py").write_text(AT_IMPORT)
+    (tmp_path / "journal").write_text("[]\n")
+    options = "--program", "journaling:main", "-np", 2, "--seeds", 0, "--faults", "restart"
+    [violation] = emucoll("ft", "fuzz", *options, "--json", cwd=tmp_path).document["violations"]
+    assert violation["calls"] == ["half-write:journaling.py:7"]
+    assert emucoll(*shlex.split(violation["command"])[1:], cwd=tmp_path).exit_code == 1
+    assert (tmp_path / "journal").read_text() == "[]\n"

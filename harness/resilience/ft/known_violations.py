@@ -63,13 +63,14 @@ class KnownViolations:
                 raise UsageError(
                     f"--accept {quoted(name)}: expected the id of a violation, such as 3fa2c910"
                 )
-        self._earlier = None if compare is None else _read_violations(compare)
+        self._earlier_result = None if compare is None else _read_result(compare)
+        self._earlier = _violations_by_id(self._earlier_result or FuzzResult(ok=True))
 
     def accepts(self, violation: Violation) -> bool:
         """Return whether a violation leaves the search passing. One that a single fault now causes
         at more lines than before may have a new cause.
         """
-        earlier = (self._earlier or {}).get(violation.id)
+        earlier = self._earlier.get(violation.id)
         has_spread = earlier is not None and len(violation.calls) > len(earlier.calls)
         return violation.id in self._accepted and not has_spread
 
@@ -77,15 +78,22 @@ class KnownViolations:
         """Complete a result that has all violations, and return it with its exit code."""
         found = result.violations
         ids = {violation.id for violation in found}
-        if self._earlier is not None:
+        if self._earlier_result is not None:
             counts = {name: violation.schedules for name, violation in self._earlier.items()}
             found = [replace(new, earlier_schedules=counts.get(new.id, 0)) for new in found]
             result.no_longer_found = [old for old in self._earlier.values() if old.id not in ids]
+        earlier = self._earlier_result
+        if earlier is not None and (_scope(earlier) != _scope(result) or why_incomplete):
+            text = (
+                "This search is incomplete, or has other options than the earlier one. A violation "
+                "that it has not found may still be there."
+            )
+            result.warnings.append(RunWarning(code="not-comparable", text=text))
         result.accepted = list(filter(self.accepts, found))
         result.violations = [violation for violation in found if not self.accepts(violation)]
         result.violated = sum(violation.schedules or 0 for violation in result.violations)
         for name in sorted(self._accepted - ids):
-            text = f"The accepted violation {name} was not found. Remove it from --accept."
+            text = f"The accepted violation {name} was not found."
             result.warnings.append(RunWarning(code="not-found", text=text))
         for name in sorted(self._accepted & {violation.id for violation in result.violations}):
             text = f"{name} was not accepted, since faults at more lines than before now cause it."
@@ -107,7 +115,14 @@ class KnownViolations:
         return replace(result, ok=True), OK
 
 
-def _read_violations(file: str) -> dict[str | None, Violation]:
+def _scope(result: FuzzResult) -> object:
+    """Return the options that decide what a search can find."""
+    search = result.search or result.script_search
+    assert search is not None
+    return replace(search.spec, accept=(), compare=None, budget_s=0.0)
+
+
+def _read_result(file: str) -> FuzzResult:
     expected = "expected the --json output of a search with --program or --script"
     try:
         # This also reads the byte order marks and the UTF-16 of some shells.
@@ -118,6 +133,10 @@ def _read_violations(file: str) -> dict[str | None, Violation]:
         raise UsageError(f"--compare {quoted(file)}: {expected} ({error})") from None
     if earlier.search is None and earlier.script_search is None:
         raise UsageError(f"--compare {quoted(file)}: {expected}, but this has searched nothing")
+    return earlier
+
+
+def _violations_by_id(earlier: FuzzResult) -> dict[str | None, Violation]:
     violations = {}
     for violation in (*earlier.violations, *earlier.accepted):
         if violation.id is None and violation.error is not None:  # releases up to 0.5.0 had none

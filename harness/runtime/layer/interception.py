@@ -404,6 +404,20 @@ def replace(module: Any, functions: Mapping[str, Callable[..., Any]]) -> None:
             names[key] = stand_ins[id(names[key])]
 
 
+def hidden_references() -> Iterator[tuple[object, str, object]]:
+    """Yield the places that keep a function for files where no search of modules finds it. Each is
+    an object, its attribute, and a new value with the function as it is now.
+    """
+    if (sources := sys.modules.get("numpy.lib._datasource")) is not None:  # for `np.savetxt`
+        openers = sources._file_openers
+        yield openers, "_file_openers", {**openers._file_openers, None: io.open}
+        yield openers, "_loaded", False  # undoing this also undoes what it loads meanwhile
+    for method in vars(tempfile._TemporaryFileCloser).values():  # type: ignore[attr-defined]
+        if posix.unlink in (defaults := getattr(method, "__defaults__", None) or ()):
+            new = tuple(os.unlink if value is posix.unlink else value for value in defaults)
+            yield method, "__defaults__", new
+
+
 def install(
     layer: Layer, is_ordinary: Callable[[str], bool] = lambda _: False, mark: str = ""
 ) -> None:
@@ -415,6 +429,8 @@ def install(
     calls = Calls(layer, is_ordinary)
     replace(os, functions_of_os(calls))
     _replace_open(_with_given_names(functools.partial(calls.open, mode=0o666), 1))
+    for owner, name, value in hidden_references():
+        setattr(owner, name, value)
     _replace_popen(calls)
     _replace_sqlite(calls)
     # An import may need a module that the script has generated. Its bytecode is not private.

@@ -8,13 +8,16 @@ share a process with emucoll, so the replacements act only within ranks, and can
 import atexit
 import errno
 import fcntl
+import gc
 import io
+import logging
 import os
 import posix
 import secrets
 import subprocess
 import sys
 import tempfile
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -22,7 +25,7 @@ from functools import partial
 from importlib.machinery import SourceFileLoader
 from io import FileIO
 from traceback import walk_stack
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 from emucoll.harness.runtime.layer import interception
@@ -31,17 +34,19 @@ from emucoll.harness.runtime.layer.observed import HALF_WRITE, WRITE, ObservedLa
 from emucoll.harness.runtime.layer.places import direct_paths
 from emucoll.harness.runtime.layer.view import visible_path
 from emucoll.harness.runtime.layer.workspace import Workspace, discarded_files, shorten
+from emucoll.harness.runtime.processes.skip_cleanup import abandon
+from emucoll.loading import find_program
 from emucoll.programs.calls import LocalCall, users_line
 from emucoll.programs.clocks import pause
 from emucoll.programs.green import current_thread, handle_signal
+from emucoll.programs.modules import copy_modules_if_imported_by
 from emucoll.programs.patching import Patches, Redirect
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
 from emucoll.programs.termination import exit_handlers
 from emucoll.programs.usage import calling_line
 from emucoll.source_files import is_own_file
 
-_SHARED_BY_RANKS = ("logging", "importlib")
-"""These modules hold locks that all ranks share, so a rank must not stop within them."""
+_PASSING_ON = (__name__, interception.__name__)
 _FIRST_WRITES = 8
 """Of the later writes to an open file, only the 16th, the 32nd and so on are points. A checkpoint
 has thousands, between which a crash leaves the same kind of damage.
@@ -51,22 +56,37 @@ _real_flock = fcntl.flock
 _active: "ProgramFiles | None" = None
 
 
-def _calling_process() -> EmulatedProcess | None:
-    """Return the running rank, if a fault may stop it here."""
-    process = CURRENT.get()
-    if process is None or current_thread() is None:
-        return None
+def _is_within(package: str) -> bool:
     modules = (str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
-    return None if any(name.partition(".")[0] in _SHARED_BY_RANKS for name in modules) else process
+    return any(name.partition(".")[0] == package for name in modules)
+
+
+def _users_caller() -> FrameType | None:
+    """Return the frame of the user's own code that has led to this call outside of the ranks, as
+    at its first import or in a finalizer. Calls of emucoll and of a library's import have none.
+    """
+    for frame, _ in walk_stack(sys._getframe()):
+        name = str(frame.f_globals.get("__name__"))
+        if name.partition(".")[0] in ("emucoll", "importlib") and name not in _PASSING_ON:
+            break
+        if is_own_file(frame.f_code.co_filename):
+            return frame
+    return None
 
 
 @contextmanager
 def _point(operation: str, *paths: str) -> Iterator[None]:
     """Enclose a change to a file, before which a fault can strike."""
-    if (rank := CURRENT.get()) is not None:
-        rank.shared.usage.changes_files = True
-    on_end = None
-    if (process := _calling_process()) is not None:
+    process, on_end = CURRENT.get(), None
+    if process is None:
+        # The first import's changes are discarded, so each process has to make them again.
+        copy_modules_if_imported_by(_users_caller())
+    else:
+        process.shared.usage.changes_files = True
+        if operation == "rename" and _is_temporary(paths[0]) and not _is_temporary(paths[1]):
+            process.shared.usage.moves_from_temporary.add(calling_line())
+    # These two packages hold locks that all ranks share, so a rank must not stop within them.
+    if process and current_thread() and not (_is_within("logging") or _is_within("importlib")):
         on_end = process.observe_call(LocalCall(*users_line(), operation), *map(shorten, paths))
         handle_signal(process)
     try:
@@ -79,6 +99,10 @@ def _point(operation: str, *paths: str) -> Iterator[None]:
         raise
     if on_end is not None:
         on_end(None)
+
+
+def _is_temporary(path: str) -> bool:
+    return path.startswith(f"{tempfile.gettempdir()}/") and shorten(path) == path
 
 
 class _Writer:
@@ -118,16 +142,25 @@ class ProgramFiles:
         self._calls = interception.Calls(self._layer)
         self._functions_of_os = interception.functions_of_os(self._calls)
         self._lock_holders: dict[int, EmulatedProcess] = {}
-        self.serves_invariant = False
+        self._thread = threading.get_ident()
+        self._is_shown_to_all = False
+
+    def applies_to_caller(self) -> bool:
+        """Return whether the running code is to see the layer, and not the real files."""
+        if CURRENT.get() is not None:
+            return True
+        if threading.get_ident() != self._thread:
+            return False
+        return self._is_shown_to_all or _users_caller() is not None
 
     @contextmanager
     def shown_outside_of_ranks(self) -> Iterator[None]:
-        """Let an invariant see the files that the ranks have left."""
-        self.serves_invariant = True
+        """Let all code, such as an invariant, see the files that the ranks have left."""
+        self._is_shown_to_all = True
         try:
             yield
         finally:
-            self.serves_invariant = False
+            self._is_shown_to_all = False
 
     def call_os(self, original: Any, /, *arguments: Any, **keywords: Any) -> Any:
         """Call a function of `os` that takes a path."""
@@ -155,8 +188,10 @@ class ProgramFiles:
         return None
 
     def _writer_for(self, descriptor: int) -> _Writer | None:
-        path, process = self._path_of(descriptor), _calling_process()
-        return None if path is None or process is None else _Writer(descriptor, path, process)
+        path, process = self._path_of(descriptor), CURRENT.get()
+        if path is None or process is None or _is_within("logging"):  # all ranks share a handler
+            return None
+        return _Writer(descriptor, path, process)
 
     def write(self, original: Any, descriptor: int, data: Any, /) -> Any:
         """Write to a descriptor."""
@@ -197,7 +232,9 @@ class ProgramFiles:
     def register_at_exit(self, _original: Any, function: Any, /, *rest: Any, **options: Any) -> Any:
         """Keep an exit handler for its rank. At emucoll's exit, it would change the real files."""
         process = CURRENT.get()
-        if process is not None and is_own_file(sys._getframe(2).f_code.co_filename):
+        if process is None:
+            copy_modules_if_imported_by(_users_caller())
+        elif is_own_file(sys._getframe(2).f_code.co_filename):
             process.shared.usage.exit_handlers.add(calling_line())
             exit_handlers(process).append(partial(function, *rest, **options))
         return function
@@ -247,7 +284,7 @@ class _FileCall(Redirect):
     """Calls a method of the active `ProgramFiles`, if the running code is to see them."""
 
     def __call__(self, /, *arguments: Any, **keywords: Any) -> Any:
-        if _active is None or (CURRENT.get() is None and not _active.serves_invariant):
+        if _active is None or not _active.applies_to_caller():
             return self.__wrapped__(*arguments, **keywords)
         return self._emulated(_active, self.__wrapped__, *arguments, **keywords)
 
@@ -285,6 +322,9 @@ def patch_files() -> Patches:
         patches.rebind(_FileCall(original, method) for original, method in methods.items())
         for name in _LIBRARIES.keys() & sys.modules.keys():
             patch_library(name)
+    for owner, name, value in interception.hidden_references():
+        patches.callback(setattr, owner, name, getattr(owner, name))
+        setattr(owner, name, value)
     # An import writes its bytecode with this class, and renames it without the layer.
     patches.set(sys.modules["_io"], "FileIO", FileIO)
     start = _FileCall(subprocess.Popen.__init__, ProgramFiles.start_process)
@@ -305,10 +345,29 @@ def using_files(folder: str) -> Iterator[ProgramFiles]:
     """Let the ranks that run within the block use a new layer, after `patch_files`."""
     global _active
     _active = ProgramFiles(folder)
+    earlier_handlers = list(vars(logging)["_handlerList"])
     try:
         yield _active
     finally:
+        # What the program has left to be flushed or freed would later reach the real files.
+        handlers = [ref for ref in vars(logging)["_handlerList"] if ref not in earlier_handlers]
+        with _active.shown_outside_of_ranks():
+            for handler in filter(None, (reference() for reference in reversed(handlers))):
+                with suppress(OSError, ValueError):
+                    handler.flush()
+        gc.collect()
         _active = None
+
+
+def import_privately(program: str) -> None:
+    """Import a program without letting that change the real files. Raises UsageError."""
+    with (
+        tempfile.TemporaryDirectory(prefix="emucoll-") as folder,
+        patch_files(),
+        using_files(os.path.realpath(folder)),
+    ):
+        loaded = find_program(program)
+    abandon(loaded)  # a command then ends without the finalizers of its objects
 
 
 @contextmanager

@@ -10,6 +10,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from contextlib import closing, suppress
@@ -109,6 +110,23 @@ def rotates(store, rank, world_size) -> None:
         with closing(sqlite3.connect("db")) as database:
             database.execute("create table t (x)")
         os.remove("db")
+
+
+class Scratch:
+    def __init__(self) -> None:
+        self.cycle = self
+
+    def __del__(self) -> None:
+        os.remove("model")
+
+
+def uses_kept_functions(store, rank, world_size) -> None:
+    import numpy as np  # the real processes do without it
+
+    if rank == 0:
+        tempfile.NamedTemporaryFile(dir=".").close()
+        np.savetxt("model", [5], fmt="%d")
+        Scratch()
 
 
 def counts_under_a_lock(store, rank, world_size) -> None:

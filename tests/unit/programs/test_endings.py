@@ -1,6 +1,7 @@
 """What a rank's process leaves when a signal or a crash ends it, compared with a real process."""
 
 import builtins
+import gc
 import os
 import subprocess
 import sys
@@ -98,6 +99,11 @@ def test_a_fault_at_a_file_makes_the_files_private() -> None:
     line = line_with('remove("db")')
     assert_ok(run(samples.rotates, f"rank=0:crash@remove:programs/{line}"))
     assert run(samples.rotates, f"rank=0:crash@remove:other/{line}").exit_code == 4
+
+
+def test_libraries_and_finalizers_do_not_reach_the_real_files() -> None:
+    assert files_after(samples.uses_kept_functions) in ({"model": "5\n"}, {})
+    gc.collect()
 
 
 def test_a_lock_excludes_ranks_until_its_holder_crashes() -> None:

@@ -65,6 +65,16 @@ def gaps_in_code(
         yield f"The handler of {name} that {short_path(line)} installs never ran."
     if any(number == signal.SIGTERM for number, _ in usage.handlers_run):
         yield "SIGTERM came before calls and sleeps, once for a process, and never to all at once."
+    if usage.exit_errors:
+        lines = _name_lines(usage.exit_errors)
+        yield f"After SIGTERM, the `raise` at {lines} counted as an orderly exit."
+    if usage.leaves_threads:
+        yield "A rank returned before its threads, which end with the last rank. Join them."
+    if usage.moves_from_temporary:
+        yield (
+            f"The move from the temporary folder at {_name_lines(usage.moves_from_temporary)} was "
+            "atomic here. Between two file systems it is a copy, or it fails."
+        )
     if usage.exit_handlers:
         yield f"The exit handlers of {_name_lines(usage.exit_handlers)} run only after SIGTERM."
     if usage.sockets:

@@ -41,12 +41,12 @@ from emucoll.harness.runtime.failure.recovery import (
 )
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.simulation.program_faults import GRACE_S
-from emucoll.harness.runtime.simulation.program_files import folder_for_layers
+from emucoll.harness.runtime.simulation.program_files import folder_for_layers, import_privately
 from emucoll.harness.spec.faults import Outage
 from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.program import ProgramWorkload
 from emucoll.harness.spec.run import Spec
-from emucoll.loading import own_search_path
+from emucoll.loading import look_in_working_folder, own_search_path
 from emucoll.programs.modules import root_of
 from emucoll.programs.usage import Usage
 from emucoll.source_files import loaded_files
@@ -72,6 +72,8 @@ def search(spec: SearchSpec, progress: Progress) -> tuple[FuzzResult, int]:
     """
     check_search(spec)
     known = KnownViolations(spec.accept, spec.compare)
+    look_in_working_folder()
+    import_privately(spec.program)
     job = _job_without_faults(spec)
     # Two processes have different seeds for their hashes, which shows a program that depends on it.
     processes = max(2, len(os.sched_getaffinity(0)))
@@ -124,7 +126,9 @@ class _Search:
             return self._conclude(known)
         except KeyboardInterrupt:
             found = [self._describe(same[0], same) for same in self._violations.values()]
-            result, _ = known.judge(self._result(found, self._undecided_warnings()), None)
+            result, _ = known.judge(
+                self._result(found, self._undecided_warnings()), "It was interrupted."
+            )
             raise SearchInterrupted(result) from None
 
     # -- running schedules

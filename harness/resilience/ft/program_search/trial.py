@@ -4,6 +4,7 @@ Such a process imports the program once, and forks for each schedule. So every s
 the state that a new process would have, without the seconds that importing PyTorch takes.
 """
 
+import atexit
 import ctypes
 import gc
 import hashlib
@@ -34,7 +35,11 @@ from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.layer.layer import remove_tree
 from emucoll.harness.runtime.simulation.call_history import Call
 from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
-from emucoll.harness.runtime.simulation.program_files import patch_files, using_files
+from emucoll.harness.runtime.simulation.program_files import (
+    import_privately,
+    patch_files,
+    using_files,
+)
 from emucoll.harness.runtime.simulation.run import prepare
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.spec.profiles.clusters import Setting
@@ -145,6 +150,9 @@ def _entered_blocks() -> set[tuple[str, int]]:
 
 @cache
 def _prepare(spec: Spec) -> tuple[Resolved, Setting]:
+    # This runs last of the exit handlers, so no finalizer of the program sees the real files.
+    atexit.register(_exit, 0)
+    import_privately(str(spec.program))
     prepared = prepare(spec)
     if spec.invariant is not None:
         find_invariant(spec.invariant)

@@ -62,7 +62,11 @@ class Judge:
     def _matches(self, run: Run, part: Part) -> set[int]:
         """Return after how many steps the first run had the part with which a restart begins."""
         steps = run.steps("step", part.rank)
-        return self._steps_by_hash[part].get(steps[0].hashes[part.name], set()) if steps else set()
+        return (
+            self._steps_by_hash[part].get(steps[0].hashes.get(part.name, ""), set())
+            if steps
+            else set()
+        )
 
     def _restored_parts(self, run: Run) -> list[Part]:
         return [part for part in self._steps_by_hash if min(self._matches(run, part), default=0)]
@@ -75,8 +79,8 @@ class Judge:
 
     def uncompared_parts(self) -> list[str]:
         """Return the parts that change during training, but that no restart has restored."""
-        changing = {part.name for part, steps in self._steps_by_hash.items() if len(steps) > 1}
-        return sorted(changing - {part.name for part in self.restored})
+        changing = {part for part, steps in self._steps_by_hash.items() if len(steps) > 1}
+        return [f"rank {part.rank}'s {part.name}" for part in sorted(changing - self.restored)]
 
     def find_error(self, state: State, run: Run) -> RunError | None:
         """Return what is wrong with a restart that has raised no exception."""

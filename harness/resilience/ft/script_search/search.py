@@ -15,6 +15,7 @@ from emucoll.harness.formatting import (
     format_duration,
     format_size,
     join_words,
+    name_some,
     pluralize,
 )
 from emucoll.harness.report.progress import Progress
@@ -353,7 +354,7 @@ class _Search:
                 "check what is loaded. That needs an optimizer, and a save before the last step."
             )
         elif parts := self._judge.uncompared_parts():
-            yield f"Even a complete checkpoint does not restore the {join_words(parts)} exactly."
+            yield f"Even a complete checkpoint does not restore {name_some(parts, 6)} exactly."
         if not any(
             state.repeat and state.steps < self._judge.total_steps for state in self._states
         ):

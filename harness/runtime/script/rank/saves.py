@@ -17,12 +17,13 @@ from typing import Any
 
 import msgspec
 import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from emucoll.harness.runtime.layer.observed import ObservedLayer
 from emucoll.harness.runtime.layer.view import Entry, visible_path
 from emucoll.harness.runtime.script.lines import describe_caller, name_place
 from emucoll.harness.runtime.script.messages import LayerSpec, Sleep, Trust
-from emucoll.harness.runtime.script.rank.frames import NotEmulated, current_stack
+from emucoll.harness.runtime.script.rank.frames import NotEmulated, current_stack, transparent
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.save_log import EVENTS_FILE, MAX_BYTES, Event, Node, SaveLogSpec
 from emucoll.source_files import is_users_file
@@ -30,9 +31,7 @@ from emucoll.source_files import is_users_file
 _HEAD_START_S = 5.0
 """How long another rank waits for rank 0 at most, which may be spinning until a file appears."""
 _SMALL_BYTES = 1 << 16
-"""A file of this size can be rewritten within one tick of the clock that stamps it. A step changes
-all of a tensor, so this much of it is also enough to tell two steps apart.
-"""
+"""A file of this size can be rewritten within one tick of the clock that stamps it."""
 _TESTS = frozenset(("exists", "lexists", "isfile", "isdir", "islink", "is_file", "is_dir"))
 
 
@@ -45,6 +44,7 @@ class RecordingLayer(ObservedLayer):
         self.hashes: dict[str, str] = {}
         self._copies: dict[tuple[int, int, int], str] = {}
         self._copied_bytes = 0
+        self._optimizers: dict[int, Any] = {}
         self._read: set[str] = set()
 
     def _write(self, kind: Any, **fields: Any) -> None:
@@ -125,19 +125,35 @@ class RecordingLayer(ObservedLayer):
         return is_left and stat.S_ISREG(entry.mode) and entry.location not in self._read
 
     def _note_read(self, entry: Entry, operation: str = "read") -> None:
-        self._read.add(entry.location)
+        if operation == "read":
+            self._read.add(entry.location)
         self._write("read", operation=operation, path=visible_path(entry.location))
 
-    def hash_state(self, optimizer: Any, *_arguments: object) -> None:
-        """Set `hashes` to the state with which an optimizer is about to step."""
-        weights = [weight for group in optimizer.param_groups for weight in group["params"]]
-        states = (optimizer.state.get(weight, {}) for weight in weights)
-        parts = {
-            "weights": weights,
-            "optimizer state": [state[key] for state in states for key in sorted(state, key=str)],
-            "learning rate": [group.get("lr") for group in optimizer.param_groups],
-        }
-        self.hashes = {name: _hash(values) for name, values in parts.items()}
+    def watch_optimizers(self) -> None:
+        """Keep in `hashes` the state that all optimizers have when one is about to step."""
+        add_group = torch.optim.Optimizer.add_param_group
+
+        @transparent
+        def note_and_add_group(optimizer: Any, param_group: Any) -> None:
+            self._optimizers[id(optimizer)] = optimizer
+            add_group(optimizer, param_group)
+
+        torch.optim.Optimizer.add_param_group = note_and_add_group
+        register_optimizer_step_pre_hook(self._hash_state)
+
+    def _hash_state(self, *_arguments: object) -> None:
+        self.hashes = {}
+        for number, optimizer in enumerate(self._optimizers.values(), start=1):
+            groups = optimizer.param_groups
+            weights = [weight for group in groups for weight in group["params"]]
+            states = [optimizer.state.get(weight, {}) for weight in weights]
+            values = [state[key] for state in states for key in sorted(state, key=str)]
+            which = "" if number == 1 else f" (optimizer {number})"
+            self.hashes |= {
+                f"weights{which}": _hash(weights),
+                f"optimizer state{which}": _hash(values),
+                f"learning rate{which}": _hash(group.get("lr") for group in groups),
+            }
 
 
 def _let_rank_0_go_first() -> None:
@@ -174,6 +190,6 @@ def _hash(values: Iterable[Any]) -> str:
                 with suppress(RuntimeError):  # a sparse or wrapped tensor has no plain memory
                     dense = base.contiguous(base.detach(local))
                     if base.untyped_storage(dense).nbytes() and base.data_ptr(dense):
-                        size = min(dense.nbytes, _SMALL_BYTES)
-                        digest.update(ctypes.string_at(base.data_ptr(dense), size))
+                        memory = (ctypes.c_char * dense.nbytes).from_address(base.data_ptr(dense))
+                        digest.update(memory)
     return digest.hexdigest()[:16]

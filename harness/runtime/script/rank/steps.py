@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import torch
 from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
 )
 
 from emucoll.harness.runtime.script.messages import Stack, Steps
@@ -120,5 +119,5 @@ def install(_replacements: Replacements) -> None:
     torch.autograd.backward = note_backward
     register_optimizer_step_post_hook(STEPS.note_optimizer)
     if FILES.saves is not None:
-        register_optimizer_step_pre_hook(FILES.saves.hash_state)
+        FILES.saves.watch_optimizers()
     setattr(builtins, PASS, STEPS.note_pass)
