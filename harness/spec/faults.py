@@ -558,7 +558,8 @@ class Outage(Fault, frozen=True, kw_only=True, tag="outage"):
             return f"{subject} {ending}"
         if self.what == "pause":
             return f"{subject} paused for {self.back_s:g} s"
-        return f"{subject} {ending} and was restarted {self.back_s:g} s later"
+        since = "after its exit" if self.what == "term" else "later"
+        return f"{subject} {ending} and was restarted {self.back_s:g} s {since}"
 
 
 class RankOutage(Outage, frozen=True, kw_only=True):

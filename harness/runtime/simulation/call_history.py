@@ -118,7 +118,8 @@ class CallHistory:
         """Return the last calls of each rank, in the order of time."""
         by_rank: defaultdict[int, list[Call]] = defaultdict(list)
         for call in self._calls:
-            if call.site.operation != SLEEP:
+            is_rest_of_write = call.site.operation == "half-write" and call.has_ended
+            if call.site.operation != SLEEP and not is_rest_of_write:
                 by_rank[call.rank].append(call)
         shown = max(_CALLS_PER_RANK, _CALLS_OF_SMALL_JOB // max(1, len(by_rank)))
         last = [call for calls in by_rank.values() for call in _most_telling(calls, shown)]

@@ -2,6 +2,7 @@
 
 import ast
 import linecache
+import os
 import signal
 from collections.abc import Iterable, Iterator, Set
 
@@ -50,7 +51,11 @@ def _unreached_branches(entered: Set[tuple[str, int]], program_file: str | None)
 def _name_lines(lines: Iterable[str]) -> str:
     parts = (line.rpartition(":") for line in lines)
     places = sorted({(short_path(file), int(number)) for file, _, number in parts})
-    return name_some([f"{file}:{number}" for file, number in places], _MAX_LINES_NAMED)
+    names, named_files = [], set()
+    for file, number in places:
+        names.append(f"{os.path.basename(file) if file in named_files else file}:{number}")
+        named_files.add(file)
+    return name_some(names, _MAX_LINES_NAMED)
 
 
 def gaps_in_code(

@@ -82,6 +82,16 @@ class Judge:
         changing = {part for part, steps in self._steps_by_hash.items() if len(steps) > 1}
         return [f"rank {part.rank}'s {part.name}" for part in sorted(changing - self.restored)]
 
+    def loses_schedule(self) -> bool:
+        """Return whether a restart begins with the right learning rate, but soon has another."""
+        rates = Part(0, "learning rate")
+        return rates in self.restored and any(
+            step.hashes.get(rates.name) not in self._steps_by_hash[rates]
+            for run in self._references.values()
+            if self._position(run) > 0
+            for step in run.steps("step")
+        )
+
     def find_error(self, state: State, run: Run) -> RunError | None:
         """Return what is wrong with a restart that has raised no exception."""
         if not run.steps(self._kind):

@@ -359,6 +359,11 @@ class _Search:
             state.repeat and state.steps < self._judge.total_steps for state in self._states
         ):
             yield "What a second save leaves was not checked. Save twice before the last step."
+        if self._judge.loses_schedule():
+            yield (
+                "After a restart, the learning rate takes values that the first run never had. "
+                "The checkpoint may lack the scheduler's state."
+            )
         if self._first.commands:
             yield (
                 f"The programs that {join_words(self._first.commands)} starts change the real "
@@ -368,8 +373,8 @@ class _Search:
             ranks = join_words([str(rank) for rank in self._job.real_ranks])
             yield f"Only ranks {ranks} ran, and the others' files appeared together (--real all)."
         yield (
-            "The ranks wrote in one order, with rank 0 ahead. Buffers, random numbers and the "
-            "position in the data were not compared. No signal handler ran, no write failed, and "
-            "no restart crashed again. A loss of power, which also loses data that was never "
-            "synced, was not tested."
+            "The ranks wrote in one order, with rank 0 ahead. Buffers, schedulers, random numbers "
+            "and the position in the data were not compared. No signal handler ran, no write "
+            "failed, and no restart crashed again. A loss of power, which also loses data that was "
+            "never synced, was not tested."
         )

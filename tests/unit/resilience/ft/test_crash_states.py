@@ -85,3 +85,12 @@ def test_all_parts_of_a_restart_are_from_one_step(reference, steps, restart, err
     judge = Judge(run_from(0, 0, 0), {state_after(reference[0]): run_from(*reference)}, [])
     found = judge.find_error(state_after(steps), run_from(*restart))
     assert found is None if error is None else error in found.what
+
+
+@pytest.mark.parametrize(("rates", "is_lost"), [("bc", False), ("bx", True)])
+def test_a_scheduler_that_begins_anew_is_noticed(rates: str, is_lost: bool) -> None:
+    def run_with(rates: str) -> Run:
+        return Run(events=[Event(kind="step", rank=0, hashes={"learning rate": r}) for r in rates])
+
+    state = State({}, "write", "/a", Event(kind="after", rank=0), 1)
+    assert Judge(run_with("abc"), {state: run_with(rates)}, []).loses_schedule() == is_lost
