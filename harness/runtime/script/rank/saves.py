@@ -2,6 +2,7 @@
 `os`, which lead back into the layer.
 """
 
+import contextlib
 import ctypes
 import hashlib
 import posix
@@ -58,7 +59,9 @@ class RecordingLayer(ObservedLayer):
         if not self._log.copies_files:
             self._write(kind, **fields)
             return
-        line = describe_caller(current_stack())
+        # A pool's thread may have no line of the script, and would be named by our own `with`.
+        stack = tuple(frame for frame in current_stack() if frame.file != contextlib.__file__)
+        line = describe_caller(stack)
         place = name_place(line)
         with self.locked():
             tree = dict(self._walk(self.tree))
