@@ -313,19 +313,19 @@ class CostsOfLines:
         if not cost.amount.has_figure:
             bottleneck = explanations.explain_memory(None, cluster.host_memory_bytes, who)
             return replace(cost, note=None, place=place, bottleneck=bottleneck)
-        # A line that fills much memory spends its CPU time on that, so reuse that time's proof.
-        cpu_proofs = [
-            time.proof
-            for time in times
-            if (time.place.location, time.amount.resource) == (place.location, "cpu")
-        ]
+        proof, weight_s = Proof(), cost.in_seconds(cost.amount.at_target.value)
+        for time in times:
+            is_filling = (time.place.location, time.amount.resource) == (place.location, "cpu")
+            if is_filling and rank_bytes > LARGE_BYTES:
+                # The memory is the cause of that CPU time, so it comes first, with the same proof.
+                proof, weight_s = time.proof, weight_s + (time.weight_s or 0.0)
         return replace(
             cost,
             place=place,
-            proof=cpu_proofs[0] if cpu_proofs and rank_bytes > LARGE_BYTES else Proof(),
+            proof=proof,
             bottleneck=explanations.explain_memory(host_bytes, cluster.host_memory_bytes, who),
-            # Growing memory is ranked by its size (None), and constant memory comes last.
-            weight_s=None if per_rank.growth.order > ONE else 0.0,
+            # Constant memory is no bottleneck of a large job, so it comes last.
+            weight_s=weight_s if per_rank.growth.order > ONE else 0.0,
             is_prohibitive=host_bytes > cluster.host_memory_bytes,
             is_always_listed=True,
         )
