@@ -21,6 +21,7 @@ _PLUMBING = (
     *("torch/_ops.py", "torch/_compile.py", "torch/_dynamo/eval_frame.py", "torch/overrides.py"),
     *("torch/utils/_python_dispatch.py", "torch/utils/_device.py", "torch/autograd/graph.py"),
     *("torch/autograd/__init__.py", "torch/_tensor.py", "torch/serialization.py"),
+    "torch/_weights_only_unpickler.py",
 )
 """The files that only pass a collective or a file on."""
 _PASSES_ON = re.compile(r"\w\((\w+, )?\*\w+, \*\*\w+\)")

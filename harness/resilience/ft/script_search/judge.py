@@ -99,6 +99,9 @@ class Judge:
                 return None
             evidence = f"The job had made {state.steps} of its {self.total_steps} steps."
             return _violation("the restart ended without any step", evidence)
+        is_unknown = not all(self._matches(run, part) for part in self.restored)
+        if state.steps >= self.total_steps and is_unknown and run.reads():
+            return None  # the first run began no step with what its last save has
         if not self.has_resumed(run):
             return self._find_loss(state, run)
         if not self.restored:

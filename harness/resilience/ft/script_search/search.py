@@ -189,7 +189,7 @@ class _Search:
             if any(run.error or self._judge.has_resumed(run) for run in self._tried.values()):
                 break
         else:
-            advice = "Give it the arguments with which it resumes if there is a checkpoint."
+            advice = "Give it the arguments with which it resumes, and a save before its last step."
             raise self._refuse("ignores its checkpoint, since every restart begins anew", advice)
         runs = list(self._tried.values())
         if all(run.error and run.had_inexact_answers for run in runs):

@@ -224,6 +224,8 @@ class AbsentFiles:
 
     def find_damage(self) -> str | None:
         """Return what is wrong with a checkpoint of an earlier run that this rank has looked at."""
+        if LINK.job.save_log is not None:  # a search leaves damaged checkpoints on purpose
+            return None
         for folder, listed in list(self._folders.items()):
             if not os.access(os.path.join(folder, LISTING), os.F_OK):
                 continue  # the script has removed it

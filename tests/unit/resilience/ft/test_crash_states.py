@@ -59,7 +59,8 @@ def test_half_a_file_is_rebuilt_with_its_time(tmp_path: Path) -> None:
 def run_from(weights: int, optimizer: int, counter: int) -> Run:
     """Return a run of a job with four steps, whose parts begin at these steps."""
     hashes = [{"w": str(weights + done), "o": str(optimizer + done)} for done in range(4 - counter)]
-    return Run(events=[Event(kind="step", rank=0, hashes=of_step) for of_step in hashes])
+    steps = [Event(kind="step", rank=0, hashes=of_step) for of_step in hashes]
+    return Run(events=[Event(kind="read", rank=0, path="/a"), *steps])
 
 
 @pytest.mark.parametrize(
@@ -69,6 +70,7 @@ def run_from(weights: int, optimizer: int, counter: int) -> Run:
         ((1, 1, 1), 3, (1, 1, 1), None),
         ((1, 1, 1), 1, (0, 0, 0), None),
         ((1, 1, 1), 4, (4, 4, 4), None),
+        ((1, 1, 1), 4, (4, 4, 3), None),  # Hugging Face's Trainer makes one more step
         ((1, 0, 1), 2, (2, 0, 2), None),
         ((2, 2, 1), 3, (3, 3, 2), None),
         ((1, 1, 1), 2, (0, 0, 0), "began anew"),
