@@ -20,11 +20,12 @@ SAVING = Path(__file__).parent / "trainers" / "saving.py"
 @pytest.fixture
 def search(emucoll: Commands, torch_path: dict[str, str], tmp_path: Path):
     (folder := tmp_path / "job").mkdir()
+    variables = torch_path | {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "inductor")}
 
     def run(*arguments: object) -> Ended:
         if len(arguments) == 1:
             arguments = "--script", SAVING, "-np", 16, "--", *arguments
-        with emucoll.start("ft", "fuzz", "--json", *arguments, env=torch_path, cwd=folder) as job:
+        with emucoll.start("ft", "fuzz", "--json", *arguments, env=variables, cwd=folder) as job:
             ended = job.end(within_s=800)
         assert not list(folder.iterdir())
         return ended
