@@ -13,6 +13,7 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.spec.options.option import COUNT, Option
 from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, common_groups_first, make_spec
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_type
 from emucoll.loading import look_in_working_folder
 
 _OPTIONS = {
@@ -58,7 +59,7 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     from emucoll.harness.scaling.history.recorder import HistoryRecorder
 
     progress = invocation.progress
-    if options["private_files"] and options["program"]:
+    if options["private_files"] and workload_type(options).supports("private_files"):
         from emucoll.harness.runtime.simulation.program_files import import_privately
 
         look_in_working_folder()

@@ -1,6 +1,7 @@
 """The names by which a fault waits for a call of a program."""
 
 import os
+import posix  # a rank would reach its layer of files through `os`
 import re
 import sys
 from functools import cache
@@ -39,7 +40,7 @@ def _simplify(path: str) -> str:
 def _distinct_name(path: str) -> str:
     """Return a file's name, with its folders if its package has several, as PyTorch has api.py."""
     top, name = os.path.split(path)
-    while os.path.isfile(f"{top}/__init__.py") and top != "/":
+    while posix.access(f"{top}/__init__.py", os.F_OK) and top != "/":
         top = os.path.dirname(top)
     imported = path.removeprefix(f"{top}/")
     package = imported.partition("/")[0]

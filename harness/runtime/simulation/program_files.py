@@ -21,7 +21,8 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from contextvars import Context
+from functools import cached_property, partial
 from importlib.machinery import SourceFileLoader
 from io import FileIO
 from traceback import walk_stack
@@ -136,14 +137,29 @@ class ProgramFiles:
     def __init__(self, folder: str) -> None:
         """`folder` is an empty one in a workspace."""
         tempfile.gettempdir()  # its test of the folder must be a real one
-        direct = direct_paths([os.getcwd()], folder, mark=secrets.token_hex(8))
-        self._layer: Layer = ObservedLayer(_point, folder, None, direct)
-        self._layer.create()
-        self._calls = interception.Calls(self._layer)
-        self._functions_of_os = interception.functions_of_os(self._calls)
+        self._folder = folder
         self._lock_holders: dict[int, EmulatedProcess] = {}
         self._thread = threading.get_ident()
         self._is_shown_to_all = False
+
+    @cached_property
+    def _layer(self) -> Layer:
+        """Most programs use no files, and making a layer takes as long as one of their runs."""
+        # In an empty context no rank is current, so that these calls reach the real files.
+        was_shown, self._is_shown_to_all = self._is_shown_to_all, False
+        direct = Context().run(direct_paths, [posix.getcwd()], self._folder, secrets.token_hex(8))
+        layer = ObservedLayer(_point, self._folder, None, direct)
+        Context().run(layer.create)
+        self._is_shown_to_all = was_shown
+        return layer
+
+    @cached_property
+    def _calls(self) -> interception.Calls:
+        return interception.Calls(self._layer)
+
+    @cached_property
+    def _functions_of_os(self) -> dict[str, Callable[..., Any]]:
+        return interception.functions_of_os(self._calls)
 
     def applies_to_caller(self) -> bool:
         """Return whether the running code is to see the layer, and not the real files."""

@@ -61,6 +61,7 @@ VALUES = {
 SWITCHES = {
     "nvls": "--no-nvls",
     "charge_cpu": "--charge-cpu",
+    "private_files": "--private-files",
     "record": "--no-record",
     "exercise": "--exercise",
 }

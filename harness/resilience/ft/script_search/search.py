@@ -182,8 +182,10 @@ class _Search:
     def _learn_from_complete_checkpoints(self) -> None:
         """Restart from the first saves, which shows what the script restores."""
         complete = [state for state in self._states if state.is_between_saves and state.steps]
-        # The first ones may have nothing but a note on the job's progress.
-        for references in (complete[:_REQUIRED_SAVES], complete[-_REQUIRED_SAVES:]):
+        # A script may note its progress at every step, so the first states need not be saves.
+        new_at = {state.steps for state in self._states if state.repeat < _REQUIRED_SAVES}
+        first_saves = [state for state in complete if state.steps in new_at]
+        for references in (first_saves[: 2 * _REQUIRED_SAVES], complete[-_REQUIRED_SAVES:]):
             self._try(references, is_limited=False)
             self._judge = Judge(self._first, self._tried, complete)
             if any(run.error or self._judge.has_resumed(run) for run in self._tried.values()):
