@@ -99,9 +99,7 @@ class KnownViolations:
             text = f"{name} was not accepted, since faults at more lines than before now cause it."
             result.warnings.append(RunWarning(code="not-accepted", text=text))
         if result.accepted:
-            result.not_checked.append(
-                "A new bug that fails like an accepted one is not told apart."
-            )
+            result.not_checked.append("A new bug that fails like an accepted one is accepted too.")
         if result.violations:
             tried = pluralize(result.schedules or 0, "schedule")
             what = f"{result.violated:,} of {tried} of faults failed"

@@ -12,7 +12,7 @@ MAX_BYTES = 1 << 30
 
 
 class SaveLogSpec(NamedTuple):
-    """Where the ranks record, and what."""
+    """Says where the ranks record their saves, and what they record."""
 
     folder: str
     copies_files: bool

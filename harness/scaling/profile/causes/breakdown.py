@@ -75,7 +75,7 @@ class Impact:
 
     @property
     def seconds(self) -> float:
-        """Its likeliest time."""
+        """The most likely time of this cost."""
         return self.time.value
 
     @property
