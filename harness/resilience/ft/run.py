@@ -1,6 +1,5 @@
 """Run a fault-tolerant job: from its spec to its result."""
 
-import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -19,6 +18,7 @@ from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import Document
 from emucoll.harness.results.storage import RESULT_FILE, prepare_directory, save_file
 from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.runtime.processes.supervisor import run_controller
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
 
@@ -91,5 +91,5 @@ def _train(spec: FtSpec, progress: Progress) -> History:
         settings = Lighthouse(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
         with run_torchft_server(path, settings) as lighthouse:
             progress.note(f"The coordinator is the lighthouse of {lighthouse.release.name}.")
-            return asyncio.run(JobController(spec, progress, lighthouse).run())
-    return asyncio.run(JobController(spec, progress).run())
+            return run_controller(JobController(spec, progress, lighthouse).run)
+    return run_controller(JobController(spec, progress).run)

@@ -27,6 +27,7 @@ from emucoll.harness.runtime.launch.report import distribution_table
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.event_loop import raise_descriptor_limit
 from emucoll.harness.runtime.processes.signals import record_signals
+from emucoll.harness.runtime.processes.supervisor import run_controller
 from emucoll.harness.runtime.result.assemble import SATURATED_SHARE
 from emucoll.harness.runtime.rpc import host_messages
 from emucoll.harness.runtime.state_machine import DeadlineMissed, Interruption, RankFailure
@@ -91,7 +92,7 @@ def with_hosts(spec: Spec, work: Callable[[RemoteSite], Awaitable[_T]]) -> _T:
 
     raise_descriptor_limit()
     try:
-        return asyncio.run(main())
+        return run_controller(main)
     except asyncio.CancelledError:  # only a signal cancels the work
         raise KeyboardInterrupt from None
 

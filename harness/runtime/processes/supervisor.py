@@ -8,12 +8,28 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, TypeVar
 
 from emucoll.harness.runtime.processes.children import Process
-from emucoll.harness.runtime.processes.signals import record_signals
+from emucoll.harness.runtime.processes.signals import postpone_signals, record_signals
 from emucoll.harness.runtime.processes.site import Site
 from emucoll.harness.runtime.rpc.messages import AnyMessage, Stop
+
+_T = TypeVar("_T")
+
+
+def run_controller(main: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    """Like `asyncio.run(main())`, but a signal waits while the event loop is opened or closed. A
+    loop that is interrupted halfway prints a traceback when it is collected.
+    """
+    runner = asyncio.Runner()
+    try:
+        with postpone_signals():
+            runner.get_loop()
+        return runner.run(main())
+    finally:
+        with postpone_signals():
+            runner.close()
 
 
 class Supervisor(ABC):

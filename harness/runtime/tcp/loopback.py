@@ -2,7 +2,6 @@
 storage.
 """
 
-import asyncio
 from collections.abc import Callable
 
 from emucoll.harness.report.progress import Progress
@@ -10,6 +9,7 @@ from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.failure.accept_queues import add_full_queues, find_full_queue
 from emucoll.harness.runtime.preflight.machine import listen_overflows, read_machine
+from emucoll.harness.runtime.processes.supervisor import run_controller
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate, place_ranks
 from emucoll.harness.runtime.tcp.run import TcpRun
 from emucoll.harness.spec.resolved import resolve
@@ -34,6 +34,6 @@ def run(
         tcp_run.time_local_work_if_costly()
         # If the kernel's count of overflows rises during the run, an accept queue was full.
         overflows_before = listen_overflows()
-        asyncio.run(tcp_run.run_ranks(place_ranks(layout), machine))
+        run_controller(lambda: tcp_run.run_ranks(place_ranks(layout), machine))
         full_queues = find_full_queue(layout.warnings, overflows_before, listen_overflows())
         return tcp_run.finish(lambda result: add_full_queues(result, full_queues))

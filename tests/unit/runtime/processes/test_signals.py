@@ -10,6 +10,7 @@ import pytest
 
 from emucoll.harness import api
 from emucoll.harness.runtime.processes import signals
+from emucoll.harness.runtime.processes.supervisor import run_controller
 from emucoll.net import waits
 from emucoll.sim.loop import VirtualLoop
 
@@ -78,3 +79,25 @@ def test_a_run_that_is_interrupted_as_a_rank_is_resumed(
     assert result.error is not None
     assert result.error.what.startswith("interrupted while")
     assert capfd.readouterr().err == ""
+
+
+@pytest.mark.parametrize("moment", ["_make_self_pipe", "_close_self_pipe"])
+def test_a_signal_leaves_no_half_open_event_loop(
+    moment: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loops: list[asyncio.AbstractEventLoop] = []
+    original = getattr(asyncio.SelectorEventLoop, moment)
+
+    def interrupted(loop: asyncio.AbstractEventLoop) -> None:
+        loops.append(loop)
+        signal.raise_signal(signal.SIGTERM)
+        original(loop)
+
+    monkeypatch.setattr(asyncio.SelectorEventLoop, moment, interrupted)
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            run_controller(lambda: asyncio.sleep(0))
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    assert [loop.is_closed() for loop in loops] == [True]
