@@ -71,7 +71,7 @@ def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(
     largest = {row["function"] or row["phase"]: row["values"][-1] for row in document["figures"]}
     assert 0.2 < largest["ncclBuildRings"] / largest["allgathers"] < 1.1
     page = (out / "report.html").read_text()
-    assert "the whole job" in page and "flame-rank" in page and "ncclTopoPostset" in page
+    assert "the whole job" in page and 'data-name="rank"' in page and "ncclTopoPostset" in page
     assert "ncclBuildRings" in (out / "rank.svg").read_text()
     assert "Init timings" in (out / "largest-run" / "nccl-logs" / "rank-1.log").read_text()
     gathers = tomllib.loads(plan.read_text())["allgathers"]

@@ -5,10 +5,10 @@ that matter on log-log axes, with their range at the target. The tables have all
 import math
 import os
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
-from emucoll.harness.formatting import format_count, format_duration, format_size
+from emucoll.harness.formatting import format_duration
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Table, Text
 from emucoll.harness.report.phase_colours import Colours, phase_of
@@ -16,6 +16,7 @@ from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.scaling.profile.phases import ALL_PHASES, SERVER_PHASE
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
 from emucoll.harness.scaling.profile.tables import largest_first
+from emucoll.harness.scaling.profile.wording import format_amount
 
 _TIME_COLOURS, _OTHER_COLOURS = charts.PALETTE[:6], charts.PALETTE[6:10]
 """A chart has as many series as colours. A reader could not tell more of them apart."""
@@ -29,11 +30,6 @@ _RESOURCE_NAMES = {
     "wait": "waiting",
     "storage": "storage",
     "gpu-memory": "GPU memory",
-}
-_FORMATS: dict[str, Callable[[float], str]] = {
-    "s": format_duration,
-    "B": format_size,
-    "": format_count,
 }
 _EXPLANATION = (
     "Filled points were measured on this machine, and open points were simulated. A dashed line "
@@ -240,11 +236,12 @@ def _growth_chart(
     # The axes reach a little further, so that no point and no label is cut off at their ends.
     x_range = [math.log10(min(sizes) / 1.5), math.log10(max(sizes) * 1.5)]
     y_ends = [min(values), max(values) * 1.3]
+    format_value = partial(format_amount, unit=unit)
     chart = charts.figure(
         traces,
         "ranks",
         xaxis=charts.sizes_axis(sizes) | {"range": x_range},
-        yaxis=charts.log_axis(y_ends, _FORMATS[unit], base=2 if unit == "B" else 10),
+        yaxis=charts.log_axis(y_ends, format_value, base=2 if unit == "B" else 10),
         shapes=[charts.vertical_line(target)],
         showlegend=False,
         margin={"t": 10},
@@ -254,7 +251,8 @@ def _growth_chart(
 
 def _traces(figure: GrowthFigure, colour: str, target: int) -> list[Json]:
     """Return a figure's points. If the target is projected, add a line to it and its range."""
-    label, format_value = charts.escape_label(figure_label(figure)), _FORMATS[figure.unit]
+    label = charts.escape_label(figure_label(figure))
+    format_value = partial(format_amount, unit=figure.unit)
     trace = partial(charts.scatter, name=label, hoverinfo="text")
     points = {n: value for n, value in _by_size(figure).items() if value > 0}  # a log axis has no 0
     traces = [

@@ -58,8 +58,7 @@ def self_times(sampled: Sequence[RoleSamples]) -> dict[tuple[str, str], SelfTime
 
 def seconds_per_sample(sampled: RoleSamples) -> float:
     """Return the CPU seconds that one sample stands for, per bring-up and per rank or server."""
-    ranks = sampled.real_ranks or sampled.n
-    instances = {"rank": ranks, "root": sampled.roots}.get(sampled.role, 1)
+    instances = {"rank": sampled.n, "root": sampled.roots}.get(sampled.role, 1)
     # `every_s` is the CPU per sample of the whole role: all instances, over all bring-ups.
     return sampled.every_s / sampled.bring_ups / instances
 

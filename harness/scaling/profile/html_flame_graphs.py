@@ -7,9 +7,8 @@ import msgspec
 
 from emucoll import __version__
 from emucoll.harness.formatting import format_seconds
-from emucoll.harness.report import charts
 from emucoll.harness.report.html.flame_svg import flame_svg
-from emucoll.harness.report.model import Block, Chart, Legend, Missing, Section
+from emucoll.harness.report.model import Block, Flame, Legend, Missing, Section
 from emucoll.harness.results.analysis.call_tree import (
     CallTree,
     Profile,
@@ -23,18 +22,19 @@ from emucoll.harness.scaling.profile.library.stacks import KERNEL, up_to_library
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples
 from emucoll.harness.scaling.profile.schema import ProfileResult
 
-_ROW_PX = 22
-_MIN_SHARE_ON_PAGE, _MIN_SHARE_IN_SVG = 0.002, 0.0005
+_PAGE_WIDTH_PX = 1100
+_MIN_SHARE = 0.0005
 """The least share of a flame graph's width that is drawn: narrower bars cannot be seen."""
+_ORANGE, _BLUE, _GREEN, _GREY = "#f9a36b", "#8ec5f5", "#8fd6a4", "#d3d7de"  # for dark text
 _USERS_CODE = "your code, and what it calls"
 _PACKAGE_COLOURS = {
-    _USERS_CODE: charts.PALETTE[1],
-    "emucoll": charts.PALETTE[4],
-    "harness": charts.PALETTE[5],
-    "everything else": charts.OTHER,
-    "the library": charts.PALETTE[4],
-    "libc and the emulated CUDA": charts.PALETTE[5],
-    "the kernel": charts.OTHER,
+    _USERS_CODE: _ORANGE,
+    "emucoll": _BLUE,
+    "harness": _GREEN,
+    "everything else": _GREY,
+    "the library": _BLUE,
+    "libc and the emulated CUDA": _GREEN,
+    "the kernel": _GREY,
 }
 """The colours of flame graphs by the package that a function is from."""
 
@@ -93,7 +93,7 @@ def export_files(samples: Samples | None) -> dict[str, bytes]:
             for sampled in by_size
         ]
         document = to_speedscope(f"emucoll {role}", profiles, f"emucoll {__version__}")
-        flame = _call_tree(by_size[-1], _MIN_SHARE_IN_SVG)
+        flame = _call_tree(by_size[-1])
         cpu = format_seconds(flame.total_s[0])  # node 0 is the tree's root
         title = f"{role}, {by_size[-1].n:,} ranks: {cpu} of CPU time per initialization"
         svg = flame_svg(flame, title)
@@ -115,19 +115,19 @@ def _seconds_by_stack(sampled: RoleSamples) -> list[float]:
     return [count * sample_s for count in sampled.counts]
 
 
-def _call_tree(sampled: RoleSamples, min_share: float) -> CallTree:
-    """Merge a role's stacks into a call tree, without calls below `min_share` of the whole."""
-    return prune_tree(
-        build_tree(sampled.role, sampled.stacks, _seconds_by_stack(sampled)), min_share
-    )
+def _call_tree(sampled: RoleSamples) -> CallTree:
+    """Merge a role's stacks into a call tree, without calls below _MIN_SHARE of the whole."""
+    tree = build_tree(sampled.role, sampled.stacks, _seconds_by_stack(sampled))
+    return prune_tree(tree, _MIN_SHARE)
 
 
-def _sampled_chart(sampled: RoleSamples) -> Chart:
+def _sampled_chart(sampled: RoleSamples) -> Flame:
     """Return a flame graph of a role's samples as they were taken, coloured by package."""
-    flame = _call_tree(sampled, _MIN_SHARE_ON_PAGE)
+    flame = _call_tree(sampled)
     colours = [_PACKAGE_COLOURS[_package(function, sampled)] for function in flame.names]
     caption = f"{sampled.role}: {sum(sampled.counts):,} samples at {sampled.n:,} ranks"
-    return _flame_chart(f"flame-{sampled.role}", flame, colours, caption)
+    remarks = [f"; self time {format_seconds(self_s)}" for self_s in flame.own_s]
+    return Flame(flame_svg(flame, caption, colours, remarks, _PAGE_WIDTH_PX))
 
 
 def _package(function: str, sampled: RoleSamples) -> str:
@@ -141,33 +141,3 @@ def _package(function: str, sampled: RoleSamples) -> str:
     other = _USERS_CODE if sampled.by_line and function != sampled.role else "everything else"
     # The innermost folder decides, since `harness` lies within `emucoll`.
     return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), other)
-
-
-def _flame_chart(name: str, flame: CallTree, colours: list[str], caption: str) -> Chart:
-    """Return a call tree as a flame graph with its root on top."""
-    root_s = flame.total_s[0] or 1.0  # a divisor, so never 0
-    hover_texts = [
-        f"{format_seconds(total_s)}, {total_s / root_s:.1%}; self time {format_seconds(self_s)}"
-        for total_s, self_s in zip(flame.total_s, flame.own_s, strict=True)
-    ]
-    trace = {
-        "type": "icicle",  # plotly's name for a flame graph that hangs from its root
-        "ids": [str(node) for node in range(len(flame.names))],
-        "labels": [charts.escape_label(function) for function in flame.names],
-        "parents": ["" if parent < 0 else str(parent) for parent in flame.parents],
-        "values": flame.total_s,
-        "branchvalues": "total",
-        "tiling": {"orientation": "v", "pad": 1},
-        "pathbar": {"visible": False},
-        "leaf": {"opacity": 1},
-        "marker": {"colors": colours, "line": {"width": 0}},
-        "customdata": hover_texts,
-        "textinfo": "label",
-        "textposition": "middle left",
-        "hovertemplate": "%{label}<br>%{customdata}<extra></extra>",
-    }
-    margin = {"l": 0, "r": 0, "t": 4, "b": 4}
-    figure = charts.figure([trace], margin=margin, uniformtext={"mode": "hide", "minsize": 10})
-    rows, padding_px, min_height_px = 1 + max(flame.depths), 30, 180
-    height_px = max(min_height_px, padding_px + rows * _ROW_PX)
-    return Chart(name, figure | charts.NO_TOOLBAR, height_px, caption)

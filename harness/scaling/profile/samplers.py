@@ -1,16 +1,13 @@
 """The programs that sample a process: py-spy for Python, and perf for a real libnccl or torch,
 which serves in threads that py-spy does not see.
 
-A tool is a command that writes a file, and a way to read stacks from that file. A stack is a string
-of functions from the outermost to the innermost, joined by `;`.
+A stack is a string of functions from the outermost to the innermost, joined by `;`.
 """
 
 import os
 import re
 import shutil
-import subprocess
 import sys
-from abc import ABC, abstractmethod
 from collections import Counter
 from itertools import groupby
 from pathlib import Path
@@ -20,8 +17,6 @@ from emucoll.harness.scaling.profile.folding import shorten_own_file
 
 SAMPLE_INTERVAL_S = 0.005
 """The seconds between two samples of a process."""
-STACK_BYTES = 8192
-"""The bytes of a stack that perf copies to find the callers."""
 _RATE_HZ = str(round(1 / SAMPLE_INTERVAL_S))
 _STACK_AND_COUNT = re.compile(r"(?P<stack>.*) (?P<count>\d+)")
 _PERF_FRAME = re.compile(r"\s*[0-9a-f]+ (?P<name>.*) \((?P<file>.*)\)")
@@ -29,7 +24,7 @@ _PERF_HEADER = re.compile(r"\s*(?P<process>\d+)/(?P<thread>\d+)\s*")
 _UNKNOWN_SYMBOL = "[unknown]"
 
 
-class Tool(ABC):
+class Tool:
     """A program that samples one process until that ends."""
 
     name: ClassVar[str]
@@ -46,18 +41,6 @@ class Tool(ABC):
         program = shutil.which(cls.name, path=folders)
         return None if program is None else cls(program)
 
-    @abstractmethod
-    def command(self, pid: int, output: Path) -> list[str]:
-        """Return the command that samples `pid` and writes to `output`."""
-
-    @abstractmethod
-    def has_begun(self, log: bytes, output: Path) -> bool:
-        """Return whether the tool has begun to sample. `log` is what it has printed."""
-
-    @abstractmethod
-    def stacks(self, output: Path) -> Counter[str]:
-        """Return how often each stack was seen, from the tool's file."""
-
 
 class PySpy(Tool):
     """Samples Python code. Frames are `function (file:line)`.
@@ -67,21 +50,21 @@ class PySpy(Tool):
     """
 
     name = "py-spy"
-    by_line = False
-    """Whether a frame has the line that was running, instead of its function's first line."""
 
-    def command(self, pid: int, output: Path) -> list[str]:
-        """Return the py-spy command that samples `pid` and writes folded stacks to `output`."""
+    def command(self, pid: int, output: Path, by_line: bool) -> list[str]:
+        """Return the command that samples `pid` and writes folded stacks to `output`. With
+        `by_line`, a frame has the line that was running, instead of its function's first line.
+        """
         # The duration, a day, is never reached: py-spy ends with the process.
         return [
             *(self.program, "record", "--pid", str(pid), "--format", "raw", "--full-filenames"),
-            *(() if self.by_line else ("--function",)),
+            *(() if by_line else ("--function",)),
             *("--nonblocking", "--rate", _RATE_HZ, "--duration", "86400", "--output", str(output)),
         ]
 
-    def has_begun(self, log: bytes, output: Path) -> bool:
+    def has_begun(self, log: str) -> bool:
         """Return whether py-spy has announced in its `log` that it is sampling."""
-        return b"Sampling process" in log
+        return "Sampling process" in log
 
     def stacks(self, output: Path) -> Counter[str]:
         """Return how often each stack was seen, from py-spy's file of folded stacks."""
@@ -100,35 +83,10 @@ class Perf(Tool):
 
     name = "perf"
 
-    def command(self, pid: int, output: Path) -> list[str]:
-        """Return the perf command that samples `pid` into `output`. Callers are found by DWARF,
-        because libraries are built without frame pointers.
-        """
-        return [
-            *(self.program, "record", "--event", "cpu-clock", "--freq", _RATE_HZ),
-            *("--call-graph", f"dwarf,{STACK_BYTES}", "--pid", str(pid), "--output", str(output)),
-        ]
-
-    def has_begun(self, log: bytes, output: Path) -> bool:
-        """Return whether perf has written the header of `output`, which it does just before it
-        begins to sample.
-        """
-        return output.exists() and output.stat().st_size > 0
-
-    def stacks(self, output: Path) -> Counter[str]:
-        """Return how often each stack was seen, by running `perf script` on perf's file."""
-        script = self.script_command(str(output))
-        printed = subprocess.run(
-            script, capture_output=True, text=True, errors="replace", check=False
-        )
-        return fold_perf_stacks(printed.stdout)
-
-    def script_command(self, file: str) -> list[str]:
-        """Return the command that prints the samples of `file` for `fold_perf_stacks`."""
-        return [
-            *(self.program, "script", "--input", file, "--no-inline"),
-            *("--fields", "pid,tid,ip,sym,dso"),
-        ]
+    def script_command(self) -> list[str]:
+        """Return the command that prints the samples on its input for `fold_perf_stacks`."""
+        fields = "pid,tid,ip,sym,dso"
+        return [self.program, "script", "--input", "-", "--no-inline", "--fields", fields]
 
 
 def fold_perf_stacks(script: str, with_main_thread: bool = False) -> Counter[str]:

@@ -14,7 +14,9 @@ import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -30,8 +32,9 @@ from emucoll.harness.scaling.profile.folding import (
     keep_whole,
 )
 from emucoll.harness.scaling.profile.hot_functions import is_in_allgather
+from emucoll.harness.scaling.profile.library.recorder import Recorder
 from emucoll.harness.scaling.profile.measure import count_all_roots
-from emucoll.harness.scaling.profile.samplers import SAMPLE_INTERVAL_S, Perf, PySpy, Tool
+from emucoll.harness.scaling.profile.samplers import SAMPLE_INTERVAL_S, PySpy
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.source_lines import users_functions
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
@@ -59,10 +62,6 @@ _IN_EVENT_LOOP = re.compile(r"(^|;)(Runner\.run \(asyncio/|EpollSelector\.select
 """Matches a stack whose innermost function is the event loop: it waits there, and also does work of
 its own there.
 """
-PERF_IS_MISSING = (
-    "perf is missing, and emucoll needs it to sample compiled code. On Debian, install linux-perf. "
-    "On Ubuntu, install linux-tools."
-)
 
 
 class SamplingFailed(Exception):
@@ -82,12 +81,9 @@ class Sampler:
         py_spy = PySpy.find()
         if py_spy is None:
             raise SamplingFailed("py-spy is missing. Run `pip install py-spy`.")
-        self._py_spy, self._workers_py_spy = py_spy, PySpy(py_spy.program)
-        self._workers_py_spy.by_line = by_line
-        self._with_controller = with_controller
-        self._perf = Perf.find() if real else None
-        self._native_servers = real
-        self._tools: dict[str, Tool] = {}
+        self._py_spy, self._by_line, self._with_controller = py_spy, by_line, with_controller
+        self._recorders = {name: Recorder(with_main_thread=False) for name in real}
+        self._recordings = ExitStack()
         self._tool_processes: dict[str, subprocess.Popen[bytes]] = {}
         self._folder = tempfile.TemporaryDirectory(prefix="emucoll-")
         self.unsampled: dict[str, str] = {}
@@ -96,13 +92,14 @@ class Sampler:
     def __enter__(self) -> "Sampler":
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, *exception: Any) -> None:
         """End all tools that still run, and remove their files."""
         for process in self._tool_processes.values():
             if process.poll() is None:
                 process.kill()
             process.wait()
         self._folder.cleanup()
+        self._recordings.__exit__(*exception)
 
     def attach(self, pids: Mapping[str, int]) -> None:
         """Sample these processes (name → pid) until they end. Returns when every tool has begun or
@@ -112,15 +109,13 @@ class Sampler:
         if self._with_controller:
             sampled["controller"] = os.getpid()
         for name, pid in sampled.items():
-            py_spy = self._workers_py_spy if name.startswith("worker") else self._py_spy
-            tool = self._perf if name in self._native_servers else py_spy
-            if tool is None:  # perf is not installed
-                self.unsampled[name] = PERF_IS_MISSING
+            if name in self._recorders:
+                self._recordings.enter_context(self._recorders[name].record(pid, SAMPLE_INTERVAL_S))
                 continue
-            self._tools[name] = tool
+            by_line = self._by_line and name.startswith("worker")
             with self._log_file(name).open("wb") as log:
                 self._tool_processes[name] = subprocess.Popen(
-                    tool.command(pid, self._samples_file(name)),
+                    self._py_spy.command(pid, self._samples_file(name), by_line),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -138,9 +133,7 @@ class Sampler:
         """Return whether the tool that samples `name` has begun or given up."""
         if self._tool_processes[name].poll() is not None:
             return True
-        return self._tools[name].has_begun(
-            self._log_file(name).read_bytes(), self._samples_file(name)
-        )
+        return self._py_spy.has_begun(self._log(name))
 
     def collect(self) -> dict[str, Counter[str]]:
         """Return by role how often each stack was seen. Call it when the run is over. Raises
@@ -150,21 +143,25 @@ class Sampler:
         # which goes on, so its tool has to be stopped.
         if self._with_controller:
             self._tool_processes["controller"].send_signal(signal.SIGINT)
+        self._recordings.close()
         by_role: dict[str, Counter[str]] = {}
+        for name, recorder in self._recorders.items():
+            if recorder.failure is not None:
+                self.unsampled[name] = recorder.failure
+            elif recorder.stacks:
+                by_role[name] = recorder.stacks
         for name, process in self._tool_processes.items():
             try:
                 process.wait(TOOL_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
             output = self._samples_file(name)
-            stacks = self._tools[name].stacks(output) if output.exists() else Counter[str]()
-            if name in self._native_servers and not stacks:
-                self.unsampled[name] = f"perf recorded no samples ({self._last_log_line(name)})."
-            elif relevant := keep_bring_up_stacks(stacks):
+            stacks = self._py_spy.stacks(output) if output.exists() else Counter[str]()
+            if relevant := keep_bring_up_stacks(stacks):
                 role = "rank" if name.startswith("worker") else name
                 by_role.setdefault(role, Counter()).update(relevant)
         # A very short run may end between two samples, which is no failure.
-        if not by_role and not self._py_spy.has_begun(self._log("worker 0").encode(), Path()):
+        if not by_role and not self._py_spy.has_begun(self._log("worker 0")):
             raise SamplingFailed(self._explain_no_samples())
         return by_role
 
@@ -176,11 +173,8 @@ class Sampler:
                 "py-spy is not allowed to inspect other processes. Run as root, give the container "
                 "CAP_SYS_PTRACE, or set kernel.yama.ptrace_scope to 0."
             )
-        return f"py-spy recorded no samples ({self._last_log_line('worker 0')})."
-
-    def _last_log_line(self, name: str) -> str:
-        """Return the last line of output of the tool that samples the process `name`."""
-        return self._log(name).rpartition("\n")[2] or "it printed no reason"
+        last_line = self._log("worker 0").rpartition("\n")[2]
+        return f"py-spy recorded no samples ({last_line or 'it printed no reason'})."
 
     def _log(self, name: str) -> str:
         """Return the output so far of the tool that samples the process `name`."""

@@ -8,7 +8,6 @@ from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure,
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.wording import MAX_LAWS
 
-FUNCTIONS_CAPTION = "CPU time of functions, without the functions that they call"
 _GROWTH_HEADINGS = ("growth", "exponent")
 
 
@@ -54,7 +53,7 @@ def profile_tables(result: ProfileResult, spec: ProfileSpec) -> list[Table | Non
             [figure for figure in result.figures if not figure.function and not figure.location],
         ),
         growth_table(
-            FUNCTIONS_CAPTION,
+            "CPU time of functions, without the functions that they call",
             ("who", "function"),
             lambda figure: (figure.entity, figure.function),
             largest_first([figure for figure in result.figures if figure.function]),

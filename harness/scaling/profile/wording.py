@@ -113,7 +113,7 @@ def describe_range(low: float | None, high: float | None, unit: str | None) -> s
         return ""
     if low == high:
         return " from an exact formula"
-    ends = [_format(end, unit) for end in (low, high)]
+    ends = [format_amount(end, unit) for end in (low, high)]
     return "" if ends[0] == ends[1] else f"; between {ends[0]} and {ends[1]}"
 
 
@@ -213,7 +213,7 @@ class Wording:
         basis = self._basis(finding) + describe_range(
             finding.at_target_low, finding.at_target_high, unit
         )
-        amount = f"{_format(finding.at_target, unit)}{where} ({basis})"
+        amount = f"{format_amount(finding.at_target, unit)}{where} ({basis})"
         text = f"It {describe_growth(finding)}, and reaches {amount}"
         if (seconds := finding.time_at_target_s) is not None:
             text += f". That takes {format_duration(seconds)}"
@@ -243,7 +243,7 @@ class Wording:
         if finding.largest_size in (None, self._spec.target) or not finding.at_largest_size:
             return None
         share = "" if finding.share is None else f" ({finding.share:.0%})"
-        amount = _format(finding.at_largest_size, UNITS.get(finding.resource))
+        amount = format_amount(finding.at_largest_size, UNITS.get(finding.resource))
         return f"At {finding.largest_size:,} ranks, it is {amount}{share}."
 
     def _prove(self, finding: Finding) -> list[Statement]:
@@ -359,7 +359,8 @@ def _distinct_durations(first_s: float, second_s: float) -> tuple[str, str]:
     return texts if texts[0] != texts[1] else (f"{first_s:.5g} s", f"{second_s:.5g} s")
 
 
-def _format(amount: float, unit: str | None) -> str:
-    if unit is None:
+def format_amount(amount: float, unit: str | None) -> str:
+    """Format seconds (unit `s`), bytes (`B`), or a count."""
+    if not unit:
         return f"{amount:,.0f}"
     return format_duration(amount) if unit == "s" else format_size(amount)

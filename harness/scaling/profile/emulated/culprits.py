@@ -17,6 +17,7 @@ from typing import TypeAlias
 from emucoll.formation import store_client
 from emucoll.harness.runtime.ranks.frames import call_stack, is_users, short_path
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.scaling.profile.causes.users_lines import Owner, owner_of
 from emucoll.harness.scaling.profile.costs import Quantity
 from emucoll.harness.scaling.profile.hot_functions import hottest_line
 from emucoll.harness.scaling.profile.program_lines import Line
@@ -29,7 +30,6 @@ from emucoll.harness.spec.resolved import resolve
 from emucoll.rank import Rank
 from emucoll.sim.channel import VirtualChannel
 from emucoll.sim.network import VirtualClock, VirtualNetwork
-from emucoll.source_files import is_users_file
 
 MAX_UNTRACED_S = 1.0
 """The CPU seconds that a size may have taken to be simulated again. Tracing is ten times slower."""
@@ -64,8 +64,6 @@ class Culprits:
         """Return the user's `file:line` that causes the amount. Return None if no more is known
         than its phase, or if the cause is emucoll's; neither is so in a program.
         """
-        if self._entry is None:
-            return None
         if amount.resource == "memory":
             return self._allocating_line or self._receiving_line() or self._entry
         if not self.spec.workload.forms_ring:
@@ -81,8 +79,8 @@ class Culprits:
         return self._computing_line(amount) if amount.kind == "measured" else None
 
     @cached_property
-    def _entry(self) -> str | None:
-        """The line that defines the user's function; None if none runs."""
+    def _entry(self) -> str:
+        """The line that defines the user's function, or else the name of the workload."""
         functions = users_functions(resolve(self.spec.real_run_spec(self.spec.n[0])))
         place = next(filter(None, map(definition_of, functions)), None)
         return self.spec.label if place is None else f"{place[0]}:{place[1]}"
@@ -143,17 +141,12 @@ def _allocations_at_peak(run: VirtualRun) -> Amounts:
     for statistic in snapshots[0].statistics("traceback"):
         # Frames come oldest first. What emucoll allocates for a call is not the caller's.
         for frame in reversed(statistic.traceback):
-            file = short_path(frame.filename)
-            if file.startswith("emucoll/"):
-                break
-            if is_users_file(frame.filename) and not _is_generated_or_numpy(frame.filename):
-                allocated[f"{file}:{frame.lineno}"] += statistic.size
+            owner = owner_of(frame.filename)
+            if owner is Owner.USER:
+                allocated[f"{short_path(frame.filename)}:{frame.lineno}"] += statistic.size
+            if owner is not Owner.LIBRARY:
                 break
     return allocated
-
-
-def _is_generated_or_numpy(file: str) -> bool:
-    return file.startswith("<") or "/numpy/" in file
 
 
 def _trace_formation(run: VirtualRun) -> dict[str, Amounts]:

@@ -151,11 +151,6 @@ class Evidence:
         """Where the time goes at the target."""
         return self.breakdowns[self.spec.target]
 
-    @property
-    def is_simulated(self) -> bool:
-        """Whether the target was simulated instead of extrapolated."""
-        return self.at_target.is_simulated
-
     @cached_property
     def run_at_target(self) -> Resolved:
         """The run on this machine, as if it had as many ranks as the target."""
@@ -215,7 +210,7 @@ class Evidence:
     def whole(self) -> Estimate:
         """The time that shares refer to: the simulated time, and the measured CPU beyond it."""
         simulated = Estimate.exactly(self.at_target.total_s)
-        if not self.is_simulated and self.simulated:
+        if not self.at_target.is_simulated and self.simulated:
             simulated = add_up(time.at_target for time in self.simulated)
         whole = add_up([simulated, *self.excess.values()])
         return whole._replace(is_supported=simulated.is_supported or self.is_sockets_only)

@@ -238,7 +238,9 @@ def _simulate_or_estimate(
         return found
     # If sockets have run the size that failed, only its simulation is at fault.
     if _runs_users_code(spec) and found.n in spec.n:
-        return _estimate_from_sockets(result, spec, cluster, runs, _describe_obstacle(found))
+        exception = (found.error.evidence or "").splitlines()[-1:]  # the end of a traceback
+        obstacle = ": ".join([found.error.what, *exception])
+        return _estimate_from_sockets(result, spec, cluster, runs, obstacle)
     raise found
 
 
@@ -269,13 +271,6 @@ def _real_socket(programs: Mapping[int, Sequence[ProgramResult]]) -> str | None:
     return None if socket is None else f"the program uses a real socket at {socket.location}"
 
 
-def _describe_obstacle(failure: SimulationFailed) -> str:
-    error = failure.result.error
-    assert error is not None
-    # Of a traceback, the last line has the exception.
-    return ": ".join([error.what, *(error.evidence or "").splitlines()[-1:]])
-
-
 def _estimate_from_sockets(
     result: ProfileResult,
     spec: ProfileSpec,
@@ -293,7 +288,8 @@ def _estimate_from_sockets(
     lines = _follow_lines(spec, cluster, runs.programs)
     estimates = {n: estimate_breakdown(lines, n) for n in (*spec.n, spec.target)}
     locations = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)
-    return replace(_evidence_of(spec, estimates, locations), is_sockets_only=True)
+    times = _phase_times(spec, estimates)
+    return Evidence(spec, {}, times, estimates, locations, is_sockets_only=True)
 
 
 def _follow_lines(
@@ -382,12 +378,15 @@ def collect_costs(
         result.target_run = SizeRun(n=spec.target, outcome="not-tried", reason=reason)
         return Costs(costs=costs, quantities=quantities, whole=evidence.whole, lacks_waits=True)
     result.target_run = SizeRun(n=spec.target, outcome="finished")
-    if not evidence.is_simulated:
+    if not evidence.at_target.is_simulated:
         reason = "That would take too much time or memory."
         if spec.excludes_target:
             reason = "--max-np is lower."
         result.target_run = SizeRun(n=spec.target, outcome="not-tried", reason=reason)
-    result.warnings = [*_projection_warnings(spec, evidence.is_simulated), *result.warnings]
+    result.warnings = [
+        *_projection_warnings(spec, evidence.at_target.is_simulated),
+        *result.warnings,
+    ]
     result.critical_path = merge_short_segments(evidence.at_target.path)
     return Costs(
         costs=costs,
@@ -450,16 +449,8 @@ def simulated_evidence(
     RunFailed.
     """
     locations = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)  # any size will do
-    return _evidence_of(
-        spec, simulate_sizes(spec, cluster, locations, progress, limit_s), locations
-    )
-
-
-def _evidence_of(
-    spec: ProfileSpec, breakdowns: dict[int, TimeBreakdown], locations: dict[str, str]
-) -> Evidence:
-    times = _phase_times(spec, breakdowns)
-    return Evidence(spec, series={}, phase_times=times, breakdowns=breakdowns, locations=locations)
+    breakdowns = simulate_sizes(spec, cluster, locations, progress, limit_s)
+    return Evidence(spec, {}, _phase_times(spec, breakdowns), breakdowns, locations)
 
 
 def _phase_times(spec: ProfileSpec, breakdowns: dict[int, TimeBreakdown]) -> list[PhaseTimes]:

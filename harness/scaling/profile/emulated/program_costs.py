@@ -5,13 +5,12 @@ each such cost has the growth of the line's exact count. The program's own CPU a
 treated as in any other run.
 """
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from emucoll.harness.results.analysis.curves import Estimate
 from emucoll.harness.scaling.profile.costs import MAX_CONNECTIONS_PER_RANK, JobCost, Place
-from emucoll.harness.scaling.profile.emulated.phase_costs import Evidence, phase_costs, role_of
+from emucoll.harness.scaling.profile.emulated.phase_costs import Evidence, phase_costs
 from emucoll.harness.scaling.profile.known_bottlenecks import bottleneck_of_line
 from emucoll.harness.scaling.profile.program_lines import Line
 
@@ -21,64 +20,39 @@ _ESTIMATE_ERROR = Estimate(low=1.0, value=1.0, high=3.0)
 
 def program_costs(evidence: Evidence, lines: Sequence[Line]) -> list[JobCost]:
     """Return all costs of a program."""
-    traffic_s = _traffic_seconds(evidence)
     # A program's author wants to know of growing memory long before it reaches the limit.
-    costs = [
-        cost
-        for cost in phase_costs(evidence, min_weight_s=0.0)
-        if not _is_explained_by_lines(cost, traffic_s)
-    ]
-    for line, seconds in _divide_among_lines(traffic_s, lines, evidence.spec.target).items():
-        costs += _line_costs(line, seconds)
+    costs = [cost for cost in phase_costs(evidence, min_weight_s=0.0) if not _is_traffic(cost)]
+    # The store may have taken more CPU time than the estimate, which all lines then share.
+    excess_s = sum(
+        excess.value for metric, excess in evidence.excess.items() if metric.entity == "store"
+    )
+    traffic_s = evidence.at_target.total_s + excess_s
+    loads_s = {line: line.load_s(line.target) for line in lines}
+    for line, load_s in loads_s.items():
+        if load_s > 0:
+            costs += _line_costs(line, traffic_s * load_s / sum(loads_s.values()))
     return costs
 
 
-def _traffic_seconds(evidence: Evidence) -> dict[tuple[str, str], float]:
-    """Return by entity and phase the seconds at the target that traffic takes."""
-    seconds: dict[tuple[str, str], float] = defaultdict(float)
-    for times in evidence.phase_times:
-        seconds[times.entity, times.phase] += times.seconds[evidence.spec.target]
-    for metric, excess in evidence.excess.items():
-        if metric.entity == "store":
-            seconds[metric.entity, metric.phase] += excess.value
-    return seconds
+def _is_traffic(cost: JobCost) -> bool:
+    amount = cost.amount
+    return (
+        amount.entity == "store" or amount.kind == "simulated" or amount.resource == "connections"
+    )
 
 
-def _is_explained_by_lines(cost: JobCost, traffic_s: dict[tuple[str, str], float]) -> bool:
-    amount, role = cost.amount, role_of(cost.amount.entity)
-    if role == "rank" and amount.kind == "measured":
-        return amount.resource == "connections"
-    return (role, amount.phase) in traffic_s
-
-
-def _divide_among_lines(
-    traffic_s: dict[tuple[str, str], float], lines: Sequence[Line], target: int
-) -> dict[Line, dict[str, float]]:
-    """Return each line's seconds by entity. A phase's time goes to the lines of its operation, or
-    else to all, in proportion to their load.
-    """
-    load_s = {line: line.load_s(target) for line in lines if line.load_s(target) > 0}
-    divided: dict[Line, dict[str, float]] = {line: defaultdict(float) for line in load_s}
-    for (entity, phase), seconds in traffic_s.items():
-        causes = [line for line in load_s if line.phase == phase] or list(load_s)
-        total_s = sum(load_s[line] for line in causes)
-        for line in causes:
-            divided[line][entity] += seconds * load_s[line] / total_s
-    return divided
-
-
-def _line_costs(line: Line, seconds: dict[str, float]) -> Iterator[JobCost]:
+def _line_costs(line: Line, seconds: float) -> Iterator[JobCost]:
     """Yield the count that takes most of a line's time, and others that grow faster than the
     ranks. Bytes that only grow with their requests would repeat that cost.
     """
     call, costs_s = line.call, line.costs_s(line.target)
     costliest = line.quantities[max(costs_s, key=costs_s.__getitem__)]
-    entity = max(seconds, key=seconds.__getitem__, default="rank")
+    entity = "store" if line.uses_store else "rank"
     time = replace(
         costliest,
         resource="wait",
         values={n: line.load_s(n) for n in costliest.values},
-        at_target=costliest.at_target.scaled_to(sum(seconds.values())).times(_ESTIMATE_ERROR),
+        at_target=costliest.at_target.scaled_to(seconds).times(_ESTIMATE_ERROR),
     )
     # The connection that each rank is given has no source line.
     users_line = call.location if call.code else None

@@ -1,4 +1,4 @@
-"""Samples a real rank's call stacks with perf while it initializes.
+"""Samples the call stacks of a real rank or a real server with perf.
 
 perf writes to files without a name and ends with the rank, so nothing is left behind even if this
 process is killed.
@@ -17,7 +17,6 @@ from pathlib import Path
 from emucoll.harness.formatting import printable
 from emucoll.harness.runtime.processes.helper import defer_signals
 from emucoll.harness.scaling.profile.samplers import Perf, fold_perf_stacks
-from emucoll.harness.scaling.profile.sampling import PERF_IS_MISSING
 
 _TIMEOUT_S = 60.0
 """The seconds that perf has to begin, and to end."""
@@ -35,6 +34,10 @@ _SCOPE_OPTIONS = ((), ("--all-user", "--user-callchains"))
 asks for the kernel's frames, which recent kernels refuse.
 """
 _PARANOID = Path("/proc/sys/kernel/perf_event_paranoid")
+_PERF_IS_MISSING = (
+    "perf is missing, and emucoll needs it to sample compiled code. On Debian, install linux-perf. "
+    "On Ubuntu, install linux-tools."
+)
 
 
 class _Recording:
@@ -68,22 +71,22 @@ class _Recording:
         is_readable = select.select([self._from_perf], [], [], _TIMEOUT_S)[0]
         return bool(is_readable and os.read(self._from_perf, 16))
 
-    def finish(self) -> Counter[str]:
-        """End perf, and return how often it has seen each stack."""
+    def finish(self) -> str:
+        """End perf, and return its samples as `perf script` prints them."""
         self._process.send_signal(signal.SIGINT)
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(_TIMEOUT_S)
         self._kill()
         self._data.seek(0)
         script = subprocess.run(
-            self._perf.script_command("-"),
+            self._perf.script_command(),
             stdin=self._data,
             stdout=subprocess.PIPE,
             stderr=self._log,
             errors="replace",
             check=False,
         )
-        return fold_perf_stacks(script.stdout, with_main_thread=True)
+        return script.stdout
 
     def printed(self) -> str:
         """Return the beginning of perf's messages."""
@@ -98,10 +101,10 @@ class _Recording:
 class Recorder:
     """Samples one run after another. After perf's first failure it samples no more."""
 
-    def __init__(self) -> None:
-        self._perf = Perf.find()
+    def __init__(self, with_main_thread: bool = True) -> None:
+        self._perf, self._with_main_thread = Perf.find(), with_main_thread
         self._buffer_options, self._scope_options = list(_BUFFER_OPTIONS), list(_SCOPE_OPTIONS)
-        self.failure = PERF_IS_MISSING if self._perf is None else None
+        self.failure = _PERF_IS_MISSING if self._perf is None else None
         """Why there are no samples, with the remedy."""
         self.stacks = Counter[str]()
         """How often each stack was seen in the last run."""
@@ -114,7 +117,7 @@ class Recorder:
             recording = self._start(pid, interval_s, cleanup)
             yield
             if recording is not None:
-                self.stacks = recording.finish()
+                self.stacks = fold_perf_stacks(recording.finish(), self._with_main_thread)
                 if not self.stacks:
                     self.failure = _explain(recording.printed())
 

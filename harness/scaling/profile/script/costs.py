@@ -10,7 +10,7 @@ import numpy as np
 
 from emucoll.harness.formatting import format_size
 from emucoll.harness.results.analysis.curves import LINEAR
-from emucoll.harness.results.analysis.growth import ALLOCATED, CPU_TIME, Noise, fit_growth
+from emucoll.harness.results.analysis.growth import ALLOCATED, CPU_TIME, fit_growth
 from emucoll.harness.results.analysis.growth_models import Floats
 from emucoll.harness.runtime.script.lines import describe_line, is_users_own, location_of
 from emucoll.harness.runtime.script.messages import SAMPLE_INTERVAL_S, Frame, Stack
@@ -45,13 +45,6 @@ _QUANTA: dict[Resource, float] = {
     "gpu-memory": 2**12,
 }
 """The smallest amounts that a run resolves."""
-_NOISES: dict[Resource, Noise] = {
-    "cpu": CPU_TIME,
-    "wait": ALLOCATED,  # it grows in steps too, since a larger job crosses more levels of switches
-    "storage": ALLOCATED,
-    "memory": ALLOCATED,
-    "gpu-memory": ALLOCATED,
-}
 _MIN_QUANTA = 10
 """A line with fewer at the largest size is not told apart from the rest."""
 _MEMORY_SIZES = 3
@@ -159,9 +152,11 @@ class _Ledger:
     def _fit(self, stacks: Collection[Stack], is_one_line: bool = True) -> Quantity:
         by_size, target = self._by_size(stacks), self._spec.target
         sizes = list(by_size) if self._resource in TIMES else list(by_size)[-_MEMORY_SIZES:]
+        # Waits grow in steps as memory does, since a larger job crosses more levels of switches.
+        noise = CPU_TIME if self._resource == "cpu" else ALLOCATED
         growth = fit_growth(
             {n: by_size[n] for n in sizes},
-            _NOISES[self._resource]._replace(quantum=_QUANTA[self._resource]),
+            noise._replace(quantum=_QUANTA[self._resource]),
             target,
             # More and more small lines join the rest, which would look like steep growth.
             fastest=self._fastest if is_one_line else LINEAR,

@@ -6,13 +6,7 @@ from dataclasses import replace
 import msgspec
 
 from emucoll.harness.exit_codes import WRONG
-from emucoll.harness.formatting import (
-    format_duration,
-    format_or_dash,
-    format_quantity,
-    format_size,
-    pluralize,
-)
+from emucoll.harness.formatting import format_duration, format_or_dash, format_quantity, pluralize
 from emucoll.harness.report.model import Block, Statement, Table, labelled
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunFailed, RunWarning
@@ -28,6 +22,7 @@ from emucoll.harness.scaling.profile.size_runs import failed_run, uneven_sizes
 from emucoll.harness.scaling.profile.spec import Progress
 from emucoll.harness.scaling.profile.tables import format_exponent, format_growth
 from emucoll.harness.scaling.profile.verdict import describe_sizes, describe_total
+from emucoll.harness.scaling.profile.wording import format_amount
 from emucoll.harness.spec.library_plan import MAX_REACH
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.run import Spec
@@ -185,5 +180,4 @@ class ScriptProfiler(Profiler):
 def _format_amount(finding: Finding) -> str | None:
     if finding.at_target is None:
         return None
-    is_time = UNITS.get(finding.resource) == "s"
-    return format_duration(finding.at_target) if is_time else format_size(finding.at_target)
+    return format_amount(finding.at_target, UNITS.get(finding.resource))

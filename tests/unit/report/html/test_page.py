@@ -186,6 +186,13 @@ def read(directory: Path) -> Read:
     return page
 
 
+def flame_bars(directory: Path, role: str) -> dict[str, float]:
+    """Return the seconds of each bar in a role's flame graph, from the tooltips."""
+    text = (directory / "report.html").read_text(encoding="utf-8")
+    [svg] = re.findall(rf">{role}: [\d,]+ samples at .*?</svg>", text, re.DOTALL)
+    return {name: float(seconds) for name, seconds in re.findall(r"<title>(.*?): (\S+) s, ", svg)}
+
+
 def nasty_run() -> RunResult:
     """A run in which every text is one that markup could come from."""
     return msgspec.structs.replace(
@@ -244,7 +251,8 @@ def test_markup_in_results_is_escaped(tmp_path: Path, of: str) -> None:
         result = nasty_run() if is_failed else whole_run()
         write_report(str(run_in(tmp_path, result, recorded=not is_failed)))
     page = read(tmp_path)
-    assert len(page.scripts) == 2, "plotly and ours"
+    flames = 2 if of == "profile" else 0
+    assert len(page.scripts) == 2 + flames, "plotly, ours, and one in each flame graph"
     assert not [script for script in page.scripts if script.startswith("alert")]
     assert "<script>alert(1)</script>" in "".join(page.words) or of == "run"
     for name, figure in page.figures.items():
@@ -260,7 +268,7 @@ def test_plotly_takes_every_chart(tmp_path: Path, of: str) -> None:
     assert figures.keys() >= (
         {"phases", "heat", "lanes", "path", "server-cpu", "accept-queue", "progress"}
         if of == "run"
-        else {"stacked", "growth-seconds", "growth-bytes", "flame-rank", "flame-root", "path"}
+        else {"stacked", "growth-seconds", "growth-bytes", "path"}
     )
     for name, figure in figures.items():
         assert figure["data"], name
@@ -330,8 +338,8 @@ def test_rates_and_sums_are_those_of_the_samples(tmp_path: Path) -> None:
 
 def test_flame_widths_are_the_sampled_times(tmp_path: Path) -> None:
     write_report(str(profile_in(tmp_path)))
-    [icicle] = read(tmp_path).figures["flame-rank"]["data"]
-    by_name = dict(zip(icicle["labels"], icicle["values"], strict=True))
+    assert flame_bars(tmp_path, "root")
+    by_name = flame_bars(tmp_path, "rank")
     # 256 samples of 10 ms in 2 initializations
     assert by_name["hot (mine.py:3)"] == pytest.approx(256 * 0.01 / 2)
     [other] = [value for name, value in by_name.items() if "script" in name]

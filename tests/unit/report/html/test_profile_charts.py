@@ -11,7 +11,7 @@ from emucoll.harness.report.charts import OTHER
 from emucoll.harness.scaling.profile.growth_charts import figure_label
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, Prediction
-from tests.unit.report.html.test_page import growing, profile_in, read
+from tests.unit.report.html.test_page import flame_bars, growing, profile_in, read
 
 
 def waiting(phase: str, rank_s: float, **more: Any) -> GrowthFigure:
@@ -92,8 +92,8 @@ def test_a_real_ranks_time_is_divided_by_function_only(tmp_path: Path) -> None:
     charts = read(tmp_path).figures
     assert charts["stacked"]["data"][0]["name"] == "ncclBuildRings (CPU time)"
     assert charts["stacked"]["data"][0]["x"] == [1.0] * 6
-    [flame] = charts["flame-rank"]["data"]
-    assert (flame["labels"], flame["values"]) == (["rank", *stacks[1]], [1.0, 1.0, 0.4])
+    bars = flame_bars(tmp_path, "rank")
+    assert (list(bars), list(bars.values())) == (["rank", *stacks[1]], [1.0, 1.0, 0.4])
 
 
 @pytest.mark.parametrize(
