@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from emucoll.sim.check_in_events import CONNECTION, FRAME, HELLO
 from emucoll.sim.check_ins import CheckIns, Sent
-from emucoll.sim.path import Ends, Piece, extended
+from emucoll.sim.path import Ends, PathOfRank, Piece, extended
 
 _DELAY, _SEND, _RECEIVE = "bootstrap.delay", "bootstrap.send", "bootstrap.recv"
 _NO_PHASE = ""
@@ -25,12 +25,15 @@ class _Part(NamedTuple):
     ends: Ends
 
 
-def path_to_answer(check_ins: CheckIns, rank: int) -> Piece | None:
+def path_to_answer(
+    check_ins: CheckIns, rank: int, path_to_start: PathOfRank | None = None
+) -> Piece | None:
     """Return the chain of causes until a rank has read its successor's address. Rank r is process
-    r, and the roots follow the ranks.
+    r, and the roots follow the ranks. `path_to_start` leads through the framework's start-up.
     """
-    last = None
-    for process, phase, ends in reversed(list(_before_answer(check_ins, rank))):
+    parts = list(_before_answer(check_ins, rank))[::-1]
+    last = None if path_to_start is None else path_to_start(parts[0].process)
+    for process, phase, ends in parts:
         last = extended(last, process, phase, ends)
     return last
 
@@ -81,7 +84,7 @@ def _before_connection(check_ins: CheckIns, visit: int) -> Iterator[_Part]:
     woken_s = start_s + float(check_ins.ranks.staggers_s[rank])
     listens_s = min(start_s + listen_s + listen_s, woken_s)
     yield _Part(rank, _DELAY, ((listens_s, "cpu"), (woken_s, "sleep")))
-    yield _Part(rank, "start-skew", ((start_s, "sleep"),))  # nothing else precedes this formation
+    yield _Part(rank, "start-skew", ((start_s, "sleep"),))  # empty after a framework's start-up
 
 
 def _connecting(check_ins: CheckIns, message: int) -> Ends:

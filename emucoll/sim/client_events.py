@@ -19,6 +19,7 @@ data, its request or answer, and the store's read.
 
 MACHINE = [
     ("cpu_free_s", np.float64),  # when its CPU has finished all work requested so far
+    ("cpu_busy_s", np.float64),  # the sum of that work
     ("wire_free_s", np.float64),  # when its network interface has finished sending
 ]
 CONNECTING = [
@@ -60,6 +61,7 @@ def _spend_cpu(server: Record, machine: Record, s: float) -> float:
     """
     until: float = max(machine.cpu_free_s, server.now_s) + s
     machine.cpu_free_s = until
+    machine.cpu_busy_s += s
     return until
 
 

@@ -33,6 +33,15 @@ class Ask(NamedTuple):
     """The number of reads in which the client receives the answer."""
 
 
+class Answers(NamedTuple):
+    """The result of `ask_all`."""
+
+    times_s: Seconds
+    """When each client has each answer, as `[ask, client]`."""
+    server_cpu_s: float
+    """How long the server's CPU has worked."""
+
+
 def ask_all(
     asks: Sequence[Ask],
     published: Mapping[int, int],
@@ -45,9 +54,9 @@ def ask_all(
     awaits_next: bool = False,
     prepare_s: float = 0.0,
     starts_s: Seconds | float = 0.0,
-) -> Seconds | None:
-    """Return when each client has each answer, as `[ask, client]`, if they connect at
-    `starts_s`, and at equal times in this `order`.
+) -> Answers | None:
+    """Return when each client has each answer, if they connect at `starts_s`, and at equal
+    times in this `order`.
 
     `published` has, by client, the bytes that it sends the server before it makes the request
     `awaiting`; the server answers that request only after it has read the data of all these
@@ -71,6 +80,7 @@ def ask_all(
     store = one_record(
         events.STORE,
         cpu_free_s=costs.listen_s,
+        cpu_busy_s=costs.listen_s,
         backlog=min(backlog, costs.somaxconn),
         awaiting=awaiting,
         awaits_next=awaits_next,
@@ -97,4 +107,4 @@ def ask_all(
         ends,
         steps=(1 + len(asks)) * len(order),
     )
-    return ends if all_through else None
+    return Answers(ends, float(store["cpu_busy_s"][0])) if all_through else None

@@ -11,7 +11,7 @@ the cause.
 This module only records. Pieces that are no longer the cause of anything are freed.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Literal, NamedTuple, TypeAlias
 
 What: TypeAlias = Literal["cpu", "sleep", "bytes", "latency", "syn-retry", "steps", "barrier"]
@@ -32,6 +32,10 @@ class Piece(NamedTuple):
     phase: str
     """The phase that the process was in."""
     what: What
+
+
+PathOfRank: TypeAlias = Callable[[int], Piece | None]
+"""Returns a rank's chain of causes up to some point of a run that was computed for all ranks."""
 
 
 def extended(last: Piece | None, process: int, phase: str, ends: Ends) -> Piece | None:

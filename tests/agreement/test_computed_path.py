@@ -12,6 +12,7 @@ from emucoll.harness.spec.profiles.clusters import Cluster, Setting, find_cluste
 from tests.cases import covering_pairs
 from tests.kernels import kernels_compiled
 
+SLOW_STORE = "h100-roce-98k+cpu.store_read=10ms"
 NEGLIGIBLE_S = 1e-12
 """Ranks find their sleep as a difference of times, which leaves pieces of a rounding error."""
 
@@ -67,6 +68,21 @@ def test_the_path_is_that_of_running_ranks(
 )
 def test_the_path_is_that_of_running_ranks_at_more_sizes(plan: str, cluster: str, n: int) -> None:
     assert_same_path(n, True, plan=plan, cluster=cluster)
+
+
+@pytest.mark.parametrize("plan", ["ncclx", "pytorch"])
+def test_the_path_through_a_saturated_store_is_that_of_running_ranks(plan: str) -> None:
+    n = 136  # PyTorch's requests are computed only if there are several roots
+    spec = ProfileSpec(n=(n,), target=n, plan=plan, cluster=SLOW_STORE)
+    cluster = find_cluster(spec.cluster, n)
+    computed = simulate_breakdown(spec, n, cluster)
+    recorded = simulate_breakdown(spec, n, cluster, locations={})
+    assert computed.events < n
+    assert computed.total_s == recorded.total_s
+    assert computed.served_s == pytest.approx(recorded.served_s)
+    for part in {*computed.parts, *recorded.parts}:
+        difference_s = computed.parts.get(part, 0.0) - recorded.parts.get(part, 0.0)
+        assert abs(difference_s) < 1e-3 * recorded.total_s, part
 
 
 def test_a_full_accept_queue_is_left_to_running_ranks(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,8 +14,7 @@ framework's start-up are computed as well, and so is the formation (see
 it. `choose_strategy` decides which of these shortcuts a run takes.
 """
 
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import partial
+from collections.abc import Awaitable, Coroutine, Sequence
 from itertools import groupby
 from typing import Any, TypeAlias
 
@@ -31,11 +30,12 @@ from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.runtime.simulation.strategy import Strategy, choose_strategy
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
-from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation, path_to_ring
+from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation
 from emucoll.harness.runtime.simulation.vectorized_path import (
     ComputedStep,
     last_rank,
     path_through_steps,
+    path_through_store,
 )
 from emucoll.harness.runtime.simulation.vectorized_peers import VectorizedPeers, compute_lookup
 from emucoll.harness.spec.start_times import start_delay_s
@@ -44,9 +44,8 @@ from emucoll.net.kernel_limits import STORE_BACKLOG
 from emucoll.net.waits import wait_readable
 from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, Lookup, MeasuredWork, Step
 from emucoll.rank import Job, Rank, Ring
-from emucoll.sim.check_ins import CheckIns
 from emucoll.sim.clients import Ask, ask_all
-from emucoll.sim.path import Path, Piece
+from emucoll.sim.path import Path, PathOfRank
 from emucoll.sim.rounds import Stretch, Times, play, stretches_of, wires
 from emucoll.sim.sleep import Sleeper, sleep_until
 from emucoll.spans import NO_PEER
@@ -125,8 +124,9 @@ class VectorizedInitialization(Initialization):
         self._computes_all_steps = strategy.computes_all_steps
         self._computed_steps: list[ComputedStep] = []
         """The steps that were computed together, if the critical path is recorded."""
-        self._check_ins: CheckIns | None = None
-        """The check-ins with the roots, if the formation is computed beforehand."""
+        self._startup_path: PathOfRank | None = None
+        self._formation_path: PathOfRank | None = None
+        """The critical paths through these two parts, where they are computed beforehand."""
         self._bootstrap_begins_s: Times = np.zeros(spec.nranks)
         self._startup_ends_s: Times | None = None
         """When each rank has finished the framework's start-up, if that is computed beforehand."""
@@ -197,8 +197,11 @@ class VectorizedInitialization(Initialization):
             await super()._start_framework(rank)
             return
         end_s = float(self._startup_ends_s[rank.slot])
-        self._cluster.networks[rank.slot].cpu.free_at = end_s  # its CPU takes no work before then
+        network, path = self._cluster.networks[rank.slot], self._cluster.world.path
+        network.cpu.free_at = end_s  # its CPU takes no work before then
         await sleep_until(self._cluster.loop, end_s)
+        if path is not None and self._startup_path is not None:
+            network.woken(path, self._startup_path(rank.slot))
 
     def _compute_startup(self, job: Job) -> Times | None:
         """Return when each rank has finished the store requests of the framework's start-up, and
@@ -210,8 +213,7 @@ class VectorizedInitialization(Initialization):
         if script is None:  # the start-up is not a fixed sequence of requests
             return None
         requests = script.requests
-        # `answered_s[i]` has the time at which each rank has the answer to request i.
-        answered_s = ask_all(
+        answers = ask_all(
             [
                 Ask(request.request_bytes, request.answer_bytes, request.reads)
                 for request in requests
@@ -225,12 +227,16 @@ class VectorizedInitialization(Initialization):
             backlog=STORE_BACKLOG,
             starts_s=self.starts_s,
         )
-        if answered_s is None:
+        if answers is None:
             return None
+        if cluster.world.path is not None:
+            self._startup_path = path_through_store(cluster, answers, requests[-1].phase)
+            if self._startup_path is None:
+                return None
         begins_s = ends_s = self.starts_s
         cluster.trace.phase(startup.name)  # an outer phase is numbered before those within it
         for phase, indexes in groupby(range(len(requests)), lambda index: requests[index].phase):
-            ends_s = answered_s[max(indexes)]  # a phase ends with the answer to its last request
+            ends_s = answers.times_s[max(indexes)]  # a phase ends with its last answer
             _add_spans(cluster.trace, phase, NO_PEERS, begins_s, ends_s)
             begins_s = ends_s
         _add_spans(cluster.trace, startup.name, NO_PEERS, self.starts_s, ends_s)
@@ -244,16 +250,16 @@ class VectorizedInitialization(Initialization):
         times = self.starts_s if self.plan.front is None else self._startup_ends_s
         if times is None:  # the framework's start-up is simulated event by event
             return None
-        computed = compute_formation(self._cluster, job, times)
+        computed = compute_formation(self._cluster, job, times, self._startup_path)
         if computed is None:
             return None
-        phase_ends, self._check_ins = computed
+        self._formation_path = computed.path
         self._bootstrap_begins_s = times
         trace = self._cluster.trace
         if self._spec.start_skew is not None:  # no rank will run, and record its own
             _add_spans(trace, START_SKEW, NO_PEERS, np.zeros(job.nranks), self.starts_s)
         trace.phase(BOOTSTRAP)  # an outer phase is numbered before those within it
-        for phase, ends_s in phase_ends.items():
+        for phase, ends_s in computed.phase_ends.items():
             _add_spans(trace, phase, NO_PEERS, times, ends_s)
             times = ends_s
         if self.plan.listeners:
@@ -482,9 +488,7 @@ class VectorizedInitialization(Initialization):
 
     def _record_critical_path(self, path: Path, rank: int) -> None:
         """Record the chain of causes of `rank` through the steps that were computed together."""
-        formed: Callable[[int], Piece | None] = path.last_piece
-        if self._check_ins is not None:  # no rank has run
-            formed = partial(path_to_ring, self._cluster, self._check_ins)
+        formed = self._formation_path or path.last_piece
         last = path_through_steps(self._computed_steps, rank, self._extent.host_map, formed)
         path.woken(rank, last, self._cluster.networks[rank].cpu.busy_s)
 

@@ -72,8 +72,6 @@ def choose_strategy(cluster: SimulatedCluster) -> Strategy:
         and plan.front is not None
         # The computation assumes that the start-up has the store to itself.
         and plan.front.server != plan.formation.server
-        # It does not record which request waited for which.
-        and not records_critical_path
     )
     computes_formation = (
         may_compute_ahead

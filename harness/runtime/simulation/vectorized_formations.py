@@ -6,7 +6,7 @@ promised, there is no result. The caller sees to it that each rank has a CPU of 
 there is no jitter and no fault.
 """
 
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
@@ -15,13 +15,14 @@ from emucoll.collectives.schedule import PREV
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
+from emucoll.harness.runtime.simulation.vectorized_path import path_through_store
 from emucoll.net.kernel_limits import LISTEN_BACKLOG, STORE_BACKLOG
 from emucoll.rank import Job
 from emucoll.sim.check_in_path import path_to_answer
 from emucoll.sim.check_ins import CheckIns, Newcomers, check_in_all
-from emucoll.sim.clients import Ask, ask_all
+from emucoll.sim.clients import Answers, Ask, ask_all
 from emucoll.sim.cost import Costs
-from emucoll.sim.path import Ends, Piece, extended
+from emucoll.sim.path import Ends, PathOfRank, Piece, extended
 from emucoll.sim.rounds import Times
 from emucoll.wire import tcpstore
 from emucoll.wire.address import ADDRESS_BYTES
@@ -39,11 +40,15 @@ class ComputedFormation(NamedTuple):
 
     phase_ends: PhaseEnds
     check_ins: CheckIns | None = None
-    """What `path_to_ring` needs, if ranks have checked in with roots."""
+    """The check-ins with the roots, if there are any."""
+    store_answers: Answers | None = None
+    """The store's answers otherwise."""
+    path: PathOfRank | None = None
+    """The path to a rank's end of the formation, if the critical path is recorded."""
 
 
 def compute_formation(
-    cluster: SimulatedCluster, job: Job, starts: Times
+    cluster: SimulatedCluster, job: Job, starts: Times, path_to_start: PathOfRank | None
 ) -> ComputedFormation | None:
     """Return when each rank ends each phase of the formation, which it begins at `starts`. Return
     None if the formation must be simulated event by event.
@@ -57,17 +62,33 @@ def compute_formation(
     found = _find_successors(cluster, job, starts)
     if found is None:
         return None
-    ends, check_ins = found
+    ends = found.phase_ends
     *_, successor_known = ends.values()  # the end of the last phase so far
     connected, accepted = _connect_ring(successor_known, cluster.wiring(PREV), costs)
     if accepted.max() >= min(job.handshake_s, job.deadline_s):  # a wait may have timed out
         return None
-    if check_ins is not None and cluster.world.path is not None:
-        networks = (*cluster.networks, *cluster.root_networks)
-        for network, busy_s in zip(networks, check_ins.log.busy_s.tolist(), strict=True):
-            network.cpu.busy_s = busy_s
     ends = {**ends, "bootstrap.connect": connected, "bootstrap.accept": accepted}
-    return ComputedFormation(ends, check_ins)
+    if cluster.world.path is None:
+        return ComputedFormation(ends)
+    path_to_address = _path_to_address(cluster, found, path_to_start)
+    if path_to_address is None:
+        return None
+    return ComputedFormation(ends, path=partial(_path_to_ring, cluster, path_to_address))
+
+
+def _path_to_address(
+    cluster: SimulatedCluster, found: ComputedFormation, path_to_start: PathOfRank | None
+) -> PathOfRank | None:
+    """Charge the servers for their work, and return the path until a rank has its successor's
+    address. Return None if the computation does not show it.
+    """
+    if found.store_answers is not None:
+        return path_through_store(cluster, found.store_answers, "bootstrap.get_key")
+    assert found.check_ins is not None
+    networks = (*cluster.networks, *cluster.root_networks)
+    for network, busy_s in zip(networks, found.check_ins.log.busy_s.tolist(), strict=True):
+        network.cpu.busy_s = busy_s
+    return partial(path_to_answer, found.check_ins, path_to_start=path_to_start)
 
 
 def _find_successors(
@@ -78,16 +99,15 @@ def _find_successors(
     """
     formation_type = type(cluster.plan.formation)  # a subclass may do anything
     if formation_type is TcpStoreRing:
-        if cluster.world.path is not None:  # the computation records no causes
-            return None
-        ends = _compute_store_exchange(cluster, job, starts)
-        return None if ends is None else ComputedFormation(ends)
+        return _compute_store_exchange(cluster, job, starts)
     if formation_type in (NcclRoot, NcclMultiRoot, NcclRoot222):
         return _compute_root_check_ins(cluster, job, starts)
     return None
 
 
-def _compute_store_exchange(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
+def _compute_store_exchange(
+    cluster: SimulatedCluster, job: Job, starts: Times
+) -> ComputedFormation | None:
     """Compute the store requests of `TcpStoreRing.form`, for ranks that begin at `starts`: greet
     the store, set the rank's own address (unanswered), wait for the next rank's key, and get it.
     """
@@ -116,14 +136,15 @@ def _compute_store_exchange(cluster: SimulatedCluster, job: Job, starts: Times) 
     )
     if answered is None:
         return None
-    greeted, _, successor_known = answered
+    greeted, _, successor_known = answered.times_s
     # Opening the listener and setting the key wait for nothing, so these phases take no time.
-    return {
+    ends = {
         "bootstrap.create_store": greeted,
         "bootstrap.create": greeted,
         "bootstrap.set_key": greeted,
         "bootstrap.get_key": successor_known,
     }
+    return ComputedFormation(ends, store_answers=answered)
 
 
 def _compute_root_check_ins(
@@ -180,7 +201,9 @@ def _connect_ring(successor_known: Times, latency_s: Times, costs: Costs) -> tup
     return connected, np.maximum(accepted, np.roll(hello_arrives, 1)) + costs.recv_s
 
 
-def path_to_ring(cluster: SimulatedCluster, check_ins: CheckIns, rank: int) -> Piece | None:
+def _path_to_ring(
+    cluster: SimulatedCluster, path_to_address: PathOfRank, rank: int
+) -> Piece | None:
     """Return the chain of causes until a rank of a computed formation has read its predecessor's
     hello. This follows `_connect_ring`, for the one rank through which the critical path leads.
     """
@@ -189,7 +212,7 @@ def path_to_ring(cluster: SimulatedCluster, check_ins: CheckIns, rank: int) -> P
 
     def connect(number: int) -> tuple[Piece | None, float, float]:
         """Return the chain until a rank has connected, that time, and the handshake's latency."""
-        known, handshake_s = path_to_answer(check_ins, number), costs.handshake_latency_s
+        known, handshake_s = path_to_address(number), costs.handshake_latency_s
         assert known is not None
         handshake_s = float(latencies_s[number]) if handshake_s is None else handshake_s
         asked_s = known.until + costs.connect_s

@@ -205,5 +205,5 @@ def compute_lookup(cluster: SimulatedCluster, job: Job) -> Times | None:
     if answered is None:
         return None
     seconds = np.zeros(n)
-    seconds[clients] = answered[-1]
+    seconds[clients] = answered.times_s[-1]
     return seconds

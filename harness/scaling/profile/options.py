@@ -35,6 +35,8 @@ from emucoll.loading import is_path, look_in_working_folder
 DEFAULT_TARGET = 98_304
 _SIZES_OF_A_RELEASE = (32, 64, 128, 256, 512)
 """Each rank of a release exchanges megabytes of topology, so its runs over sockets are slow."""
+_STEPS_OF_A_RELEASE = 8
+"""Just enough for a rank to learn the addresses of its host's ranks, which their barrier needs."""
 _SIZES_OF_OWN_CODE = (8, 16, 32, 64, 128)
 _GROUPS_HELP = (
     "Create process groups after the communicator of all ranks. Give the layout of a framework, "
@@ -106,7 +108,8 @@ PROFILE_OPTIONS: OptionGroups = {
         Option(
             "--steps S",
             "Run at most S steps of each AllGather on this machine. The measured CPU time is "
-            f"scaled up to all steps. Default: {STEPS}.",
+            f"scaled up to all steps. Default: {STEPS}, or {_STEPS_OF_A_RELEASE} for a built-in "
+            "plan without -np.",
             COUNT,
         ),
         *options_of_run("channels", "seed"),
@@ -237,6 +240,8 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
         defaults = {"repeat": 1, "sample": False}
     if _is_only_simulated(fields) and fields.get("chooses_sizes"):
         defaults = {"repeat": 1, "sample": bool(fields.get("sample_controller"))}
+        if not grouping:
+            defaults["steps"] = _STEPS_OF_A_RELEASE
     return ProfileSpec(
         **defaults | {name: value for name, value in fields.items() if value is not None}
     )
