@@ -17,7 +17,6 @@ import psutil
 
 from emucoll.errors import HarnessError, TooManyEvents
 from emucoll.harness.exit_codes import INTERRUPTED
-from emucoll.harness.results.analysis.curves import exponent_between
 from emucoll.harness.results.analysis.growth import growth_factor
 from emucoll.harness.results.schema import RunError, RunFailed, RunResult
 from emucoll.harness.runtime.failure.errors import explain_failure
@@ -25,7 +24,7 @@ from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.simulation.times import make_setting
-from emucoll.harness.scaling.profile.budget import Budget
+from emucoll.harness.scaling.profile.budget import Budget, predict_cost
 from emucoll.harness.scaling.profile.groups import STORE_PARTS, GroupTime, time_groups
 from emucoll.harness.scaling.profile.phases import SERVER_PHASE
 from emucoll.harness.scaling.profile.schema import PathSegment
@@ -59,8 +58,6 @@ MAX_SIMULATION_S = 300.0
 """The CPU seconds that simulating a size may be expected to take. A target that would take more is
 extrapolated. NCCL's plans take at most half of this.
 """
-_MAX_COST_EXPONENT = 3.0
-"""The steepest growth that is believed of a simulation's cost. Small costs are noisy."""
 
 
 class SimulationFailed(RunFailed):
@@ -325,8 +322,8 @@ def simulate_sizes(
     initial_rss = peak_rss_bytes()
 
     def is_too_costly(n: int) -> bool:
-        expected_s = _predict_simulation_cost(cpu_s, n, MIN_CPU_TO_PREDICT_S)
-        expected_bytes = _predict_simulation_cost(rss_growth, n, MIN_BYTES_TO_PREDICT)
+        expected_s = predict_cost(cpu_s, n, MIN_CPU_TO_PREDICT_S)
+        expected_bytes = predict_cost(rss_growth, n, MIN_BYTES_TO_PREDICT)
         return expected_s > min(MAX_SIMULATION_S, budget.left_s()) or expected_bytes > max_bytes
 
     for n in spec.simulated_sizes:
@@ -355,21 +352,6 @@ def simulate_sizes(
     if spec.target not in breakdowns:
         breakdowns[spec.target] = extrapolate_breakdown(breakdowns, spec.target)
     return breakdowns
-
-
-def _predict_simulation_cost(costs: Sequence[tuple[int, float]], n: int, min_cost: float) -> float:
-    """Extrapolate the CPU or memory of simulating `n` ranks, at least linearly, from the last two
-    pairs (size, cost) in `costs`.
-
-    Returns 0 if the last cost is below `min_cost`, which is too little to predict from.
-    """
-    if len(costs) < 2:
-        return 0.0
-    (smaller, smaller_cost), (last, last_cost) = costs[-2:]
-    if last_cost < min_cost or smaller_cost <= 0:
-        return 0.0
-    exponent = max(1.0, exponent_between(smaller, smaller_cost, last, last_cost))
-    return float(last_cost * (n / last) ** min(exponent, _MAX_COST_EXPONENT))
 
 
 def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeBreakdown:

@@ -10,8 +10,15 @@ from typing import NamedTuple
 
 from emucoll.harness.results.analysis.curves import LINEAR, Curve, as_guess, term
 from emucoll.harness.results.analysis.growth import Noise, fit_growth
+from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
-from emucoll.harness.scaling.profile.causes.blame import Blame, Cause, blame_path, cause_of
+from emucoll.harness.scaling.profile.causes.blame import (
+    MIN_SHARE_OF_MANY,
+    Blame,
+    Cause,
+    blame_path,
+    cause_of,
+)
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.scale_model import BUDGET_SHARE, ScaleModel, small_sizes
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
@@ -19,7 +26,7 @@ from emucoll.sim.causes.trail import Cost, Scaling, Site
 
 _SERVER_SHARE = 0.3
 """The share of a cost's load from which on the process that has it counts as a server."""
-_POLLING_NOISE = Noise(systematic=0.1, unrepeated=0.0, drift=0.1, min_sizes=3)
+_POLLING_NOISE = Noise(systematic=0.1, unrepeated=0.0, drift=0.1, min_sizes=MIN_POINTS)
 """A simulation has no noise, but it is chance how much of a pause is left when a wait ends."""
 _PAUSE_SPREAD = 2.0
 _ROUND_TRIP_S = 100e-6
@@ -48,7 +55,7 @@ def find_additions(
     largest = baseline.largest
     overloads = {addition.cause: addition for addition in _overloads(experiments, baseline)}
     yield from overloads.values()
-    for cost, load_s in model.absent.items():
+    for cost, load_s in model.late_loads.items():
         on_path = _fit_on_path(cause_of(cost), blames, {cost})
         # A cost that is hidden so far may show at the target, so project its whole load. Use its
         # time on the path only if that is clearly more.
@@ -56,7 +63,7 @@ def find_additions(
         blame = blames[largest.n].get(cause_of(cost)) or Blame.of(cost, load_s.at(largest.n))
         yield Addition(cause_of(cost), blame, seconds)
     for cause, blame in blames[largest.n].items():
-        costs = {cost for cost in blame.costs_s if model.is_outside(cost)}
+        costs = {cost for cost in blame.costs_s if baseline.is_adaptive(cost)}
         if not costs or cause in overloads:
             continue
         on_path = _fit_on_path(cause, blames, costs)
@@ -103,10 +110,12 @@ def _server_costs(trace: Trace) -> set[Cost]:
 def _saturates(experiments: Experiments, trace: Trace, site: Site) -> bool:
     """Return whether a site's polls would keep their server over half busy at the target."""
     callers = trace.loads.get(Cost("latency", site))
-    min_pollers = max(2, trace.n / 16)
+    # A few ranks that poll stay few in a large job, unlike one rank of each host.
+    min_pollers = max(2, MIN_SHARE_OF_MANY * trace.n)
     if callers is None or callers.peers < min_pollers:
         return False
     served_s = sum(trace.loads[cost].most_s for cost in _server_costs(trace) if cost.site == site)
+    # It is not known which pause belongs to this site, so assume the shortest.
     pauses_s = []
     for pause in experiments.pauses:
         sleep = trace.loads.get(Cost("sleep", pause))
@@ -129,7 +138,7 @@ def _simulate_overload(experiments: Experiments, baseline: Baseline, n: int) -> 
             factors[cost] = 0.0
     scaling = Scaling(factors, default=n / experiments.spec.target, has_backlogs=False)
     allowed_s = experiments.budget.left_s(BUDGET_SHARE)
-    return experiments.attempt(n, scaling, None, allowed_s, events=200 * n * n)
+    return experiments.attempt(n, scaling, None, allowed_s, max_events=200 * n * n)
 
 
 def _overloads(experiments: Experiments, baseline: Baseline) -> Iterator[Addition]:
@@ -148,7 +157,8 @@ def _overloads(experiments: Experiments, baseline: Baseline) -> Iterator[Additio
         cause = Cause(site, "traffic")
         by_size = {n: path.get(cause, Blame()).seconds for n, path in paths.items()}
         seconds = fit_growth(by_size, _POLLING_NOISE, target)
-        cost = min(cost for cost in _server_costs(largest) if cost.site == site)
+        costs = sorted(cost for cost in _server_costs(largest) if cost.site == site)
+        cost = max(costs, key=lambda cost: largest.loads[cost].most_s)
         load_s = largest.loads[cost].most_s
         if not seconds.at(target):  # no path shows it, so assume one round of all ranks' polls
             seconds = as_guess(term(load_s / largest.calls[site] * target))

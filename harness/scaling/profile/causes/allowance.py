@@ -33,8 +33,10 @@ _HOPELESS_SHARE = 0.2
 """The share of the budget for a run that is expected not to finish. It can still show a failure,
 which mostly comes before the slow part, or a pace that refutes the expectation.
 """
-_SURPRISE_FACTOR, _MIN_SHARE = 4.0, 0.4
-"""Any other run may take so many times its expected time, and at least this share of the budget."""
+_MAX_ERROR_FACTOR, _MIN_BUDGET_SHARE = 4.0, 0.4
+"""The most by which a prediction is taken to be wrong. Any other run may take so many times its
+expected time, and at least this share of the budget.
+"""
 _IDENTIFIED_TURN_S = 3.0
 """The computation without a pause after which all samples in `Status.busy` belong to it."""
 _CONFIRMING_SHARE = 0.1
@@ -76,7 +78,7 @@ def expect(
         # counts as free below that limit, and as impossible above it.
         share_of_limit = events.at(target) / _EVENTS_PER_MESSAGE / MAX_MESSAGES
         cpu_s = math.inf if share_of_limit > 1 else 0.0
-        least_cpu_s = math.inf if share_of_limit > _SURPRISE_FACTOR else 0.0
+        least_cpu_s = math.inf if share_of_limit > _MAX_ERROR_FACTOR else 0.0
         return Expectation(cpu_s=cpu_s, least_cpu_s=least_cpu_s, is_known=False)
     per_event_s = min(trace.cost_s / trace.events for trace in baseline.traces.values())
     all_events = max(events.at(target), largest.events * target / largest.n)
@@ -156,19 +158,19 @@ class Allowance:
         left_s = self._request.max_cpu_s - cpu_s
         if left_s <= 0:
             return False
-        if status.rss_bytes > self._request.soft_limit_bytes and self._will_lack_memory():
+        if status.rss_bytes > self._request.soft_limit_bytes and self._stops_for_memory():
             return False
-        # A long computation without a pause ends the run, unless the small sizes have foreseen it.
-        if status.busy and status.turn_s > min(_IDENTIFIED_TURN_S, self._request.long_turn_s):
+        is_line_known = status.turn_s > min(_IDENTIFIED_TURN_S, self._request.long_turn_s)
+        if is_line_known and status.busy:
             foreseen_s = self._expected.computing_s.get(status.busy[-1], 0.0)
             if status.turn_s < _ERROR_FACTOR * foreseen_s:
                 return self._allows_computation(foreseen_s, status.turn_s, left_s)
-        if status.turn_s > self._request.long_turn_s:
+        if status.turn_s > self._request.long_turn_s:  # a long computation that was not foreseen
             return False
         # Beyond its granted time, a run goes on only if its pace may let it finish.
         return cpu_s <= self._granted_s() or self._time_to_finish_s() < _ERROR_FACTOR * left_s
 
-    def _will_lack_memory(self) -> bool:
+    def _stops_for_memory(self) -> bool:
         needed_bytes, max_bytes = self._expected.least_own_bytes, self._request.max_bytes
         if needed_bytes <= max_bytes:
             return False
@@ -199,7 +201,7 @@ class Allowance:
             return _HOPELESS_SHARE * budget_s
         if not expected.is_known:
             return budget_s
-        return max(_MIN_SHARE * budget_s, _SURPRISE_FACTOR * expected.cpu_s)
+        return max(_MIN_BUDGET_SHARE * budget_s, _MAX_ERROR_FACTOR * expected.cpu_s)
 
     def _share_of_work(self, status: Status) -> float:
         """Return how much of the expected work is done. More than was expected of a line does not

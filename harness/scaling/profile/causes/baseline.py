@@ -9,9 +9,9 @@ import psutil
 
 from emucoll.errors import HarnessError
 from emucoll.harness.formatting import format_duration
-from emucoll.harness.results.analysis.curves import exponent_between
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
+from emucoll.harness.scaling.profile.budget import predict_cost
 from emucoll.harness.scaling.profile.causes.experiments import Experiments, GivenUp
 from emucoll.harness.scaling.profile.causes.meters import TimeMeter
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
@@ -32,7 +32,7 @@ _MAX_CPU_TO_WATCH_ALL_S = 0.05
 _MAX_WATCHED = 8
 _MIN_ADDED_SIZE = 16
 _SHORT_PAUSE_S = 20e-6
-_SURPRISE_FACTOR = 2.0
+SURPRISE_FACTOR = 2.0
 """A size that takes so many times as long as predicted does something that smaller ones do not."""
 _LARGE_UNEVEN_SIZE = 1501
 """It leaves a remainder in the code that only jobs above the usual thresholds run."""
@@ -68,6 +68,10 @@ class Baseline:
         """The trace of the largest size."""
         return self.traces[max(self.traces)]
 
+    def is_adaptive(self, cost: Cost) -> bool:
+        """Return whether a cost adapts to the other costs, so that it cannot be scaled."""
+        return cost.kind == "backlog" or cost.site in self.elastic
+
     def executed_lines(self) -> set[tuple[str, int]]:
         """Return the files and the numbers of the lines that are known to have run."""
         lines = {site.line for trace in self.traces.values() for site in trace.calls}
@@ -98,9 +102,10 @@ def simulate_baseline(experiments: Experiments, max_size: int) -> Baseline:
     if smaller:
         try:
             baseline = _simulate_sizes(experiments, [*smaller, *given], max_size)
-            if baseline.failure is None or baseline.failure.n > given[-1]:
+            has_reached_given = baseline.failure is None or baseline.failure.n > given[-1]
+            if has_reached_given:
                 return baseline
-        except SimulationFailed as failure:
+        except SimulationFailed as failure:  # of the smallest size, or of one of `-np`
             if failure.is_interruption or failure.n in given:
                 raise
     return _simulate_sizes(experiments, given, max_size)
@@ -140,7 +145,7 @@ def _add_sizes(experiments: Experiments, baseline: Baseline, sizes: Iterator[int
             _simulate_size(experiments, baseline, n)
         except GivenUp as stop:
             if not experiments.was_interrupted:
-                is_expected = stop.cost_s < _SURPRISE_FACTOR * expected_s
+                is_expected = stop.cost_s < SURPRISE_FACTOR * expected_s
                 baseline.given_up = _given_up(n, stop, is_expected)
                 baseline.busy = stop.busy
                 baseline.sites.update(stop.calls)
@@ -182,7 +187,7 @@ def simulate_uneven_sizes(experiments: Experiments, baseline: Baseline) -> list[
         try:
             with experiments.budget.paused():
                 allowed_s = 2 + 4 * baseline.traces[next_larger].cost_s
-                experiments.run(n, meter=meter, cost_s=allowed_s, watches_keys=True)
+                experiments.run(n, meter=meter, max_cpu_s=allowed_s, watches_keys=True)
             runs.append(SizeRun(n=n, outcome="finished"))
         except GivenUp as stop:
             if not experiments.was_interrupted:
@@ -205,7 +210,7 @@ def _run(experiments: Experiments, n: int, meter: TimeMeter | None) -> Trace:
             return experiments.run(n, meter=meter, watches_keys=True)
     # A prediction may be a little too low, and giving up wastes the run, so allow a larger share.
     allowed_s = experiments.budget.left_s(1.4 * BUDGET_SHARE)
-    return experiments.run(n, meter=meter, cost_s=allowed_s, watches_keys=True)
+    return experiments.run(n, meter=meter, max_cpu_s=allowed_s, watches_keys=True)
 
 
 def _simulate_size(experiments: Experiments, baseline: Baseline, n: int) -> None:
@@ -219,24 +224,11 @@ def _simulate_size(experiments: Experiments, baseline: Baseline, n: int) -> None
 
 
 def _larger_sizes(given: Sequence[int], target: int) -> Iterator[int]:
-    yield from sorted(given)[1:]
+    yield from given[1:]
     n = max(given)
     while n < target:
         n = min(2 * n, target)
         yield n
-
-
-def predict_cost(costs: Sequence[tuple[int, float]], n: int, min_cost: float = 0.0) -> float:
-    """Return the time or memory of simulating `n` ranks, from those of the last two sizes. Costs
-    below `min_cost` are too small to show their growth.
-    """
-    if not costs or costs[-1][1] <= min_cost:
-        return 0.0
-    last, last_cost = costs[-1]
-    exponent = 3.0 if min_cost else 1.0
-    if len(costs) > 1 and costs[-2][1] > min_cost / 4:
-        exponent = min(4.0, max(1.0, exponent_between(*costs[-2], last, last_cost)))
-    return float(last_cost * (n / last) ** exponent)
 
 
 def _warm_up(experiments: Experiments, n: int) -> Baseline:
@@ -283,6 +275,11 @@ def _is_same(first: Trace, second: Trace) -> bool:
     return has_same_calls and math.isclose(first.total_s, second.total_s, rel_tol=1e-3)
 
 
+def usual_ranks(n: int) -> tuple[int, int, int]:
+    """Return the first rank, the last, and one in the middle that leads no host."""
+    return 0, n - 1, n // 2 + 1
+
+
 def _watched_ranks(baseline: Baseline, n: int) -> set[int]:
     """Return the ranks whose lines are counted at size `n`: all of a small job, and else a few that
     stand for those that have done most at some line.
@@ -291,7 +288,7 @@ def _watched_ranks(baseline: Baseline, n: int) -> set[int]:
     previous = baseline.largest if baseline.traces else first
     if n <= _MAX_WATCHED_ALL and _untraced_cpu_s(first) * (n / first.n) < _MAX_CPU_TO_WATCH_ALL_S:
         return set(range(n))
-    ranks = dict.fromkeys((0, n - 1, n // 2 + 1))
+    ranks = dict.fromkeys(usual_ranks(n))
     for rank in _special_ranks(baseline, previous):
         # It may keep its number, its distance from the end or its fraction, so watch all three.
         ranks |= dict.fromkeys((rank, n - (previous.n - rank), rank * n // previous.n))
@@ -307,11 +304,13 @@ def _untraced_cpu_s(trace: Trace) -> float:
 
 
 def _special_ranks(baseline: Baseline, previous: Trace) -> list[int]:
-    """Return the ranks that have executed some line clearly more often than the usual three did."""
+    """Return the ranks that the usual three do not stand for. Each has executed some line clearly
+    more often than these and than all lower ranks, so similar ranks are returned only once.
+    """
     if previous.n not in baseline.meters:
         return [previous.busiest_rank]
     uses = baseline.meters[previous.n].uses()
-    usual = {0, previous.n - 1, previous.n // 2 + 1}
+    usual = set(usual_ranks(previous.n))
     highest_counts: dict[Line, int] = {}
     special = []
     for rank in sorted(uses.keys() & usual) + sorted(uses.keys() - usual):

@@ -14,6 +14,8 @@ _ACTIVITIES: dict[Kind, Activity] = {
     "computation": "computation",
     "backlog": "backlog",
 }
+MIN_SHARE_OF_MANY = 1 / 16
+"""The share of the ranks from which on they are many. One rank of each host is twice as much."""
 _MIN_CHAIN_RANKS, _MIN_CHAIN_SHARE = 7, 0.1
 """The number and the share of the ranks that a chain has. A chain of hosts has an eighth of the
 ranks, and a tree has fewer than both.
@@ -86,8 +88,9 @@ def blame_path(trace: Trace, known_chains: Set[Site] = frozenset()) -> dict[Caus
     def is_chain(site: Site, ranks: Set[int]) -> bool:
         if site in known_chains:
             return len(ranks) > 1
-        min_ranks = min(_MIN_CHAIN_RANKS, trace.n - 1)  # a tiny job has only n - 1 handovers
-        return len(ranks) >= max(min_ranks, _MIN_CHAIN_SHARE * trace.n, 3)
+        if trace.n <= _MIN_CHAIN_RANKS:  # it has to pass all ranks, and more than there and back
+            return len(ranks) >= max(3, trace.n - 1)
+        return len(ranks) >= max(_MIN_CHAIN_RANKS, _MIN_CHAIN_SHARE * trace.n)
 
     # In a chain, each rank waits for the one before it. So find the sites at which the path passes
     # to many different ranks.
@@ -130,7 +133,7 @@ def _visits(path: Sequence[Piece]) -> list[_Visit]:
         if not visits or visits[-1].rank != waiter.rank:
             visits.append(_Visit(waiter.rank, waiter, []))
         # A rank that polls is reached in its pause, so the call after that becomes the entry.
-        elif [earlier.kind for earlier in visits[-1].pieces[:2]] == ["sleep"]:
+        elif len(visits[-1].pieces) == 1 and visits[-1].pieces[0].kind == "sleep":
             visits[-1] = visits[-1]._replace(entry=waiter)
         visits[-1].pieces.append(piece)
     return visits

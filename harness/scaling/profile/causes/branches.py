@@ -45,11 +45,13 @@ def find_branches(tree: ast.Module) -> list[Branch]:
             if isinstance(statement, ast.If) and dependence.holds_for(statement.test):
                 exits_early = isinstance(statement.body[-1], ast.Return | ast.Continue | ast.Break)
                 if exits_early and not statement.orelse:
+                    # The rest of the block is then visited as the `else`, and this loop ends.
                     statement.orelse = block[index + 1 :]
                     del block[index + 1 :]
                 branches.append(Branch(statement.test, statement.body, outer, is_else=False))
                 if statement.orelse:
                     branches.append(Branch(statement.test, statement.orelse, outer, is_else=True))
+            # Only functions and branches are marked when they run, so a loop passes `outer` on.
             becomes_outer = isinstance(statement, ast.If | ast.FunctionDef | ast.AsyncFunctionDef)
             for inner in _blocks_in(statement):
                 visit(inner, inner if becomes_outer else outer)

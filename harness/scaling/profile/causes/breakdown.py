@@ -8,6 +8,7 @@ from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.scaling.profile.causes.adaptive import Addition, find_additions
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
 from emucoll.harness.scaling.profile.causes.blame import (
+    MIN_SHARE_OF_MANY,
     Blame,
     Cause,
     blame_path,
@@ -21,7 +22,7 @@ from emucoll.harness.scaling.profile.causes.computation import (
 )
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.meters import ChargingMeter
-from emucoll.harness.scaling.profile.causes.scale_model import ScaleModel
+from emucoll.harness.scaling.profile.causes.scale_model import LAST_SHARE, ScaleModel
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
 from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE
 from emucoll.harness.scaling.profile.schema import Experiment
@@ -40,7 +41,6 @@ _CHARGED_LINE_S = 0.25e-6
 """About how long it takes to count one execution of a line that is charged."""
 _MODEL_ERROR = Estimate(low=1 / 1.1, value=1.0, high=1.1)
 """The error of the scale model itself, whose queues are shorter than those at the target."""
-_CHEAP_S = 0.3
 _RUNS_AT_TARGET = 3
 """How many more simulations of the target must fit into the budget for it to replace the model."""
 
@@ -119,19 +119,19 @@ class Breakdown:
 
 
 def _find_hidden(
-    removed: Impact, impacts: Sequence[Impact], path: dict[Cause, Blame], total_s: float
+    removed: Impact, impacts: Sequence[Impact], path: dict[Cause, Blame]
 ) -> Cause | None:
     """Return the cause that takes the place of `removed` on the `path` without it, if one does.
-    `impacts` and `total_s` are those before the removal.
+    `impacts` are those before the removal.
     """
-    shares = {impact.cause: impact.blame.seconds / (total_s or 1.0) for impact in impacts}
-    gained_shares = {}
+    before_s = {impact.cause: impact.blame.seconds for impact in impacts}
+    gained_s = {}
     for cause, blame in path.items():
         if cause.site != removed.cause.site:
-            gained_shares[cause] = blame.seconds / total_s - shares.get(cause, 0.0)
-    if not gained_shares or max(gained_shares.values()) < _MIN_HIDDEN_SHARE * shares[removed.cause]:
+            gained_s[cause] = blame.seconds - before_s.get(cause, 0.0)
+    if not gained_s or max(gained_s.values()) < _MIN_HIDDEN_SHARE * removed.blame.seconds:
         return None
-    return max(gained_shares, key=gained_shares.__getitem__)
+    return max(gained_s, key=gained_s.__getitem__)
 
 
 class Estimator:
@@ -166,25 +166,25 @@ class Estimator:
         return self._experiments.attempt(n, self._scaling_without(without), meter, allowed_s)
 
     def _scaling_without(self, removed: frozenset[Cost]) -> Scaling:
-        """Return the scaling that removes some costs. Polls keep their round trips."""
+        """Return the scaling that removes some costs."""
         polls = {cost for cost in self._costs if cost.site in self._baseline.elastic}
-        factors = dict.fromkeys(removed, 0.0)
-        for cost in removed:
-            is_poll = cost.site in self._baseline.elastic
-            if is_poll and cost.kind == "sleep":
-                # The remedy is a wait, which sends nothing, so remove the polls' load as well.
-                factors |= {poll: 0.0 for poll in polls if poll.kind not in ("latency", "sleep")}
-                factors[cost] = _PAUSE_FACTOR
-            elif cost.kind == "backlog" or (is_poll and cost.kind == "latency"):
-                del factors[cost]  # a round trip stays, and `has_backlogs` removes a backlog
-        return Scaling(factors, has_backlogs=all(cost.kind != "backlog" for cost in removed))
+        pauses = {cost for cost in polls if cost.kind == "sleep"}
+        # Without their round trips, polls would never let time pass.
+        round_trips = {cost for cost in polls if cost.kind == "latency"}
+        backlogs = {cost for cost in removed if cost.kind == "backlog"}
+        factors = dict.fromkeys(removed - round_trips - backlogs, 0.0)
+        if removed & pauses:
+            factors |= dict.fromkeys(removed & pauses, _PAUSE_FACTOR)
+            # The remedy is a wait, which sends nothing, so remove the polls' load as well.
+            factors |= dict.fromkeys(polls - pauses - round_trips, 0.0)
+        return Scaling(factors, has_backlogs=not backlogs)
 
     def _simulate_target(self) -> Breakdown | None:
         """Return the breakdown from experiments at the target, if the budget has room for them."""
         experiments, n = self._experiments, self._target
         if n not in self._baseline.traces or uncounted_computation(experiments, self._baseline):
             return None
-        allowed_s = experiments.budget.left_s(0.9) / _RUNS_AT_TARGET
+        allowed_s = experiments.budget.left_s(LAST_SHARE) / _RUNS_AT_TARGET
         if self._simulation_cost_s(n) > allowed_s:
             return None
         experiments.report(f"simulating {n:,} ranks without each cost")
@@ -223,8 +223,7 @@ class Estimator:
         # Other costs hide a varying part of it on the path, so fit its load. Use the path only if
         # the load does not explain the time: the cost recurs, or it adapts to the other costs.
         recurs = blame.costs_s[cost] > 1.5 * seconds.get(self._target, 0.0)
-        is_adaptive = cost.site in self._baseline.elastic or cost.kind == "backlog"
-        if recurs or is_adaptive:
+        if recurs or self._baseline.is_adaptive(cost):
             seconds = {n: path.get(cause, Blame()).seconds for n, path in self._blames.items()}
         return fit_growth(seconds, None, self._target)
 
@@ -264,7 +263,8 @@ class Estimator:
         chain_of_cost: dict[Cost, Cause] = {}
         for cause, blame in on_path.items():
             if blame.chain_site is not None:
-                chain_of_cost = dict.fromkeys(blame.costs_s, cause) | chain_of_cost
+                for cost in blame.costs_s:
+                    chain_of_cost.setdefault(cost, cause)
         blames: dict[Cause, Blame] = {}
         for cost, growth in model.growths.items():
             cause = chain_of_cost.get(cost, cause_of(cost))
@@ -275,7 +275,9 @@ class Estimator:
         return blames
 
     def _impact_in_model(self, model: ScaleModel, cause: Cause, blame: Blame) -> Impact:
-        """Convert a cause's time on the model's path to its time at the target."""
+        """Return a cause of the model's path with its time at the target. `blame` learns whether
+        the cause forms a chain there.
+        """
         times = {}
         for cost, model_s in blame.costs_s.items():
             if cost in model.growths:
@@ -288,8 +290,8 @@ class Estimator:
         if blame.chain_site is None and main_growth.recurrence.order >= LINEAR:
             in_largest = self._blames[self._baseline.largest.n].get(cause, blame)
             blame.chain_site = in_largest.waiting_site or blame.waiting_site
-        # With more than 16 ranks for each link of the chain, the links are called groups.
-        blame.is_in_groups = main_growth.recurrence.at(self._target) < self._target / 16
+        links = main_growth.recurrence.at(self._target)
+        blame.is_in_groups = links < MIN_SHARE_OF_MANY * self._target
         return Impact(cause, blame, add_up(times.values()).times(_MODEL_ERROR), main_growth.path_s)
 
     def _merge_addition(self, impacts: list[Impact], addition: Addition) -> None:
@@ -312,14 +314,12 @@ class Estimator:
         simulate: Callable[[frozenset[Cost]], Trace | None],
         duration_of: Callable[[Trace], float],
     ) -> None:
-        """Find what removing each of the largest causes saves. `impacts` has them first."""
+        """Find what removing each of the largest causes saves. `impacts` has them first.
+        `duration_of` converts a run, which may be of the scale model, to seconds at the target.
+        """
         whole_s = duration_of(whole)
         for impact in impacts[:MAX_REMOVED]:
-            # A cause saves at most its own time, so those that cannot come first are optional.
-            can_lead = impact.seconds > max(other.weight for other in impacts)
-            is_cheap = whole.cost_s < _CHEAP_S
-            is_negligible = impact.seconds < MIN_FINDING_SHARE * whole_s
-            if is_negligible or not (can_lead or is_cheap):
+            if impact.seconds < MIN_FINDING_SHARE * whole_s:
                 break
             costs = costs_of(impact.cause, impact.blame, self._costs)
             if (without := simulate(costs)) is None:
@@ -328,7 +328,7 @@ class Estimator:
 
             # If another cause takes its place, only removing both shows what can be saved.
             blames = self._blame(without)
-            hidden = _find_hidden(impact, impacts, blames, whole.total_s)
+            hidden = _find_hidden(impact, impacts, blames)
             if hidden is None:
                 continue
             neither = simulate(costs | costs_of(hidden, blames[hidden], self._costs))
@@ -348,7 +348,9 @@ class Estimator:
 
     def _allowed_s(self, n: int) -> float:
         """Return when an experiment at a real size is given up. A removal can add polls."""
-        return min(self._experiments.budget.left_s(0.9), max(1.0, 2.5 * self._simulation_cost_s(n)))
+        return min(
+            self._experiments.budget.left_s(LAST_SHARE), max(1.0, 2.5 * self._simulation_cost_s(n))
+        )
 
     def prove(self, impact: Impact) -> None:
         """Simulate the largest size that the time allows, with and without the cause."""
@@ -358,7 +360,9 @@ class Estimator:
             return
         runs = 2 if self._computations else 1  # else the baseline has the run with the cause
         for n in reversed(self._baseline.traces):
-            left_s = min(experiments.budget.left_s(0.85), _PROOF_SHARE * experiments.budget.total_s)
+            left_s = min(
+                experiments.budget.left_s(LAST_SHARE), _PROOF_SHARE * experiments.budget.total_s
+            )
             if runs * self._simulation_cost_s(n) > left_s and n > min(self._baseline.traces):
                 continue
             experiments.report(f"simulating {n:,} ranks without the bottleneck")

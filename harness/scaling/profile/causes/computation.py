@@ -8,7 +8,7 @@ from itertools import chain
 from statistics import median
 from typing import NamedTuple
 
-from emucoll.harness.results.analysis.curves import ONE, Curve, Order, sum_of, term
+from emucoll.harness.results.analysis.curves import Curve, Order, sum_of, term
 from emucoll.harness.results.analysis.growth import CPU_TIME, fit_growth
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
@@ -47,10 +47,6 @@ _TURN_S = 25e-6
 """Roughly what emucoll's own code adds to the CPU time of each turn."""
 _SHORT_EXECUTION_S, _MAX_SHORT_GROWTH = 300e-6, Order(1, 1)
 """A short execution and its fastest growth. One that went through all pairs would not be short."""
-_MAX_REPEATS, _REPEAT_SHARE = 2, 0.2
-"""If a short execution seems to grow, the largest sizes are timed again, so often and within this
-share of the budget.
-"""
 _MAX_UNTRACED_S = 2.0
 _MAX_TIMINGS, _TIMING_SHARE = 5, 0.05
 """How often lines are timed without the meter, and the share of the budget for that."""
@@ -58,7 +54,7 @@ _LONG_LOOP, _MAX_DELAY_FACTOR = 500, 4.0
 """The executions that make a loop long, and the most that a run may lengthen the meter's delay."""
 
 
-class _Observation(NamedTuple):
+class _Timing(NamedTuple):
     """One line at one size, in the ranks that execute it most."""
 
     executions: int
@@ -69,11 +65,6 @@ class _Observation(NamedTuple):
     """The share of the watched ranks that execute it about as often."""
     is_uniform: bool
     """Whether it takes about as long in all of them."""
-
-    @property
-    def metered_s(self) -> float:
-        """The time of one execution with the meter's delay, which needs no estimate of that."""
-        return self.use.amount / self.use.count
 
 
 class _Calibration(NamedTuple):
@@ -137,81 +128,56 @@ def find_computations(experiments: Experiments, baseline: Baseline) -> list[Comp
     if not (meters := _usable_meters(experiments, baseline)):
         return []
     target, delay_s = experiments.spec.target, _meter_delay_s()
-    by_line: dict[Line, dict[int, _Observation]] = defaultdict(dict)
+    by_line: dict[Line, dict[int, _Timing]] = defaultdict(dict)
     for n, meter in meters.items():
         for line, observation in _observe(meter, _delay_in_run_s(meter, delay_s)).items():
             by_line[line][n] = observation
     largest = max(meters)
     by_line = {line: by_size for line, by_size in by_line.items() if largest in by_size}
-    _measure_again(experiments, baseline, meters, by_line, delay_s)
     calibration = _calibrate_cheap_lines(experiments, baseline, meters, delay_s)
 
-    # A loop's cheap lines with the same growth form one computation. Any other line is its own.
-    groups: dict[object, list[Line]] = defaultdict(list)
     counts, each_s = dict[Line, Curve](), dict[Line, Curve]()
     for line, by_size in by_line.items():
         executions = {n: by_size[n].executions if n in by_size else 0 for n in meters}
         counts[line] = fit_growth(executions, None, target)
         each_s[line] = _fit_each_s(by_size, calibration, target)
-        loop = enclosing_loop(line)
-        if loop is None or by_size[largest].each_s > _HEAVY_S:
-            groups[line].append(line)
-        else:
-            groups[line.file, loop, counts[line].order].append(line)
 
     computations = []
-    for lines in groups.values():
+    at_largest = {line: by_size[largest] for line, by_size in by_line.items()}
+    for lines in _group_by_loop(at_largest, counts):
         # Times vary between profiles, so the line that stands for a group is chosen by its count.
-        line = max(lines, key=lambda line: (by_line[line][largest].executions, -line.number))
+        main_line = max(lines, key=lambda line: (at_largest[line].executions, -line.number))
         computation = Computation(
-            Call(Site(line, COMPUTE), rank=0, callers=by_line[line][largest].use.callers),
+            Call(Site(main_line, COMPUTE), rank=0, callers=at_largest[main_line].use.callers),
             counts={line: counts[line] for line in lines},
             each_s={line: each_s[line] for line in lines},
-            is_in_c=each_s[line].order.power > 0,
-            only_ranks=_only_ranks(by_line[line]),
+            is_in_c=each_s[main_line].order.power > 0,
+            only_ranks=_only_ranks(by_line[main_line]),
             target=target,
-            share_of_ranks=_share_of_ranks(by_line[line], meters),
-            is_uniform=by_line[line][largest].is_uniform,
+            share_of_ranks=_share_of_ranks(by_line[main_line], meters),
+            is_uniform=at_largest[main_line].is_uniform,
         )
         if computation.seconds.at(target) >= MIN_SECONDS:
             computations.append(computation)
     return computations
 
 
-def _measure_again(
-    experiments: Experiments,
-    baseline: Baseline,
-    meters: Mapping[int, TimeMeter],
-    by_line: Mapping[Line, dict[int, _Observation]],
-    delay_s: float,
-) -> None:
-    """Time the largest sizes again while a short execution seems to grow, and keep the lower times
-    in `by_line`. Other load on the machine can only lengthen them, and a few microseconds at the
-    largest size would become minutes at the target.
-    """
-    budget, target = experiments.budget, experiments.spec.target
-    end_s = budget.used_s + _REPEAT_SHARE * budget.total_s
-    for _ in range(_MAX_REPEATS):
-        short_lines = [
-            sizes for sizes in by_line.values() if sizes[max(sizes)].each_s < _SHORT_EXECUTION_S
-        ]
-        if all(_fit_each_s(sizes, None, target).order == ONE for sizes in short_lines):
-            return
-        experiments.report("timing the computation again")
-        for n in reversed(list(meters)[-2:]):
-            meter = TimeMeter(meters[n].uses().keys())
-            left_s = end_s - budget.used_s
-            if baseline.traces[n].cost_s > left_s:
-                continue
-            if experiments.attempt(n, Scaling(), meter, 2 * left_s) is None:
-                return
-            for line, again in _observe(meter, _delay_in_run_s(meter, delay_s)).items():
-                sizes = by_line.get(line, {})
-                if n in sizes and again.metered_s < sizes[n].metered_s:
-                    sizes[n] = sizes[n]._replace(each_s=again.each_s, use=again.use)
+def _group_by_loop(
+    timings: Mapping[Line, _Timing], counts: Mapping[Line, Curve]
+) -> list[list[Line]]:
+    """A loop's cheap lines with the same growth form one group. Any other line is its own."""
+    single_lines = []
+    loops = defaultdict(list)
+    for line, timing in timings.items():
+        loop = enclosing_loop(line)
+        if loop is None or timing.each_s > _HEAVY_S:
+            single_lines.append([line])
+        else:
+            loops[line.file, loop, counts[line].order].append(line)
+    return [*single_lines, *loops.values()]
 
 
-def _share_of_ranks(sizes: Mapping[int, _Observation], meters: Mapping[int, TimeMeter]) -> float:
+def _share_of_ranks(sizes: Mapping[int, _Timing], meters: Mapping[int, TimeMeter]) -> float:
     """Return the share of the ranks that execute a line, from a size at which all were watched."""
     all_watched = [n for n in sizes if meters[n].watched_count == n]
     return sizes[max(all_watched)].share_of_ranks if all_watched else 1.0
@@ -244,7 +210,7 @@ def uncounted_computation(
     clear_s = {n: cpu_s for n, cpu_s in busiest_s.items() if cpu_s > _CLEAR_RANK_S}
     if not busiest_s:  # all were metered, so fall back on the warm-up, which never is
         clear_s = {baseline.warm_up.n: max(baseline.warm_up.cpu_s.values())}
-    elif max(busiest_s) not in clear_s:  # even the largest size computes too little to measure
+    elif baseline.largest.n not in clear_s:  # even that size computes too little to measure
         return None
     growth = fit_growth(clear_s, CPU_TIME, experiments.spec.target)
     return Cost("computation", Site(line, COMPUTE)), growth
@@ -260,7 +226,7 @@ def _each_s(use: LineUse, delay_s: float) -> float:
     return max(_MIN_LINE_S, (use.amount - meter_s) / use.count)
 
 
-def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Observation]:
+def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Timing]:
     """Summarize each line over the ranks that the meter has watched."""
     by_line: dict[Line, dict[int, LineUse]] = defaultdict(dict)
     watched = meter.uses()
@@ -271,6 +237,7 @@ def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Observation]:
     for line, by_rank in by_line.items():
         uses = by_rank.values()
         busiest = max(uses, key=lambda use: use.count)
+        # Time the line in the ranks that execute it at least half as often as the busiest.
         times_s = sorted(_each_s(use, delay_s) for use in uses if 2 * use.count >= busiest.count)
         # Ranks may differ, as in `range(rank)`, so take the slowest. But if that time is short, it
         # has probably met cold caches, so take the second slowest.
@@ -281,13 +248,13 @@ def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Observation]:
         only_rank = busy_ranks[0] if len(busy_ranks) == 1 else None
         amounts = [by_rank[rank].amount if rank in by_rank else 0.0 for rank in watched]
         is_uniform = 10 * min(amounts) > max(amounts)
-        observations[line] = _Observation(
+        observations[line] = _Timing(
             busiest.count, each_s, busiest, only_rank, len(busy_ranks) / len(watched), is_uniform
         )
     return observations
 
 
-def _only_ranks(sizes: Mapping[int, _Observation]) -> dict[int, int]:
+def _only_ranks(sizes: Mapping[int, _Timing]) -> dict[int, int]:
     """Return the one rank that executes a line, if each of the two largest sizes has one."""
     ranks = {}
     for n in list(sizes)[-2:]:
@@ -299,7 +266,7 @@ def _only_ranks(sizes: Mapping[int, _Observation]) -> dict[int, int]:
 
 
 def _fit_each_s(
-    sizes: Mapping[int, _Observation], calibration: _Calibration | None, target: int
+    sizes: Mapping[int, _Timing], calibration: _Calibration | None, target: int
 ) -> Curve:
     """Return the time of one execution of a line. It grows if the fitter rules out a constant."""
     at_largest = sizes[max(sizes)]
@@ -310,6 +277,7 @@ def _fit_each_s(
         max_order = _MAX_SHORT_GROWTH if at_largest.each_s < _SHORT_EXECUTION_S else None
         times_s = {n: seen.each_s + offset_s for n, seen in sizes.items()}
         curve = fit_growth(times_s, CPU_TIME, target, max_order)
+        # `orders` has every growth that fits the times, and `order` the best.
         is_surely_growing = min(curve.orders, default=curve.order).power > 0
         if is_surely_growing:
             return curve

@@ -16,6 +16,7 @@ from emucoll.harness.scaling.profile.causes.blame import Blame, cause_of
 from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Impact
 from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.memory import Allocation
+from emucoll.harness.scaling.profile.causes.overwrites import MAX_SMALL_JOB
 from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, Stack
 from emucoll.harness.scaling.profile.causes.traced_run import CONNECT, SLEEP
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
@@ -23,7 +24,7 @@ from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE
 from emucoll.sim.causes.network import COMPUTE
 from emucoll.sim.causes.trail import Cost, Line, Site
 
-_TOTAL_TOLERANCE = 1.15
+TOTAL_TOLERANCE = 1.15
 """The factor within which the projected waiting counts as right."""
 _WAITING_TOLERANCE, _COMPUTATION_TOLERANCE = 1.5, 4.0
 """The same for one line. A computation is slower in a large job, whose data leaves the caches."""
@@ -31,8 +32,6 @@ SURPRISING_SHARE = 0.1
 """A line is called slower than predicted if it exceeds its projection by this share of the total
 time.
 """
-_LATE_SIZE = 128
-"""A line that only larger jobs than this run may begin too late for a fit."""
 _UNKNOWN_OPERATION = "wait"
 
 
@@ -58,52 +57,59 @@ class Corrections:
         self._entry, self._target = entry, target
         self._executed = baseline.executed_lines()
 
-    def use_finished(self, breakdown: Breakdown, observation: Observation) -> None:
+    def use_finished(self, breakdown: Breakdown, run: Observation) -> None:
         """Give the breakdown the times of the target's run."""
-        sampled_waits_s = observation.seconds_by_line(is_computation=False)
         computing_s: dict[Line, float] = defaultdict(float)
-        for line, seconds in observation.seconds_by_line(is_computation=True).items():
+        for line, seconds in run.seconds_by_line(is_computation=True).items():
             computing_s[self.line_standing_for(line)] += seconds
+        computations = self._sampled_impacts(breakdown, run, computing_s, is_computation=True)
+        waits = self._reconcile_waits(breakdown, run, run.reached_s - sum(computing_s.values()))
+        breakdown.impacts = [*waits, *computations]
+        breakdown.total_s = run.reached_s
+        breakdown.is_sampled = True
 
-        # Compare the projected waiting with that of the run. Code that no small size has run is in
-        # no projection, so it is left out of that comparison.
-        total_s = observation.reached_s
-        projected = breakdown.impacts
-        new_waits_s = {
-            line: seconds for line, seconds in sampled_waits_s.items() if self._is_new(line)
-        }
-        observed_s = total_s - sum(computing_s.values()) - sum(new_waits_s.values())
-        projected_waits = [impact for impact in projected if not impact.is_computation]
-        projected_s = sum(wait.seconds for wait in projected_waits)
-        is_negligible = abs(observed_s - projected_s) < MIN_FINDING_SHARE * total_s
-        breakdown.is_confirmed = is_negligible or _agree(observed_s, projected_s, _TOTAL_TOLERANCE)
+    def _reconcile_waits(
+        self, breakdown: Breakdown, run: Observation, waiting_s: float
+    ) -> list[Impact]:
+        """Divide the run's `waiting_s` among its lines, and note if it confirms the projection."""
+        projected = [impact for impact in breakdown.impacts if not impact.is_computation]
+        projected_s = sum(wait.seconds for wait in projected)
+        sampled_s = run.seconds_by_line(is_computation=False)
+        # Code that no small size has run is in no projection, so leave it out of the comparison.
+        new_lines_s = {line: seconds for line, seconds in sampled_s.items() if self._is_new(line)}
+        observed_s = waiting_s - sum(new_lines_s.values())
+        is_negligible = abs(observed_s - projected_s) < MIN_FINDING_SHARE * run.reached_s
+        breakdown.is_confirmed = is_negligible or _agree(observed_s, projected_s, TOTAL_TOLERANCE)
 
-        impacts = []
-        unexplained_waits_s = dict(sampled_waits_s)
-        unsampled_s = total_s - sum(time.seconds for time in observation.times)
         if breakdown.is_confirmed and projected_s:
             # The model divides the waiting better than samples do, so only rescale its shares.
             factor = observed_s / projected_s
-            impacts = [_with_time(wait, factor * wait.seconds) for wait in projected_waits]
-            unexplained_waits_s = new_waits_s
-        elif unsampled_s > 0:
-            # A large AllGather is computed without running the user's lines, so it has no samples.
-            # Give its time to the top projected wait, or else to the line that defines the code.
-            line = self._entry
-            if projected_waits:
-                line = max(projected_waits, key=lambda wait: wait.weight).cause.site.line
-            unexplained_waits_s[line] = sampled_waits_s.get(line, 0.0) + unsampled_s
+            rescaled = [_with_time(wait, factor * wait.seconds) for wait in projected]
+            return rescaled + self._sampled_impacts(
+                breakdown, run, new_lines_s, is_computation=False
+            )
 
-        # All other lines get their sampled time, unless that is far too little for a finding.
-        min_s = MIN_FINDING_SHARE * total_s / 10
-        for is_computation, by_line in ((False, unexplained_waits_s), (True, computing_s)):
-            for line, seconds in by_line.items():
-                if seconds > min_s:
-                    seen = self._as_observed(projected, observation, line, is_computation, seconds)
-                    impacts.append(seen)
-        breakdown.impacts = impacts
-        breakdown.total_s = total_s
-        breakdown.is_sampled = True
+        # A large AllGather is computed without running the user's lines, so it has no samples.
+        # Give its time to the top projected wait, or else to the line that defines the code.
+        top_wait = max(projected, key=lambda wait: wait.weight, default=None)
+        line = self._entry if top_wait is None else top_wait.cause.site.line
+        unsampled_s = max(0.0, waiting_s - sum(sampled_s.values()))
+        sampled_s[line] = sampled_s.get(line, 0.0) + unsampled_s
+        return self._sampled_impacts(breakdown, run, sampled_s, is_computation=False)
+
+    def _sampled_impacts(
+        self,
+        breakdown: Breakdown,
+        run: Observation,
+        by_line: dict[Line, float],
+        is_computation: bool,
+    ) -> list[Impact]:
+        """Return the lines with their sampled time, unless that is far too little for a finding."""
+        return [
+            self._as_observed(breakdown.impacts, run, line, is_computation, seconds)
+            for line, seconds in by_line.items()
+            if seconds > MIN_FINDING_SHARE * run.reached_s / 10
+        ]
 
     def use_unfinished(
         self,
@@ -125,7 +131,7 @@ class Corrections:
         if largest_run is not None and len(stack) == 1:
             stack = largest_run.times_at(line)[0].stack
         is_computation = self._computes(largest_run, line)
-        if is_computation:
+        if is_computation:  # the breakdown knows a whole loop by one of its lines
             line = self.line_standing_for(line)
         projected = _largest_impact_at(breakdown.impacts, line, is_computation)
         others = [impact for impact in breakdown.impacts if impact is not projected]
@@ -154,7 +160,7 @@ class Corrections:
         is_projected = any(
             impact.time.is_supported for impact in _impacts_at(breakdown.impacts, line)
         )
-        is_in_small_jobs = self._baseline.first_size_with(line) <= _LATE_SIZE
+        is_in_small_jobs = self._baseline.first_size_with(line) <= MAX_SMALL_JOB
         return not is_projected and not is_in_small_jobs
 
     def line_standing_for(self, line: Line) -> Line:
@@ -191,7 +197,8 @@ class Corrections:
             return _with_time(predicted, seconds)
         time = Estimate.exactly(seconds)
         guessed_growth = as_guess(term(seconds / self._target, LINEAR))
-        # The samples give a line some of its neighbours' time, so a small excess is no surprise.
+        # A line that is faster than predicted needs no explanation. Nor does a small excess, since
+        # the samples give a line some of its neighbours' time.
         margin_s = SURPRISING_SHARE * observation.reached_s
         if predicted is not None and seconds < predicted.seconds + margin_s:
             return Impact(predicted.cause, predicted.blame, time, guessed_growth, saves_s=seconds)

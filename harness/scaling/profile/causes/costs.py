@@ -116,6 +116,7 @@ class CostsOfLines:
             phase=self._phase_of(site),
             location=location_of(site.line),
         )
+        # `Corrections` gives a `failure` to a growth that the samples contradict.
         is_refuted = impact.growth.failure is not None and is_sampled
         if time.has_figure and not is_refuted:
             return time
@@ -187,6 +188,8 @@ class CostsOfLines:
 
     def _dominant_process(self, cost: Cost) -> str | None:
         """Return the server or the rank that has at least a third of a cost's load."""
+        if cost.kind == "latency":  # it keeps no process busy
+            return None
         if cost.kind.startswith("store"):
             return "store"
         traces = list(self._baseline.traces.values())[-2:]
@@ -210,50 +213,53 @@ class CostsOfLines:
                 return f"rank {at_target.pop()}"
         return None
 
-    def _with_traffic(self, time_cost: JobCost, impact: Impact) -> JobCost:
+    def _with_traffic(self, job_cost: JobCost, impact: Impact) -> JobCost:
         """Explain the time of a line's traffic. If it keeps a server busy, the cost's amount
         becomes the count of requests, bytes or connections. Otherwise it stays the time.
         """
-        site, cost = impact.cause.site, impact.blame.main_cost
+        site, main_cost = impact.cause.site, impact.blame.main_cost
         traffic = self._traffic_at(site)
-        is_polling = site in self._baseline.elastic
-        resource = _resource_of(site, cost, traffic)
-        process = None if cost.kind == "latency" else self._dominant_process(cost)
-        busy_server = None
-        moves_bytes = cost.kind == "store-bytes" or resource == "bytes"
-        if moves_bytes or self._has_several_callers(site):
-            busy_server = f"the {process}" if process in ("store", "root") else process
+        resource = _resource_of(site, main_cost, traffic)
+        if traffic is not None and any(traffic.counts[resource].values()):
+            count = traffic.quantities[resource]
+            is_superlinear = count.is_superlinear
+        else:  # only a program counts its traffic
+            count = None
+            is_superlinear = impact.order.power > MIN_SUPERLINEAR_EXPONENT
 
-        has_count = traffic is not None and any(traffic.counts[resource].values())
-        is_superlinear = impact.order.power > MIN_SUPERLINEAR_EXPONENT
-        if traffic is not None and has_count:
-            is_superlinear = traffic.quantities[resource].is_superlinear
-        reparsing = fit_reparsing(self._baseline, cost)
+        reparsing = fit_reparsing(self._baseline, main_cost)
         is_mostly_reparsing = reparsing and 2 * reparsing.at(self._target) > impact.seconds
         if is_mostly_reparsing and not is_superlinear:
-            amount = replace(time_cost.amount, entity="store")
-            return replace(time_cost, amount=amount, bottleneck=explanations.LONG_REQUEST)
-        bottleneck = explanations.explain_traffic(
-            impact, resource, is_superlinear, busy_server, is_polling
-        )
+            time = replace(job_cost.amount, entity="store")
+            return replace(job_cost, amount=time, bottleneck=explanations.LONG_REQUEST)
+
+        server = self._busy_server(main_cost, resource)
+        is_polling = site in self._baseline.elastic
         if site == Site(self._experiments.entry, CONNECT):
-            bottleneck = explanations.STORE_CONNECTIONS
-        time = replace(time_cost.amount, entity=process or "rank")
-        waits_for_server = busy_server is not None and not impact.blame.chain_site
-        if traffic is None or not has_count or not waits_for_server:
-            return replace(time_cost, amount=time, bottleneck=bottleneck)
-        count = replace(traffic.quantities[resource], entity=time.entity)
+            cause = explanations.STORE_CONNECTIONS
+        else:
+            cause = explanations.explain_traffic(
+                impact, resource, is_superlinear, server, is_polling
+            )
+        time = replace(job_cost.amount, entity=self._dominant_process(main_cost) or "rank")
+        if count is None or server is None or impact.blame.chain_site:
+            return replace(job_cost, amount=time, bottleneck=cause)
+
+        count = replace(count, entity=time.entity)
         # Polls depend on timing, so withhold their projected count, like that of an unknown time.
         if count.is_projected and (is_polling or not time.has_figure):
             count = replace(count, growth=time.growth, is_withheld=True)
-        return replace(
-            time_cost, amount=count, time=time, ranks=self._target, bottleneck=bottleneck
-        )
+        return replace(job_cost, amount=count, time=time, ranks=self._target, bottleneck=cause)
 
-    def _has_several_callers(self, site: Site) -> bool:
-        """The requests of a single caller wait for round trips, and not in a server's queue."""
-        callers = self._baseline.largest.loads.get(Cost("latency", site))
-        return callers is not None and callers.total_s > 2 * callers.most_s
+    def _busy_server(self, cost: Cost, resource: Traffic) -> str | None:
+        """Return the store, the root or the rank in whose queue a cost's traffic waits."""
+        callers = self._baseline.largest.loads.get(Cost("latency", cost.site))
+        has_several_callers = callers is not None and callers.total_s > 2 * callers.most_s
+        moves_bytes = cost.kind == "store-bytes" or resource == "bytes"
+        if not (has_several_callers or moves_bytes):
+            return None  # the requests of a single caller wait only for their round trips
+        process = self._dominant_process(cost)
+        return f"the {process}" if process in ("store", "root") else process
 
     def _site_to_change(self, impact: Impact) -> tuple[Site, Sequence[Line]]:
         """Return the site to change, and its callers. The server sets the size of its backlog."""
@@ -313,10 +319,11 @@ class CostsOfLines:
         if not cost.amount.has_figure:
             bottleneck = explanations.explain_memory(None, cluster.host_memory_bytes, who)
             return replace(cost, note=None, place=place, bottleneck=bottleneck)
+        # All costs are ranked by one weight, for which bytes are converted to seconds.
         proof, weight_s = Proof(), cost.in_seconds(cost.amount.at_target.value)
         for time in times:
-            is_filling = (time.place.location, time.amount.resource) == (place.location, "cpu")
-            if is_filling and rank_bytes > LARGE_BYTES:
+            computes_here = (time.place.location, time.amount.resource) == (place.location, "cpu")
+            if computes_here and rank_bytes > LARGE_BYTES:
                 # The memory is the cause of that CPU time, so it comes first, with the same proof.
                 proof, weight_s = time.proof, weight_s + (time.weight_s or 0.0)
         return replace(

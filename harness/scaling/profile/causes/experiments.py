@@ -116,11 +116,11 @@ class Experiments:
         n: int,
         scaling: Scaling = _UNSCALED,
         meter: Meter | None = None,
-        cost_s: float = math.inf,
-        events: float = math.inf,
+        max_cpu_s: float = math.inf,
+        max_events: float = math.inf,
         watches_keys: bool = False,
     ) -> Trace:
-        """Simulate `n` ranks within `cost_s` of CPU time and `events` events. With `watches_keys`,
+        """Simulate `n` ranks within `max_cpu_s` and `max_events`. With `watches_keys`,
         add to `key_habits` or `collisions`. Raises GivenUp at a limit, and SimulationFailed.
         """
         self._check_signals()
@@ -141,8 +141,8 @@ class Experiments:
             scaling=scaling,
             meter=meter or Meter(),
             pauses=self.pauses,
-            max_cost_s=cost_s,
-            max_events=events,
+            max_cost_s=max_cpu_s,
+            max_events=max_events,
         )
         outcome = self._run_watching_keys(run) if watches_keys else run.run()
         self._uncollected_events += run.loop.events
@@ -153,7 +153,7 @@ class Experiments:
                     raise GivenUp(run)
                 raise failure
             # The watchdog enforces our limit within a turn, so its stop is no failure of the job.
-            has_overrun_in_turn = bool(run.blocked_at) and cost_s < math.inf
+            has_overrun_in_turn = bool(run.blocked_at) and max_cpu_s < math.inf
             if run.was_given_up or has_overrun_in_turn:
                 raise GivenUp(run)
             raise failure
@@ -182,7 +182,8 @@ class Experiments:
     def _run_watching_keys(self, run: TracedRun) -> Outcome:
         n = run.spec.nranks
         # Where -np has left no small size, the smallest one has to stand in.
-        stands_in = n == min(self.spec.n) and not self.key_habits.own
+        has_seen_small_job = bool(self.key_habits.patterns)
+        stands_in = n == min(self.spec.n) and not has_seen_small_job
         is_small = n <= MAX_SMALL_JOB or stands_in
         log = SmallJobLog() if is_small else CollisionLog()
         run.trace.on_store_request = log.note
@@ -198,17 +199,17 @@ class Experiments:
         n: int,
         scaling: Scaling,
         meter: Meter | None,
-        cost_s: float,
-        events: float = math.inf,
+        max_cpu_s: float,
+        max_events: float = math.inf,
         on_failure: Callable[[SimulationFailed], None] = lambda failure: None,
     ) -> Trace | None:
         """Return an experiment's trace, or None if it has failed or has taken too long. A failure
         is not the program's, since changed costs can break what it rightly assumes about timing.
         """
-        if cost_s <= 0:
+        if max_cpu_s <= 0:
             return None
         try:
-            return self.run(n, scaling, meter, cost_s, events)
+            return self.run(n, scaling, meter, max_cpu_s, max_events)
         except GivenUp:
             return None
         except SimulationFailed as failure:

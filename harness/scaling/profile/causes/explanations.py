@@ -66,13 +66,14 @@ def explain_serial(impact: Impact) -> Bottleneck | None:
         cause = f"The ranks form a chain, in which each waits {_at(site)} for the one before it."
         return Bottleneck(cause, _TREE_REMEDY)
     is_lock = site.operation in _LOCKING_OPERATIONS
-    if impact.cause.activity != "chain" and is_lock:
+    is_work = impact.cause.activity != "chain"  # otherwise the handovers themselves take the time
+    if is_work and is_lock:
         return Bottleneck(
             f"A rank does this while it holds the lock that the others wait for {_at(site)}, so "
             "the ranks do it one after another.",
             "Do this work before taking the lock or after releasing it, or do without the lock.",
         )
-    if impact.cause.activity != "chain":
+    if is_work:
         who = "Groups of ranks" if impact.blame.is_in_groups else "The ranks"
         return Bottleneck(
             f"{who} do this one after another, because each waits {_at(site)} until the one "

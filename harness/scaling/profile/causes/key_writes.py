@@ -91,7 +91,7 @@ class _Sites:
         """Return the site of the request that `caller` makes."""
         # A program's thread has a stack of its own, but a formation runs on top of the event loop.
         walk_frames = _thread_frames if CURRENT.get() is not None else awaiting_frames
-        started_at = STARTED_AT.get()
+        started_at = STARTED_AT.get()  # the code and the line number that have started this thread
         # Line numbers are too slow to compute for every write, so cache by bytecode offsets.
         path: list[int] = [op, 0 if started_at is None else started_at[1]]
         for frame in walk_frames(caller):
@@ -127,8 +127,8 @@ def _is_write(request: Request) -> bool:
 class KeyHabits:
     """What the lines of the user's code do with their keys in small jobs."""
 
-    own: dict[Stack, set[bytes]] = field(default_factory=lambda: defaultdict(set))
-    """For each stack that writes, the patterns of which several ranks had a key for themselves."""
+    patterns: dict[Stack, set[bytes]] = field(default_factory=lambda: defaultdict(set))
+    """Every stack that writes, with those patterns of its keys that several ranks have written."""
     several_writers: set[Stack] = field(default_factory=set)
     shared: dict[frozenset[Stack], set[bytes]] = field(default_factory=lambda: defaultdict(set))
     """The patterns of the keys that different ranks have written from one stack, or from two."""
@@ -169,7 +169,8 @@ class SmallJobLog:
                     if is_race or len(ranks | other_ranks) > 1:
                         habits.shared[frozenset((stack, other_stack))].add(pattern)
         for stack, patterns in ranks_by_pattern.items():
-            habits.own[stack] |= {pattern for pattern in patterns if len(patterns[pattern]) > 1}
+            common = {pattern for pattern, ranks in patterns.items() if len(ranks) > 1}
+            habits.patterns[stack] |= common  # even an empty set records that the stack has run
             if len(set().union(*patterns.values())) > 1:
                 habits.several_writers.add(stack)
 
@@ -199,6 +200,7 @@ class CollisionLog:
         if not _is_write(request):
             return
         site = self._sites.find(op, sys._getframe(1))
+        # Keep the two lowest ranks that write here.
         if rank < site.second_rank and rank != site.lowest_rank:
             site.lowest_rank, site.second_rank = sorted((site.lowest_rank, rank))
         if op is _ADD:
@@ -230,9 +232,9 @@ class CollisionLog:
             return None
         earlier_site = self._sites.all[(entry >> _SITE_SHIFT) & _MASK]
         if rank != lowest_rank:
-            second_writer = max(rank, lowest_rank)
-            site.shared_from = min(site.shared_from, second_writer)
-            earlier_site.shared_from = min(earlier_site.shared_from, second_writer)
+            higher_rank = max(rank, lowest_rank)  # any job that has this rank shares the key
+            site.shared_from = min(site.shared_from, higher_rank)
+            earlier_site.shared_from = min(earlier_site.shared_from, higher_rank)
         earlier_checksum = entry >> _CHECKSUM_SHIFT
         if earlier_checksum in (checksum, _DELETED):  # no value is lost
             return None

@@ -70,8 +70,7 @@ class LargerSizes:
         self._search = ThresholdSearch(
             experiments, self._corrections.line_standing_for, max_size, _SEARCH_SHARE * budget_s
         )
-        self._observations = self._search.observations
-        self._target_run: SizeRun | None = None
+        self._target_result: SizeRun | None = None
         self._uneven_runs: list[SizeRun] = []
         self._fails: list[JobFailure] = []
         self._warnings: list[RunWarning] = []
@@ -81,7 +80,7 @@ class LargerSizes:
 
     def calls_by_size(self) -> dict[int, list[ProgramCall]]:
         """Return a program's counts at each size that has finished."""
-        sampled = {n: run.calls for n, run in self._observations.items() if run.is_finished}
+        sampled = {n: run.calls for n, run in self._search.observations.items() if run.is_finished}
         return sampled | {n: trace.program_calls for n, trace in self._baseline.traces.items()}
 
     def run(self, target_run: TargetRun) -> None:
@@ -94,13 +93,13 @@ class LargerSizes:
             timeouts = project_timeouts(baseline, self._breakdown)
         is_refuted = False
         try:
-            if experiments.was_interrupted:
+            if experiments.was_interrupted:  # Ctrl-C was held back until there was an answer
                 raise KeyboardInterrupt
             is_refuted = self._run_large_sizes(target_run)
             self._run_for_branches()
         except KeyboardInterrupt:
             self.was_interrupted = True
-            if self._target_run is None:
+            if self._target_result is None:
                 target_run.cancel("The profile was interrupted.")
                 self._note_target(target_run)
         self._judge_keys()
@@ -116,15 +115,11 @@ class LargerSizes:
         refuted the projection.
         """
         baseline, corrections, breakdown = self._baseline, self._corrections, self._breakdown
-        slow_stack = find_race(baseline, self._search) if self._computations else ()
-        was_surprisingly_slow = baseline.given_up is not None and not baseline.given_up.is_expected
-        if not slow_stack and was_surprisingly_slow:
-            slow_stack = baseline.busy
+        already_slow = self._slow_stack_below_target()
         if baseline.failure is not None and baseline.failure.n == self._target:
             target_run.cancel("It has failed among the small sizes.")
         expected = expect(self._experiments, baseline, self._computations, self.allocations)
-        slow_line = slow_stack[-1] if slow_stack else None
-        target_run.finish(self._experiments, expected, slow_line)
+        target_run.finish(self._experiments, expected, already_slow[-1] if already_slow else None)
         self._note_target(target_run)
 
         observation = target_run.observation
@@ -134,13 +129,25 @@ class LargerSizes:
                 corrections.use_finished(breakdown, observation)
                 self.allocations = corrections.with_observed_memory(self.allocations, observation)
             return False
-        if slow_stack and observation is not None and observation.is_stuck_computing:
-            slow_stack = observation.busy
-        slow_stack = slow_stack or find_unforeseen_stack(breakdown, corrections, target_run)
-        if not slow_stack:
-            return False
-        self._add_slow_line(slow_stack, should_fit=target_run.result.outcome != "failed")
-        return True
+
+        if not already_slow:
+            slow_stack = find_unforeseen_stack(breakdown, corrections, target_run)
+        elif observation is not None and observation.is_stuck_computing:
+            slow_stack = observation.busy  # a smaller size may know only the line with most calls
+        else:
+            slow_stack = already_slow
+        if slow_stack:
+            self._add_slow_line(slow_stack, should_fit=target_run.result.outcome != "failed")
+        return bool(slow_stack)
+
+    def _slow_stack_below_target(self) -> tuple[Line, ...]:
+        """Return a race, or else the lines that have made a small size surprisingly slow."""
+        baseline = self._baseline
+        if self._computations and (race := find_race(baseline, self._search)):
+            return race
+        if baseline.given_up is not None and not baseline.given_up.is_expected:
+            return baseline.busy
+        return ()
 
     def _add_slow_line(self, stack: tuple[Line, ...], should_fit: bool) -> None:
         """Put the line that has kept a run from finishing into the breakdown."""
@@ -150,23 +157,23 @@ class LargerSizes:
             if should_fit:
                 growth = fit_above_threshold(self._baseline, self._search, line)
         finally:  # also after Ctrl-C
-            runs = list(self._observations.values())
+            runs = list(self._search.observations.values())
             seen_s = max((self._search.seconds_at(line, run) for run in runs), default=0.0)
             stalled = has_stalled_in_race(self._search, line, self._target)
             self._corrections.use_unfinished(self._breakdown, runs, stack, growth, seen_s, stalled)
 
     def _has_finished_target(self) -> bool:
-        return self._target_run is not None and self._target_run.outcome == "finished"
+        return self._target_result is not None and self._target_result.outcome == "finished"
 
     def describe_in(self, result: ProfileResult) -> None:
         """Give the result the runs, and why the job would fail."""
         baseline = self._baseline
         others = [*self._uneven_runs, *filter(None, [baseline.given_up])]
-        others += [describe_run(run) for run in self._observations.values()]
+        others += [describe_run(run) for run in self._search.observations.values()]
         if baseline.failure is not None:
             others.append(failed_run(baseline.failure.n, baseline.failure.plain_error))
         runs = {run.n: run for run in others if run.n not in (self._target, *baseline.traces)}
-        result.target_run = self._target_run
+        result.target_run = self._target_result
         result.other_runs = [runs[n] for n in sorted(runs)]
         result.fails += self._fails
         result.warnings += self._warnings
@@ -175,27 +182,31 @@ class LargerSizes:
         ]
 
     def _note_target(self, target_run: TargetRun) -> None:
-        """Record how the target has ended, from its sampled run or else from the traced sizes."""
-        baseline, observation = self._baseline, target_run.observation
-        self._target_run = target_run.result
+        """Record how the target has ended, and why the job would fail."""
+        observation, traced_failure = target_run.observation, self._baseline.failure
+        self._target_result = self._describe_target(target_run)
         if observation is not None:
-            self._observations[self._target] = observation
+            self._search.observations[self._target] = observation
         if observation is not None and observation.ending == "failed":
             error = observation.error
             assert error is not None
-            self._fails.append(self._job_failure(self._target_run))
+            self._fails.append(self._job_failure(target_run.result))
+            # A timeout or a limit depends on the cluster's model, so it gives no exit code.
             if self.failure is None and not is_timeout_or_limit(error):
                 spec = self._experiments.spec.sampled_run_spec(self._target)
                 self.failure = SimulationFailed.with_error(spec, error, observation.exit_code)
-        elif self._target in baseline.traces and not (observation and observation.is_finished):
-            total_s = baseline.traces[self._target].total_s
-            self._target_run = SizeRun(n=self._target, outcome="finished", reached_s=total_s)
-        if baseline.failure is not None:
-            run = failed_run(baseline.failure.n, baseline.failure.plain_error)
-            if run.n == self._target:
-                self._target_run = run
-            if not self._fails and self._target_run.outcome != "finished":
-                self._fails.append(self._job_failure(run))
+        elif traced_failure is not None and not self._has_finished_target():
+            smaller_run = failed_run(traced_failure.n, traced_failure.plain_error)
+            self._fails.append(self._job_failure(smaller_run))
+
+    def _describe_target(self, target_run: TargetRun) -> SizeRun:
+        """Return the sampled run, unless the traced sizes have reached the target and say more."""
+        failure, trace = self._baseline.failure, self._baseline.traces.get(self._target)
+        if failure is not None and failure.n == self._target:
+            return failed_run(failure.n, failure.plain_error)
+        if trace is not None and target_run.result.outcome not in ("finished", "failed"):
+            return SizeRun(n=self._target, outcome="finished", reached_s=trace.total_s)
+        return target_run.result
 
     def _job_failure(self, run: SizeRun) -> JobFailure:
         size = "" if run.n == self._target else f"It fails with {run.n:,} ranks already. "
@@ -207,7 +218,7 @@ class LargerSizes:
         is_program = not experiments.spec.workload.forms_ring
         judge = KeyJudge(experiments.key_habits, experiments.entry, is_program)
         by_size = defaultdict(list, experiments.collisions)
-        for n, observation in self._observations.items():
+        for n, observation in self._search.observations.items():
             by_size[n] = [*by_size[n], *observation.collisions]
         overwrites: dict[int, RunError] = {}
         for n, collisions in by_size.items():
@@ -233,12 +244,12 @@ class LargerSizes:
 
     def _run_for_branches(self) -> None:
         """Only a few ranks have counted their lines, so another may have taken a branch."""
-        if not self._observations and self._unseen_branches():
+        if not self._search.observations and self._unseen_branches():
             self._search.observe(self._baseline.largest.n)
 
     def _unseen_branches(self) -> list[tuple[str, Branch]]:
         executed = self._baseline.executed_lines()
-        for observation in self._observations.values():
+        for observation in self._search.observations.values():
             executed.update(observation.entered_blocks)
         may_fail_above = not self._has_finished_target()
         return [

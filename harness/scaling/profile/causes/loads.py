@@ -39,7 +39,7 @@ def fit_reparsing(baseline: Baseline, cost: Cost) -> Curve | None:
     reads_s = fit_growth({n: batches[n].reads_s for n in batches}, noise=None)
 
     def estimate(n: float) -> Estimate:
-        # A request of r reads is parsed (r - 1) / 2 more times.
+        # A request of r reads is parsed (r - 1) / 2 more times, and `reads_s` is r * `pass_s`.
         return reads_s.estimate(n).scaled_to(max(0.0, reads_s.at(n) - pass_s.at(n)) / 2)
 
     return replace(reads_s, estimate=estimate)

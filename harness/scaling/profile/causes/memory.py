@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from emucoll.harness.results.analysis.curves import Curve
 from emucoll.harness.results.analysis.growth import ALLOCATED, fit_growth
-from emucoll.harness.scaling.profile.causes.baseline import Baseline
+from emucoll.harness.scaling.profile.causes.baseline import Baseline, usual_ranks
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.meters import LineUse, MemoryMeter
 from emucoll.sim.causes.trail import Line, Scaling
@@ -53,18 +53,18 @@ def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Alloc
         sizes[-1] > _MAX_SIZE or _SLOWDOWN * 2 * baseline.traces[sizes[-1]].cost_s > allowed_s
     ):
         sizes.pop()
-    reserved_s = max(0.0, experiments.budget.left_s() - 1.5 * allowed_s)  # for the later stages
+    # That prediction may be too low, so the runs may take half as long again.
+    end_s = experiments.budget.used_s + 1.5 * allowed_s
     by_size: dict[int, dict[int, list[LineUse]]] = {}
     for n in sizes[-_MEASURED_SIZES:]:
         experiments.report(f"measuring memory at {n:,} ranks")
         watched = baseline.meters[n].uses().keys()
-        meter = MemoryMeter(watched if len(watched) < n else {0, n // 2 + 1, n - 1})
+        meter = MemoryMeter(watched if len(watched) < n else usual_ranks(n))
         gc.freeze()  # the meter collects garbage, which then skips everything older than the run
         tracemalloc.start()
         try:
-            trace = experiments.attempt(
-                n, Scaling(), meter, experiments.budget.left_s() - reserved_s
-            )
+            left_s = min(end_s - experiments.budget.used_s, experiments.budget.left_s())
+            trace = experiments.attempt(n, Scaling(), meter, left_s)
         finally:
             tracemalloc.stop()
             gc.unfreeze()

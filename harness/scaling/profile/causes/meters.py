@@ -147,6 +147,7 @@ class LineMeter(Meter, ABC):
         if caller is not None:
             self._settle(caller)
         rank, lines_left = self._rank, self._lines_left
+        # A frame of emucoll has no lines. It is traced only to resume the caller when it returns.
         lines = self._uses[rank][file] if owner is Owner.USER else {}
         frame.f_trace_lines = owner is Owner.USER
         # A generator or a coroutine resumes without a line event, so look up its line here.
@@ -173,7 +174,7 @@ class LineMeter(Meter, ABC):
             elif event == "return":
                 self._current = caller
             self._restart()
-            return frame.f_trace
+            return frame.f_trace  # this function, which would form a cycle if it named itself
 
         self._restart()
         return on_event

@@ -81,7 +81,7 @@ class KeyJudge:
         others = [site for site in collision.sites if site not in owners]
         # A line that runs only in large jobs may take over another rank's key on purpose. So it is
         # a mistake only if the small jobs have run the other line too.
-        return bool(owners) and all(site.stack in self._habits.own for site in others)
+        return bool(owners) and all(site.stack in self._habits.patterns for site in others)
 
     def _has_own_keys(self, site: WriteSite, collision: Collision) -> bool:
         """Return whether a site means each key like that of the collision for a single rank."""
@@ -92,11 +92,12 @@ class KeyJudge:
         if site.op in (Op.APPEND, Op.COMPARE_SET) and site.shared_from <= MAX_SHARDS:
             return False
         if shared_patterns := habits.shared.get(frozenset((site.stack,))):
-            return pattern in habits.own[site.stack] - shared_patterns
+            return pattern in habits.patterns[site.stack] - shared_patterns
         if site.stack in habits.several_writers:
             return True
         # At most one rank of a small job gets here, such as the leader of its only pod. The lowest
-        # writers of the large job then have to show the intent.
+        # writers of the large job then have to show the intent: neither the two lowest, nor any
+        # ranks that a small job has, may share a key.
         return site.shared_from > max(site.second_rank, MAX_SMALL_JOB)
 
     def _describe(self, collision: Collision) -> str:

@@ -41,9 +41,11 @@ def follow_causes(
 
     Raises SimulationFailed if the smallest size or one of `-np` fails, and HarnessError.
     """
-    traced_budget_s = budget_s = spec.budget_s or (LONG_BUDGET_S if spec.runs_target else BUDGET_S)
-    if spec.runs_target:  # larger traced sizes would then add little, so give them less time
-        traced_budget_s = min(budget_s, BUDGET_S * max(1.0, budget_s / LONG_BUDGET_S))
+    budget_s = spec.budget_s or (LONG_BUDGET_S if spec.runs_target else BUDGET_S)
+    traced_budget_s = budget_s
+    if spec.runs_target and budget_s > BUDGET_S:
+        # Beside the target, larger traced sizes add little, so they get only a part of the time.
+        traced_budget_s = max(BUDGET_S, budget_s * BUDGET_S / LONG_BUDGET_S)
     experiments = Experiments(spec, cluster, Budget(traced_budget_s, thread_time), progress)
     with TargetRun(spec, budget_s) as target_run:
         with experiments.surviving_interruption():
@@ -61,6 +63,7 @@ def follow_causes(
                 top_cost = group_by_line(times)[0][0]
                 estimator.prove(breakdown.impacts[times.index(top_cost)])
         larger.run(target_run)
+    # The large runs have corrected `breakdown` and have added counts, so describe the costs anew.
     larger.describe_in(result)
 
     lines = _follow_lines(experiments, larger)

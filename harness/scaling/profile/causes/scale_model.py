@@ -32,6 +32,8 @@ MAX_SIZE = 64
 """The size of the model, if it can be simulated quickly. Its granularity is one part in so many."""
 BUDGET_SHARE = 0.68
 """The share of the budget after which no more recurrences are probed."""
+LAST_SHARE = 0.9
+"""The share of the budget after which no experiment is made at all."""
 _MAX_RUN_SHARE = 0.012
 """The share of the budget that one simulation of the model may take."""
 _MAX_TIMEOUTS_S = 10.0
@@ -102,10 +104,10 @@ class ScaleModel:
         loads |= {computation.cost: computation.seconds for computation in computations}
         self.growths = self._find_growths(loads)
         """The costs that the model has."""
-        self.absent = {
+        self.late_loads = {
             cost: load
             for cost, load in loads.items()
-            if cost not in self.growths and not self.is_outside(cost)
+            if cost not in self.growths and not baseline.is_adaptive(cost)
         }
         """The loads of costs that begin only above the model's size."""
         times_s = [growth.path_s.at(self.target) for growth in self.growths.values()]
@@ -118,7 +120,7 @@ class ScaleModel:
         growths = {}
         least_total_s = max((load.at(self.target) for load in loads.values()), default=0.0)
         for cost in sorted(loads, key=lambda cost: -loads[cost].at(self.target)):
-            if loads[cost].at(self.n) <= 0 or self.is_outside(cost):
+            if loads[cost].at(self.n) <= 0 or self._baseline.is_adaptive(cost):
                 continue
             recurrence = term(1.0)
             # At worst, the loads of all ranks add up. If even that is negligible, skip the probe.
@@ -130,10 +132,6 @@ class ScaleModel:
             growths[cost] = CostGrowth(loads[cost], recurrence)
             least_total_s = max(least_total_s, growths[cost].path_s.at(self.target))
         return growths
-
-    def is_outside(self, cost: Cost) -> bool:
-        """Return whether a cost cannot be scaled, because it adapts to the other costs."""
-        return cost.kind == "backlog" or cost.site in self._baseline.elastic
 
     def _duration_s(self, n: int) -> float:
         return max(self._baseline.traces[n].total_s, 1e-3)
@@ -161,11 +159,13 @@ class ScaleModel:
         factors = dict.fromkeys(small.loads, default) | dict(factors)
         pauses = {cost: pause_s for cost in small.loads if cost.site in self._experiments.pauses}
         if not pauses:  # ranks may poll without sleeping, so pace them by their latency instead
-            pauses = {Cost("latency", site): pause_s / 4 for site in self._baseline.elastic}
+            one_way_s = pause_s / 4  # a `get` has two round trips
+            pauses = {Cost("latency", site): one_way_s for site in self._baseline.elastic}
         charged = [self._computations[cost] for cost in self._computations if factors.get(cost)]
         meter = ChargingMeter(charges_at(charged, n)) if charged else None
         scaling = Scaling(factors, default, pauses, has_backlogs=False)
-        # Give up a run with far more events than the unscaled one, but leave room for polls.
+        # Give up a run with far more events than the unscaled one. Leave room for each rank to poll
+        # while n loads pass in a probe, and throughout the model.
         max_events = 20 * small.events
         if pauses:
             max_events += 40 * n * n + 20 * _PAUSES_PER_JOB * n
@@ -209,7 +209,7 @@ class ScaleModel:
         trace = self._simulate(
             n,
             {cost: scaled_s / load_s},
-            default=scaled_s / _DOMINANCE / self._duration_s(n),
+            default=1 / (n * _DOMINANCE),  # all other costs together are then that much shorter
             pause_s=scaled_s / _PAUSES_PER_LOAD,
             allowed_s=self._experiments.budget.left_s(BUDGET_SHARE),
         )
@@ -235,7 +235,7 @@ class ScaleModel:
 
     def simulate(self, without: frozenset[Cost] = frozenset()) -> Trace | None:
         """Simulate the model without some costs. Return None if that fails."""
-        allowed_s = self._experiments.budget.left_s(0.85)
+        allowed_s = self._experiments.budget.left_s(LAST_SHARE)
         return self._simulate_with(dict.fromkeys(without, 0.0), allowed_s)
 
     def fail_with(self, timeouts: Mapping[Cost, float]) -> SimulationFailed | None:

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from emucoll.harness.results.analysis.curves import Curve, add_up
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
 from emucoll.harness.scaling.profile.causes.breakdown import Breakdown
-from emucoll.harness.scaling.profile.causes.corrections import Corrections
+from emucoll.harness.scaling.profile.causes.corrections import TOTAL_TOLERANCE, Corrections
 from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Observation,
     Stack,
@@ -16,8 +16,6 @@ from emucoll.harness.scaling.profile.causes.threshold import ThresholdSearch
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.sim.causes.trail import Line
 
-_CONTRADICTION = 1.25
-"""The factor by which an unfinished run must have outlasted the projected total to refute it."""
 _RACE_FACTOR = 2
 """A race is looked for at this multiple of the largest traced size."""
 _MIN_RACE_SHARE = 0.25
@@ -75,7 +73,7 @@ def find_unforeseen_stack(
         return stopped_in
     # Next, the job may have outlasted its projected total before the run ended.
     total = add_up(impact.time for impact in breakdown.impacts)
-    if observation.times and observation.reached_s > _CONTRADICTION * total.high:
+    if observation.times and observation.reached_s > TOTAL_TOLERANCE * total.high:
         longest = max(observation.times, key=lambda time: time.seconds)
         # The ranks of a job that hangs only wait for their timeout, so that line is not slow.
         is_hang = run.outcome == "failed" and location_of(longest.stack[-1]) == run.location

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from emucoll.harness.formatting import format_duration, format_size
 from emucoll.harness.scaling.profile.causes.allowance import Allowance, Expectation
+from emucoll.harness.scaling.profile.causes.baseline import SURPRISE_FACTOR
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, Status
 from emucoll.harness.scaling.profile.causes.sampled.process import SampledRun, memory_limit_bytes
@@ -57,7 +58,7 @@ def _was_foreseen(observation: Observation, expected: Expectation) -> bool:
         return 2 * expected.own_bytes > free_bytes
     if observation.ending == "stopped" and not expected.is_known:
         return True
-    return observation.cpu_s < 2 * (expected.cpu_s + _START_S)
+    return observation.cpu_s < SURPRISE_FACTOR * (expected.cpu_s + _START_S)
 
 
 class TargetRun(ExitStack):
@@ -114,18 +115,21 @@ class TargetRun(ExitStack):
         observation = self._run.wait(should_go_on)
         if allowance.lacks_memory and observation.ending == "stopped":
             observation = replace(observation, ending="out-of-memory")
-        self.observation = observation
         self._run = None
         self.close()
         if observation.ending == "refused" and observation.cpu_s < _REFUSAL_S:
-            self.observation = None
             self.result = self._not_tried(describe_run(observation).reason or "")
             return
+        self.observation = observation
         self.result = describe_run(observation, _was_foreseen(observation, expected))
-        if allowance.reason is not None and self.result.outcome == "too-slow":
+        if self.result.outcome != "too-slow":
+            return
+
+        # Add what the run itself cannot know: why it was stopped, and what was slow before.
+        if allowance.reason is not None:
             stopped = f"emucoll stopped it after {format_duration(observation.cpu_s)} of CPU time."
             self.result = replace(self.result, reason=f"{stopped} {allowance.reason}")
-        if slow_line is not None and self.result.outcome == "too-slow":
+        if slow_line is not None:
             # `slow_line` may be just the line with most calls, so prefer one that was seen stuck.
             line = observation.busy[-1] if observation.is_stuck_computing else slow_line
             self.result = replace(self.result, location=location_of(line), is_expected=False)

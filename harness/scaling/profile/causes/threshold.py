@@ -21,7 +21,7 @@ _STEPS = (1.125, 1.25, 1.5, 2.0, 3.0, 4.0, 6.0, 8.0)
 """The sizes above the threshold, as multiples of the last size below it. Most thresholds are
 powers of two, and the sizes just above them are the quickest to simulate.
 """
-_NOISE = Noise(systematic=0.02, unrepeated=0.0, drift=0.05, min_sizes=MIN_POINTS)
+_WAITING_NOISE = Noise(systematic=0.02, unrepeated=0.0, drift=0.05, min_sizes=MIN_POINTS)
 _RUN_SHARE = 0.4
 """The share of the time for all runs that one may take."""
 _MAX_STEADY_EXPONENT, _SPREAD = 0.25, 1.3
@@ -91,18 +91,17 @@ class ThresholdSearch:
                 break
             if line_s := self.seconds_at(line, observation):
                 seconds[n] = line_s
-            if len(seconds) >= MIN_POINTS and (growth := self._fit(line, seconds)) is not None:
+            growth = self._fit(line, seconds) if len(seconds) >= MIN_POINTS else None
+            if growth is not None and growth.estimate(self._experiments.spec.target).is_supported:
                 return growth
         return None
 
     def _fit(self, line: Line, seconds: dict[int, float]) -> Curve | None:
         """Fit a line's time by size, through its number of requests if each takes a steady time."""
         target = self._experiments.spec.target
+        *_, smaller, larger = seconds
         requests = {n: self._requests_at(line, self.observations[n]) for n in seconds}
-        waits_s = self.observations[max(seconds)].seconds_by_line(is_computation=False)
-        growth = fit_growth(seconds, _NOISE if line in waits_s else CPU_TIME, target)
         if all(requests.values()):
-            *_, smaller, larger = seconds
             request_s = {n: seconds[n] / requests[n] for n in seconds}
             exponent = exponent_between(smaller, request_s[smaller], larger, request_s[larger])
             # Requests get cheaper only until a larger job saturates the store, so give no fit.
@@ -110,8 +109,9 @@ class ThresholdSearch:
                 return None
             if exponent < _MAX_STEADY_EXPONENT:  # steady, so fit the count, which has no noise
                 count = fit_growth(requests, None, target)
-                growth = count.times(term(request_s[larger], spread=_SPREAD))
-        return growth if growth.estimate(target).is_supported else None
+                return count.times(term(request_s[larger], spread=_SPREAD))
+        is_waiting = line in self.observations[larger].seconds_by_line(is_computation=False)
+        return fit_growth(seconds, _WAITING_NOISE if is_waiting else CPU_TIME, target)
 
     @staticmethod
     def _requests_at(line: Line, observation: Observation) -> int:

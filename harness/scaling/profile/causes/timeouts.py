@@ -66,7 +66,9 @@ def _find_expiring_timeout(
     in_model = baseline.traces[model.n].timeouts
     factors = {}
     for site, seconds in timeouts_s.items():
-        scaled_s = model.time_scale * max(seconds / slowdown, _MIN_SHARE * total_s)
+        # A slower job is the same as a shorter timeout, down to what the model can resolve.
+        at_target_s = max(seconds / slowdown, _MIN_SHARE * total_s)
+        scaled_s = model.time_scale * at_target_s
         factors[Cost("sleep", site)] = scaled_s / in_model[site].shortest_s
     failure = model.fail_with(factors) if factors else None
     if failure is None or failure.error.code != ErrorCode.TIMEOUT:
@@ -92,6 +94,7 @@ def _timeouts_at_target(baseline: Baseline, model: ScaleModel) -> dict[Site, flo
         is_repeated = calls[largest.n] > _MAX_MORE_CALLS * calls[min(calls)]
         if site in baseline.elastic or is_repeated or in_model.shortest_s <= 0:
             continue
+        # Rounding errors would spoil an exact fit. Its upper bound avoids false alarms.
         lengths_s = {n: round(timeouts.shortest_s, 6) for n, timeouts in by_size.items()}
         timeouts_s[site] = fit_growth(lengths_s, None, model.target).estimate(model.target).high
     return timeouts_s

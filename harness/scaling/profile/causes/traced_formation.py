@@ -113,21 +113,19 @@ class TracedFormation(TracedRun):
         """Note the call that the running rank makes. Its operation is by default the function of
         emucoll's that the user's innermost line has called.
         """
+        callees = []  # the functions between the user's innermost line and here
         frame: FrameType | None = sys._getframe(1)
-        users_frame = None  # the innermost one
-        callee = stage = FORM  # the stage stands in for a line if the user has none on the stack
         while frame is not None and frame.f_code.co_name != TURN:
             if owner_of(frame.f_code.co_filename) is Owner.USER:
-                users_frame = users_frame or frame
-            elif users_frame is None:
-                callee = frame.f_code.co_name
-                stage = callee if callee in self._lines else stage
+                break
+            callees.append(frame.f_code.co_name)
             frame = frame.f_back
-        *callers, line = users_stack(users_frame) or (self._lines[stage],)
-        if users_frame is None:
-            callee = stage
-        elif callee == Comm._exchange.__name__:
-            callee = EXCHANGE
+        if stack := users_stack(frame):
+            *callers, line = stack
+            callee = EXCHANGE if callees[-1] == Comm._exchange.__name__ else callees[-1]
+        else:  # emucoll does this by itself, so charge the line of its outermost operation
+            callee = next((name for name in reversed(callees) if name in self._lines), FORM)
+            callers, line = [], self._lines[callee]
         site = Site(line, operation or callee)
         return self.note_call(Call(site, self._running[-1], tuple(callers)))
 

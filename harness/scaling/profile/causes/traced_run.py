@@ -112,6 +112,7 @@ class TracedRun(VirtualRun):
         self._last_wakeups: dict[int, Step | None] = {}
         """What has resumed each rank last, apart from its own pauses."""
         self.calls: Counter[Site] = Counter()
+        # The loop calls `_look` after so many events, which checks the limits.
         self.loop.looks_at, self.loop.looks = _EVENTS_PER_LOOK, self._look
 
     @property

@@ -64,6 +64,8 @@ class Culprits:
         """Return the user's `file:line` that causes the amount. Return None if no more is known
         than its phase, or if the cause is emucoll's; neither is so in a program.
         """
+        if not users_functions(resolve(self.spec.real_run_spec(self.spec.n[0]))):
+            return None
         if amount.resource == "memory":
             return self._allocating_line or self._receiving_line() or self._entry
         if not self.spec.workload.forms_ring:

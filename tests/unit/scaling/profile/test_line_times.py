@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.scaling.profile.causes.computation import _fit_each_s, _Observation
+from emucoll.harness.scaling.profile.causes.computation import _fit_each_s, _Timing
 from emucoll.harness.scaling.profile.causes.meters import LineUse
 from emucoll.sim.causes.trail import Line
 
@@ -16,7 +16,7 @@ def test_microseconds_beyond_the_allowance_of_an_await_are_no_growth(
     sizes = {}
     for n in (64, 128, 256, 512, 1024):
         use = LineUse(Line("mine.py", 1, "main"), (), count=n, resumptions=n * is_await)
-        sizes[n] = _Observation(n, last_s * n / 1024, use, 0, 1 / n, is_uniform=False)
+        sizes[n] = _Timing(n, last_s * n / 1024, use, 0, 1 / n, is_uniform=False)
     assert (_fit_each_s(sizes, None, 98304).order.power > 0) == grows
 
 
@@ -34,5 +34,5 @@ def test_times_that_were_recorded_on_a_busy_machine(times_us: list[float], grows
     for doublings, time_us in enumerate(times_us):
         n = 8 << doublings
         use = LineUse(Line("mine.py", 1, "main"), (), count=n)
-        sizes[n] = _Observation(n, time_us / 1e6, use, 0, 1 / n, is_uniform=False)
+        sizes[n] = _Timing(n, time_us / 1e6, use, 0, 1 / n, is_uniform=False)
     assert (_fit_each_s(sizes, None, 98304).order.power > 0) == grows

@@ -39,6 +39,10 @@ def test_the_planted_line_of_a_formation_is_found(
     assert code in source_at(locate(*finding, formation=f"{FORMATIONS}:{name}"))
 
 
+def test_a_built_in_plan_has_no_line_of_the_user() -> None:
+    assert locate("rank", "all", "memory", None, plan="nccl-2.22.3") is None
+
+
 def test_a_formation_is_not_blamed_for_the_requests_that_it_inherits() -> None:
     assert locate("store", "serve", "cpu", "cpu", formation=f"{FORMATIONS}:FixedStagger") is None
 

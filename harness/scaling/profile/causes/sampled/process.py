@@ -69,7 +69,8 @@ class SampledRun:
 
     def __init__(self, spec: ProfileSpec, n: int, max_cpu_s: float) -> None:
         """Start the run. Raises HarnessError and UsageError."""
-        if getattr(sys.modules["__main__"], "__file__", None) == __file__:
+        is_within_sampled_run = getattr(sys.modules["__main__"], "__file__", None) == __file__
+        if is_within_sampled_run:
             raise UsageError(
                 "the module with your code makes a profile when it is imported. Put that under "
                 '`if __name__ == "__main__":`'
@@ -105,10 +106,10 @@ class SampledRun:
             return should_go_on(self._cpu_s, self._status) or self._cpu_s < _MIN_CPU_S
 
         try:
-            if not self._ends_while(is_wanted):
+            if not self._receive_while(is_wanted):
                 self._signal(STOP)
                 deadline_cpu_s = self._cpu_s + _ANSWER_CPU_S
-                self._ends_while(lambda: self._cpu_s <= deadline_cpu_s)
+                self._receive_while(lambda: self._cpu_s <= deadline_cpu_s)
             if self._observation is not None:
                 return self._observation
             busy = self._dump_stack()  # it has not answered, so its stack is all that we can get
@@ -124,7 +125,7 @@ class SampledRun:
             error = RunError(code=ErrorCode.PROCESS_LOST, what=what)
             return Observation(n=self.request.n, ending="refused", error=error, cpu_s=self._cpu_s)
 
-    def _ends_while(self, is_wanted: Callable[[], bool]) -> bool:
+    def _receive_while(self, is_wanted: Callable[[], bool]) -> bool:
         """Wait for the run's observation for as long as `is_wanted` and the process is not blocked.
         Return whether it has come. Raises HarnessError if the process has ended without one.
         """
@@ -155,7 +156,7 @@ class SampledRun:
         start = len(self._helper.log(0))
         self._signal(_DUMP_STACK)
         deadline_cpu_s = self._cpu_s + _POLL_S
-        self._ends_while(lambda: self._cpu_s <= deadline_cpu_s)
+        self._receive_while(lambda: self._cpu_s <= deadline_cpu_s)
         frames = _DUMPED_FRAME.findall(self._helper.log(start).decode(errors="replace"))
         lines = (Line(file, int(number), function) for file, number, function in reversed(frames))
         return tuple(line for line in lines if owner_of(line.file) is Owner.USER)

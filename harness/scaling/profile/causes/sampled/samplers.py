@@ -6,6 +6,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from time import perf_counter, thread_time
+from traceback import walk_stack
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -43,6 +44,16 @@ def _is_users(frame: FrameType | None) -> bool:
 
 def _is_starting(frame: FrameType) -> bool:
     return frame.f_lineno == frame.f_code.co_firstlineno
+
+
+def _resumed_frame(frame: FrameType, event: str) -> FrameType | None:
+    """Return the user's frame that an event of `sys.setprofile` shows to be running, if any."""
+    if not _is_users(frame):
+        returns_to_user = event == "return" and _is_users(frame.f_back)
+        return frame.f_back if returns_to_user else None
+    # Resuming a coroutine enters each of its frames, although the innermost may go on waiting.
+    is_only_passed = event == "call" and not _is_starting(frame)
+    return None if is_only_passed else frame
 
 
 class _Computation(NamedTuple):
@@ -124,24 +135,22 @@ class Timeline:
 
     def _watch_for_return(self, frame: FrameType, event: str, _value: object) -> None:
         """A profile function that gives the pending samples to the first user's frame to resume."""
-        if event == "call":  # a coroutine is resumed from its outermost frame, so wait for the rest
-            resumed = frame if _is_users(frame) and _is_starting(frame) else None
-        elif _is_users(frame):
-            resumed = frame
-        else:
-            resumed = frame.f_back if event == "return" and _is_users(frame.f_back) else None
+        resumed = _resumed_frame(frame, event)
         if resumed is not None:
             sys.setprofile(None)
             self._resumed_stack = users_stack(resumed)
-            self._assign(self._is_polling(resumed))
+            self._assign(is_progress=not self._is_polling(resumed))
             return
         self._events_left_to_watch -= 1
         if not self._events_left_to_watch:
             sys.setprofile(None)
 
-    def _assign(self, is_polling: bool) -> None:
+    def _assign(self, is_progress: bool) -> None:
+        """Give each pending sample to its computation, unless the job has gone on without that."""
         for seconds, computation in self._unassigned:
-            if computation is not None and (is_polling or computation.until_s <= self._loop.now):
+            if computation is not None and (
+                not is_progress or computation.until_s <= self._loop.now
+            ):
                 self._seconds[StackActivity(computation.stack, is_computation=True)] += seconds
             elif self._resumed_stack:
                 self._seconds[StackActivity(self._resumed_stack, is_computation=False)] += seconds
@@ -157,7 +166,7 @@ class Timeline:
         if has_failed:  # emucoll has waited to see if anybody handles the error, so drop that time
             now_s -= sum(seconds for seconds, _ in self._unassigned)
             self._unassigned.clear()
-        self._assign(is_polling=True)
+        self._assign(is_progress=False)
         end_s = now_s
         if self._computations:  # the job lasts until the last rank has finished computing
             last = max(self._computations)
@@ -212,16 +221,15 @@ class CpuSampler:
         working = _working_frame(frame)
         if stack := users_stack(frame):
             self._recent.append((stack, seconds))
+        working_stack = users_stack(working)  # empty while emucoll works for the rank
         if working is not None:
-            stack = users_stack(working)
-            self._on_computation(stack, seconds)
+            self._on_computation(working_stack, seconds)
             self._refine_if_slow(working, seconds)
         if now_s > self._memory_read_s + _MEMORY_INTERVAL_S:
             before_bytes = self._rss_bytes
             self._rss_bytes = rss_bytes()
             self._memory_read_s = now_s
-            own_stack = () if working is None else stack
-            self._on_memory(own_stack, self._rss_bytes, self._rss_bytes - before_bytes)
+            self._on_memory(working_stack, self._rss_bytes, self._rss_bytes - before_bytes)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -253,6 +261,7 @@ class CpuSampler:
             line_s[running] += perf_counter() - since_s
             running = frame.f_lineno or running
             counts[running] += 1
+            # The next sample may end the timing at any line, so keep the answer up to date.
             slowest = max(line_s, key=line_s.__getitem__)
             is_in_loop = min(counts[sampled.number], counts[slowest]) > 0
             if is_in_loop and line_s[slowest] > 0.8 * sum(line_s.values()):
@@ -289,9 +298,8 @@ def _working_frame(frame: FrameType | None) -> FrameType | None:
         frame = frame.f_back
     while frame is not None and owner_of(frame.f_code.co_filename) is Owner.LIBRARY:
         frame = frame.f_back
-    working = frame if _is_users(frame) else None
-    while working is not None and frame is not None:
-        if frame.f_code.co_filename.startswith("<frozen importlib"):
-            return None
-        frame = frame.f_back
-    return working
+    if not _is_users(frame):
+        return None
+    files = (caller.f_code.co_filename for caller, _ in walk_stack(frame))
+    is_importing = any(file.startswith("<frozen importlib") for file in files)
+    return None if is_importing else frame

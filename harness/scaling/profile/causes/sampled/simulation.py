@@ -259,6 +259,9 @@ class SampledSimulation:
             self._allocated_bytes[rank][stack] += max(0, growth_bytes)
             self._held_bytes[rank] += growth_bytes
             self._peak_bytes[rank] = max(self._peak_bytes[rank], self._held_bytes[rank])
+        self._enforce_limits(used_bytes)
+
+    def _enforce_limits(self, used_bytes: int) -> None:
         if used_bytes > self._request.max_bytes:
             self._end("out-of-memory")
         if used_bytes > self._request.soft_limit_bytes:

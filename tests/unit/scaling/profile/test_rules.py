@@ -1,0 +1,123 @@
+"""The rules on budgets and on the target's run, with a clock and with runs that the test gives."""
+
+from itertools import count
+
+import pytest
+
+from emucoll.harness.scaling.profile.budget import Budget, predict_cost
+from emucoll.harness.scaling.profile.causes import traced_run
+from emucoll.harness.scaling.profile.causes.baseline import simulate_baseline
+from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Estimator, Impact
+from emucoll.harness.scaling.profile.causes.corrections import Corrections
+from emucoll.harness.scaling.profile.causes.experiments import Experiments, GivenUp
+from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, TimeOfStack
+from emucoll.harness.scaling.profile.causes.slow_lines import find_unforeseen_stack
+from emucoll.harness.scaling.profile.causes.target import TargetRun, describe_run
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.sim.causes.trail import Line
+from tests.unit.scaling.profile.small_profiles import source_at
+
+TARGET = 98_304
+STAGGER_S = TARGET / 1000
+NEW_LINE = Line("only_in_large_jobs.py", 3, "main")
+
+
+@pytest.fixture(autouse=True)
+def ticking_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each turn of a rank reads the clock twice, and so takes 1 ms on any machine."""
+    monkeypatch.setattr(traced_run, "thread_time", count(0.0, 0.0005).__next__)
+
+
+def experiments_of(name: str, budget_s: float) -> Experiments:
+    program = f"tests.planted.at_scale:{name}"
+    spec = ProfileSpec(n=(8, 16), target=TARGET, program=program, chooses_sizes=True)
+    budget = Budget(budget_s, traced_run.thread_time)
+    return Experiments(spec, find_cluster(spec.cluster, TARGET), budget, lambda *_: None)
+
+
+def test_four_times_the_budget_simulates_four_times_the_ranks() -> None:
+    largest = []
+    for budget_s in (1.0, 4.0):
+        experiments = experiments_of("neighbour", budget_s)
+        baseline = simulate_baseline(experiments, TARGET)
+        assert baseline.given_up is None and experiments.budget.used_s < budget_s / 2
+        largest.append(baseline.largest.n)
+    assert largest[1] == 4 * largest[0]
+
+
+def test_a_run_is_given_up_at_its_limit() -> None:
+    with pytest.raises(GivenUp) as stop:
+        experiments_of("neighbour", 3600).run(512, max_cpu_s=0.2)
+    assert 0.2 < stop.value.cost_s < 1.0
+
+
+@pytest.mark.parametrize(
+    ("costs", "predicted"),
+    [((4, 16), 64), ((16, 16), 32), ((0, 100), 800), ((0.1, 0.9), 0)],
+    ids=["quadratic", "at least linear", "at most cubic", "noise"],
+)
+def test_the_cost_of_the_next_size(costs: tuple[float, float], predicted: float) -> None:
+    by_size = list(zip((8, 16), costs, strict=True))
+    assert predict_cost(by_size, 32, min_cost=1.0) == pytest.approx(predicted)
+
+
+Projection = tuple[Breakdown, Corrections]
+
+
+@pytest.fixture
+def projection() -> Projection:
+    """Rank r sleeps for r milliseconds."""
+    experiments = experiments_of("stagger", 3600)
+    baseline = simulate_baseline(experiments, 32)
+    breakdown = Estimator(experiments, baseline, []).estimate()
+    assert longest(breakdown).seconds == pytest.approx(STAGGER_S, rel=0.05)
+    return breakdown, Corrections(baseline, [], experiments.entry, TARGET)
+
+
+def longest(breakdown: Breakdown) -> Impact:
+    return max(breakdown.impacts, key=lambda impact: impact.seconds)
+
+
+def run_with(waits_s: dict[Line, float], ending: str = "finished") -> Observation:
+    times = [TimeOfStack((line,), False, seconds) for line, seconds in waits_s.items()]
+    return Observation(n=TARGET, ending=ending, times=times, reached_s=sum(waits_s.values()))
+
+
+@pytest.mark.parametrize(
+    ("factor", "keeps_growth", "is_unforeseen"),
+    [(1.1, True, False), (0.1, False, False), (10, False, True)],
+)
+def test_a_finished_run_replaces_the_projected_time(
+    projection: Projection, factor: float, keeps_growth: bool, is_unforeseen: bool
+) -> None:
+    breakdown, corrections = projection
+    sleep = longest(breakdown).cause.site.line
+    assert source_at(f"{sleep.file}:{sleep.number}").endswith("# stagger")
+    corrections.use_finished(breakdown, run_with({sleep: factor * STAGGER_S}))
+    assert sum(impact.seconds for impact in breakdown.impacts) == pytest.approx(factor * STAGGER_S)
+    top = longest(breakdown)
+    assert (top.cause.site.line, top.is_unforeseen) == (sleep, is_unforeseen)
+    assert (top.growth.failure is None) == keeps_growth == breakdown.is_confirmed
+
+
+def test_a_new_line_does_not_refute_the_projection_of_the_others(projection: Projection) -> None:
+    breakdown, corrections = projection
+    sleep = longest(breakdown).cause.site.line
+    corrections.use_finished(breakdown, run_with({sleep: STAGGER_S, NEW_LINE: 500.0}))
+    assert (longest(breakdown).cause.site.line, longest(breakdown).seconds) == (NEW_LINE, 500.0)
+    assert breakdown.is_confirmed
+
+
+@pytest.mark.parametrize(("reached_s", "refutes"), [(STAGGER_S, False), (3 * STAGGER_S, True)])
+def test_a_stopped_run_refutes_a_projection_that_it_has_outlasted(
+    projection: Projection, reached_s: float, refutes: bool
+) -> None:
+    breakdown, corrections = projection
+    target_run = TargetRun(experiments_of("stagger", 1).spec, 1)
+    target_run.observation = run = run_with({NEW_LINE: reached_s}, "stopped")
+    target_run.result = describe_run(run)
+    assert find_unforeseen_stack(breakdown, corrections, target_run) == (NEW_LINE,) * refutes
+    corrections.use_unfinished(breakdown, [run], (NEW_LINE,), None, reached_s, has_stalled=False)
+    stopped = breakdown.impacts[0]
+    assert (stopped.seconds, stopped.is_lower_bound) == (reached_s, True)
