@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from functools import partial
 from typing import Any, Literal
 
 import click
@@ -113,36 +114,19 @@ def check(
 
     For a guide, see docs/guides/gate-pull-requests.md.
     """
-    from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
+    from emucoll.harness.scaling.check.loader import baseline_path, load_baseline
     from emucoll.harness.scaling.check.run import check as run_check
-    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
     from emucoll.harness.scaling.profile.target_flame_graph import NO_DIFFERENCE
-
-    def report_failure(failed: RunResult) -> Output:
-        """Write the reports also if the check could not be made, so that CI can show why."""
-        result = CheckResult(ok=False, error=failed.error, **invocation.known_fields)
-        with contextlib.suppress(UsageError):  # writing the files may be what failed
-            _save_reports(result, build_report(result), junit, markdown)
-        return Output(result, text="", exit_code=failed.exit_code)
 
     def show_progress(detail: str, share: float) -> None:
         progress.step("baseline" if update else "check", share, detail, time_left_s=None)
 
-    list_passing |= is_verbose
-    invocation.on_failure = report_failure
+    invocation.on_failure = partial(_report_failure, invocation, junit, markdown)
     progress = invocation.progress
-    workload = {option.key: options.pop(option.key) for option in OPTIONS}
-    check_subject(file is not None, workload, has_revision=base is not None and not update)
-    # Reading the runs imports the user's modules, of which an installed copy may be old or absent.
-    with importing_from_working_tree():
-        spec = default_check(workload) if file is None else with_target(read_check(file), workload)
-        spec = spec.on_hosts(pop_launch(options))
+    spec = _make_spec(file, options, has_revision=base is not None and not update)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
-    for flag, path in (
-        ("--junit", junit),
-        ("--markdown", markdown),
-        ("--flame-graph", flame_graph),
-    ):
+    outputs = {"--junit": junit, "--markdown": markdown, "--flame-graph": flame_graph}
+    for flag, path in outputs.items():
         if path is not None:
             check_file_writable(path, flag)
 
@@ -157,24 +141,54 @@ def check(
     try:
         result = run_check(spec, base, baseline, force, show_progress)
     except KeyboardInterrupt:
-        report_failure(interrupted_result("the check was interrupted"))
+        invocation.on_failure(interrupted_result("the check was interrupted"))
         raise
-    verdict = result.verdict
-    assert verdict is not None, "a check that was made has a verdict"
-    if verdict == "inconclusive" and inconclusive is not None and not was_interrupted(result):
-        verdict = inconclusive  # the user has chosen what this counts as
-    if verdict != "pass":
-        result.ok, result.error = False, explain_verdict(result, baseline_file.exists())
+    exit_code = _conclude(result, inconclusive, has_baseline=baseline_file.exists())
     if flame_graph is not None and result.difference_svg is None:
         result.warnings.append(NO_DIFFERENCE)
-    report = build_report(result, show_passed=list_passing)
+    report = build_report(result, show_passed=list_passing or is_verbose)
     _save_reports(result, report, junit, markdown)
     if flame_graph is not None and result.difference_svg is not None:
         save_file(result.difference_svg.encode(errors="backslashreplace"), flame_graph)
     is_in_github_actions = os.environ.get("GITHUB_ACTIONS") == "true"
     annotations = render_annotations(result) if is_in_github_actions else ""
-    exit_code = INTERRUPTED if was_interrupted(result) else _EXIT_CODE_BY_VERDICT[verdict]
     return Output(result, report, exit_code, stderr=annotations)
+
+
+def _make_spec(file: str | None, options: dict[str, Any], has_revision: bool) -> CheckSpec:
+    """Return the check of a file, or else the default one of the workload that `options` name."""
+    from emucoll.harness.scaling.check.loader import read_check
+    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
+
+    workload = {option.key: options.pop(option.key) for option in OPTIONS}
+    check_subject(file is not None, workload, has_revision=has_revision)
+    # Reading the runs imports the user's modules, of which an installed copy may be old or absent.
+    with importing_from_working_tree():
+        spec = default_check(workload) if file is None else with_target(read_check(file), workload)
+        return spec.on_hosts(pop_launch(options))
+
+
+def _conclude(
+    result: CheckResult, inconclusive: Literal["pass", "fail"] | None, has_baseline: bool
+) -> int:
+    """Give the result its error unless it counts as a pass, and return the exit code."""
+    verdict = result.verdict
+    assert verdict is not None, "a check that was made has a verdict"
+    if verdict == "inconclusive" and inconclusive is not None and not was_interrupted(result):
+        verdict = inconclusive  # the user has chosen what this counts as
+    if verdict != "pass":
+        result.ok, result.error = False, explain_verdict(result, has_baseline)
+    return INTERRUPTED if was_interrupted(result) else _EXIT_CODE_BY_VERDICT[verdict]
+
+
+def _report_failure(
+    invocation: Invocation, junit: str | None, markdown: str | None, failed: RunResult
+) -> Output:
+    """Write the reports also if the check could not be made, so that CI can show why."""
+    result = CheckResult(ok=False, error=failed.error, **invocation.known_fields)
+    with contextlib.suppress(UsageError):  # writing the files may be what failed
+        _save_reports(result, build_report(result), junit, markdown)
+    return Output(result, text="", exit_code=failed.exit_code)
 
 
 def _update_baseline(spec: CheckSpec, progress: Progress) -> Output:

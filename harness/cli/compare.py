@@ -1,6 +1,7 @@
 """`emucoll compare`: compares runs with other runs, or with logs of real jobs."""
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -9,6 +10,9 @@ from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.exit_codes import OK, UNDECIDED
 from emucoll.harness.scaling.compare.schema import CompareResult
 from emucoll.harness.spec.options.option import COUNT, Option
+
+if TYPE_CHECKING:
+    from emucoll.harness.scaling.compare.operands import Pair
 
 MAX_REPEATS = 1000
 """The highest value of --repeat."""
@@ -71,19 +75,12 @@ def compare(
     # These take long to import, and --help does not need them.
     from emucoll.harness.report.markdown import render_markdown
     from emucoll.harness.results.storage import check_file_writable, save_file
-    from emucoll.harness.scaling.check.compare_revisions import are_revisions, run_revisions
-    from emucoll.harness.scaling.check.loader import read_runs
-    from emucoll.harness.scaling.check.worktrees import (
-        advise_on_missing_revision,
-        importing_from_working_tree,
-        is_revision,
-    )
+    from emucoll.harness.scaling.check.compare_revisions import are_revisions
     from emucoll.harness.scaling.compare.logs import compare_logs
     from emucoll.harness.scaling.compare.operands import LogOperands, Pair, classify_operands
     from emucoll.harness.scaling.compare.report import build_report
     from emucoll.harness.scaling.compare.runs import compare_runs
 
-    progress = invocation.progress
     if not 1 <= repeat <= MAX_REPEATS:
         raise UsageError(f"--repeat is {repeat}: expected 1 to {MAX_REPEATS}")
     operands = tuple("/dev/stdin" if name == "-" else name for name in operands)
@@ -100,27 +97,9 @@ def compare(
                 "to compare two revisions, add --runs FILE with a check file or sweep file that "
                 "lists the runs"
             )
-        base, candidate = operands
-        with importing_from_working_tree():
-            planned_runs = read_runs(runs)
-        inputs = run_revisions(
-            base,
-            candidate,
-            planned_runs,
-            repeat,
-            lambda detail, share: progress.step("compare", share, detail, time_left_s=None),
-            draws_difference=flame_graph is not None,
-        )
-        if flame_graph is not None and inputs.difference_svg is not None:
-            save_file(inputs.difference_svg.encode(errors="backslashreplace"), flame_graph)
-    elif runs is not None:  # --runs without two revisions is an error; find out which
-        if unknown := [name for name in operands if not is_revision(name)]:
-            advice = advise_on_missing_revision(Path.cwd(), unknown[0])
-            raise UsageError(f"this repository has no revision {unknown[0]!r}\n{advice}")
-        raise UsageError(
-            "--runs needs exactly two revisions, and no file or directory may have the same name "
-            "as one of them"
-        )
+        inputs = _run_revisions(invocation, operands, runs, repeat, flame_graph)
+    elif runs is not None:
+        raise _explain_missing_revisions(operands)
     else:
         inputs = classify_operands(list(operands))
 
@@ -138,3 +117,47 @@ def compare(
         save_file(render_markdown(report).encode(), markdown)
     exit_code = OK if result.error is None else UNDECIDED
     return Output(result, report, exit_code, invocation.failure_for_stderr(result))
+
+
+def _run_revisions(
+    invocation: Invocation,
+    revisions: tuple[str, ...],
+    runs: str,
+    repeat: int,
+    flame_graph: str | None,
+) -> "Pair":
+    """Make the runs of the file `runs` with both revisions, and save their flame graph."""
+    from emucoll.harness.results.storage import save_file
+    from emucoll.harness.scaling.check.compare_revisions import run_revisions
+    from emucoll.harness.scaling.check.loader import read_runs
+    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
+
+    progress = invocation.progress
+    base, candidate = revisions
+    with importing_from_working_tree():
+        planned_runs = read_runs(runs)
+    pair = run_revisions(
+        base,
+        candidate,
+        planned_runs,
+        repeat,
+        lambda detail, share: progress.step("compare", share, detail, time_left_s=None),
+        draws_difference=flame_graph is not None,
+    )
+    if flame_graph is not None and pair.difference_svg is not None:
+        save_file(pair.difference_svg.encode(errors="backslashreplace"), flame_graph)
+    return pair
+
+
+def _explain_missing_revisions(operands: tuple[str, ...]) -> UsageError:
+    """Return the error for `--runs` with operands that are not two revisions."""
+    from emucoll.harness.scaling.check.worktrees import advise_on_missing_revision, is_revision
+
+    for name in operands:
+        if not is_revision(name):
+            advice = advise_on_missing_revision(Path.cwd(), name)
+            return UsageError(f"this repository has no revision {name!r}\n{advice}")
+    return UsageError(
+        "--runs needs exactly two revisions, and no file or directory may have the same name as "
+        "one of them"
+    )

@@ -11,18 +11,13 @@ messages and the help find it by themselves. Then let it act where `spec.faults(
 # Methods that override those of `Fault` are documented there.
 # ruff: noqa: D102
 
-import difflib
-import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import Annotated, Any, ClassVar, Literal, TypeAlias, get_args
+from typing import Annotated, ClassVar, Literal, TypeAlias, get_args
 
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.numbers import parse_number, parse_share, strip_thousands_commas
-from emucoll.harness.spec.units import parse_time
-from emucoll.harness.spec.user_text import quoted
 from emucoll.hosts import HostMap
 from emucoll.programs.calls import RETURN, SLEEP
 from emucoll.sim.faults import Link
@@ -31,17 +26,15 @@ from emucoll.spans import NO_PEER, PEER_ALL, PEER_STORE
 STORE_HOST = -1
 """The number of the host on which the store runs in virtual time."""
 _MAX_SLOW_FACTOR = 1_000_000
-_MAX_COMPARED_CHARACTERS = 200
-"""How much of an invalid text is compared with the examples, to limit the time that this takes."""
 
-_RANK = r"rank=(?P<rank>\d{1,9})"
+RANK = r"rank=(?P<rank>\d{1,9})"
 _HOST = r"host=(?P<host>\d{1,9})"
 _HOST_RANGE = r"store|\d{1,9}(?:-\d{1,9})?"
 _LINK = rf"link=(?P<hosts>{_HOST_RANGE})/(?P<others>{_HOST_RANGE})"
 
 _TIME = r"(?P<at_s>[^a-z_,:#][^,:#]*)"
 _CALL = r"(?P<call>[a-z_]+|(?:[a-z-]+:)?[\w./-]+:\d{1,9})(?:#(?P<nth>\d{1,9}))?"
-_BACK = r"(?:\s*,\s*back=(?P<back_s>.+))?"
+BACK = r"(?:\s*,\s*back=(?P<back_s>.+))?"
 _OPERATIONS = (
     *("set", "get", "add", "compare_set", "check", "wait", "barrier", "append", "delete_key"),
     *("multi_get", "multi_set", "num_keys", "list_keys", "queue_push", "queue_pop", "queue_len"),
@@ -50,14 +43,6 @@ _OPERATIONS = (
 """The calls of a program before which a fault can strike."""
 FILE_OPERATIONS = ("open", "write", "half-write", "rename", "remove", "mkdir", "link")
 """These are named together with their line, as in `rename:mine.py:17`."""
-
-_OUTAGE_SYNONYMS = {
-    "restart|reboot|relaunch|respawn|recover|rejoin": "crash@{when},back=1s",
-    "hang|freeze|stall|stop|suspend|sleep": "pause@{when},back=10s",
-    "kill|die|dead|exit|fail": "crash@{when}",
-    "sigterm|signal|terminate|preempt": "term@{when}",
-}
-"""Other words for what happens to a rank or the store. No similarity of spelling finds these."""
 
 _Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0)]
 HostRange: TypeAlias = tuple[int, int]
@@ -176,7 +161,7 @@ class RankNeverStart(RankFault, frozen=True, kw_only=True):
 
     what: Literal["never-start"] = "never-start"
 
-    pattern = rf"{_RANK}:never-start"
+    pattern = rf"{RANK}:never-start"
     form = "rank=R:never-start"
     examples = ("rank={n}:never-start",)
     excludes_other_faults = True
@@ -187,7 +172,7 @@ class RankRaise(RankFault, frozen=True, kw_only=True):
 
     what: Literal["raise"] = "raise"
 
-    pattern = rf"{_RANK}:raise"
+    pattern = rf"{RANK}:raise"
     form = "rank=R:raise"
     examples = ("rank={n}:raise",)
     excludes_other_faults = True
@@ -199,7 +184,7 @@ class RankSlow(RankFault, frozen=True, kw_only=True):
     what: Literal["slow"] = "slow"
     factor: float
 
-    pattern = rf"{_RANK}:slow=(?P<factor>[^:=]+)"
+    pattern = rf"{RANK}:slow=(?P<factor>[^:=]+)"
     form, help_form = "rank=R:slow=FACTOR", "rank=R:slow=F"
     examples = ("rank={n}:slow=10",)
     is_slowdown = True
@@ -223,7 +208,7 @@ class RankCorrupt(RankFault, frozen=True, kw_only=True):
     what: Literal["corrupt"] = "corrupt"
     where: Literal["header", "first", "last", "forwarded"]
 
-    pattern = rf"{_RANK}:corrupt=(?P<where>header|first|last|forwarded)"
+    pattern = rf"{RANK}:corrupt=(?P<where>header|first|last|forwarded)"
     form = "rank=R:corrupt=header|first|last|forwarded"
     examples = tuple(f"rank={{n}}:corrupt={at}" for at in ("header", "first", "last", "forwarded"))
 
@@ -237,7 +222,7 @@ class RankCrash(RankFault, frozen=True, kw_only=True):
     what: Literal["crash"] = "crash"
     at_s: float
 
-    pattern = rf"{_RANK}:crash@{_TIME}"
+    pattern = rf"{RANK}:crash@{_TIME}"
     form = "rank=R:crash@T"
     examples = ("rank={n}:crash@5s",)
     worlds = ("virtual",)
@@ -567,7 +552,7 @@ class RankOutage(Outage, frozen=True, kw_only=True):
 
     rank: int
 
-    pattern = rf"{_RANK}:(?P<what>crash|pause|term|dead|lost-reply)@(?:{_TIME}|{_CALL}){_BACK}"
+    pattern = rf"{RANK}:(?P<what>crash|pause|term|dead|lost-reply)@(?:{_TIME}|{_CALL}){BACK}"
     form = "rank=R:crash|pause|term|dead|lost-reply@T|CALL[,back=T]"
     examples = (
         *("rank={n}:crash@5s,back=1s", "rank={n}:pause@5s,back=10s"),
@@ -581,24 +566,9 @@ class StoreOutage(Outage, frozen=True, kw_only=True):
 
     rank: None = None
 
-    pattern = rf"store:(?P<what>crash|pause)@(?:{_TIME}|rank=(?P<caller>\d{{1,9}}):{_CALL}){_BACK}"
+    pattern = rf"store:(?P<what>crash|pause)@(?:{_TIME}|rank=(?P<caller>\d{{1,9}}):{_CALL}){BACK}"
     form = "store:crash|pause@T|rank=R:CALL[,back=T]"
     examples = ("store:crash@5s,back=1s", "store:pause@rank={n}:mine.py:17,back=10s")
-
-
-def _parse_call(text: str) -> str:
-    """Reports show a line with its path from the working folder, which may begin with `../`."""
-    return re.sub(r"(^|(?<=:))(\.{0,2}/)+", "", text)
-
-
-def _parse_host_range(text: str) -> HostRange:
-    """Parse one side of a link: `3`, `8-15` or `store`. Raises ValueError."""
-    if text == "store":
-        return STORE_HOST, STORE_HOST
-    first, _, last = text.partition("-")
-    if last and int(first) > int(last):
-        raise ValueError(f"{text} is not a range of hosts")
-    return int(first), int(last or first)
 
 
 def _format_host_range(hosts: HostRange) -> str:
@@ -626,16 +596,6 @@ KINDS = [kind for target in _TARGET_CLASSES for kind in target.__subclasses__() 
 HELP_FORMS = ", ".join(kind.help_form or kind.form for kind in KINDS if "loopback" in kind.worlds)
 """The faults that the help of `--inject` lists."""
 
-_FIELD_PARSERS: dict[str, Callable[[str], Any]] = {
-    **dict.fromkeys(("rank", "worker", "host", "caller", "nth"), int),
-    **dict.fromkeys(("at_s", "back_s", "delay_s", "cut_from_s", "cut_to_s"), parse_time),
-    **dict.fromkeys(("hosts", "others"), _parse_host_range),
-    "call": _parse_call,
-    "factor": parse_number,
-    "loss": parse_share,
-}
-"""How the named groups of a `pattern` become fields. Other groups stay strings."""
-
 
 def as_kind(fault: Injection) -> Injection:
     """Return a decoded fault as an instance of the right subclass, such as RankSlow for a RankFault
@@ -646,61 +606,3 @@ def as_kind(fault: Injection) -> Injection:
         with suppress(msgspec.ValidationError):
             return msgspec.convert(msgspec.structs.asdict(fault), kind)
     return fault
-
-
-def parse_injection(typed: str) -> Injection:
-    """Return the fault that one `--inject` describes. Raises UsageError."""
-    # Accept capitals, blanks around separators, and numbers such as 98,304.
-    text = re.sub(r"\s*([:=@/])\s*", r"\1", strip_thousands_commas(typed)).strip().lower()
-    for kind in KINDS:
-        if match := re.fullmatch(kind.pattern, text, re.ASCII):
-            # The pattern's named groups are the fault's fields.
-            texts = {name: value for name, value in match.groupdict().items() if value}
-            try:
-                fault = kind(
-                    **{name: _FIELD_PARSERS.get(name, str)(value) for name, value in texts.items()}
-                )
-                fault.check_values()
-            except ValueError as error:
-                raise UsageError(f"--inject {quoted(text)}: {error}") from None
-            return fault
-
-    # No kind matches. The text is cut, since finding the nearest example is slow for a long one.
-    typed = typed[:_MAX_COMPARED_CHARACTERS]
-    suggestion = _outage_by_synonym(text[:_MAX_COMPARED_CHARACTERS]) or _nearest_example(typed)
-    over_tcp = ", ".join(kind.form for kind in KINDS if "loopback" in kind.worlds)
-    virtual_only = ", ".join(kind.form for kind in KINDS if "loopback" not in kind.worlds)
-    raise UsageError(
-        f"--inject {quoted(typed)}: did you mean {suggestion!r}? The faults are "
-        f"{over_tcp}. Virtual time also has {virtual_only}."
-    )
-
-
-def _outage_by_synonym(text: str) -> str | None:
-    """Return `rank=0:crash@1s,back=1s` for `rank=0:restart@1s`; None without such a synonym."""
-    for words, template in _OUTAGE_SYNONYMS.items():
-        pattern = rf"(?P<target>{_RANK}|store):(?:{words})(?:@(?P<when>[^,]+))?{_BACK}"
-        if match := re.fullmatch(pattern, text, re.ASCII):
-            outage = template.format(when=match["when"] or "5s")
-            if match["back_s"]:
-                outage = f"{outage.partition(',')[0]},back={match['back_s']}"
-            return f"{match['target']}:{outage}"
-    return None
-
-
-def _nearest_example(text: str) -> str:
-    """Return a valid fault to suggest for the mistyped `text`.
-
-    Its target, the word before the first `=` or `:`, is the one most similar to that of `text`;
-    among the examples of that target, the most similar one wins. Its rank or host is the first
-    number in `text`, or else an arbitrary 7.
-    """
-    number = re.search(r"\d{1,9}", text, re.ASCII)
-    templates = (template for kind in KINDS for template in kind.examples)
-    examples = [template.format(n=number[0] if number else 7) for template in templates]
-    targets = {re.split("[=:]", example)[0] for example in examples}
-    typed_target = re.split("[=:]", text)[0]
-    # With a cutoff of 0 there is always a match, whatever was typed.
-    [target] = difflib.get_close_matches(typed_target, targets, n=1, cutoff=0.0)
-    candidates = [example for example in examples if example.startswith(target)]
-    return difflib.get_close_matches(text, candidates, n=1, cutoff=0.0)[0]

@@ -11,7 +11,8 @@ import click
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.spec.calibrated import cluster_defaults
-from emucoll.harness.spec.faults import HELP_FORMS, parse_injection
+from emucoll.harness.spec.fault_parser import parse_injection
+from emucoll.harness.spec.faults import HELP_FORMS
 from emucoll.harness.spec.group_plan import default_group_init
 from emucoll.harness.spec.groups import GROUP_INITS
 from emucoll.harness.spec.launch import pop_launch

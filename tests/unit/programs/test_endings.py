@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.faults import parse_injection
+from emucoll.harness.spec.fault_parser import parse_injection
 from tests.unit.programs import ending_samples as samples
 from tests.unit.programs.test_recovery import assert_ok, run
 

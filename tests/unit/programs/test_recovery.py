@@ -10,7 +10,7 @@ import pytest
 
 from emucoll import api
 from emucoll.errors import UsageError
-from emucoll.harness.spec.faults import parse_injection
+from emucoll.harness.spec.fault_parser import parse_injection
 from tests.unit.programs import recovery_samples as samples
 from tests.unit.programs.test_programs import VIRTUAL, line_of
 

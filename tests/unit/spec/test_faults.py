@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from emucoll.errors import UsageError
+from emucoll.harness.spec.fault_parser import parse_injection
 from emucoll.harness.spec.faults import (
     HELP_FORMS,
     KINDS,
@@ -13,7 +14,6 @@ from emucoll.harness.spec.faults import (
     LinkCut,
     LinkDelay,
     LinkLoss,
-    parse_injection,
 )
 from emucoll.harness.spec.run import Spec, check
 from emucoll.sim.faults import RTO_S, Link, Links

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.errors import UsageError
+from emucoll.harness.spec.fault_parser import parse_injection
 from emucoll.harness.spec.faults import (
     Injection,
     RankCorrupt,
@@ -15,7 +16,6 @@ from emucoll.harness.spec.faults import (
     RankSlow,
     ServerKill,
     WorkerKill,
-    parse_injection,
 )
 from emucoll.harness.spec.run import Spec, check
 

@@ -18,7 +18,8 @@ from emucoll.harness.results.codec import from_json, to_json
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.runtime.report.build import build_report
 from emucoll.harness.scaling.check.loader import read_check
-from emucoll.harness.spec.faults import RankFault, parse_injection
+from emucoll.harness.spec.fault_parser import parse_injection
+from emucoll.harness.spec.faults import RankFault
 from emucoll.harness.spec.groups import check_groups, parse_groups
 from emucoll.harness.spec.numbers import (
     parse_count,
