@@ -91,8 +91,15 @@ def _command_blocks(context: click.Context, options_of_run: set[Entry]) -> Itera
 
     shared_flags: list[str] = []
     for heading, entries in _options(context).items():
-        shared_flags += [_first_flag(entry) for entry in entries if entry in options_of_run]
-        if own := [entry for entry in entries if entry not in options_of_run]:
+        own = []
+        for entry in entries:
+            # The description of `sweep` says which of its options take lists.
+            single = entry._replace(term=entry.term.removesuffix(",…"))
+            if entry in options_of_run or single in options_of_run:
+                shared_flags.append(_first_flag(entry))
+            else:
+                own.append(entry)
+        if own:
             yield f"**{heading}**"
             yield "\n".join(f"- `{term}`<br>{_markdown(text)}" for term, text in own)
     if shared_flags:

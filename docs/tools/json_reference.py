@@ -29,11 +29,17 @@ This page lists the keys of every JSON document that emucoll prints or stores. \
 [Output](output.md) explains the conventions, the [phases](output.md#phases) and the \
 [warning codes](output.md#warnings).
 
-Times are in seconds and sizes are in bytes, unless a key's description names another unit. A \
-*map* is a JSON object whose keys depend on the data. Each nested object has a table of its own. \
-If several keys contain the same type of object, they all link to one table. In the heading of a \
-table, `[]` marks the entries of a list. \
-Keys whose names explain them have no description."""
+A *map* is a JSON object whose keys depend on the data. In the heading of a table, `[]` marks \
+the entries of a list. Keys whose names explain them have no description.
+
+These keys occur in many objects, and mean the following unless their table gives another:"""
+_RECURRING_KEYS = {
+    "n": "The number of ranks.",
+    "location": "The line, as `file:line`.",
+    "code": "The text of the line.",
+    "user_location": "The line of your own code that led there. It is `null` if no code of yours "
+    "was running.",
+}
 SPEC_INTRODUCTION = """\
 ## The `spec` key
 
@@ -55,6 +61,30 @@ _FILES: dict[type, str] = {
     Rendezvous: RENDEZVOUS_FILE,
 }
 """The headings of the JSON files that lack the keys of a Document."""
+_DESCRIBED_BY_THEIR_KEY = {
+    "": "environment error error.waiting[] error.stacks",
+    "run": "formation allgathers[] wrong_blocks[] phases[] full_queues[] restarts[] groups[] "
+    "store_content hosts[] repeats[] library.allgathers[] program recovery "
+    "recovery.faults[] recovery.last_calls[] script script.processes[] "
+    "script.busy_lines[] fails[] spec.launch spec.plan_file",
+    "runs": "runs[] history[]",
+    "profile": "verdict.experiment target_run stacks_at_target[] advice[] inputs[] prediction",
+    "check": "evidence spec.runs[] spec.gates[]",
+    "project": "plans[] plans[].groups[] carried[] fails[] published[]",
+    "validate": "scoreboard[]",
+    "gallery": "stories[].own[] stories[].changes[]",
+    "ett": "points[].worth[]",
+    "ft": "failures[] evictions",
+    "ft-grid": "musts[]",
+    "ft-fuzz": "violations[].crash search script_search",
+    "ft-coordinator": "breaks",
+    "diagnose": "lines[] timeline[] read[]",
+    "compare": "operands[] troubles[] ranks[] files[] communicators[] "
+    "communicators[].late_groups[]",
+    "report": "missing[]",
+    "export": "ranks[] servers[]",
+}
+"""By document, the objects whose first sentence only repeats the description of their key."""
 _NOUNS: dict[type[types.Type], str] = {
     types.BoolType: "boolean",
     types.IntType: "integer",
@@ -101,7 +131,8 @@ class _Reference:
                 self._command_of_spec[added[0]] = self._commands[self._printed_by(cls)[0]]
 
     def render(self) -> str:
-        blocks = [INTRODUCTION]
+        recurring = (f"- `{key}`: {meaning}" for key, meaning in _RECURRING_KEYS.items())
+        blocks = [INTRODUCTION, "\n".join(recurring)]
         for cls, nested in self._nested.items():
             blocks += self._section(cls, "##")
             for inner in nested:
@@ -143,11 +174,14 @@ class _Reference:
             links = (f"[`emucoll {name}`](commands.md#emucoll-{_slug(name)})" for name in printers)
             blocks.append(f"Printed by {_join(list(links), 'and')}.")
         summary = _summary(inspect.getdoc(cls) or "")
+        document, _, path = self._headings[cls].rpartition(": ")
+        if path.strip("`") in _DESCRIBED_BY_THEIR_KEY.get(document, "").split():
+            summary = summary.partition(". ")[2]
         base = self._described_base(cls)
         if base is not None and base is not Document:
             link = f"[{self._headings[base]}](#{_slug(self._headings[base])})"
             summary += f" This object has all keys of {link}, and also the keys below."
-        blocks.append(summary)
+        blocks.append(summary.strip())
 
         struct, fields = _struct(cls), self._own_fields(cls)
         rows = []
@@ -157,7 +191,10 @@ class _Reference:
             rows.append((f"`{struct.tag_field}`", f'`"{struct.tag}"`', ""))
         options: list[tuple[str, str, str]] = []
         for field in fields:
-            row = f"`{field.encode_name}`", self._in_words(field.type), _meaning(cls, field.name)
+            meaning = _meaning(cls, field.name)
+            if meaning == _RECURRING_KEYS.get(field.encode_name):
+                meaning = ""
+            row = f"`{field.encode_name}`", self._in_words(field.type), meaning
             is_option = cls in self._command_of_spec and _has_option(
                 self._command_of_spec[cls], field.name
             )

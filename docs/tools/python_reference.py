@@ -2,6 +2,7 @@
 
 import re
 import textwrap
+from itertools import takewhile
 
 import griffe
 
@@ -80,6 +81,13 @@ SECTIONS: dict[str, dict[str, str]] = {
     },
 }
 """By heading, the modules and names to describe. A class comes with the members that users need."""
+_EXAMPLE_PAGES = {
+    "Formation": "[Write a formation](../guides/write-a-formation.md)",
+    "Rank": "[Write a formation](../guides/write-a-formation.md)",
+    "Comm": "[Write an AllGather](../guides/write-an-allgather.md)",
+    "Plan": "[Plans](../topics/plans.md#write-your-own-plan)",
+}
+"""The classes whose docstring ends with an example like one that the manual already has."""
 _DEFINED_IN = {"emucoll.api": "emucoll.harness.api", "emucoll.testing": "emucoll.harness.plugin"}
 
 
@@ -103,7 +111,11 @@ def _describe(path: str, members: list[str]) -> list[str]:
     if isinstance(described, griffe.Function):
         declaration += f"\n\n{_signature(described)}"
     items = [_describe_member(described[member]) for member in members]
-    return [f"### {name}", _code(declaration), *_docstring_blocks(described), "\n".join(items)]
+    blocks = _docstring_blocks(described)
+    if name in _EXAMPLE_PAGES:
+        blocks = list(takewhile(lambda block: not block.startswith("Example"), blocks))
+        blocks.append(f"{_EXAMPLE_PAGES[name]} has an example.")
+    return [f"### {name}", _code(declaration), *blocks, "\n".join(items)]
 
 
 def _describe_member(member: griffe.Attribute | griffe.Function) -> str:
