@@ -45,7 +45,8 @@ def format_size(size_bytes: float, digits: int = 1) -> str:
     text = f"{size_bytes:,.{digits}f}"
     if digits:  # without decimals, trailing zeros belong to the number
         text = text.rstrip("0").rstrip(".")
-    return f"{text} {units[power]}"
+    unit = "byte" if power == 0 and text in ("1", "-1") else units[power]
+    return f"{text} {unit}"
 
 
 def pluralize(count: int, noun: str) -> str:

@@ -56,7 +56,7 @@ SUMMARIES_BY_JOB = {
         "gallery": "Reproduce published cases of slow initialization.",
     },
     "List what is built in": {
-        "plans": "List the built-in plans and their steps.",
+        "plans": "List the built-in plans, or the steps of one.",
         "formations": "List the built-in algorithms that form the ring.",
         "allgathers": "List the built-in AllGather algorithms.",
         "clusters": "List the built-in clusters, or print a template for your own.",

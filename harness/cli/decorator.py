@@ -5,7 +5,7 @@ prints the result, and turns errors into a message, a JSON document and an exit 
 import functools
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, NoReturn
@@ -26,7 +26,8 @@ from emucoll.harness.report.progress import Progress
 from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.schema import Document, RunFailed, RunResult
-from emucoll.harness.spec.options.option import Option, OptionGroups, SpecType
+from emucoll.harness.spec.options.option import RANKS, Option, OptionGroups, SpecType
+from emucoll.harness.spec.options.remarks import READING, has_remark
 
 QUIET = Option("--quiet", "Do not show progress on stderr.")
 VERBOSE = Option(
@@ -94,6 +95,10 @@ class Invocation:
         """Return the text for stdout. A terminal gets only the verdict, unless `-v` was given."""
         if isinstance(report, str):
             return report
+        if has_remark(READING) and _share_one_file():  # the reader has seen it on stderr
+            others = [warning for warning in report.result.warnings if warning.code != READING]
+            result = msgspec.structs.replace(report.result, warnings=others)
+            report = msgspec.structs.replace(report, result=result)
         wants_summary = self.verbose is False and sys.stdout.isatty()
         return render_summary(report) if wants_summary else render_full(report)
 
@@ -128,7 +133,8 @@ class Command(DocumentedCommand):
         if takes_arguments and names_script(own):
             args = [*own, *(f"--script-args={word}" for word in args[len(own) + 1 :])]
         try:
-            return super().parse_args(ctx, list(args))  # click empties the list that it gets
+            with RANKS.warning_afterwards(ctx):
+                return super().parse_args(ctx, list(args))  # click empties the list that it gets
         except click.UsageError as error:
             if (advice := advise(self, own, error)) is None:
                 raise
@@ -156,6 +162,7 @@ def command(
     *,
     spec_type: SpecType | None = None,
     with_quiet: bool = False,
+    common: Sequence[str] = (),
 ) -> Callable[[Callable[..., Output]], Command]:
     """Return a decorator that makes a command of the function's name, with its docstring as help.
 
@@ -169,6 +176,7 @@ def command(
     from the fields of `spec_type`. `--json`, and with `with_quiet` also `--quiet`, are appended to
     the one list or to "Output", unless the command declares them there itself. A command without
     `--quiet` or `-v` accepts and ignores them. The help shows `rare` options in a last group.
+    If there are `common` flags, `--help` describes only these, and `--help-all` describes all.
     """
     if isinstance(options, Mapping):
         groups, output_heading = dict(options), "Output"
@@ -200,6 +208,8 @@ def command(
         make_command = click.command(cls=Command, params=params, context_settings=HELP_SETTINGS)
         click_command = make_command(callback)
         click_command.document, click_command.groups = document, click_groups
+        if common:
+            click_command.shorten_help(common)
         return click_command
 
     return decorate

@@ -34,6 +34,11 @@ class Entry(NamedTuple):
     """The flags with the placeholder of their value, or the name of the subcommand."""
     text: str
 
+    @property
+    def flag(self) -> str:
+        """The first flag of an option."""
+        return self.term.split()[0].removesuffix(",")
+
 
 def split_paragraphs(text: str | None) -> list[Paragraph]:
     """Return the paragraphs of a docstring."""
@@ -51,6 +56,35 @@ class DocumentedCommand(click.Command):
 
     groups: Mapping[str, Sequence[click.Option]] | None = None
     """The options by heading, in the order of the help. None lists them all under one heading."""
+    common_flags: Sequence[str] = ()
+    """The only options that `--help` describes. If there are none, it describes all."""
+
+    def shorten_help(self, common_flags: Sequence[str]) -> None:
+        """Let `--help` only name all other options, and add `--help-all`, which describes them."""
+        assert self.groups is not None
+        help_all = click.Option(
+            ["--help-all"],
+            help="Describe all options and exit.",
+            is_flag=True,
+            is_eager=True,
+            expose_value=False,
+            callback=self._print_full_help,
+        )
+        last_heading = list(self.groups)[-1]
+        self.groups = {**self.groups, last_heading: [*self.groups[last_heading], help_all]}
+        self.params.append(help_all)
+        self.common_flags = common_flags
+
+    def _print_full_help(self, ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
+        if is_given and not ctx.resilient_parsing:  # the shell's completion parses, too
+            click.echo(self.full_help(ctx), nl=False)
+            ctx.exit()
+
+    def full_help(self, ctx: click.Context) -> str:
+        """Return the help with the descriptions of all options."""
+        formatter = ctx.make_formatter()
+        self._write_help(ctx, formatter, common_flags=())
+        return formatter.getvalue()
 
     def get_short_help_str(self, limit: int = 45) -> str:
         """Return the whole summary, however long it is."""
@@ -70,12 +104,19 @@ class DocumentedCommand(click.Command):
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the usage, the description, the subcommands, the options and the epilog."""
+        self._write_help(ctx, formatter, self.common_flags)
+
+    def _write_help(
+        self, ctx: click.Context, formatter: click.HelpFormatter, common_flags: Sequence[str]
+    ) -> None:
         self.format_usage(ctx, formatter)
         options = self.option_entries(ctx)
         if (help_option := self.get_help_option(ctx)) and (
             entry := _option_entry(help_option, ctx)
         ):
             options[next(reversed(options))].append(entry)
+        if common_flags:
+            options = _abridge(options, common_flags)
         blocks = [
             *_description_blocks(self.help, formatter.width),
             *_entry_blocks(self.command_entries(ctx), formatter.width),
@@ -101,6 +142,22 @@ def _option_entry(option: click.Option, ctx: click.Context) -> Entry | None:
     repeatable = " You can repeat this option." if option.multiple else ""
     required = " Required." if option.required else ""
     return Entry(term=record[0], text=f"{option.help}{repeatable}{required}")
+
+
+def _abridge(
+    options: Mapping[str, list[Entry]], common_flags: Sequence[str]
+) -> dict[str, list[Entry]]:
+    """Return the common options, and for each heading an entry that names its other flags."""
+    by_flag = {entry.flag: entry for entries in options.values() for entry in entries}
+    others = []
+    for heading, entries in options.items():
+        flags = [entry.flag for entry in entries if entry.flag not in common_flags]
+        if flags:
+            others.append(Entry(heading, " ".join(flags)))
+    return {
+        "Common options": [by_flag[flag] for flag in common_flags],
+        "Other options, which --help-all describes": others,
+    }
 
 
 def _description_blocks(text: str | None, width: int) -> list[str]:

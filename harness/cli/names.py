@@ -85,30 +85,32 @@ def _list_names(names: list[Name], footer: str = "") -> Output:
 
 
 @command(NamesResult)
-def plans(_: Invocation) -> Output:
-    """List the built-in plans and their steps.
+@click.argument("name", required=False, type=click.Choice(list(PLANS)), metavar="[NAME]")
+def plans(_: Invocation, name: str | None) -> Output:
+    """List the built-in plans, or the steps of one.
 
     A plan describes the whole initialization of one release of NCCL, NCCLX or PyTorch. You can give
     these names to the option --plan of other commands.
 
         emucoll plans
+        emucoll plans nccl-2.27.7
 
     For details, see docs/topics/plans.md.
     """
     entries = [
         Name(name=plan.name, text=plan.text, does=_describe_steps(plan)) for plan in PLANS.values()
     ]
-    blocks = []
     for entry in entries:
-        blocks.append(f"{entry.name}\n  {entry.text}\n")
-        blocks += [f"    {step}\n" for step in entry.does]
-    blocks.append(
-        "\n"
+        if entry.name == name:
+            steps = "".join(f"    {step}\n" for step in entry.does)
+            return Output(NamesResult(ok=True, names=[entry]), f"{name}\n  {entry.text}\n{steps}")
+    footer = (
+        "\nTo see the steps of a plan, run `emucoll plans NAME`.\n"
         f"Append {MULTIROOT} to a plan with the formation nccl-root to get one root per 128 ranks, "
         "or as many as --roots says.\n"
         "A release without a plan of its own uses the plan of the nearest earlier release.\n"
     )
-    return Output(NamesResult(ok=True, names=entries), "".join(blocks))
+    return _list_names(entries, footer)
 
 
 def _describe_steps(plan: Plan) -> list[str]:

@@ -30,15 +30,21 @@ _OPTIONS = {
         Option("--warmup W", "First do W runs that are not counted. Default: 0.", COUNT, default=0),
     ],
 }
+_COMMON_FLAGS = (
+    *("-np", "--script", "--until", "--program", "--library", "--plan"),
+    *("--world", "--cluster", "--out", "--json", "-v"),
+)
 
 
-@command(RunResult, common_groups_first(_OPTIONS), spec_type=Spec, with_quiet=True)
+@command(
+    RunResult, common_groups_first(_OPTIONS), spec_type=Spec, with_quiet=True, common=_COMMON_FLAGS
+)
 def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Output:
     """Run an initialization on many ranks, and measure it.
 
     By default, the ranks form a ring over real sockets on this machine, run an AllGather, and
     verify every byte. You can instead run the whole initialization of a release with --plan, your
-    own Python code with --program, or a real NCCL with --library.
+    torchrun script with --script, a Python function with --program, or a real NCCL with --library.
 
         # Emulate the initialization of NCCL 2.27.7.
         emucoll run -np 256 --plan nccl-2.27.7
@@ -46,7 +52,8 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
         emucoll run -np 4096 --world virtual --cluster h100-roce-16k
 
     The exit code is 1 if a rank received wrong data or raised an exception. It is 2 if the run does
-    not fit this machine. It is 3 if the deadline passed or one of emucoll's processes was lost.
+    not fit this machine. It is 3 if the deadline passed or one of emucoll's processes was lost. It
+    is 4 if emucoll cannot decide whether your code is correct.
 
     For a guide, see docs/guides/first-steps.md.
     """

@@ -5,6 +5,8 @@ The lines come just before the verdict. A command that fails before it has a rep
 stderr.
 """
 
+from emucoll.errors import ErrorCode
+from emucoll.harness.exit_codes import UNDECIDED
 from emucoll.harness.formatting import pluralize, printable
 from emucoll.harness.reflow import Reflowable
 from emucoll.harness.report.model import Block, Indented, Labelled, Line, Table, Text
@@ -17,6 +19,23 @@ _MAX_WAITING_SHOWN = 20
 """The number of waiting ranks that are listed. The JSON lists all of them."""
 _MAX_LABEL_WIDTH = len("  evidence: ")
 """The room that is left for the longest label."""
+_UNDECIDED_CODES = (
+    ErrorCode.TOO_NOISY,
+    ErrorCode.NOTHING_TO_COMPARE,
+    ErrorCode.NO_EVIDENCE,
+    ErrorCode.NO_BOTTLENECK,
+    ErrorCode.UNTIL_NOT_REACHED,
+    ErrorCode.UNDECIDED,
+)
+
+
+def failure_label(result: Document) -> str:
+    """Return the heading of a result that is not ok. An undecided one must not blame the user."""
+    if isinstance(result, RunResult):  # no other document stores its exit code
+        is_undecided = result.exit_code == UNDECIDED
+    else:
+        is_undecided = result.error is not None and result.error.code in _UNDECIDED_CODES
+    return "UNCLEAR" if is_undecided else "FAILED"
 
 
 def render_failure(result: Document) -> Reflowable:
@@ -41,13 +60,13 @@ def failure_lines(result: Document, prefix: str = "# ") -> list[Block]:
     wrong_blocks = _wrong_block_lines(result) if isinstance(result, RunResult) else []
     lines: list[Block] = [Line(line, prefix) for line in wrong_blocks]
     if (error := result.error) is not None:
-        lines += _labelled_lines(prefix, "FAILED: ", error.what)
+        lines += _labelled_lines(prefix, f"{failure_label(result)}: ", error.what)
         for label, text in _details(result, error).items():
             lines += _labelled_lines(prefix, f"  {label}: ", text)
         lines += [Line(f"  {line}", prefix) for line in error.traceback]
         lines += [Line(line, prefix) for line in _waiting_lines(error.waiting)]
     elif not result.ok:
-        lines.append(Line("FAILED", prefix))
+        lines.append(Line(failure_label(result), prefix))
     return lines
 
 
@@ -125,7 +144,7 @@ def failure_blocks(result: Document) -> list[Block]:
     """
     error = result.error
     if error is None:
-        return [] if result.ok else [Text("FAILED", look="bad")]
+        return [] if result.ok else [Text(failure_label(result), look="bad")]
     details = [
         # Several lines are the output of a program, whose indentation matters.
         Labelled(label, [Text(text, "code" if "\n" in text else "plain")])
@@ -135,7 +154,7 @@ def failure_blocks(result: Document) -> list[Block]:
     wrong_rows = [(wrong.rank, wrong.block, wrong.what) for wrong in wrong_blocks]
     wrong_caption = "Wrong blocks, sorted by their distance from the sender"
     return [
-        Labelled("FAILED", [Text(error.what, look="bad")]),
+        Labelled(failure_label(result), [Text(error.what, look="bad")]),
         *details,
         Text("\n".join(error.traceback), look="lines") if error.traceback else None,
         None if error.stacks is None else Text(render_stacks(error.stacks), look="lines"),

@@ -4,6 +4,7 @@ import re
 
 from emucoll.harness.formatting import as_sentence, one_line, printable_lines
 from emucoll.harness.report.common import COMMAND_PATTERN, urgent_statements, warning_notes
+from emucoll.harness.report.failure import failure_label
 from emucoll.harness.report.model import (
     Block,
     Chart,
@@ -50,7 +51,8 @@ def escape_markdown(text: str) -> str:
 def render_markdown(report: Report) -> str:
     """Return the report as a comment for a pull request, which begins with the verdict."""
     error = None if report.explains_error else report.result.error
-    headline, *statements = [*_error_statements(error), *report.verdict]
+    failure = _error_statements(failure_label(report.result), error)
+    headline, *statements = [*failure, *report.verdict]
     mark, label = _MARKS.get(headline.label, ""), escape_markdown(headline.label)
     paragraphs = [
         *map(_list_item, urgent_statements(report.result)),
@@ -65,10 +67,10 @@ def render_markdown(report: Report) -> str:
     return "\n\n".join(filter(None, paragraphs)) + "\n"
 
 
-def _error_statements(error: RunError | None) -> list[Statement]:
+def _error_statements(heading: str, error: RunError | None) -> list[Statement]:
     if error is None:
         return []
-    details = {"FAILED": error.what, "cause": error.cause, "next": error.next}
+    details = {heading: error.what, "cause": error.cause, "next": error.next}
     return [Statement(label, as_sentence(text)) for label, text in details.items() if text]
 
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from emucoll.harness.formatting import as_sentence, pluralize, printable
 from emucoll.harness.reflow import DEFAULT_COLUMNS, Reflowable, fit_command
 from emucoll.harness.report.common import urgent_statements, warning_notes
-from emucoll.harness.report.failure import failure_lines, render_stacks
+from emucoll.harness.report.failure import failure_label, failure_lines, render_stacks
 from emucoll.harness.report.model import (
     Block,
     Indented,
@@ -104,7 +104,8 @@ def _lay_out_verdict(
         # their first line off the screen. In both cases the verdict repeats the failure.
         is_long = failure is not None and (failure.traceback or failure.stacks or failure.waiting)
         if failure is not None and (is_long or (width is None and statements)):
-            statements = [Statement("FAILED", as_sentence(failure.what)), *statements]
+            label = failure_label(report.result)
+            statements = [Statement(label, as_sentence(failure.what)), *statements]
         lines += [prefix.rstrip()] if statements else []
     urgent = _statement_lines(urgent_statements(report.result), width, prefix)
     lines = [*urgent, *lines, *_statement_lines(statements, width, prefix)]

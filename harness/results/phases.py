@@ -24,7 +24,7 @@ def left_out_phases(phases: Collection[str]) -> list[str]:
     return [name for name in NCCL_INIT_PHASES if name not in phases]
 
 
-def largest_phase(result: RunResult) -> Phase | None:
+def largest_phase(result: RunResult, ignored: Collection[str] = ()) -> Phase | None:
     """Return the phase with the most self time, with `mean_s` set to that time: its mean less those
     of the phases within it. emucoll's own barrier does not count, because no real job has it.
     """
@@ -37,7 +37,7 @@ def largest_phase(result: RunResult) -> Phase | None:
     candidates = [
         replace(phase, mean_s=self_s[phase.name])
         for phase in result.phases
-        if phase.name not in EMUCOLL_ONLY_PHASES
+        if phase.name not in (*EMUCOLL_ONLY_PHASES, *ignored)
         and (phase.within is None or phase.within in self_s)
     ]
     return max(candidates, key=lambda phase: self_s[phase.name], default=None)

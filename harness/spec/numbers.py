@@ -292,14 +292,18 @@ def reject_duplicates(text: str, values: Iterable[str | int | float]) -> None:
 
 
 def remark_on_number(text: str) -> str | None:
-    """Return a warning that says how an ambiguous number was understood: the K of `96K` could mean
-    1,000, and the comma of `98,304` could separate two numbers. Return None for any other text.
+    """Return a warning that says how an ambiguous number was understood: the K of `100K` could
+    mean 1,000, and the comma of `98,304` could separate two numbers. Return None for any other
+    text.
     """
     quantities = parse_quantities(text)
     # K, M, G and T are powers of 1,024.
     if len(quantities) == 1 and (unit := quantities[0].unit.upper()) in MULTIPLES:
         value = quantities[0].number * MULTIPLES[unit]
         if abs(value) >= _LARGEST_READABLE_NUMBER:
+            return None
+        # Who writes 16K or 96K means the round size of a job, and not 16,000 or 96,000.
+        if value.denominator == 1 and _is_round(value.numerator):
             return None
         return (
             f"{text.strip()} is read as {float(value):,.15g}, because {unit} is "
@@ -334,9 +338,9 @@ def remark_on_numbers(text: str, expects_large: bool = False) -> str | None:
     return remark_on_list(text) or next(part_remarks, None)
 
 
-def remark_on_list(text: str) -> str | None:
+def remark_on_list(text: str, largest: int = _LARGEST_LIKELY_COUNT) -> str | None:
     """Return a warning that says how a list was understood if one of its commas may separate
-    thousands, as in `98,304`; otherwise None.
+    thousands, as in `98,304`; otherwise None. No number above `largest` can have been meant.
     """
     for match in _NUMBER_WITH_COMMAS.finditer(normalize_text(text)):
         joined = match[0].replace(",", "")
@@ -348,7 +352,7 @@ def remark_on_list(text: str) -> str | None:
         # of ranks often are, or if the one number would be implausibly large.
         is_surely_list = all(int(number).bit_count() == 1 for number in numbers)
         is_surely_list |= _is_within_sorted_list(text, len(numbers))
-        if int(joined) <= _LARGEST_LIKELY_COUNT and not is_surely_list:
+        if int(joined) <= largest and not is_surely_list:
             several = f"{', '.join(numbers[:-1])} and {numbers[-1]}"
             return (
                 f"{match[0]} is read as {len(numbers)} numbers, {several}. If you meant {joined}, "

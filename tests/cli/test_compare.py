@@ -137,7 +137,7 @@ def test_logs_of_another_size_are_reported(run: Path, tmp_path: Path) -> None:
     assert ended.document["communicators"][0]["nranks"] == 48
     text = in_process("compare", run, logs)
     assert text.exit_code == 4
-    assert text.err.startswith("FAILED: the run has 8 ranks")
+    assert text.err.startswith("UNCLEAR: the run has 8 ranks")
     assert b"48 ranks" in text.out
 
 

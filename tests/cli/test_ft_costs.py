@@ -63,7 +63,8 @@ def test_a_toy_job_does_not_replace_the_restart_of_a_real_one(tmp_path: Path) ->
     assert point["without_isolation"]["ett"] == plain["ett"]
     assert point["ett"] > plain["ett"]
     assert re.search(
-        r"isolation.stall is \S+ s instead of 180 s", measured.warnings["recovery-replaces"]
+        r"stalls the other replicas for \S+ s instead of 180 s",
+        measured.warnings["recovery-replaces"],
     )
 
 

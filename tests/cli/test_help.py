@@ -75,7 +75,7 @@ def test_the_shell_completes_commands_with_whole_summaries_and_rare_options() ->
 
 @every_command
 def test_the_help_fits_80_columns_and_breaks_no_word(context: click.Context) -> None:
-    shown = context.get_help()
+    shown = context.command.full_help(context)
     assert max(map(len, shown.splitlines())) <= 80
     texts = [context.command.help, *(o.help for o in options_of(context) if not o.hidden)]
     for text in texts:
@@ -86,7 +86,9 @@ def test_the_help_fits_80_columns_and_breaks_no_word(context: click.Context) -> 
 @every_command
 def test_each_option_is_listed_once(context: click.Context) -> None:
     terms = re.findall(
-        r"^  (-.*?)(?:  |$)", "\n".join(sections_of(context.get_help()).values()), re.M
+        r"^  (-.*?)(?:  |$)",
+        "\n".join(sections_of(context.command.full_help(context)).values()),
+        re.M,
     )
     listed = Counter(word.rstrip(",") for term in terms for word in term.split() if word[0] == "-")
     visible = [option for option in options_of(context) if not option.hidden]
@@ -97,7 +99,7 @@ def test_each_option_is_listed_once(context: click.Context) -> None:
 @pytest.mark.parametrize("name", ["run", "doctor", "sweep", "project", "profile", "ett", "ft run"])
 def test_common_options_come_first_and_rare_ones_last(name: str) -> None:
     context = CONTEXTS[f"emucoll {name}"]
-    sections = sections_of(context.get_help())
+    sections = sections_of(context.command.full_help(context))
     assert list(sections)[-1] == RARE
     assert "--seed S" in sections[RARE]
     size = "--replicas" if name == "ft run" else "--nranks"
@@ -157,3 +159,14 @@ def test_every_command_with_a_report_accepts_quiet_and_verbose() -> None:
     for name in (*names, "ft run", "ft fuzz", "ft torchft"):
         assert in_process(*name.split(), "--quiet", "-v", "--verbose", "--help").exit_code == 0
     assert in_process("plans", "-v", "--quiet").out == in_process("plans").out
+
+
+def test_the_help_of_run_fits_two_screens_and_names_every_option() -> None:
+    context = CONTEXTS["emucoll run"]
+    shown = context.get_help()
+    assert len(shown.splitlines()) <= 2 * 40 and max(map(len, shown.splitlines())) <= 80
+    flags = {option.opts[0] for option in options_of(context) if not option.hidden}
+    assert flags <= set(shown.replace(",", " ").split())
+    assert "--script FILE" in shown and "--seed S" not in shown
+    full = in_process("run", "--help-all")
+    assert full.exit_code == 0 and b"--seed S" in full.out

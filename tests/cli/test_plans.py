@@ -164,7 +164,11 @@ def test_plans_are_listed() -> None:
     assert document["schema"] == "emucoll.names/1"
     names = {name["name"]: name["does"] for name in document["names"]}
     assert {"nccl-2.27.7", "ncclx", "pytorch"} <= names.keys()
-    assert all(f"    {line}\n" in shown for does in names.values() for line in does)
+    assert [line.split()[0] for line in shown.partition("\n\n")[0].splitlines()] == list(names)
+    for name, does in names.items():
+        steps = in_process("plans", name).out.decode()
+        assert does and all(f"    {line}\n" in steps for line in does)
+    assert in_process("plans", "nothing").exit_code == 2
 
 
 def test_doctor_counts_a_plan() -> None:

@@ -69,7 +69,7 @@ def test_project_returns_what_the_command_prints(tmp_path: Path) -> None:
     ("options", "message"),
     [
         ({"np": None}, "np is missing"),
-        ({"cluster": None}, "cluster is missing"),
+        ({"cluster": "nowhere"}, "nowhere"),
         ({"plan": None}, "--plan is missing"),
         ({"np": []}, "-np"),
         ({"draws": "many"}, "--draws"),

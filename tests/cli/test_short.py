@@ -31,6 +31,7 @@ def test_the_first_run_has_no_warning_and_no_process_ids(nranks: int) -> None:
     assert list(answer) == ["OK", "ran", "time", "longest", "note", "more"]
     assert f"{nranks * (nranks - 1):,} blocks" in answer["OK"] and "(measured)" in answer["time"]
     assert "this machine's CPUs" in answer["note"] and "--allgather ring" in answer["note"]
+    assert len(screen.text.strip().splitlines()) <= 8
 
 
 def test_the_verdict_says_that_only_some_steps_ran(emucoll: Commands) -> None:

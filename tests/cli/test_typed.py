@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.in_process import in_process
+from emucoll.harness.cli import decorator
+from tests.cli.in_process import in_process, refusal
 
 PROJECT = ("project", "--plan", "ncclx", "--cluster", "ethernet-64", "--draws", 0)
 
@@ -22,12 +23,42 @@ def test_an_ambiguous_comma_is_reported_with_both_readings(tmp_path: Path) -> No
 
 
 def test_the_reading_of_an_ambiguous_number_is_saved(tmp_path: Path) -> None:
-    flags = ("-n", "16K", "--restart", "5m", "--out", tmp_path, "--json")
+    flags = ("-n", "100K", "--restart", "5m", "--out", tmp_path, "--json")
     ended = in_process("ett", *flags)
-    assert ended.document["spec"]["n"] == [16_384]
+    assert ended.document["spec"]["n"] == [102_400]
     assert ended.document["spec"]["restart_s"] == 300
-    assert ended.warnings["reading"] == "-n 16K is read as 16,384, because K is 1,024."
+    assert ended.warnings["reading"] == "-n 100K is read as 102,400, because K is 1,024."
     assert json.loads((tmp_path / "result.json").read_bytes()) == ended.document
+
+
+@pytest.mark.parametrize(("size", "count"), [("96K", 0), ("100K", 1)])
+def test_one_screen_shows_a_reading_at_most_once(
+    size: str, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(decorator, "_share_one_file", lambda: True)
+    ended = in_process("ett", "-n", size)
+    assert (ended.err + ended.out.decode()).count("is read as") == count
+
+
+@pytest.mark.parametrize(("nranks", "warns"), [(512, False), (300_511, False), (300_512, True)])
+def test_a_list_of_ranks_is_ambiguous_only_if_the_job_has_the_joined_rank(
+    nranks: int, warns: bool
+) -> None:
+    ended = in_process("run", "--real-ranks", "300,511", "-np", nranks)
+    assert ("If you meant 300511" in ended.err) == warns
+
+
+@pytest.mark.parametrize("mode", ["one", "bootstrap"])
+def test_a_mode_that_scripts_lack_asks_only_for_a_library(mode: str) -> None:
+    advice = refusal("run", "-np", 64, "--real", mode)
+    assert "needs --library" in advice and "--script" not in advice
+
+
+def test_the_cluster_has_a_default_which_the_verdict_names() -> None:
+    run = in_process("doctor", "-np", 8, "--world", "virtual", "--json")
+    assert run.document["spec"]["cluster"] == "h100-roce-98k"
+    projected = in_process("project", "-np", 8, "--plan", "ncclx", "--draws", 0)
+    assert "h100-roce-98k" in projected.out.decode().rpartition("# assumes")[2]
 
 
 def test_commas_separate_thousands_in_a_single_number() -> None:
@@ -65,7 +96,7 @@ def test_a_name_that_is_too_long_is_refused(words: tuple[object, ...]) -> None:
 
 def test_help_of_a_sweep_has_what_applies_to_many_runs() -> None:
     shown = in_process("sweep", "--help").out.decode()
-    assert "--external-ranks" in in_process("run", "--help").out.decode()
+    assert "--external-ranks" in in_process("run", "--help-all").out.decode()
     assert "--external-ranks" not in shown
     assert "--unique-id" not in shown
     assert "Keep all runs in this directory" in shown

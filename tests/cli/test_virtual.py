@@ -137,10 +137,8 @@ def test_a_large_allgather_is_vectorized_with_a_warning() -> None:
     assert document["work"]["ranks"]["messages"] > 2 * 3 * 2048 * 2047
 
 
-def test_too_small_a_cluster_and_none() -> None:
+def test_too_small_a_cluster_and_an_unknown_one() -> None:
     assert "8 hosts × 8 GPUs = 64 GPUs" in refusal("run", "-np", 65, *VIRTUAL[:-1])
-    missing = refusal("run", "-np", 4, "--world", "virtual")
-    assert "or one of ethernet-64, h100-roce-16k, h100-roce-98k" in missing
     assert "did you mean 'ethernet-64'?" in refusal(
         "run", "-np", 4, "--world", "virtual", "--cluster", "ethernet"
     )

@@ -329,10 +329,14 @@ def _describe_replacements(inputs: Inputs) -> RunWarning:
     """Return the warning that lists which inputs a measured job has replaced, and which not."""
     assumed, directory = inputs.profile_values, inputs.spec.recovery
     measured = {entry.name: entry.value for entry in inputs.recorded if entry.origin == "measured"}
+    clauses = {
+        "isolation.stall": "a failure stalls the other replicas for {:.4g} s instead of {:.4g} s",
+        "replicas": "there are {:,.0f} replicas instead of {:,.0f}",
+    }
     changes = [
-        f"{name} is {measured[name]:.4g}{unit} instead of {assumed[name].value:.4g}{unit}"
-        for name, unit in (("isolation.stall", " s"), ("replicas", ""))
-        if name in measured and name in assumed
+        clause.format(measured[name], assumed[name].value)
+        for name, clause in clauses.items()
+        if name in measured and name in assumed and measured[name] != assumed[name].value
     ]
     # The restart time comes from the measured job only if no option and no profile gives one.
     if "recovery.restart" in measured:

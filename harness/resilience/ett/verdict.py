@@ -177,7 +177,7 @@ def _describe_break_even(point: EttPoint, restart: Input) -> str:
     if point.break_even_restart_s is None:
         return f"{text} Fault tolerance does not break even at any restart time."
     if point.break_even_restart_s == 0:
-        return f"{text} It breaks even at a restart time of 0 s, and gains with any longer one."
+        return f"{text} Fault tolerance pays off even if a restart takes no time."
     break_even = format_duration(point.break_even_restart_s)
     return f"{text} Fault tolerance breaks even at a restart time of {break_even}."
 

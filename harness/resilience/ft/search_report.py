@@ -55,7 +55,7 @@ def _verdict(result: FuzzResult, name: str) -> Statement:
         text = f"The search was interrupted after {schedules}, of which {result.violated} failed."
         return Statement("STOPPED", text, is_failure=True)
     if not result.violations:
-        return Statement("UNDECIDED", as_sentence(result.error.what), is_failure=True)
+        return Statement("UNCLEAR", as_sentence(result.error.what), is_failure=True)
     ways = "one way" if len(result.violations) == 1 else f"{len(result.violations)} ways"
     text = f"{result.error.what}, in {ways}. Each command above replays one of them."
     return Statement("FAILED", text, is_failure=True)

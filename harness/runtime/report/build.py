@@ -37,5 +37,6 @@ def build_report(
         return report
     saved = f"For an HTML report, run `emucoll report {shlex.quote(name)}`."
     if history_id is not None:
-        saved = f"To see this result again, run `emucoll show {history_id}`. {saved}"
+        again = f"To see this result again, run `emucoll show {history_id}`."
+        report = replace(report, setup=[report.setup, again])
     return replace(report, saved=reporter.describe_saving(saved))

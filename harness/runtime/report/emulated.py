@@ -19,7 +19,6 @@ from emucoll.harness.runtime.report.tables import (
     repeats_table,
     work_tables,
 )
-from emucoll.harness.runtime.result.warnings import MERGED_BLOCKS_NOTE
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.steps import REST
@@ -168,21 +167,19 @@ class RunReporter:
 
     def highlights(self) -> list[Statement]:
         """Return what stands out in the run."""
-        result, phase = self.result, largest_phase(self.result)
+        # For emulated ranks, `rest` is the time between phases, in which a worker runs its other
+        # ranks. A program also runs its own code then. In a real library, it is a timer of NCCL.
+        is_emulated = self.workload.uses_workers
+        ignored = [REST] if is_emulated and self.workload.forms_ring else []
+        result, phase = self.result, largest_phase(self.result, ignored)
         if phase is None or phase.mean_s is None or not result.mean_total_s:
             return []
         time, share = format_duration(phase.mean_s), f"{phase.mean_s / result.mean_total_s:.0%}"
         text = f"The longest phase was {phase.name}, with {time} or {share} of a rank's time."
-        # A real library has no workers, and there `rest` is the name of one of NCCL's timers.
-        if phase.name == REST and self.workload.uses_workers:
-            text = (
-                f"A rank spent {time} on average outside all phases, which is {share} of its time."
-            )
+        if phase.name == REST and is_emulated:
+            text = f"A rank spent {time}, or {share} of its time, between the program's calls."
         elif any(part.within == phase.name for part in result.phases):
             text += " That does not include the phases within it."
-        for other in result.phases:
-            if other.name in EMUCOLL_ONLY_PHASES and (other.mean_s or 0.0) > phase.mean_s:
-                text += f" {other.name} took longer, but is left out because only emucoll has it."
         return [Statement("longest", text)]
 
     def notes(self) -> Iterator[str]:
@@ -192,7 +189,7 @@ class RunReporter:
             if result.saturated or not spec.hop_delay_s:
                 cpus = "their hosts' CPUs" if result.hosts else "this machine's CPUs"
                 same = "" if depends_on_timing(result) else "the same counts but "
-                yield f"The ranks shared {cpus}, so a cluster would have {same}different times."
+                yield f"The ranks shared {cpus}. A cluster has {same}different times."
             if result.charged_s:
                 yield (
                     f"Each rank waited {format_duration(result.charged_s)} in place of a "
@@ -201,7 +198,10 @@ class RunReporter:
         # Earlier AllGathers may only prepare the last one, as that of the addresses does for bruck.
         last = result.allgathers[-1:]
         if spec.nranks > 2 and any(gather.flow == "cut-through" for gather in last):
-            yield f"{MERGED_BLOCKS_NOTE} To send the blocks one by one, use --allgather ring."
+            yield (
+                "Unlike NCCL, this AllGather merges blocks. To send them one by one, use "
+                "--allgather ring."
+            )
 
     def describe_limits(self) -> str | None:
         """Return what the run cannot show, beyond its `notes`."""
@@ -223,6 +223,9 @@ class RunReporter:
             why = "The run ended before the ranks reported their phases."
             return Missing.after_failure("time", why, command)
         blocks = [self.time_table(), self._formation_rate(), repeats_table(self.repeated_times())]
+        for phase in self.result.phases:
+            if phase.name in EMUCOLL_ONLY_PHASES:
+                blocks.append(f"Only emucoll has {phase.name}, so it never counts as the longest.")
         return Section("time", "Time by phase", blocks)
 
     def time_table(self) -> Block:

@@ -24,6 +24,7 @@ from emucoll.harness.results.script import (
     STORAGE,
     STORE_REQUESTS,
     TURNS,
+    Answer,
     ScriptLine,
     ScriptResult,
     ScriptSteps,
@@ -34,6 +35,11 @@ from emucoll.harness.runtime.report.script_storage import describe_storage, stor
 
 _NOTICEABLE_S = 0.05
 _MAX_ROWS, _MAX_BRANCHES = 200, 3
+_ANSWERS: dict[Answer, str] = {
+    "exact": "exact",
+    "fitted": "fitted to the real ranks",
+    "guessed": "guessed",
+}
 _PHASES = {
     SCRIPT_CPU: "the script's own CPU time",
     PAUSES: "sleeping, or waiting for child processes",
@@ -115,10 +121,14 @@ class ScriptReporter(RunReporter):
         if self.spec.real == "all":
             return f"{text}. The real gloo carried its collectives."
         answers = Counter(call.answer for call in script.calls)
-        counts = [
-            f"{answers[name]} {name}" for name in ("exact", "fitted", "guessed") if answers[name]
+        parts = [
+            f"{how} at {pluralize(answers[answer], 'line')}"
+            for answer, how in _ANSWERS.items()
+            if answers[answer]
         ]
-        return f"{text}." + (f" Its answers by line were {join_words(counts)}." if counts else "")
+        if not parts:
+            return f"{text}."
+        return f"{text}. The results of its collectives were {join_words(parts)}."
 
     def describe_time(self, total_s: float) -> str:
         text = f"On the cluster {self.spec.cluster}, this would take {format_duration(total_s)}."

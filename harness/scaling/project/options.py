@@ -10,6 +10,7 @@ from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.layouts import parse_grouping
+from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.options.keywords import parse_keywords
 from emucoll.harness.spec.options.option import (
     COUNT,
@@ -38,8 +39,7 @@ PROJECT_OPTIONS: OptionGroups = {
         Option(
             "--cluster NAME|FILE",
             "Cluster that the job runs on. Give a name from `emucoll clusters`, or your own "
-            "cluster file.",
-            required=True,
+            f"cluster file. Default: `{DEFAULT_CLUSTER}`.",
         ),
         Option(
             "--plan P,…",
@@ -125,8 +125,6 @@ def parse_project_spec(values: Mapping[str, object]) -> ProjectSpec:
     options = parse_keywords(PROJECT_OPTIONS, values)
     if "n" not in options:
         raise UsageError("np is missing: expected numbers of ranks, such as np=[8192, 98304]")
-    if "cluster" not in options:
-        raise UsageError("cluster is missing: expected a name from `emucoll clusters`, or a file")
     return make_project_spec(options)
 
 

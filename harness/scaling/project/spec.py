@@ -11,6 +11,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
 from emucoll.harness.spec.layouts import Grouping
+from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.plan_file import load_plan
 from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, sequential_hosts
@@ -45,7 +46,7 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The bytes that a rank contributes to these AllGathers. None: as in a run."""
     n: tuple[int, ...]
     """The numbers of ranks, from `-np`."""
-    cluster: str
+    cluster: str = DEFAULT_CLUSTER
     """The name of a modelled cluster, or the path to its file."""
     rank_order: str = "host"
     """How ranks are placed on hosts: `host`, `rack`, `random`, or the path to a file."""

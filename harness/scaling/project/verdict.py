@@ -12,6 +12,7 @@ from emucoll.harness.results.script import SCRIPT_CPU
 from emucoll.harness.runtime.report.script import describe_slowest_line
 from emucoll.harness.scaling.project.command_lines import ett_command
 from emucoll.harness.scaling.project.schema import Advice, Failure, ProjectedPlan, ProjectResult
+from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 
 _MAX_ADVICE = 2
 _MAX_SETTING_CHARACTERS = 160
@@ -205,8 +206,11 @@ def describe_remedy(failure: Failure) -> str:
 
 def _describe_assumptions(result: ProjectResult) -> Statement:
     text = f"On real clusters, the model has missed most published times by {ERROR_ON_CLUSTERS}."
-    if result.assumptions:
-        text = f"The answer assumes: {'; '.join(result.assumptions)}. {text}"
+    assumptions = list(result.assumptions)
+    if result.spec is not None and result.spec.cluster == DEFAULT_CLUSTER:
+        assumptions.append(f"the cluster is {DEFAULT_CLUSTER}")
+    if assumptions:
+        text = f"The answer assumes: {'; '.join(assumptions)}. {text}"
     return Statement("assumes", text)
 
 

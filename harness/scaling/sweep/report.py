@@ -16,7 +16,7 @@ from emucoll.harness.results.storage import SWEEP_CHART_FILE
 from emucoll.harness.scaling.sweep.growth import format_growth
 from emucoll.harness.scaling.sweep.schema import Law, LineLaw, SweepResult
 from emucoll.harness.scaling.sweep.spec import Point, SweepSpec, list_points
-from emucoll.harness.scaling.sweep.verdict import build_verdict, group_repeats
+from emucoll.harness.scaling.sweep.verdict import build_verdict, group_repeats, is_undecided
 from emucoll.harness.scaling.sweep.workloads import SWEEPS, WorkloadSweep, sweep_of
 from emucoll.harness.spec.library import library_names
 
@@ -105,7 +105,8 @@ def _failures_section(runs: Mapping[Point, RunResult]) -> Section | None:
     ]
     rows.sort(key=lambda row: row[0])
     table = Table(("ranks", "run", "failure"), rows, 0, extra_text_columns=("run", "failure"))
-    return Section("fails", "Failed runs", [table]) if rows else None
+    title = "Unfinished runs" if is_undecided(runs.values()) else "Failed runs"
+    return Section("fails", title, [table]) if rows else None
 
 
 def _library_lines(results: Sequence[RunResult]) -> list[Line]:

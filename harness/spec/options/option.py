@@ -1,6 +1,7 @@
 """The declaration of a command-line option, and the types of values that options take."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cache, partial
 from typing import Any, TypeAlias
@@ -12,6 +13,8 @@ from emucoll.errors import UsageError
 from emucoll.harness.spec import numbers, units
 from emucoll.harness.spec.options.remarks import remark
 from emucoll.harness.spec.workload import World
+
+_RANK_LISTS_KEY = f"{__name__}.rank_lists"
 
 
 # ParamType cannot be subscripted before click 8.4.
@@ -25,7 +28,7 @@ class ParsedType(click.ParamType):  # type: ignore[type-arg]
         explain_ambiguity: Callable[[str], str | None] = lambda _: None,
     ) -> None:
         """`explain_ambiguity` returns how `parse` understands a text that could mean several
-        things, such as `96K`, and None for any other text.
+        things, such as `100K`, and None for any other text.
         """
         self.name = name
         self.parse = parse
@@ -50,6 +53,29 @@ class ParsedType(click.ParamType):  # type: ignore[type-arg]
             remark(f"{flag} {explanation}")
 
 
+class _RankListType(ParsedType):
+    """A list of ranks. `300,511` is ambiguous only in a job that has a rank 300511, and -np may
+    come later in the command line, so the warning waits until all of it has been parsed.
+    """
+
+    def warn_if_ambiguous(self, flag: str, text: str) -> None:
+        context = click.get_current_context(silent=True)
+        if context is not None and _RANK_LISTS_KEY in context.meta:
+            context.meta[_RANK_LISTS_KEY][flag] = text
+        else:  # the list comes from a file
+            super().warn_if_ambiguous(flag, text)
+
+    @contextmanager
+    def warning_afterwards(self, context: click.Context) -> Iterator[None]:
+        """Warn of ambiguous lists after the block, which parses a command line."""
+        context.meta[_RANK_LISTS_KEY] = {}
+        yield
+        nranks = context.params.get("nranks")
+        for flag, text in context.meta.pop(_RANK_LISTS_KEY).items():
+            if not isinstance(nranks, int) or numbers.remark_on_list(text, largest=nranks - 1):
+                super().warn_if_ambiguous(flag, text)
+
+
 COUNT = ParsedType("number", numbers.parse_count, numbers.remark_on_number)
 COUNTS = ParsedType("numbers", numbers.parse_counts, numbers.remark_on_numbers)
 JOB_SIZES = ParsedType(
@@ -60,7 +86,7 @@ JOB_SIZES = ParsedType(
 """The ranks of jobs that are only calculated, and so are usually thousands."""
 NUMBER = ParsedType("number", numbers.parse_number, numbers.remark_on_number)
 SHARE = ParsedType("share", numbers.parse_share)
-RANKS = ParsedType("ranks", numbers.parse_ranks, numbers.remark_on_list)
+RANKS = _RankListType("ranks", numbers.parse_ranks, numbers.remark_on_list)
 NAMES = ParsedType("names", numbers.parse_names)
 TIME = ParsedType("time", units.parse_time, numbers.remark_on_thousands)
 TIMES = ParsedType("times", units.parse_times, numbers.remark_on_list)

@@ -12,6 +12,8 @@ import click
 
 from emucoll.harness.reflow import fit_for
 
+READING = "reading"
+"""The code of a remark on how an ambiguous text was read."""
 _REMARKS_KEY = __name__
 """The key under which click's context keeps the remarks of the running command."""
 
@@ -23,10 +25,9 @@ class Remark(NamedTuple):
     text: str
 
 
-def remark(text: str, code: str = "reading") -> None:
+def remark(text: str, code: str = READING) -> None:
     """Print a warning about the running command on stderr, once, and keep it for the command's
-    result. The default `code` is for how an ambiguous text was read. Outside a command, as when
-    called from Python, this does nothing.
+    result. Outside a command, as when called from Python, this does nothing.
     """
     context = click.get_current_context(silent=True)
     if context is None:

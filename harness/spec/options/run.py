@@ -112,9 +112,8 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--cluster NAME|FILE",
-            "Cluster to simulate, which `--world virtual` requires. Give a name from "
-            "`emucoll clusters`, or your own cluster file. With `--script` or `--real bootstrap`, "
-            f"the default is `{DEFAULT_CLUSTER}`.",
+            "Cluster to simulate in virtual time. Give a name from `emucoll clusters`, or your own "
+            f"cluster file. Default: `{DEFAULT_CLUSTER}`.",
             only_in="virtual",
         ),
         Option(
@@ -580,7 +579,9 @@ def complete_spec(given: Mapping[str, Any]) -> Spec:
     refuse_unsupported(workload, fields)
     workload.fill_in(fields)
     if "loopback" not in workload.worlds:
-        fields |= {"world": "virtual", "cluster": fields["cluster"] or DEFAULT_CLUSTER}
+        fields |= {"world": "virtual", "cluster": fields["cluster"] or None}
+    if fields["world"] == "virtual" and fields["cluster"] is None:
+        fields["cluster"] = DEFAULT_CLUSTER
     # The default timeout grows with the ranks: with many on few cores, one can be silent for long.
     if fields["handshake_s"] is None:
         extra_s = HANDSHAKE_S_PER_RANK * max(0, fields["nranks"])  # nranks is not checked yet
@@ -614,6 +615,8 @@ def refuse_unsupported(workload: type[Workload], fields: Mapping[str, Any]) -> N
         value = fields.get(option.name)
         is_given = value is not None and value != _NOT_GIVEN.get(option.name)
         if is_given and (reason := workload.refusal(option.name)) is not None:
+            if option.name == "real" and value != "all":  # a script has no other mode
+                reason = f"--real {value} runs a build of NCCL, so it needs --library PATH."
             is_switch_off = value is False
             flag = f"--no-{option.flag.removeprefix('--')}" if is_switch_off else option.flag
             raise UsageError(
@@ -630,7 +633,7 @@ def _fill_in_hosts(fields: dict[str, Any]) -> None:
     defaults = {"ranks_per_host": DEFAULTS.ranks_per_host, "nvls": DEFAULTS.nvls}
     if (plan_file := fields.get("plan_file")) is not None:
         defaults["ranks_per_host"] = plan_file.ranks_per_host
-    if fields["world"] == "virtual" and fields["cluster"] is not None:
+    if fields["world"] == "virtual":
         cluster = find_cluster(fields["cluster"], fields["nranks"])
         defaults = {"ranks_per_host": cluster.gpus_per_host, "nvls": cluster.has_nvls}
         defaults |= cluster_defaults(cluster, fields["plan"], fields["nranks"])

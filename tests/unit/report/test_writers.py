@@ -8,6 +8,7 @@ import pytest
 from markdown_it import MarkdownIt
 from msgspec.structs import replace
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import one_line
 from emucoll.harness.reflow import fit
 from emucoll.harness.report.html.page import render_html
@@ -16,6 +17,8 @@ from emucoll.harness.report.model import Line, Report, Section, Statement, Table
 from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning, Waiting
 from emucoll.harness.runtime.report.build import build_report
+from emucoll.harness.scaling.compare.schema import CompareResult
+from emucoll.harness.scaling.profile.schema import ProfileResult
 from tests.unit.report.text.results import failed_run, whole_run
 
 WARNINGS = [
@@ -169,6 +172,29 @@ def test_a_page_has_the_labels_the_code_and_the_warnings_of_the_terminal() -> No
 def test_a_page_begins_with_the_error_and_labels_its_details() -> None:
     labels = re.findall("<dt>(.*?)</dt>", render_html(failed(REPORT)))
     assert labels == ["FAILED", "evidence", "cause", "next", "time"]
+
+
+@pytest.mark.parametrize("write", [render_summary, render_full, render_markdown, render_html])
+@pytest.mark.parametrize(
+    "result",
+    [
+        RunResult(ok=False, exit_code=4, error=FAILURE),
+        ProfileResult(ok=False, error=replace(FAILURE, code=ErrorCode.NO_BOTTLENECK)),
+        CompareResult(ok=False, error=replace(FAILURE, code=ErrorCode.NOTHING_TO_COMPARE)),
+    ],
+)
+def test_an_undecided_result_is_not_headed_failed(
+    write: Callable[[Report], str], result: RunResult | ProfileResult | CompareResult
+) -> None:
+    shown = write(replace(failed(REPORT), result=result)).rpartition("</style>")[2]
+    assert "UNCLEAR" in shown and "FAILED" not in shown
+
+
+def test_the_time_between_phases_is_not_the_longest_phase() -> None:
+    result = whole_run()
+    phase = replace(result.phases[0], name="bootstrap", within=None, mean_s=1.0)
+    result.phases = [phase, replace(phase, name="rest", mean_s=9.0)]
+    assert "The longest phase was bootstrap, with 1 s" in render_summary(build_report(result))
 
 
 def test_a_terminal_only_counts_routine_warnings() -> None:

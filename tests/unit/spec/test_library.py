@@ -47,7 +47,7 @@ def test_what_a_library_cannot_be_run_with(options: dict[str, Any], reason: str)
 
 
 def test_real_needs_a_library() -> None:
-    with pytest.raises(UsageError, match="It needs --library"):
+    with pytest.raises(UsageError, match="needs --library PATH"):
         api.spec(np=16, real="one")
 
 

@@ -138,7 +138,8 @@ def test_thousands_in_a_list_keep_their_remark(text: str) -> None:
 
 
 def test_an_ambiguous_number_gets_a_remark() -> None:
-    assert remark_on_number("96K") == "96K is read as 98,304, because K is 1,024."
+    assert remark_on_number("100K") == "100K is read as 102,400, because K is 1,024."
     assert remark_on_number("98,304") == "98,304 is read as 98304."
-    assert remark_on_numbers("8,96K") == "96K is read as 98,304, because K is 1,024."
+    assert remark_on_numbers("8, 98K") == "98K is read as 100,352, because K is 1,024."
+    assert remark_on_number("96K") is remark_on_numbers("16K..96K") is None
     assert remark_on_number("98304") is remark_on_number("1e5") is None

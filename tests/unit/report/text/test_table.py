@@ -177,12 +177,12 @@ def test_every_line_but_the_data_is_a_comment_of_100_columns(result: RunResult) 
 def test_the_report_says_where_the_result_is() -> None:
     assert "saved in out/demo. For an HTML report" in words_of(whole_run())
     assert "Add --out DIR to save the result" in words_of(failed_run())
-    in_history = build_report(failed_run(), history_id="1234abcd").saved or ""
+    in_history = render_full(build_report(failed_run(), history_id="1234abcd"))
     assert "`emucoll show 1234abcd`" in in_history and "`emucoll report 1234abcd`" in in_history
 
 
 def test_measured_times_are_not_passed_off_as_a_clusters() -> None:
-    caveat = "a cluster would have the same counts but different times"
+    caveat = "A cluster has the same counts but different times"
     assert caveat in words_of(whole_run())
     assert "kept all CPUs busy" in words_of(whole_run())
     quiet = words_of(msgspec.structs.replace(whole_run(), saturated=False))

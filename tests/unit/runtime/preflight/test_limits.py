@@ -360,6 +360,7 @@ def test_a_limit_that_is_kept_has_no_remedy_and_an_unknown_one_says_so(machine: 
     ("size_bytes", "text"),
     [
         (0, "0 bytes"),
+        (1, "1 byte"),
         (1023, "1,023 bytes"),
         (1536, "1.5 KiB"),
         (37 << 20, "37 MiB"),
