@@ -96,7 +96,6 @@ def test_a_rank_of_16_bits_fails_only_above_65536(run: Runs) -> None:
     assert error["rank"] is not None
 
 
-@pytest.mark.full
 def test_sockets_and_clocks_behave_as_on_linux(run: Runs, tmp_path: Path) -> None:
     program = tmp_path / "probes"
     compile_it = "cc", "-DAS_PROGRAM", "-pthread", SOURCES / "socket_probes.c", "-o", program

@@ -3,11 +3,13 @@
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <poll.h>
 #include <pthread.h>
 #include <stdbool.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <time.h>
 #include <unistd.h>
@@ -178,6 +180,107 @@ static void probe_closing(void) {
   report_end("events after the listener has closed");
 }
 
+/* ---- Options ---- */
+
+static long send_until_error(int fd) {
+  static char block[1 << 16];
+  while (send(fd, block, sizeof block, MSG_NOSIGNAL) > 0) continue;
+  return -1;
+}
+
+static void probe_options(void) {
+  listener = listen_at(&listening_at);
+  struct timeval timeout = {0, 20000}, seen; /* a whole number of the kernel's ticks */
+  setsockopt(listener, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
+  setsockopt(listener, SOL_SOCKET, SO_SNDTIMEO, &timeout, sizeof timeout);
+  setsockopt(listener, SOL_SOCKET, SO_LINGER, &(struct linger){1, 0}, sizeof(struct linger));
+  reconnect();
+  getsockopt(peer, SOL_SOCKET, SO_RCVTIMEO, &seen, &(socklen_t){sizeof seen});
+  say("the inherited timeout", seen.tv_usec);
+  say("recv with it", recv(peer, &byte, 1, 0));
+  say("send with it", send_until_error(peer));
+  reconnect();
+  close(peer);
+  report_end("events after a close with inherited SO_LINGER");
+
+  listener = listen_at(&listening_at);
+  reconnect();
+  say("FIONBIO on", ioctl(own, FIONBIO, &(int){1}));
+  say("recv", recv(own, &byte, 1, 0));
+  say("FIONBIO off", ioctl(own, FIONBIO, &(int){0}));
+  say("O_NONBLOCK", fcntl64(own, F_GETFL) & O_NONBLOCK);
+  int bytes;
+  getsockopt(own, SOL_SOCKET, SO_SNDBUF, &bytes, &(socklen_t){sizeof bytes});
+  say("it has a send buffer", bytes > 0);
+}
+
+/* ---- Shutting down ---- */
+
+enum { ALL_EVENTS = POLLIN | POLLOUT | POLLRDHUP };
+
+static void probe_shutdown(int how) {
+  reconnect();
+  send(peer, "x", 1, 0);
+  events_of(own, POLLIN, LONG_MS);
+  say("direction", how);
+  say("shutdown", shutdown(own, how));
+  say("recv of older data", recv(own, &byte, 1, 0));
+  say("events", events_of(own, ALL_EVENTS, LONG_MS));
+  say("send", send(own, "x", 1, MSG_NOSIGNAL));
+  say("recv", recv(own, &byte, 1, MSG_DONTWAIT));
+  say("the peer's recv", recv(peer, &byte, 1, 0));
+  say("the peer's send", send(peer, "x", 1, MSG_NOSIGNAL));
+  say("the peer's events", events_of(peer, 0, LIMIT_MS));
+  say("recv of newer data", recv(own, &byte, 1, 0));
+  say("the peer's shutdown", shutdown(peer, SHUT_WR));
+  say("events", events_of(own, 0, LIMIT_MS));
+  say("shutdown again", shutdown(own, how));
+}
+
+static void probe_shutdown_without_connection(void) {
+  own = socket(AF_INET, SOCK_STREAM, 0);
+  say("events of a new socket", events_of(own, ALL_EVENTS, LONG_MS));
+  say("shutdown in no direction", shutdown(own, 7));
+  say("shutdown of a new socket", shutdown(own, SHUT_RDWR));
+
+  say("SHUT_WR of a listener", shutdown(listener, SHUT_WR));
+  listen(listener, 0);
+  own = socket(AF_INET, SOCK_STREAM, 0);
+  say("connect", connect(own, (void *)&listening_at, sizeof listening_at));
+  events_of(listener, POLLIN, LONG_MS);
+  int fd = socket(AF_INET, SOCK_STREAM | SOCK_NONBLOCK, 0);
+  say("connect to a full queue", connect(fd, (void *)&listening_at, sizeof listening_at));
+  say("shutdown during the handshake", shutdown(fd, SHUT_RDWR));
+  say("its error", pending_error(fd));
+
+  say("SHUT_RD of a listener", shutdown(listener, SHUT_RD));
+  say("its events", events_of(listener, ALL_EVENTS, LONG_MS));
+  report_end("events of its queued client");
+  own = socket(AF_INET, SOCK_STREAM, 0);
+  say("connect", connect(own, (void *)&listening_at, sizeof listening_at));
+}
+
+/* The calls that this interrupts have the same result if it comes before them. */
+static void *shut_down_soon(void *fd) {
+  usleep(SOON_US);
+  shutdown((long)fd, SHUT_RDWR);
+  return NULL;
+}
+
+#define PROBE_INTERRUPTION(fd, call)                               \
+  reconnect();                                                     \
+  pthread_create(&sender, NULL, shut_down_soon, (void *)(long)fd); \
+  say("shutdown during " #call, call);                             \
+  pthread_join(sender, NULL)
+
+static void probe_interruptions(void) {
+  listener = listen_at(&listening_at);
+  PROBE_INTERRUPTION(own, recv(own, &byte, 1, 0));
+  PROBE_INTERRUPTION(own, events_of(own, POLLIN, LONG_MS));
+  PROBE_INTERRUPTION(own, send_until_error(own));
+  PROBE_INTERRUPTION(listener, accept(listener, NULL, NULL));
+}
+
 void probeSockets(void) {
   listener = listen_at(&listening_at);
   probe_wait("poll_once", poll_once, SOON_US, 500);
@@ -190,6 +293,10 @@ void probeSockets(void) {
   probe_connect();
   probe_refusal();
   probe_closing();
+  probe_options();
+  for (int how = SHUT_RD; how <= SHUT_RDWR; how++) probe_shutdown(how);
+  probe_shutdown_without_connection();
+  probe_interruptions();
 }
 
 #ifdef AS_PROGRAM

@@ -45,7 +45,7 @@ static void request_arrives(void *argument) {
   struct socket *socket = attempt->socket;
   struct socket *listening = listener_at(attempt->host, socket->peer_port);
   nanos answered_at = event_time + attempt->one_way;
-  bool is_abandoned = socket->references == 1;
+  bool is_abandoned = socket->references == 1 || socket->write_shut_at != NEVER;
   progress++;
   if (!listening || is_abandoned) return end_attempt(attempt, answered_at, ECONNREFUSED);
   struct socket *other = queue_connection(listening, answered_at + attempt->one_way);
@@ -83,6 +83,7 @@ int __wrap_connect(int fd, const struct sockaddr_in *address) {
   bool is_new = socket->kind == UNCONNECTED;
   if (!is_new && !socket->is_connecting) return fail(EISCONN);
   if (address->sin_family != AF_INET) return fail(EAFNOSUPPORT);
+  if (is_new && socket->read_shut_at != NEVER) end_unsupported("connect after shutdown");
   if (is_new) begin_attempt(socket, address);
   if (is_new && socket->is_nonblocking) return fail(EINPROGRESS);
   if (!await_writable(socket, !socket->is_nonblocking))

@@ -229,6 +229,8 @@ struct socket {
   nanos room_at;
   /* When the end of the stream arrives, and when a reset does. Zero means that none is due. */
   nanos closed_at, reset_at;
+  /* When this end has called shutdown for each direction, or NEVER. */
+  nanos read_shut_at, write_shut_at;
   nanos established_at, receive_timeout, send_timeout;
   int32_t error; /* what a call returns, once, after the reset */
   int32_t references;

@@ -3,6 +3,7 @@
 
 #include <fcntl.h>
 #include <stdarg.h>
+#include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
 #include <sys/socket.h>
@@ -63,6 +64,7 @@ static struct socket *new_socket(struct process *process, enum socket_kind kind)
   struct socket *socket = unused_sockets ? unused_sockets : __real_malloc(sizeof *socket);
   if (unused_sockets) unused_sockets = socket->next;
   *socket = (struct socket){.process = process, .kind = kind};
+  socket->read_shut_at = socket->write_shut_at = NEVER;
   return socket;
 }
 
@@ -169,6 +171,22 @@ int __wrap_fcntl(int fd, int command, long value) {
   return command == F_GETFL ? O_RDWR | (socket->is_nonblocking ? O_NONBLOCK : 0) : 0;
 }
 
+/* With _FILE_OFFSET_BITS=64, the library calls this instead. */
+int __wrap_fcntl64(int fd, int command, long value) { return __wrap_fcntl(fd, command, value); }
+
+int __real_ioctl(int fd, unsigned long request, void *value);
+
+int __wrap_ioctl(int fd, unsigned long request, void *value) {
+  if (!is_virtual(fd)) return __real_ioctl(fd, request, value);
+  struct socket *socket = socket_of(fd);
+  if (!socket) return -1;
+  if (request == FIONBIO)
+    socket->is_nonblocking = *(int *)value;
+  else if (request != FIOCLEX && request != FIONCLEX)
+    end_unsupported("an ioctl on a socket other than FIONBIO");
+  return 0;
+}
+
 int __wrap_setsockopt(int fd, int level, int option, const void *value) {
   struct socket *socket = socket_of(fd);
   if (!socket || level != SOL_SOCKET) return socket ? 0 : -1;
@@ -186,7 +204,15 @@ int __wrap_getsockopt(int fd, int level, int option, void *value, socklen_t *siz
   struct socket *socket = socket_of(fd);
   if (!socket) return -1;
   __real_memset(value, 0, *size);
-  if (level == SOL_SOCKET && option == SO_ERROR && socket->reset_at <= self->now) {
+  if (level != SOL_SOCKET) return 0;
+  if (option == SO_RCVTIMEO || option == SO_SNDTIMEO) {
+    nanos time = option == SO_RCVTIMEO ? socket->receive_timeout : socket->send_timeout;
+    struct timeval timeout = {time / SECOND, time % SECOND / 1000};
+    memcpy(value, &timeout, smaller(*size, sizeof timeout));
+  }
+  if (option == SO_RCVBUF || option == SO_SNDBUF)
+    memcpy(value, &(int){settings.window_bytes}, smaller(*size, sizeof(int)));
+  if (option == SO_ERROR && socket->reset_at <= self->now) {
     memcpy(value, &socket->error, smaller(*size, sizeof socket->error));
     socket->error = 0;
   }
@@ -277,6 +303,7 @@ struct listener {
 
 static void start_listening(struct socket *socket, int backlog) {
   socket->kind = LISTENER;
+  socket->read_shut_at = NEVER;
   if (!socket->listener) socket->listener = __real_calloc(1, sizeof *socket->listener);
   socket->listener->backlog = smaller((unsigned)backlog, settings.somaxconn);
 }
@@ -312,6 +339,10 @@ struct socket *queue_connection(struct socket *listening, nanos established_at) 
   if (is_full(listener)) return NULL;
   struct socket *socket = new_socket(listening->process, CONNECTED);
   socket->port = listening->port;
+  /* Linux copies the listener's options during the handshake, but not O_NONBLOCK. */
+  socket->receive_timeout = listening->receive_timeout;
+  socket->send_timeout = listening->send_timeout;
+  socket->resets_at_close = listening->resets_at_close;
   socket->established_at = established_at;
   *(listener->first ? &listener->last->next : &listener->first) = socket;
   listener->last = socket;
@@ -348,6 +379,10 @@ int __wrap_accept4(int fd, void *address, socklen_t *size, int flags) {
   if (listening->kind != LISTENER) return fail(EINVAL);
   if (!has_free_descriptor()) return fail(EMFILE);
   if (!await_readable(listening, !listening->is_nonblocking)) return fail(EAGAIN);
+  if (listening->kind != LISTENER) { /* another thread has shut it down */
+    self->now = later(self->now, listening->read_shut_at);
+    return fail(EINVAL);
+  }
   struct socket *socket = take_connection(listening);
   socket->is_nonblocking = flags & SOCK_NONBLOCK;
   if (address) write_address(socket->peer_process, socket->peer_port, address, size);
@@ -385,10 +420,51 @@ static void end_stream(struct socket *socket) {
   wake(peer->reader);
 }
 
+static void stop_listening(struct socket *socket) {
+  for (struct socket *queued = socket->listener->first, *next; queued; queued = next) {
+    next = queued->next;
+    queued->resets_at_close = true;
+    close_socket(queued);
+  }
+  __real_free(socket->listener->accepts);
+  __real_free(socket->listener);
+  socket->listener = NULL;
+  socket->kind = UNCONNECTED;
+}
+
+/* A connection is over after a reset, or once both ends have ended their streams. */
+static bool is_over(const struct socket *socket) {
+  if (socket->reset_at && socket->reset_at <= self->now) return true;
+  return socket->closed_at && later(socket->closed_at, socket->write_shut_at) <= self->now;
+}
+
+static bool is_about_to_run(const struct fiber *fiber) {
+  return fiber && fiber != self && fiber->state == READY;
+}
+
 int __wrap_shutdown(int fd, int how) {
   struct socket *socket = socket_of(fd);
-  if (socket && how != SHUT_RD) end_stream(socket);
-  return socket ? 0 : -1;
+  if (!socket) return -1;
+  if (how != SHUT_RD && how != SHUT_WR && how != SHUT_RDWR) return fail(EINVAL);
+  if (socket->kind == UNCONNECTED || is_over(socket)) return fail(ENOTCONN);
+  if (socket->kind == CONNECTED && !socket->peer_process) { /* this aborts the handshake */
+    how = SHUT_RDWR;
+    socket->room_at = self->now;
+    reset_socket(socket, self->now, ECONNRESET);
+  }
+  if (how != SHUT_WR) {
+    socket->read_shut_at = earlier(socket->read_shut_at, self->now);
+    if (socket->kind == LISTENER) stop_listening(socket);
+  }
+  if (how != SHUT_RD && socket->kind == CONNECTED) {
+    socket->write_shut_at = earlier(socket->write_shut_at, self->now);
+    end_stream(socket);
+  }
+  wake(socket->reader);
+  wake(socket->writer);
+  /* Other threads must return from their calls on the socket before the caller can free it. */
+  if (is_about_to_run(socket->reader) || is_about_to_run(socket->writer)) sleep_until(self->now);
+  return 0;
 }
 
 /* Linux resets a connection that is closed with unread data, or that gets data afterwards. */
@@ -409,15 +485,7 @@ static void disconnect_peer(struct socket *socket) {
 
 void close_socket(struct socket *socket) {
   if (socket->port) unbind(socket);
-  if (socket->listener) {
-    for (struct socket *queued = socket->listener->first, *next; queued; queued = next) {
-      next = queued->next;
-      queued->resets_at_close = true;
-      close_socket(queued);
-    }
-    __real_free(socket->listener->accepts);
-    __real_free(socket->listener);
-  }
+  if (socket->listener) stop_listening(socket);
   if (socket->peer) disconnect_peer(socket);
   discard_unread(socket);
   /* Events may still name a socket of the store. */

@@ -99,10 +99,16 @@ void transmit(struct socket *socket, const char *data, size_t size) {
   process->messages++;
   process->bytes += size;
   struct socket *to = socket->peer;
-  if (RARELY(!to)) return answer_with_reset(socket, process->wire_free_at + socket->latency);
+  nanos arrival = process->wire_free_at + socket->latency;
+  if (RARELY(!to)) return answer_with_reset(socket, arrival);
+  /* Linux still delivers data after SHUT_RD alone. */
+  if (RARELY(to->write_shut_at < arrival && to->read_shut_at < arrival)) {
+    reset_socket(to, arrival, ECONNRESET);
+    return answer_with_reset(socket, arrival);
+  }
 
   struct piece *piece = append_piece(to, footprint(size, storage));
-  *piece = (struct piece){process->wire_free_at + socket->latency, size, storage, process->chain};
+  *piece = (struct piece){arrival, size, storage, process->chain};
   if (storage == INLINE)
     copy((char *)(piece + 1), data, size);
   else
@@ -155,13 +161,17 @@ static size_t room_of(const struct socket *socket) {
 
 /* These return from when a call can go on, or NEVER if that is not known yet. */
 static inline nanos writable_time(const struct socket *socket) {
-  return room_of(socket) ? socket->room_at : NEVER;
+  return earlier(room_of(socket) ? socket->room_at : NEVER, socket->write_shut_at);
+}
+
+static inline nanos end_of_stream_time(const struct socket *socket) {
+  return earlier(socket->closed_at ? socket->closed_at : NEVER, socket->read_shut_at);
 }
 
 static inline nanos readable_time(const struct socket *socket) {
   if (socket->first_chunk) return first_piece(socket)->arrival;
   if (socket->kind == LISTENER) return connection_time(socket);
-  return socket->closed_at ? socket->closed_at : NEVER;
+  return end_of_stream_time(socket);
 }
 
 static inline nanos ready_time(const struct socket *socket, enum wait wait) {
@@ -211,6 +221,10 @@ ssize_t __wrap_send(int fd, const char *data, size_t size, int flags) {
     if (!await_writable(socket, may_wait)) return sent ? (ssize_t)sent : fail(EAGAIN);
     if (RARELY(socket->reset_at) && socket->reset_at <= later(self->now, socket->room_at))
       return sent ? (ssize_t)sent : take_error(socket);
+    if (RARELY(socket->write_shut_at != NEVER)) {
+      self->now = later(self->now, socket->write_shut_at);
+      return sent ? (ssize_t)sent : fail(EPIPE);
+    }
     size_t part = smaller(size - sent, room_of(socket));
     transmit(socket, data + sent, part);
     sent += part;
@@ -225,7 +239,7 @@ ssize_t __wrap_recv(int fd, char *data, size_t size, int flags) {
   bool may_wait = !(flags & MSG_DONTWAIT || socket->is_nonblocking);
   /* A caller that serves several sockets may have more to send. If it got data now only because its
    * peer has happened to run first, those sends would seem to depend on that data. */
-  if (self->has_just_sent && !may_wait && !socket->closed_at) {
+  if (self->has_just_sent && !may_wait && end_of_stream_time(socket) == NEVER) {
     self->has_just_sent = false;
     note_wait(socket, FOR_DATA);
     note_idle_call(&socket->reader, readable_time(socket));
@@ -233,7 +247,7 @@ ssize_t __wrap_recv(int fd, char *data, size_t size, int flags) {
   }
   if (!await_readable(socket, may_wait)) return fail(EAGAIN);
   if (RARELY(!socket->first_chunk)) {
-    self->now = later(self->now, socket->closed_at);
+    self->now = later(self->now, end_of_stream_time(socket));
     return socket->error && socket->error != EPIPE ? take_error(socket) : 0;
   }
   spend(data_time(socket), settings.receive);
@@ -292,13 +306,20 @@ static nanos mark_ready(struct pollfd *polled, nfds_t count) {
     struct socket *socket = socket_of(entry->fd);
     if (!socket) end_unsupported("poll on a descriptor that is not an open socket");
     nanos reset_at = socket->reset_at ? socket->reset_at : NEVER;
+    nanos hung_up_at = later(end_of_stream_time(socket), socket->write_shut_at);
+    short awaited = entry->events;
+    if (socket->kind == UNCONNECTED) { /* it is new, or a listener that was shut down */
+      hung_up_at = socket->read_shut_at == NEVER ? 0 : socket->read_shut_at;
+      awaited &= POLLOUT;
+    }
     const struct {
       short event;
       nanos time;
     } happenings[] = {
-        {entry->events & POLLIN, readable_time(socket)},
-        {entry->events & POLLOUT, writable_time(socket)},
-        {entry->events & POLLRDHUP, socket->closed_at ? socket->closed_at : NEVER},
+        {awaited & POLLIN, readable_time(socket)},
+        {awaited & POLLOUT, writable_time(socket)},
+        {awaited & POLLRDHUP, end_of_stream_time(socket)},
+        {POLLHUP, hung_up_at},
         {POLLHUP | (socket->error ? POLLERR : 0), reset_at},
     };
     for (size_t index = 0; index < sizeof happenings / sizeof *happenings; index++) {
@@ -330,11 +351,14 @@ int __wrap_poll(struct pollfd *polled, nfds_t count, int timeout_ms) {
 
 /* The kernel would reject these sockets, and that would look like a fault of the library. */
 int __wrap_select(void) { end_unsupported("select"); }
+int __wrap_pselect(void) { end_unsupported("pselect"); }
 int __wrap_ppoll(void) { end_unsupported("ppoll"); }
 int __wrap_epoll_ctl(void) { end_unsupported("epoll"); }
 int __wrap_readv(void) { end_unsupported("readv"); }
 int __wrap_sendto(void) { end_unsupported("sendto"); }
 int __wrap_recvfrom(void) { end_unsupported("recvfrom"); }
+int __wrap_sendmmsg(void) { end_unsupported("sendmmsg"); }
+int __wrap_recvmmsg(void) { end_unsupported("recvmmsg"); }
 
 /* With _FORTIFY_SOURCE, the library calls these instead. */
 ssize_t __wrap___recv_chk(int fd, char *data, size_t size, UNUSED size_t capacity, int flags) {
