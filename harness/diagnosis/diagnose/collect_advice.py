@@ -97,7 +97,8 @@ def _nccl_dump_advice(first: Release, last: Release) -> str:
     if last < _NEUTRAL_NAMES:
         size, prefix = old_size, old_prefix
     elif first < _NEUTRAL_NAMES:
-        size, prefix = f"{size} (before PyTorch 2.8: {old_size})", old_prefix
+        size += f" (before PyTorch 2.8: {old_size})"
+        prefix += f" (before PyTorch 2.8: {old_prefix})"
     places = (files for since, until, files in _DEFAULT_FILES if since <= first and last <= until)
     return (
         f"For flight-recorder dumps, set TORCH_NCCL_DUMP_ON_TIMEOUT=1 and {size}. Each host "

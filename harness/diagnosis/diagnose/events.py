@@ -117,6 +117,8 @@ class Event(msgspec.Struct, gc=False, kw_only=True):
     """How many processes the line stands for. Ray prints only one of several equal lines."""
     last_message: SourceLine | None = None
     """For an exit, the last output before the launcher's lines that may tell why."""
+    launcher: str = ""
+    """The launcher, such as `torchrun`, if it had this error itself before it started any rank."""
     is_from_kernel: bool = False
     """True for a line of the kernel's log, which also has other jobs' troubles."""
     is_quoted: bool = False

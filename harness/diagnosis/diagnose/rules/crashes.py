@@ -100,7 +100,10 @@ def _blame_first(failures: list[Event], evidence: Evidence) -> Iterator[Finding]
     # The process that crashed of a signal need not be the one that printed the exception.
     crashed = [event for event in first if event.exit_code and first[0].work]
     is_in_doubt = bool(rivals or is_after_timeout or may_be_victim or crashed)
-    yield from _widen(finding._replace(certain=is_proven and not is_in_doubt), first, evidence)
+    if not finding.ranks and any(event.launcher for event in first):
+        yield _blame_launcher(finding, first, is_in_doubt)
+    else:
+        yield from _widen(finding._replace(certain=is_proven and not is_in_doubt), first, evidence)
     if crashed:
         yield remark(f"The launcher reports for {describe_writers(crashed)}: {crashed[0].what}")
     for events in others[:2]:
@@ -121,6 +124,20 @@ def _blame_first(failures: list[Event], evidence: Evidence) -> Iterator[Finding]
     unranked = (events for events in later if events[0].work and not ranks_of(events))
     if not finding.ranks and len(most := max(unranked, key=len, default=[])) > 1:
         yield remark(f"Another error appears {len(most):,} times ({most[0].what})")
+
+
+def _blame_launcher(finding: Finding, events: list[Event], is_in_doubt: bool) -> Finding:
+    """Return the finding as one against a launcher that could not import its own modules."""
+    name = next(event.launcher for event in events if event.launcher)
+    place = f" on {format_hosts(finding.hosts)}" if finding.hosts else ""
+    return finding._replace(
+        subject=f"the launcher {name}{place}",
+        cause=f"failed in its own imports, before it started any rank: {finding.cause}",
+        cause_is_error=False,
+        evidence=f"The traceback is that of {name} itself",
+        certain=all(event.host for event in events) and not is_in_doubt,
+        is_shared=True,  # so that no other rule supplies a rank
+    )
 
 
 def _are_of_many_attempts(causes: list[list[Event]], evidence: Evidence) -> bool:

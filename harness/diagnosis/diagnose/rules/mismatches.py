@@ -9,6 +9,7 @@ from emucoll.harness.diagnosis.diagnose.evidence import Evidence
 from emucoll.harness.diagnosis.diagnose.findings import Finding, Kind
 from emucoll.harness.diagnosis.diagnose.flight_recorder import DEFAULT_GROUP
 from emucoll.harness.diagnosis.diagnose.rules.wording import (
+    UNKNOWN_PHASE,
     describe_writers,
     finding_from,
     lines_of,
@@ -98,9 +99,14 @@ def find_different_numbers(evidence: Evidence) -> Iterator[Finding]:
         if len(sides) < 2 or not is_one_group:
             continue
         lowest = min(sides, key=lambda side: side[0][1].number or 0)
-        if lowest is not sides[0] or len(lowest) == len(sides[1]):
+        have_other_operations = len({work.operation for _, work in calls} - {""}) > 1
+        if have_other_operations and len(sides) == 2 and len(sides[0]) == len(sides[1]):
+            # Either half may have taken another path through the code.
+            finding = _blame_minority(Kind.OTHER_ORDER, sides, "PyTorch's watchdogs")
+            yield finding._replace(cause="waited in different calls", phase=UNKNOWN_PHASE)
+        elif lowest is not sides[0] or len(lowest) == len(sides[1]):
             finding = _blame_minority(Kind.NEVER_RETURNED, sides, "PyTorch's watchdogs")
-            if len({work.operation for _, work in calls} - {""}) > 1:
+            if have_other_operations:
                 advice = (
                     f"{Kind.OTHER_COLLECTIVE.advice} If they are the same, suspect the hardware. "
                     f"{finding.kind.advice}"

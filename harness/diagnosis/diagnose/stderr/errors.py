@@ -60,6 +60,9 @@ _LIBRARY_FILE = re.compile(
     r"(?:site|dist)-packages|/lib(?:64)?/python\d|/bin/[\w-]+$|/torchinductor_|\.(?:pyx|pxi)$"
 )
 """Matches installed packages and their commands, the standard library, and generated code."""
+_LAUNCHER_COMMAND = re.compile(r"/bin/(?P<name>torchrun|ft_launcher|deepspeed|accelerate)$")
+_LAUNCHER_MAIN = ("main", "wrapper")
+"""The functions that a launcher enters after its imports. `wrapper` is that of `@record`."""
 _GPU_INDEX = re.compile(r"\bGPU (?P<index>\d{1,2})(?:;| has a total capac)")
 """Matches how PyTorch names the GPU whose memory is full."""
 _LOGGER_PREFIX = re.compile(r"^(?:ERROR|CRITICAL) [\d-]+ [\d:]+ \[?[\w./]+:\d+\] ?")
@@ -111,6 +114,9 @@ class _Traceback:
     """The last frame outside PyTorch."""
     own_frame: str = ""
     """The last frame outside all libraries."""
+    last_function: str = ""
+    launcher: str = ""
+    """The launcher that it is of, if that has not got beyond its imports."""
     rank: int | None = None
     """The rank that it is of, if another rank prints it."""
     operation: str = ""
@@ -336,6 +342,11 @@ class ErrorReader:
             elif known is None:
                 place = traceback.own_frame or traceback.call_site
                 event.advice = f"Look at {place} and at the rest of the traceback."
+        if traceback is not None and traceback.launcher:
+            event.launcher = traceback.launcher
+            self._events.has_agents = True  # a task of srun is then the launcher, and no rank
+            if known is None:
+                event.advice = "Check the Python environment in which the launcher runs."
         if event.may_be_handled and known is not None and not prefix:
             # A process that catches an error again and again prints something else in between.
             if not (traceback and traceback.follows_error):
@@ -430,12 +441,23 @@ def _note_frame(traceback: _Traceback, frame: re.Match[str]) -> None:
         traceback.may_be_handled = True  # it was caught before it reached the top of the stack
     traceback.has_frames = True
     file = frame["file"]
+    _note_launcher(traceback, file, frame["function"])
     if "/torch/" not in file and not file.startswith("<"):
         traceback.call_site, traceback.operation = f"{file}:{frame['line']}", ""
         if not _LIBRARY_FILE.search(file):
             traceback.own_frame = traceback.call_site
     elif file.endswith("distributed_c10d.py") and not traceback.operation:
         traceback.operation = frame["function"]
+
+
+def _note_launcher(traceback: _Traceback, file: str, function: str) -> None:
+    if command := _LAUNCHER_COMMAND.search(file):
+        traceback.launcher = command["name"]
+    elif traceback.last_function == "_get_module_details" and file.endswith("/torch/__init__.py"):
+        traceback.launcher = "torchrun"  # as `python -m torch.distributed.run`
+    elif function in _LAUNCHER_MAIN:
+        traceback.launcher = ""
+    traceback.last_function = function
 
 
 def _classify(event: Event, known: Recognized) -> None:
@@ -468,6 +490,7 @@ def _join_chain(first: Event, last: Event) -> Event:
         first.what += f" ({last.what})" if _announces_traceback(first) else ""
         return first
     first.is_confirmed, first.may_be_handled = last.is_confirmed, last.may_be_handled
+    first.launcher = last.launcher
     first.pid, first.host = last.pid or first.pid, last.host or first.host
     if first.kind is EventKind.FAILED and first.recognized is None:
         if last.kind is not EventKind.FAILED:

@@ -30,6 +30,8 @@ def explain_exits(events: list[Event], has_failed: bool) -> None:
     stalled = {event.rank for event in events if event.kind is EventKind.STALLED} - {None}
     errors_by_rank: defaultdict[int | None, list[Event]] = defaultdict(list)
     for event in events:
+        if event.launcher:  # it explains no exit of a rank
+            continue
         if event.kind in _ERROR_KINDS and event.exit_code is None and not event.is_hearsay:
             errors_by_rank[event.rank].append(event)
     # A program that catches its error, as argparse does, exits with a code of its own.
@@ -60,6 +62,21 @@ def explain_exits(events: list[Event], has_failed: bool) -> None:
     _match_anonymous_errors(
         anonymous, sorted(unexplained, key=lambda ended: not ended.is_first_of_host), named
     )
+
+
+def assign_hosts_of_launchers(events: list[Event]) -> None:
+    """Give the launchers' own errors the hosts of the tasks that exit as after an exception, if
+    there is only one way to match them.
+    """
+    causes = {event.cause_key for event in events if event.launcher}
+    if len(causes) != 1:
+        return
+    # Of interleaved tracebacks, only some show that they are a launcher's.
+    errors = [event for event in events if event.cause_key in causes]
+    exits = [event for event in events if event.exit_code == 1 and event.rank is None]
+    if len(errors) == len(exits) and not any(error.host for error in errors):
+        for error, ended in zip(errors, exits, strict=True):
+            error.host = ended.host
 
 
 def _take_as_fatal(errors: list[Event]) -> list[Event]:

@@ -1,5 +1,5 @@
 """Reads how processes ended, from the reports of torchrun, srun, mpirun, jsrun, mp.spawn,
-DeepSpeed, Lightning and the shell.
+DeepSpeed, Lightning, the shell, and the mpiexec of Cray's PALS, which is common under PBS.
 """
 
 import re
@@ -45,6 +45,9 @@ _EXITS = [
         r"(?: signal (?P<signal>\d\d?))?",
         # jsrun. Signal 12 is how LSF announces the time limit to all ranks.
         r"first noticed rank (?P<tasks>\d{1,7})\) terminated with signal (?!12)(?P<signal>\d\d?)",
+        # PALS. A host name with a digit has already been taken as the line's label.
+        r"^(?:(?P<host>[\w.-]+): )?rank (?P<tasks>\d{1,7}) "
+        rf"(?:died from signal (?P<signal>\d\d?)|exited with code (?!0){_CODE})",
         r"Process name: \[(?:\[\d+,\d+\]|[^,\]]+),(?P<tasks>\d{1,7})\]",
         r"process (?P<local_rank>\d{1,3}) terminated with "
         rf"(?:signal (?P<signal_symbol>SIG[A-Z]+)|exit code {_CODE})",
@@ -59,7 +62,7 @@ _EXITS = [
     )
 ]
 _EXIT_WORDS = re.compile(
-    r"exit|srun|MPI_ABORT|RUNNING AT|Process name|terminated with|died with|: line "
+    r"exit|srun|MPI_ABORT|RUNNING AT|Process name|terminated with|died (?:with|from)|: line "
     r"|^[A-Z][a-z ]+(?:\(|$)"
 )
 _FIELD = re.compile(

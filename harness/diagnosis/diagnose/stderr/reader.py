@@ -9,7 +9,7 @@ from emucoll.harness.diagnosis.diagnose.evidence import Evidence
 from emucoll.harness.diagnosis.diagnose.schema import FileKind, SourceLine
 from emucoll.harness.diagnosis.diagnose.stderr.attempts import START_WORDS, Attempts, line_number
 from emucoll.harness.diagnosis.diagnose.stderr.errors import KERNEL_MESSAGE, ErrorReader
-from emucoll.harness.diagnosis.diagnose.stderr.exits import explain_exits
+from emucoll.harness.diagnosis.diagnose.stderr.exits import assign_hosts_of_launchers, explain_exits
 from emucoll.harness.diagnosis.diagnose.stderr.file_events import FileEvents
 from emucoll.harness.diagnosis.diagnose.stderr.interleaved import recount_errors
 from emucoll.harness.diagnosis.diagnose.stderr.launchers import LauncherReader
@@ -144,6 +144,7 @@ class StderrReader:
         notices = [line for line in self._launcher.notices if (line.line or 0) >= start]
         explain_exits(events, has_failed=bool(notices))
         self._events.assign_hosts(start)
+        assign_hosts_of_launchers(events)
         evidence.events += events
         if (termination := self._launcher.step_termination) and (termination.line or 0) >= start:
             evidence.step_termination = termination

@@ -47,6 +47,8 @@ def test_an_unknown_release_gets_both_spellings(lines: list[str]) -> None:
     assert advice_after(*lines) == COLLECT_ADVICE
     assert OLD in COLLECT_ADVICE
     assert NEW in COLLECT_ADVICE
+    assert "TORCH_FR_DUMP_TEMP_FILE" in COLLECT_ADVICE
+    assert "TORCH_NCCL_DEBUG_INFO_TEMP_FILE" in COLLECT_ADVICE
 
 
 @pytest.mark.parametrize(("version", "variables"), [("2.4", [OLD]), ("2.10", [NEW])])

@@ -43,6 +43,7 @@ MESSAGES = {
     "two-jobs-share-a-root": WARN + "Bootstrap Root : mismatch in rank count from procs 4 : 8",
     "rank-twice": WARN + "Bootstrap Root : rank 1 of 4 ranks has already checked in",
     "nccl-versions": WARN + "Mismatched NCCL version detected : rank 1 version 22105",
+    "old-nccl": "ImportError: /x/torch/lib/libtorch_cuda.so: undefined symbol: ncclCommRegister",
     "duplicate-gpu": WARN + "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1a000",
     "device-ordinal": "RuntimeError: CUDA error: invalid device ordinal",
     "no-interface": WARN + "Bootstrap : no socket interface found",

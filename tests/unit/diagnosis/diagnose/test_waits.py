@@ -86,6 +86,22 @@ def test_a_tie_between_calls_blames_nobody(tmp_path: Path) -> None:
     assert (blamed(result), "Compare the code" in result.next) == (("hang", []), True)
 
 
+@pytest.mark.parametrize(("nranks", "expected"), [(2, []), (4, []), (3, [0])])
+def test_an_earlier_and_different_call_is_blamed_only_on_a_minority(
+    nranks: int, expected: list[int], tmp_path: Path
+) -> None:
+    behind = (timeout(rank, 9, "BROADCAST") for rank in range(nranks // 2))
+    status = in_world(
+        0,
+        " failure detected by watchdog at work sequence id: 9 PG status: last enqueued work: 9, "
+        "last completed work: 8",
+    )
+    ahead = (timeout(rank, 14) for rank in range(nranks // 2, nranks))
+    result = diagnose_lines(tmp_path, behind, status, ahead)
+    assert blamed(result) == ("hang", expected)
+    assert ("waited in different calls" in result.summary) == (not expected)
+
+
 def test_all_in_the_first_collective(tmp_path: Path) -> None:
     result = diagnose_lines(tmp_path, (timeout(rank, 1, "ALLGATHER", "1, 2") for rank in (0, 1)))
     assert (blamed(result), "NCCL_P2P_DISABLE" in result.next) == (("hang", []), True)
