@@ -5,6 +5,9 @@ costs that a user would remove together, and its `Blame` is its part of one crit
 `Impact` is the time that it takes at the target, and what the job would save without it. The
 `Breakdown` has all impacts and the job's total time, and the `Estimator` computes it.
 
+A *turn* is the time in which one rank runs, from one wait to the next. A *traced* run records the
+cause of every event, whereas a *sampled* run is only looked at now and then, and can be far larger.
+
 1. `baseline` simulates doubling sizes. That gives the load of each cost, and counts the lines that
    a few ranks execute.
 2. `scale_model` finds out how often each cost recurs along the critical path. It then simulates a

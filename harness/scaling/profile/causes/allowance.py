@@ -152,7 +152,7 @@ class Allowance:
         return 1 - budget_left * work_left
 
     def allows(self, cpu_s: float, status: Status) -> bool:
-        """Return whether the run should go on."""
+        """Record the run's progress, and return whether it should go on."""
         self._cpu_times_s.append(cpu_s)
         self._work_shares.append(self._share_of_work(status))
         left_s = self._request.max_cpu_s - cpu_s
@@ -160,15 +160,25 @@ class Allowance:
             return False
         if status.rss_bytes > self._request.soft_limit_bytes and self._stops_for_memory():
             return False
-        is_line_known = status.turn_s > min(_IDENTIFIED_TURN_S, self._request.long_turn_s)
-        if is_line_known and status.busy:
-            foreseen_s = self._expected.computing_s.get(status.busy[-1], 0.0)
-            if status.turn_s < _ERROR_FACTOR * foreseen_s:
-                return self._allows_computation(foreseen_s, status.turn_s, left_s)
-        if status.turn_s > self._request.long_turn_s:  # a long computation that was not foreseen
+        foreseen_s = self._foreseen_turn_s(status)
+        if foreseen_s is not None:
+            return self._allows_computation(foreseen_s, status.turn_s, left_s)
+        if status.turn_s > self._request.long_turn_s:  # it may never end
             return False
         # Beyond its granted time, a run goes on only if its pace may let it finish.
         return cpu_s <= self._granted_s() or self._time_to_finish_s() < _ERROR_FACTOR * left_s
+
+    def _foreseen_turn_s(self, status: Status) -> float | None:
+        """Return the predicted time of the long computation that a rank is in. Return None if there
+        is none, if the small sizes do not know it, or if it has outlasted their prediction.
+        """
+        # With a small budget, the run would be stopped before its line is certain.
+        min_turn_s = min(_IDENTIFIED_TURN_S, self._request.long_turn_s)
+        if status.turn_s <= min_turn_s or not status.busy:
+            return None
+        running_line = status.busy[-1]
+        foreseen_s = self._expected.computing_s.get(running_line, 0.0)
+        return foreseen_s if status.turn_s < _ERROR_FACTOR * foreseen_s else None
 
     def _stops_for_memory(self) -> bool:
         needed_bytes, max_bytes = self._expected.least_own_bytes, self._request.max_bytes

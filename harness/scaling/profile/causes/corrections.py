@@ -131,9 +131,8 @@ class Corrections:
         if largest_run is not None and len(stack) == 1:
             stack = largest_run.times_at(line)[0].stack
         is_computation = self._computes(largest_run, line)
-        if is_computation:  # the breakdown knows a whole loop by one of its lines
-            line = self.line_standing_for(line)
-        projected = _largest_impact_at(breakdown.impacts, line, is_computation)
+        known_as = self.line_standing_for(line) if is_computation else line
+        projected = _largest_impact_at(breakdown.impacts, known_as, is_computation)
         others = [impact for impact in breakdown.impacts if impact is not projected]
         is_lower_bound = False
         if growth is None or growth.estimate(self._target).high < at_least_s:
@@ -142,9 +141,7 @@ class Corrections:
             growth = as_guess(term(max(at_least_s, projected_s)))
             is_lower_bound = True
         time = growth.estimate(self._target)
-        impact = self._unforeseen_impact(
-            largest_run, (*stack[:-1], line), is_computation, time, growth
-        )
+        impact = self._unforeseen_impact(largest_run, stack, is_computation, time, growth)
         impact.at_least_s = at_least_s
         impact.has_stalled_target = has_stalled
         impact.is_lower_bound = is_lower_bound
@@ -202,7 +199,12 @@ class Corrections:
         margin_s = SURPRISING_SHARE * observation.reached_s
         if predicted is not None and seconds < predicted.seconds + margin_s:
             return Impact(predicted.cause, predicted.blame, time, guessed_growth, saves_s=seconds)
-        samples = observation.times_at(line)
+        # In a large job, another line of the loop may take the time than in a small one.
+        samples = [
+            sample
+            for sample in observation.times
+            if line in (sample.stack[-1], self.line_standing_for(sample.stack[-1]))
+        ]
         stack = max(samples, key=lambda sample: sample.seconds).stack if samples else (line,)
         return self._unforeseen_impact(observation, stack, is_computation, time, guessed_growth)
 
@@ -232,7 +234,7 @@ class Corrections:
 
     def _only_rank(self, observation: Observation | None, line: Line) -> int | None:
         ranks = observation.only_ranks if observation else []
-        return next((rank for at, rank in ranks if self.line_standing_for(at) == line), None)
+        return next((rank for at, rank in ranks if at == line), None)
 
     def _operation_at(self, observation: Observation | None, line: Line) -> str:
         calls = observation.calls if observation else []

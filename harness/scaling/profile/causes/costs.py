@@ -155,7 +155,13 @@ class CostsOfLines:
             note = f"It takes at least {format_duration(impact.at_least_s)} (simulated)."
         bottleneck = None
         if impact.is_lower_bound or impact.seconds > SURPRISING_SHARE * self._breakdown.total_s:
-            bottleneck = explanations.explain_unforeseen(impact, self._baseline.largest.n)
+            line = impact.cause.site.line
+            is_in_growing_loop = impact.is_computation and any(
+                line in known.counts and known.counts[line].order > ONE
+                for known in self._computations.values()
+            )
+            largest = self._baseline.largest.n
+            bottleneck = explanations.explain_unforeseen(impact, largest, is_in_growing_loop)
         who = "rank" if impact.only_rank is None else f"rank {impact.only_rank}"
         return replace(
             cost,

@@ -242,13 +242,19 @@ def _explain_busy_server(
     return Bottleneck(saturated, remedy)
 
 
-def explain_unforeseen(impact: Impact, largest: int) -> Bottleneck:
+def explain_unforeseen(impact: Impact, largest: int, is_in_growing_loop: bool) -> Bottleneck:
     """`largest` is the largest size from which the other costs were projected."""
     cause = (
         f"This line takes far longer in a large job than jobs of up to {largest:,} ranks predict."
     )
     if impact.cause.site.operation == "compare_set":
         return Bottleneck(f"{cause} {_RACE.cause}", _RACE.fix)
+    if is_in_growing_loop:
+        return Bottleneck(
+            f"{cause} Its loop grows with the job, and each iteration probably does too.",
+            "Check whether it copies or searches all the data again, as `+=` on bytes and `in` on "
+            "a list do. Join the pieces once after the loop, or use a set.",
+        )
     return Bottleneck(
         cause,
         "Look for a condition on the size that leads here, or for a limit above which ranks have "

@@ -188,19 +188,19 @@ class ScaleModel:
         if len(recurrences) < 2:
             return term(1.0)
         first, *_, last = recurrences.values()
-        is_off_path = min(first, last) <= 0
-        # A recurrence of k means k loads in a row, and 1/k means k parts that overlap. So it is
-        # constant unless k rises in one of these two senses.
-        if is_off_path or max(last - first, 1 / last - 1 / first) < _MIN_CHANGE:
-            # 0 would drop the cost from the model, so use 1 and let the model show it as hidden.
+        if not first or not last:
+            # Nobody has waited for the cost at one size, so no trend shows. 0 would drop it from
+            # the model, which should find out by itself whether it is on the path.
             return term(last or 1.0)
-        if last > first:
+        if last - first >= _MIN_CHANGE:  # more loads come in a row
             curve = fit_growth(recurrences, None, self.target)
             # A load cannot recur more often than there are ranks, so cap the growth at linear.
             return curve if curve.order <= LINEAR else term(last / max(recurrences), LINEAR)
-        # It falls, so fit the rising number of overlapping parts, and invert that.
-        overlaps = {n: 1 / value for n, value in recurrences.items() if value}
-        return fit_growth(overlaps, None, self.target).inverse()
+        # A recurrence of 1/k means that the load has k parts that overlap. k may rise, too.
+        parts = {n: 1 / value for n, value in recurrences.items() if value}
+        if parts[max(parts)] - parts[min(parts)] >= _MIN_CHANGE:
+            return fit_growth(parts, None, self.target).inverse()
+        return term(last)
 
     def _probe(self, cost: Cost, n: int, load_s: float) -> float | None:
         """Return how many loads of a cost lie on the critical path when it dominates."""

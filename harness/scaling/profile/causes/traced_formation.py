@@ -113,18 +113,14 @@ class TracedFormation(TracedRun):
         """Note the call that the running rank makes. Its operation is by default the function of
         emucoll's that the user's innermost line has called.
         """
-        callees = []  # the functions between the user's innermost line and here
-        frame: FrameType | None = sys._getframe(1)
-        while frame is not None and frame.f_code.co_name != TURN:
-            if owner_of(frame.f_code.co_filename) is Owner.USER:
-                break
-            callees.append(frame.f_code.co_name)
-            frame = frame.f_back
+        frame = sys._getframe(1)
+        functions = _functions_of_emucoll(frame)
         if stack := users_stack(frame):
             *callers, line = stack
-            callee = EXCHANGE if callees[-1] == Comm._exchange.__name__ else callees[-1]
-        else:  # emucoll does this by itself, so charge the line of its outermost operation
-            callee = next((name for name in reversed(callees) if name in self._lines), FORM)
+            # The sends and receives of an AllGather all return the coroutine `Comm._exchange`.
+            callee = EXCHANGE if functions[0] == Comm._exchange.__name__ else functions[0]
+        else:  # emucoll does this by itself, so charge the line that stands for its operation
+            callee = next((name for name in functions if name in self._lines), FORM)
             callers, line = [], self._lines[callee]
         site = Site(line, operation or callee)
         return self.note_call(Call(site, self._running[-1], tuple(callers)))
@@ -143,6 +139,19 @@ class TracedFormation(TracedRun):
         """Return the call of `asyncio.sleep` that sets a timer with this callback, if it is one."""
         is_sleep = self._running and callback is _set_result_unless_cancelled
         return self._note_running_call(SLEEP) if is_sleep else None
+
+
+def _functions_of_emucoll(frame: FrameType | None) -> list[str]:
+    """Return the functions that lead from the user's innermost line to `frame`, in that order.
+    Without such a line, they lead there from the beginning of the rank's turn.
+    """
+    names = []
+    while frame is not None and frame.f_code.co_name != TURN:
+        if owner_of(frame.f_code.co_filename) is Owner.USER:
+            break
+        names.append(frame.f_code.co_name)
+        frame = frame.f_back
+    return names[::-1]
 
 
 class _Clock(VirtualClock):

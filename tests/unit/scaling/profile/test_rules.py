@@ -4,10 +4,12 @@ from itertools import count
 
 import pytest
 
+from emucoll.harness.results.analysis.curves import LINEAR, term
 from emucoll.harness.scaling.profile.budget import Budget, predict_cost
 from emucoll.harness.scaling.profile.causes import traced_run
 from emucoll.harness.scaling.profile.causes.baseline import simulate_baseline
 from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Estimator, Impact
+from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.corrections import Corrections
 from emucoll.harness.scaling.profile.causes.experiments import Experiments, GivenUp
 from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, TimeOfStack
@@ -15,7 +17,7 @@ from emucoll.harness.scaling.profile.causes.slow_lines import find_unforeseen_st
 from emucoll.harness.scaling.profile.causes.target import TargetRun, describe_run
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from emucoll.sim.causes.trail import Line
+from emucoll.sim.causes.trail import Call, Line, Site
 from tests.unit.scaling.profile.small_profiles import source_at
 
 TARGET = 98_304
@@ -121,3 +123,24 @@ def test_a_stopped_run_refutes_a_projection_that_it_has_outlasted(
     corrections.use_unfinished(breakdown, [run], (NEW_LINE,), None, reached_s, has_stalled=False)
     stopped = breakdown.impacts[0]
     assert (stopped.seconds, stopped.is_lower_bound) == (reached_s, True)
+
+
+@pytest.mark.parametrize("ending", ["finished", "stopped"])
+def test_the_line_of_a_loop_that_is_slow_only_at_the_target_is_named(ending: str) -> None:
+    """Small jobs know the loop by its head. `out += entry` takes the time in a large one."""
+    head, body = Line("mine.py", 3, "main"), Line("mine.py", 4, "main")
+    counts, each_s = (dict.fromkeys((head, body), c) for c in (term(1.0, LINEAR), term(1e-7)))
+    loop = Computation(Call(Site(head, "compute"), 0), counts, each_s, False, {}, TARGET)
+    experiments = experiments_of("neighbour", 3600)
+    corrections = Corrections(simulate_baseline(experiments, 16), [loop], experiments.entry, TARGET)
+    times = [TimeOfStack((head,), True, 0.004), TimeOfStack((body,), True, 54.0)]
+    # The only sample of the head happens to be that of one rank.
+    run = Observation(
+        n=TARGET, ending=ending, times=times, reached_s=54.004, only_ranks=[(head, 1149)]
+    )
+    breakdown = Breakdown([], 0.0)
+    if run.is_finished:
+        corrections.use_finished(breakdown, run)
+    else:
+        corrections.use_unfinished(breakdown, [run], (body,), None, 54.0, has_stalled=False)
+    assert (longest(breakdown).cause.site.line, longest(breakdown).only_rank) == (body, None)
