@@ -109,22 +109,22 @@ def _server_costs(trace: Trace) -> set[Cost]:
 
 def _saturates(experiments: Experiments, trace: Trace, site: Site) -> bool:
     """Return whether a site's polls would keep their server over half busy at the target."""
-    callers = trace.loads.get(Cost("latency", site))
-    # A few ranks that poll stay few in a large job, unlike one rank of each host.
-    min_pollers = max(2, MIN_SHARE_OF_MANY * trace.n)
-    if callers is None or callers.peers < min_pollers:
-        return False
+    round_trips = trace.loads.get(Cost("latency", site))
+    polling_ranks = 0 if round_trips is None else round_trips.peers
+    if polling_ranks < max(2, MIN_SHARE_OF_MANY * trace.n):
+        return False  # these are special ranks, whose number does not grow with the job
+    polling_at_target = polling_ranks * experiments.spec.target / trace.n
     served_s = sum(trace.loads[cost].most_s for cost in _server_costs(trace) if cost.site == site)
+    each_poll_s = served_s / trace.calls[site]
+
     # It is not known which pause belongs to this site, so assume the shortest.
     pauses_s = []
     for pause in experiments.pauses:
         sleep = trace.loads.get(Cost("sleep", pause))
         if sleep is not None:
             pauses_s.append(sleep.total_s / trace.calls[pause])
-    pollers = callers.peers * experiments.spec.target / trace.n
-    serving_all_s = pollers * served_s / trace.calls[site]
     poll_interval_s = min(pauses_s, default=0.0) + _ROUND_TRIP_S
-    return 2 * serving_all_s > poll_interval_s
+    return polling_at_target * each_poll_s > poll_interval_s / 2
 
 
 def _simulate_overload(experiments: Experiments, baseline: Baseline, n: int) -> Trace | None:

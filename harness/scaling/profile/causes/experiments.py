@@ -62,8 +62,11 @@ class Experiments:
         self, spec: ProfileSpec, cluster: Cluster, budget: Budget, progress: Progress
     ) -> None:
         self.spec, self.cluster, self.budget = spec, cluster, budget
-        self.entry = defining_line(users_functions(resolve(spec.virtual_run_spec(spec.n[0])))[0])
-        """The line that defines the user's code."""
+        any_run = resolve(spec.virtual_run_spec(min(spec.n)))
+        self.entry = defining_line(users_functions(any_run)[0])
+        """The line that defines the user's code. It gets the costs that have no line of their own,
+        so any of the user's functions would do.
+        """
         self.noun = PROGRAM
         """What the user's code is called. The names of its phases begin with this, too."""
         if spec.workload.forms_ring:
@@ -74,6 +77,7 @@ class Experiments:
         self.collisions: dict[int, list[Collision]] = {}
         """By size, from the runs that have watched the keys of a job that is not small."""
         self.has_own_tracer = False
+        """Whether the user's code calls `sys.settrace`, so that its lines cannot be counted."""
         self.may_be_interrupted = False
         """Whether enough sizes have finished for an answer, should the user press Ctrl-C."""
         self.was_interrupted = False

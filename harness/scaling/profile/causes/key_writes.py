@@ -8,6 +8,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import combinations_with_replacement
 from types import FrameType
 from typing import NamedTuple, TypeAlias
 from zlib import crc32
@@ -130,6 +131,7 @@ class KeyHabits:
     patterns: dict[Stack, set[bytes]] = field(default_factory=lambda: defaultdict(set))
     """Every stack that writes, with those patterns of its keys that several ranks have written."""
     several_writers: set[Stack] = field(default_factory=set)
+    """The stacks from which more than one rank has written anything."""
     shared: dict[frozenset[Stack], set[bytes]] = field(default_factory=lambda: defaultdict(set))
     """The patterns of the keys that different ranks have written from one stack, or from two."""
 
@@ -156,23 +158,28 @@ class SmallJobLog:
                 self._writers[key][stack].add(rank)
 
     def add_to(self, habits: KeyHabits) -> None:
-        """Add what this job has shown."""
-        ranks_by_pattern: dict[Stack, dict[bytes, set[int]]] = defaultdict(lambda: defaultdict(set))
-        for key, writers in self._writers.items():
-            pattern = pattern_of(key)
-            # In `if not store.check([key]): store.set(key, ...)`, timing decides how many write.
-            # So such a key counts as shared even if only one rank has written it in this run.
-            is_race = key in self._checked_first and len(self._checkers[key]) > 1
-            for stack, ranks in writers.items():
-                ranks_by_pattern[stack][pattern] |= ranks
-                for other_stack, other_ranks in writers.items():
-                    if is_race or len(ranks | other_ranks) > 1:
-                        habits.shared[frozenset((stack, other_stack))].add(pattern)
-        for stack, patterns in ranks_by_pattern.items():
-            common = {pattern for pattern, ranks in patterns.items() if len(ranks) > 1}
+        """Add which ranks have written from each stack, and which keys they have shared."""
+        writers: dict[Stack, dict[bytes, set[int]]] = defaultdict(lambda: defaultdict(set))
+        for key, ranks_by_stack in self._writers.items():
+            for stacks in self._stacks_that_share(key):
+                habits.shared[stacks].add(pattern_of(key))
+            for stack, ranks in ranks_by_stack.items():
+                writers[stack][pattern_of(key)] |= ranks
+        for stack, ranks_by_pattern in writers.items():
+            common = {pattern for pattern, ranks in ranks_by_pattern.items() if len(ranks) > 1}
             habits.patterns[stack] |= common  # even an empty set records that the stack has run
-            if len(set().union(*patterns.values())) > 1:
+            if len(set().union(*ranks_by_pattern.values())) > 1:
                 habits.several_writers.add(stack)
+
+    def _stacks_that_share(self, key: bytes) -> Iterator[frozenset[Stack]]:
+        """Yield each single stack and each pair from which different ranks have written a key."""
+        # In `if not store.check([key]): store.set(key, ...)`, timing decides how many write.
+        # So such a key counts as shared even if only one rank has written it in this run.
+        is_race = key in self._checked_first and len(self._checkers[key]) > 1
+        ranks = self._writers[key]
+        for first, second in combinations_with_replacement(ranks, 2):
+            if is_race or len(ranks[first] | ranks[second]) > 1:
+                yield frozenset((first, second))
 
 
 class CollisionLog:

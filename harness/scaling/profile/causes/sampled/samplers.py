@@ -163,10 +163,12 @@ class Timeline:
         sys.setprofile(None)
         now_s = self._loop.now
         self._note_time_until(now_s)
-        if has_failed:  # emucoll has waited to see if anybody handles the error, so drop that time
+        if has_failed:
+            # No code of the user's has run since the error. emucoll has only waited to see if
+            # anybody handles it, so the job has ended before these samples.
             now_s -= sum(seconds for seconds, _ in self._unassigned)
             self._unassigned.clear()
-        self._assign(is_progress=False)
+        self._assign(is_progress=False)  # no further call will return
         end_s = now_s
         if self._computations:  # the job lasts until the last rank has finished computing
             last = max(self._computations)
