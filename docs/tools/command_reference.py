@@ -14,7 +14,8 @@ INTRODUCTION = """\
 <!-- Generated from the help of the commands by `make reference`. -->
 
 This page describes every command and its options. `emucoll COMMAND --help` prints the same text \
-in a terminal. [Concepts](../concepts.md) defines the terms, and [Runs](../topics/runs.md) \
+in a terminal, and `run` does so with `--help-all`. \
+[Concepts](../concepts.md) defines the terms, and [Runs](../topics/runs.md) \
 explains how to write numbers, times and sizes.
 
 A command exits with code 0 on success, 2 if the command line is wrong, and 130 if it is \
