@@ -4,6 +4,7 @@ import copy
 import io
 import os
 from typing import Any
+from unittest import TestCase
 
 import torch
 import torch.distributed as dist
@@ -13,6 +14,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 LOCAL_RANK = int(os.environ["LOCAL_RANK"])
 GPU, CPU = torch.device("cuda", LOCAL_RANK), torch.device("cpu")
+raises = TestCase().assertRaisesRegex
 
 
 def ones() -> Any:
@@ -21,6 +23,34 @@ def ones() -> Any:
 
 def model() -> Any:
     return nn.Sequential(nn.Linear(128, 128), nn.LayerNorm(128))
+
+
+def check_visible_devices() -> None:
+    for hidden in ("", "-1", "0,0"):
+        os.environ["CUDA_VISIBLE_DEVICES"] = hidden
+        assert (torch.cuda.is_available(), torch.cuda.device_count()) == (False, 0)
+        torch.manual_seed(1)
+        with raises(RuntimeError, "No CUDA GPUs are available"):
+            ones()
+    os.environ["CUDA_VISIBLE_DEVICES"] = "0,2,-1,1"
+    assert torch.cuda.device_count() == 2
+    del os.environ["CUDA_VISIBLE_DEVICES"]
+
+
+def works_in_forked_child() -> bool:
+    if (child := os.fork()) == 0:
+        try:
+            ones()
+        except RuntimeError as error:
+            os._exit("Cannot re-initialize CUDA" in str(error))
+        os._exit(0)
+    return os.waitpid(child, 0)[1] == 0
+
+
+def check_forks() -> None:
+    assert works_in_forked_child()
+    assert torch.cuda.is_available()
+    assert not works_in_forked_child()
 
 
 def check_memory() -> None:
@@ -88,6 +118,11 @@ def check_streams_and_properties() -> None:
         end.record()
     end.synchronize()
     assert start.elapsed_time(end) >= 0
+    with raises(ValueError, "enable_timing=True"):
+        start.elapsed_time(stream.record_event())
+    with raises(ValueError, "must be recorded"):
+        start.elapsed_time(torch.cuda.Event(enable_timing=True))
+    assert len({str(torch.cuda.get_device_properties(index).uuid) for index in range(8)}) == 8
     assert torch.cuda.current_stream() == torch.cuda.default_stream()
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CUDA]):
         ones()
@@ -152,6 +187,8 @@ def check_mixed_precision() -> None:
 
 
 if __name__ == "__main__":
+    check_visible_devices()
+    check_forks()
     torch.cuda.set_device(LOCAL_RANK)
     check_memory()
     dist.init_process_group("nccl", device_id=GPU)

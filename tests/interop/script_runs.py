@@ -46,7 +46,8 @@ class Scripts:
     def environment(self) -> dict[str, str]:
         # PyTorch would create its cache in TMPDIR, which has to stay empty.
         cache = {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "cache")}
-        return torch_environment() | cache | {"EMUCOLL_STATE": str(self.state)}
+        one_seed = {"PYTHONHASHSEED": "1"}  # a second one costs each run an import of PyTorch
+        return torch_environment() | cache | one_seed | {"EMUCOLL_STATE": str(self.state)}
 
     def command(self, command: str, *arguments: object, **popen: Any) -> Ended:
         popen = {"cwd": self.folder, "env": self.environment()} | popen

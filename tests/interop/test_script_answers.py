@@ -194,3 +194,31 @@ def test_a_wrong_answer_is_neither_exact_nor_the_scripts_fault(name: str, tmp_pa
         assert "exact" not in answers
     real_ranks = len(document["script"]["real_ranks"])
     print(f"\n{name}: {'right' if document['ok'] else 'wrong'}, {answers}, {real_ranks} real ranks")
+
+
+@pytest.mark.full
+def test_a_sum_over_hosts_and_their_leaders_reaches_every_rank(tmp_path: Path) -> None:
+    body = """
+        host, _ = dist.new_subgroups(8)
+        leaders, leader = dist.new_group(range(0, n, 8)), rank // 8 * 8
+        dist.reduce(count := torch.ones(1).cuda(), leader, group=host)
+        if rank == leader:
+            dist.barrier(leaders)
+            dist.all_reduce(count, group=leaders)
+        dist.broadcast(count, leader, group=host)
+        assert count.item() == n
+    """
+    assert Scripts(tmp_path).run(body).document["error"] is None
+
+
+@pytest.mark.full
+def test_a_receive_from_any_source_is_named_as_undecided(tmp_path: Path) -> None:
+    body = """
+        gloo = dist.new_group(backend="gloo")
+        if rank == 0:
+            sources = [dist.recv(torch.ones(1), group=gloo) for _ in range(n - 1)]
+        else:
+            dist.send(torch.ones(1), 0, gloo)
+    """
+    ended = Scripts(tmp_path).run(body, np=64)
+    assert ended.exit_code == 4 and "from any source" in ended.error["what"]

@@ -83,6 +83,9 @@ def test_what_a_script_does_with_large_tensors(
             "cudnn_affine",
         ),
         ("torch.set_default_tensor_type(torch.cuda.FloatTensor)", "default tensor type"),
+        # fbgemm_gpu 1.8 makes the first call, and its C++ code raises the second error.
+        ("torch.zeros(1, device='cuda', out=torch.ones(1).cuda())", "real GPU"),
+        ("raise RuntimeError('weights[0] must be a GPU or MTIA tensor')", "real GPU"),
         ("torch.cuda.MemPool()", "MemPool"),
         ("torch.cuda.current_blas_handle()", "_cuda_getCurrentBlasHandle"),
         ("torch.cuda.nccl.unique_id()", "_nccl_unique_id"),

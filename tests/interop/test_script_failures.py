@@ -119,7 +119,8 @@ def test_a_rank_is_stopped_before_it_exhausts_the_memory(tmp_path: Path) -> None
 def test_nothing_is_left_after_a_signal(number: signal.Signals, tmp_path: Path) -> None:
     scripts = Scripts(tmp_path)
     name = scripts.write("print('started')\nwhile True: pass")
-    popen = {"cwd": scripts.folder, "env": scripts.environment()}
+    environment = scripts.environment() | {"PYTHONHASHSEED": "random"}  # two fork servers
+    popen = {"cwd": scripts.folder, "env": environment}
     with scripts.commands.start("run", "-np", 64, "--script", name, **popen) as running:
         running.until(lambda: running.err.count("started") == 3)
         send(running.process.pid, number)

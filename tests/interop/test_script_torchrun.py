@@ -35,6 +35,13 @@ PAIRS = {
     "list of outputs": ("dist.all_gather([ones(1) for _ in range({})], ones(1))", "2", "n"),
     "shape of outputs": ("dist.all_gather([ones({}) for _ in range(n)], ones(6))", "2, 3", "6"),
     "type of output": ("dist.all_gather_single(ones(n).{}(), ones(1))", "long", "float"),
+    "shape of a scattered sum": ("dist.reduce_scatter_tensor(ones({}), ones(n, 3))", "3", "1, 3"),
+    "complex numbers": ("dist.reduce(ones(2).cfloat(), 0, dist.ReduceOp.{})", "MAX", "SUM"),
+    "order of a set": (
+        "for name in {}('x' * size for size in range(1, 21)):\n"
+        "    dist.all_reduce(ones(len(name)))",
+        *("set", "sorted"),
+    ),
     "strides": ("dist.all_to_all_single(ones(n), ones(n, n)[{}])", ":, 0", "0"),
     "sum of splits": ("dist.all_to_all_single(ones(n), ones({}), [1] * n, [1] * n)", "n + 1", "n"),
     "splits of two ranks": (
@@ -80,9 +87,9 @@ PAIRS = {
 
 
 def run_under_torchrun(
-    folder: Path, script: str, unused_port: int
+    folder: Path, script: str, unused_port: int = 0, nranks: int = NRANKS
 ) -> subprocess.CompletedProcess[str]:
-    options = ("--standalone", "--nproc-per-node", NRANKS, "--local-addr", "127.0.0.1")
+    options = ("--standalone", "--nproc-per-node", nranks, "--local-addr", "127.0.0.1")
     command = [sys.executable, "-m", "torch.distributed.run", *map(str, options), script]
     variables = {"GLOO_SOCKET_IFNAME": "lo", "TMPDIR": str(folder), "UNUSED_PORT": str(unused_port)}
     environment = os.environ | torch_environment() | variables
@@ -118,3 +125,21 @@ def test_the_outcome_is_that_of_torchrun(name: str, is_broken: bool, tmp_path: P
     environment = torch_environment() | {"UNUSED_PORT": str(port)}
     ended = scripts.command("run", "-np", NRANKS, "--script", script, env=environment)
     assert ended.exit_code == is_broken, ended.document["error"]
+
+
+@pytest.mark.full
+def test_gloo_divides_the_bytes_of_an_all_to_all(tmp_path: Path) -> None:
+    body = """
+        sent = torch.arange(12, dtype=torch.uint8) + 100 * rank
+        dist.all_to_all_single(got := ones(3).int(), sent.view(torch.int32))
+        expected = [100 * source + 6 * rank + i for source in (0, 1) for i in range(6)]
+        assert got.view(torch.uint8).tolist() == expected
+        with unittest.TestCase().assertRaises(RuntimeError):
+            dist.all_to_all_single(ones(3).char(), ones(3).char())
+        dist.destroy_process_group()
+    """
+    scripts = Scripts(tmp_path)
+    script = scripts.write(body, preamble=f"import unittest\n{IMPORTS}{START}")
+    real = run_under_torchrun(scripts.folder, script, nranks=2)
+    assert real.returncode == 0, real.stderr
+    assert scripts.command("run", "-np", 2, "--script", script).document["error"] is None

@@ -19,6 +19,10 @@ _SAME_CALLS = (
     "PyTorch numbers the groups by counting each rank's calls of new_group, so all ranks must make "
     "the same calls in the same order, including those that are not members."
 )
+_SAME_ORDER = (
+    "All members of a group must call the same collectives in the same order. If this call is in a "
+    "loop over a set, sort it, because each process orders a set of strings differently."
+)
 
 
 def require_agreement(calls: Mapping[int, Call], members: Integers, rank: int, call: Call) -> None:
@@ -37,6 +41,8 @@ def require_agreement(calls: Mapping[int, Call], members: Integers, rank: int, c
         cause = "One has a tensor on the CPU, which gloo carries, and the other one on its GPU."
         raise Disagreement(first_rank, first, rank, call, cause)
     if (first.op, first.peer, first.signature) != (call.op, call.peer, call.signature):
+        if first.stack == call.stack and 0 in (first_rank, rank):  # it has its own hash seed
+            raise Disagreement(first_rank, first, rank, call, _SAME_ORDER)
         raise Disagreement(first_rank, first, rank, call)
     if call.sent_bytes is not None:
         for other_rank, other in (*calls.items(), (rank, call)):

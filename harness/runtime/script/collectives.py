@@ -31,7 +31,8 @@ from emucoll.harness.runtime.script.recording import Meeting, Verdict
 from emucoll.harness.runtime.script.roster import Roster
 from emucoll.harness.runtime.script.sampling import BULK, FROM_GUESS, Fitted, Site, predicts, refute
 
-_FROM_ONE = ("broadcast", "scatter", "send", "recv")
+_FROM_ROOT = ("broadcast", "scatter")
+_FROM_ONE = (*_FROM_ROOT, "send", "recv")
 _TO_ROOT = ("gather", "gather_object", "reduce")
 _MAX_KEPT_BYTES = 1 << 30
 """The contributions that are kept for ranks that may start later."""
@@ -278,7 +279,7 @@ class Collectives:
             if wanted and site.remains_a_guess:
                 wanted, verdict = [], Verdict(Trust.GUESSED, FROM_GUESS)
             if not call.needs_no_rule and site.start_ranks(
-                [*source, *wanted], self._roster, call.stack
+                [*source, *wanted], self._roster, call.stack, is_root=call.op in _FROM_ROOT
             ):
                 return True
             if fitted.model is None and is_object_as_tensor:

@@ -95,6 +95,8 @@ def _describe_call(call: Call) -> str:
     details = [call.signature] if call.signature and call.label == call.op else []
     if call.peer is not None:
         details.append(f"{'peer' if call.op in MESSAGE_OPS else 'root'} {call.peer}")
+    elif call.op == "recv":
+        details.append("from any source")
     what = f"{call.label} ({', '.join(details)})" if details else call.label
     return f"{what} at {name_caller(call.stack)}"
 

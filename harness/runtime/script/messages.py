@@ -115,6 +115,13 @@ class Job(NamedTuple):
     locates_memory: bool = False
     """True if the ranks spend some time on finding the lines that allocate."""
     save_log: SaveLogSpec | None = None
+    hash_seeds: tuple[int, ...] = ()
+    """The first is for rank 0, and the last for all others. With none, the environment decides."""
+
+    @property
+    def command(self) -> str:
+        """A text that is the same for runs whose ranks import the same modules."""
+        return ascii((self.script, self.arguments, self.until))
 
 
 class KindKey(NamedTuple):

@@ -108,31 +108,29 @@ class RankProcess:
         os.close(self._dump)
 
 
-class ForkServer:
-    """The process from which the real ranks are forked. Closing it ends all of them."""
+class _Interpreter:
+    """A process that has imported PyTorch. The ranks that it forks have its hash seed."""
 
-    def __init__(self, job: Job) -> None:
-        self.ranks: dict[int, RankProcess] = {}
+    def __init__(self, job: Job, folder: str, hash_seed: int | None) -> None:
         self._errors = create_memory_file("errors")
-        is_short = len(os.fsencode(tempfile.gettempdir())) <= _LONGEST_SOCKET_PARENT
-        self._folder = tempfile.mkdtemp(
-            prefix=f"pymp-{job.layer.mark}", dir=None if is_short else "/tmp"
-        )
-        self.import_cache = ImportCache(self._folder)
+        variables = {"OMP_NUM_THREADS": "1", **os.environ, **_VARIABLES}
+        if hash_seed is not None:
+            variables["PYTHONHASHSEED"] = str(hash_seed)
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             self._server = subprocess.Popen(
-                [sys.executable, "-P", "-c", _SERVE, str(theirs.fileno()), self._folder],
+                [sys.executable, "-P", "-c", _SERVE, str(theirs.fileno()), folder],
                 stdin=subprocess.DEVNULL,
                 stdout=self._errors,
                 stderr=self._errors,
                 pass_fds=[theirs.fileno()],
-                env={"OMP_NUM_THREADS": "1", **os.environ, **_VARIABLES},
+                env=variables,
                 start_new_session=True,  # Ctrl-C is for the coordinator
             )
         self._control.send(pickle.dumps(job))
 
-    def _ask(self, request: Fork | Reap, descriptors: list[int]) -> Any:
+    def ask(self, request: Fork | Reap, descriptors: list[int]) -> Any:
+        """Return the reply to a request. Raises UsageError if the process has failed."""
         with suppress(ConnectionError):
             socket.send_fds(self._control, [pickle.dumps(request)], descriptors)
             if reply := self._control.recv(4096):
@@ -144,12 +142,49 @@ class ForkServer:
             error_code=ErrorCode.CANNOT_EMULATE,
         )
 
+    def close(self, wait_s: float) -> None:
+        """End the process and its descendants."""
+        self._control.close()
+        try:
+            self._server.wait(wait_s)
+        except subprocess.TimeoutExpired:  # it is importing
+            with suppress(psutil.Error):
+                for child in psutil.Process(self._server.pid).children(recursive=True):
+                    with suppress(psutil.Error):
+                        child.kill()
+            self._server.kill()
+            self._server.wait()
+        os.close(self._errors)
+
+
+class ForkServer:
+    """Forks the real ranks. Closing it ends all of them.
+
+    Each process of torchrun has its own hash seed, and so its own order of a set of strings. Here,
+    each seed costs an import of PyTorch, so only rank 0 gets its own. That rank always runs, and
+    fitted rules need not hold for it, so a gathered set does not turn an answer into a guess.
+    """
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self.ranks: dict[int, RankProcess] = {}
+        is_short = len(os.fsencode(tempfile.gettempdir())) <= _LONGEST_SOCKET_PARENT
+        self._folder = tempfile.mkdtemp(
+            prefix=f"pymp-{job.layer.mark}", dir=None if is_short else "/tmp"
+        )
+        self.import_cache = ImportCache(self._folder)
+        seeds = job.hash_seeds or (None,)
+        self._interpreters = [_Interpreter(job, self._folder, seed) for seed in seeds]
+
+    def _parent_of(self, rank: int) -> _Interpreter:
+        return self._interpreters[0 if rank == 0 else -1]
+
     def fork(self, request: Fork) -> None:
         """Start a rank, after importing the request's modules for it and for all later ones."""
         link, theirs = socket.socketpair()
         (output, their_output), dump = os.pipe(), create_memory_file("stacks")
         try:
-            pid = self._ask(request, [theirs.fileno(), their_output, dump])
+            pid = self._parent_of(request.rank).ask(request, [theirs.fileno(), their_output, dump])
         except BaseException:
             link.close()
             os.close(output)
@@ -163,21 +198,12 @@ class ForkServer:
 
     def exit_status(self, rank: int) -> int:
         """Return the status of a rank that has died. A signal gives its negative number."""
-        return int(self._ask(Reap(self.ranks[rank].pid), []))
+        return int(self._parent_of(rank).ask(Reap(self.ranks[rank].pid), []))
 
     def close(self) -> None:
         """End all processes, including those that the script has started."""
-        self._control.close()
-        try:
-            self._server.wait(_EXIT_WAIT_S if self.ranks else 0)
-        except subprocess.TimeoutExpired:  # it is importing
-            with suppress(psutil.Error):
-                for child in psutil.Process(self._server.pid).children(recursive=True):
-                    with suppress(psutil.Error):
-                        child.kill()
-            self._server.kill()
-            self._server.wait()
+        for interpreter in self._interpreters:
+            interpreter.close(_EXIT_WAIT_S if self.ranks else 0)
         shutil.rmtree(self._folder, ignore_errors=True)  # if the server could not
         for process in self.ranks.values():
             process.close()
-        os.close(self._errors)

@@ -162,8 +162,8 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
         yield RunWarning(code="until-not-reached", text=text)
     if count := _started_processes(recording):
         text = (
-            f"A rank has started {pluralize(count, 'process')}. Child processes have no emulated "
-            "GPU of their own, and their memory is not counted."
+            f"A rank has started {pluralize(count, 'process')}. The memory of child processes is "
+            "not counted, and only those of multiprocessing see the emulated GPUs."
         )
         yield RunWarning(code="script-processes", text=text)
     if script.processes:

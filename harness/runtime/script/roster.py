@@ -60,7 +60,7 @@ class Roster:
         self.before_reply: Callable[[], None] = lambda: None
         self._server, self._on_start = server, on_start
         self._imports: dict[int, tuple[str, ...]] = {}
-        self._command = ascii((spec.script, spec.script_args, spec.until))
+        self._command = server.job.command
         self._has_replied = False
         self._elapsed: dict[int, Elapsed] = {}
 

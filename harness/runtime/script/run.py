@@ -1,6 +1,7 @@
 """Carries out a spec with `--script`."""
 
 import ast
+import os
 import re
 import resource
 import secrets
@@ -89,6 +90,9 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
         layer = files.new_layer(direct := direct_paths(paths, files.root, mark))
         layer_spec = LayerSpec(layer.folder, files.kept, direct, files.home, mark)
         job = _make_job(spec, began_at, layer_spec, locates_memory)
+        # A profile makes many runs, and only asks what they cost.
+        count = 1 if locates_memory or spec.nranks == 1 else 2
+        job = job._replace(hash_seeds=_choose_hash_seeds(spec.seed, count))
         return _attempt(spec, job, ranks, numbers, layer, progress)
 
     with private_files() as files, files.watching(paths):
@@ -145,6 +149,13 @@ def _attempt_until_settled(
         if not is_same_place:
             later.add_doubt("The script ran twice, and may have met the files of its first run.")
     return outcome
+
+
+def _choose_hash_seeds(seed: int, count: int) -> tuple[int, ...]:
+    """Return different hash seeds that `--seed` determines; none if the user has fixed one."""
+    if os.environ.get("PYTHONHASHSEED", "") not in ("", "random"):
+        return ()
+    return tuple((seed + index) % 2**32 for index in range(count))
 
 
 def _make_job(spec: Spec, began_at: float, layer: LayerSpec, locates_memory: bool) -> Job:

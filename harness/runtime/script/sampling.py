@@ -86,10 +86,15 @@ class Site:
         has_enough = len(self.samples) >= _MOST_SAMPLES_OF_A_GUESS
         return has_enough and Trust.GUESSED in self.trusts.values()
 
-    def start_ranks(self, wanted: list[int], roster: Roster, stack: Stack) -> bool:
-        """Start some of the wanted ranks if that may still help, and return whether any started."""
+    def start_ranks(
+        self, wanted: list[int], roster: Roster, stack: Stack, is_root: bool = False
+    ) -> bool:
+        """Start some of the wanted ranks if that may still help, and return whether any started.
+        A root always helps, even if that of another group has not reached the call yet.
+        """
         rounds, count = self._samples_by_round, len(self.samples)
-        if len(rounds) >= _MAX_ROUNDS or (rounds and rounds[-1] == count):
+        was_in_vain = rounds and rounds[-1] == count
+        if len(rounds) >= _MAX_ROUNDS or (was_in_vain and not is_root):
             return False
         absent = [rank for rank in wanted if rank not in roster.recording.ranks]
         limit = max(_RANKS_PER_ROUND, FEWEST_SAMPLES - count)

@@ -325,6 +325,8 @@ def _kernel(operator: Any, place: int, keys: Any, *arguments: Any, **keywords: A
         raise NotEmulated(f"The collective operator {operator} is not emulated.")
     collective, given = describe(*arguments), dict(zip(names, arguments, strict=False))
     route, size = find_route(group, collective, given), len(group.members)
+    if route.library == "gloo":
+        collective = rules.as_gloo_divides(collective, size)
     rules.check(route.library, name, collective, size)
     # An argument that has its default is left out, and that of `async_op` is True.
     exchange = _Exchange(group, collective, route, given.get("async_op", "async_op" in names))

@@ -21,6 +21,7 @@ from emucoll.harness.runtime.script.rank.frames import Replacements, refusal, tr
 from emucoll.harness.runtime.script.rank.generators import GPU_GENERATOR, Generator
 from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.marks import GPU_MEMORY
+from emucoll.harness.runtime.script.rank.rules import refused
 
 _CUDA_VERSION, _NCCL_VERSION, _CUDNN_VERSION = "13.0", (2, 29, 7), 92000
 _DO_NOTHING = ("_cuda_sleep", "_cuda_isCurrentStreamCapturing", *cuda_memory.WITHOUT_EFFECT)
@@ -39,6 +40,28 @@ _NEED_NO_DRIVER = (
     *("_nccl_version", "_nccl_version_suffix"),
 )
 """The functions of a CUDA build that stay as they are."""
+BAD_FORK = (
+    "Cannot re-initialize CUDA in forked subprocess. To use CUDA with multiprocessing, you must "
+    "use the 'spawn' start method"
+)
+
+
+def _uuid_of(gpu: int) -> str:
+    host = getattr(LINK, "rank", 0) // LINK.job.ranks_per_host  # the fork server has no rank
+    return f"{host:08}-0000-0000-0000-{gpu:012}"
+
+
+def _read_visible_gpus() -> list[int]:
+    """Return the host's GPUs that CUDA_VISIBLE_DEVICES names, up to the first that it lacks."""
+    gpus = list(range(LINK.job.ranks_per_host))
+    if "CUDA_VISIBLE_DEVICES" not in os.environ:
+        return gpus
+    names = torch.cuda._parse_visible_devices()
+    if names and isinstance(names[0], str):
+        uuids = [f"GPU-{_uuid_of(gpu)}" for gpu in gpus]
+        # The UUIDs of a real cluster say nothing about the emulated GPUs.
+        return torch.cuda._transform_uuid_to_ordinals(names, uuids) or gpus
+    return list(takewhile(lambda gpu: gpu in gpus, names))
 
 
 class _Gpu:
@@ -49,31 +72,52 @@ class _Gpu:
         self.stream: Any = None
         self.sync_debug_mode = 0
         self.on_synchronize: Callable[[], None] = _nothing
+        self.is_in_bad_fork = False
+        """True in a process that was forked after its parent had used CUDA's driver."""
         self._visible: list[int] | None = None
+        self._found_by_driver: list[int] = []
+        self._is_started = False
+
+    def start(self) -> None:
+        """Follow the use of CUDA from now on. That of the fork server is not the script's."""
+        self._is_started = True
+        os.register_at_fork(after_in_child=self._note_fork)
+
+    def _note_fork(self) -> None:
+        self.is_in_bad_fork = bool(self._visible or self._found_by_driver)
+
+    def is_available(self) -> bool:
+        """Stand in for `torch.cuda.is_available`, which asks either NVML or CUDA's driver."""
+        if self._is_started and not torch.cuda._nvml_based_avail():
+            self._found_by_driver = self.visible
+        return bool(self.visible)
 
     @property
     def is_initialized(self) -> bool:
         """True once the script has used CUDA. Until then, a `DeviceMesh` chooses the GPU itself."""
-        return self._visible is not None
+        return self._visible is not None and not self.is_in_bad_fork
 
     @property
     def visible(self) -> list[int]:
         """The host's GPU for each index. CUDA reads the variable when it is initialized."""
         if self._visible is not None:
             return self._visible
-        count = LINK.job.ranks_per_host
-        words = os.environ.get("CUDA_VISIBLE_DEVICES", "").replace(",", " ").split()
-        if not words or not all(word.lstrip("-").isdecimal() for word in words):
-            return list(range(count))
-        return list(takewhile(lambda gpu: 0 <= gpu < count, map(int, words)))
+        # Once the driver has found GPUs, it is too late to hide them.
+        return _read_visible_gpus() or self._found_by_driver
 
     def initialize(self) -> None:
         """Stand in for `torch.cuda._lazy_init`."""
-        if LINK.is_rank:
+        if self.is_in_bad_fork:
+            raise RuntimeError(BAD_FORK)
+        if not self.visible:
+            raise refused(RuntimeError("No CUDA GPUs are available"))
+        if self._is_started:
             self._visible = self.visible
 
     def call_now(self, function: Callable[[], object], **_keywords: object) -> None:
         """Stand in for `torch.cuda._lazy_call`, which does not initialize CUDA."""
+        if self.is_in_bad_fork or not self.visible:
+            return
         before = self._visible
         function()
         self._visible = before
@@ -110,8 +154,10 @@ class Event:
 
     wait = synchronize = _nothing
 
-    def __init__(self, *_arguments: object, **_keywords: object) -> None:
-        self._recorded_at = 0.0
+    def __init__(self, *arguments: object, enable_timing: bool = False, **_others: object) -> None:
+        # The first argument of `torch.cuda.Event` is this flag, and that of `torch.Event` a device.
+        self._has_timing = enable_timing or arguments[:1] == (True,)
+        self._recorded_at: float | None = None
 
     def record(self, stream: object = None) -> None:
         """Note the time."""
@@ -122,7 +168,13 @@ class Event:
         return True
 
     def elapsed_time(self, end_event: Self) -> float:
-        """Return the milliseconds between two events."""
+        """Return the milliseconds between two events. The errors are those of `CUDAEvent.h`."""
+        if not (self._has_timing and end_event._has_timing):
+            text = "Both events must be created with argument 'enable_timing=True'."
+            raise refused(ValueError(text))
+        if self._recorded_at is None or end_event._recorded_at is None:
+            text = "Both events must be recorded before calculating elapsed time."
+            raise refused(ValueError(text))
         return (end_event._recorded_at - self._recorded_at) * 1000
 
 
@@ -186,7 +238,8 @@ class _Runtime:
     cudaHostRegister = cudaHostUnregister = _succeed  # noqa: N815
 
 
-def _device_properties(_index: int) -> SimpleNamespace:
+def _device_properties(index: int) -> SimpleNamespace:
+    gpu = GPU.visible[index]
     return SimpleNamespace(
         name="NVIDIA H100 80GB HBM3",
         major=9,
@@ -203,8 +256,8 @@ def _device_properties(_index: int) -> SimpleNamespace:
         is_integrated=0,
         is_multi_gpu_board=0,
         gcnArchName="NVIDIA H100 80GB HBM3",
-        uuid=f"{LINK.rank // LINK.job.ranks_per_host:08}-0000-0000-0000-{GPU.index:012}",
-        pci_bus_id=GPU.index,
+        uuid=_uuid_of(gpu),
+        pci_bus_id=gpu,
         pci_device_id=0,
         pci_domain_id=0,
     )
@@ -272,7 +325,8 @@ def install(replacements: Replacements) -> None:
     no_graphs = refusal("The script captures a CUDA graph, which needs a real GPU.")
     # torch._dynamo requires different names to be different functions.
     for name, replacement in {
-        "is_available": lambda: True,
+        "is_available": lambda: GPU.is_available(),
+        "_is_in_bad_fork": lambda: GPU.is_in_bad_fork,
         "device_count": lambda: len(GPU.visible),
         "is_initialized": lambda: GPU.is_initialized,
         "_lazy_init": lambda: GPU.initialize(),

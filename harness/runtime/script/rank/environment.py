@@ -7,8 +7,11 @@ import builtins
 import functools
 import multiprocessing.process
 import multiprocessing.spawn
+import multiprocessing.util
 import os
+import pickle
 import platform
+import re
 import socket
 import subprocess
 import sys
@@ -36,6 +39,14 @@ from emucoll.hosts import HostMap, host_address, host_name, host_number
 
 _STARTERS = subprocess.run.__code__.co_filename, os.popen.__code__.co_filename
 """The files of Python that start a program for their caller."""
+_CHILD_PROGRAM = re.compile(r"from multiprocessing\.(spawn|forkserver) import")
+_PREPARE_CHILD = """\
+import sys
+path, sys.path = sys.path, {!a}
+from emucoll.harness.runtime.script.rank.server import prepare_child
+prepare_child({!a})
+sys.path = path
+"""
 
 
 def set_variables() -> None:
@@ -60,16 +71,56 @@ def set_variables() -> None:
         "HOSTNAME": host_name(host),
     }
     os.environ.update({name: str(value) for name, value in variables.items()})
-    # The empty variable hides this machine's GPUs from native code, but a script may parse it.
-    os.environ._data.pop(b"CUDA_VISIBLE_DEVICES", None)  # type: ignore[attr-defined]
     _name_host(host_name(host), hosts.count)
     _separate_shared_memory(host)
 
 
+def show_emulated_gpus() -> None:
+    """An empty variable hides this machine's GPUs from native code. Python must not see it."""
+    os.environ._data.pop(b"CUDA_VISIBLE_DEVICES", None)  # type: ignore[attr-defined]
+
+
+def _temporary_folder() -> str:
+    return str(multiprocessing.current_process()._config["tempdir"])  # type: ignore[attr-defined]
+
+
+def _prepare_new_interpreters() -> None:
+    """The start methods `spawn` and `forkserver` import the script again, in a new interpreter."""
+    spawn, own_path = multiprocessing.util.spawnv_passfds, list(sys.path)
+
+    @transparent
+    def spawn_prepared(program: Any, arguments: Any, descriptors: Any) -> int:
+        words = list(arguments)
+        for index, word in enumerate(words):
+            if _CHILD_PROGRAM.search(str(word)) and os.fsdecode(program) == sys.executable:
+                state = (
+                    LINK.job,
+                    LINK.rank,
+                    _temporary_folder(),
+                    "CUDA_VISIBLE_DEVICES" in os.environ,
+                )
+                words[index] = _PREPARE_CHILD.format(own_path, pickle.dumps(state)) + word
+        return spawn(program, words, descriptors)
+
+    multiprocessing.util.spawnv_passfds = spawn_prepared  # type: ignore[assignment]
+
+
+def refuse_to_join_job() -> None:
+    """Keep a spawned process from waiting for the job's store, on whose port nobody listens."""
+    rendezvous: Any = sys.modules["torch.distributed.rendezvous"]
+    create_store = rendezvous._create_c10d_store
+
+    def create_other_store(hostname: str, port: int, *arguments: Any, **keywords: Any) -> Any:
+        if port == MASTER_PORT:
+            raise NotEmulated(OWN_RANKS)
+        return create_store(hostname, port, *arguments, **keywords)
+
+    rendezvous._create_c10d_store = create_other_store
+
+
 def _separate_shared_memory(host: int) -> None:
     """Give each host its own names for shared memory. The fork server removes them at the end."""
-    folder = multiprocessing.current_process()._config["tempdir"]  # type: ignore[attr-defined]
-    prefix = f"/{os.path.basename(folder)}-{host}-"
+    prefix = f"/{os.path.basename(_temporary_folder())}-{host}-"
     real_open, real_unlink = _posixshmem.shm_open, _posixshmem.shm_unlink
 
     @transparent
@@ -132,7 +183,7 @@ class Observer:
     def install(self, replacements: Replacements) -> None:
         """Wrap the functions that start processes or wait for input."""
         process_type = multiprocessing.process.BaseProcess
-        process_type.start = self._counting(process_type.start, lambda *_: True)  # type: ignore[method-assign]
+        process_type.start = self._counting(process_type.start, _may_be_rank)  # type: ignore[method-assign]
         prepare_child = multiprocessing.spawn.get_preparation_data
 
         @transparent
@@ -141,6 +192,7 @@ class Observer:
             return prepare_child(name)
 
         multiprocessing.spawn.get_preparation_data = note_spawn
+        _prepare_new_interpreters()
         subprocess.Popen.__init__ = self._counting(subprocess.Popen.__init__, _runs_python)  # type: ignore[method-assign]
         subprocess.Popen.__init__ = self._counting_commands(subprocess.Popen.__init__)  # type: ignore[method-assign]
         os.system = BuiltinStandIn(os.system, self._counting_commands(os.system))
@@ -161,7 +213,7 @@ class Observer:
         @functools.wraps(start)
         @transparent
         def count_and_start(*arguments: Any, **keywords: Any) -> Any:
-            self.started_processes += counts(*arguments[1:2], *keywords.values())
+            self.started_processes += counts(*arguments[:2], *keywords.values())
             return start(*arguments, **keywords)
 
         return count_and_start
@@ -181,7 +233,13 @@ class Observer:
         return start_and_count
 
 
-def _runs_python(command: Any = "", *_options: object) -> bool:
+def _may_be_rank(process: Any) -> bool:
+    """The process of a `Manager` only keeps objects for others."""
+    target = getattr(process, "_target", None)
+    return getattr(target, "__module__", None) != "multiprocessing.managers"
+
+
+def _runs_python(_popen: object, command: Any = "", *_options: object) -> bool:
     words = (
         os.fsdecode(command).split() if isinstance(command, str | bytes | os.PathLike) else command
     )

@@ -34,6 +34,10 @@ _NEEDS_GPU = re.compile(
     r"|libnvidia|NVML|only available on CUDA|cufft_",
     re.IGNORECASE,
 )
+_NATIVE_DEVICE_CHECK = re.compile(
+    r"must be (an? |on )(CUDA|GPU)\b|is_cuda\(\)|device type cuda does not match"
+)
+"""C++ code sees every tensor on the CPU, so such a check fails whatever the script has done."""
 _FAKE_BACKEND = re.compile(
     r"FakeProcessGroup|Backend fake does not|does not support shrinking|pure virtual function"
 )
@@ -94,6 +98,8 @@ def _blame(
     error: BaseException,
 ) -> tuple[Literal["script", "emulation", "environment", "memory", "disk"], str]:
     for each in _chain(error):
+        if cuda.BAD_FORK in str(each):  # a data loader passes on only the text of a worker's error
+            return "script", f"RuntimeError: {cuda.BAD_FORK}"
         if is_refusal(each):
             return "script", _summary(each)
         if isinstance(each, NotEmulated):
@@ -111,7 +117,8 @@ def _blame(
             return "emulation", f"emucoll's stand-in lacks what the script uses. {_summary(each)}"
         if isinstance(each, ImportError):
             return "environment", _summary(each)
-        if _NEEDS_GPU.search(str(each)):
+        is_device_check = isinstance(each, RuntimeError) and _NATIVE_DEVICE_CHECK.search(str(each))
+        if is_device_check or _NEEDS_GPU.search(str(each)):
             return "emulation", f"The script needs a real GPU. {_summary(each)}"
     if OBSERVER.started_processes and not GROUPS.created:
         return "emulation", OWN_RANKS

@@ -139,6 +139,9 @@ class _Registry:
             backend = process_group._get_backend(device)
             if (library := backends.library_of(backend)) is not None:
                 libraries[device.type], options[library] = library, backend.options
+        if "nccl" in options and not GPU.visible:
+            text = "ProcessGroupNCCL is only supported with GPUs, no GPUs found!"
+            raise refused(ValueError(text))
         bound = process_group.bound_device_id
         group = self.by_name[process_group.group_name] = Group(
             key=key,

@@ -59,17 +59,32 @@ from emucoll.harness.spec.script import script_file
 from emucoll.source_files import loaded_files
 
 
-def install() -> None:
-    """Replace the files, NCCL, gloo, the stores and CUDA. This is the same for all ranks."""
+def _install_host(replacements: Replacements) -> None:
     FILES.install_layer()
-    replacements = Replacements()
-    gpu, communication = (cuda, tensors, cuda_operators, attention), (groups, objects, store)
-    storage = file_calls, tensor_files, locks
-    for module in (*gpu, *communication, pauses, transfers, *storage, steps):
+    gpu, storage = (cuda, tensors, cuda_operators, attention), (file_calls, tensor_files, locks)
+    for module in (*gpu, pauses, *storage, steps):
         module.install(replacements)
     OBSERVER.install(replacements)
+
+
+def install() -> None:
+    """Replace the files, NCCL, gloo, the stores and CUDA. This is the same for all ranks."""
+    replacements = Replacements()
+    _install_host(replacements)
+    for module in (groups, objects, store, transfers):
+        module.install(replacements)
     collectives.install()
     replacements.apply()
+
+
+def install_in_child() -> None:
+    """Replace the files and CUDA in a spawned process, which cannot reach the coordinator."""
+    replacements = Replacements()
+    _install_host(replacements)
+    environment.refuse_to_join_job()
+    replacements.apply()
+    cuda.GPU.start()
+    enter_mode()
 
 
 def run_rank(stop_at: Breakpoint | None, dump_descriptor: int, is_late: bool) -> NoReturn:
@@ -84,6 +99,7 @@ def run_rank(stop_at: Breakpoint | None, dump_descriptor: int, is_late: bool) ->
     GPU_GENERATOR.seed()
     np.random.seed()
     LINK.stop, os._exit = _finish, _exit
+    cuda.GPU.start()
     enter_mode()
     GPU_MEMORY.on_new_peak = METER.charge_gpu
     METER.on_progress = partial(_publish_line, dump_descriptor)

@@ -60,6 +60,8 @@ def check(library: str, operator: str, collective: Collective, size: int) -> Non
     for inputs, outputs in collective.parts:
         if not (inputs or outputs):
             continue
+        if (inputs or outputs)[0].is_complex():
+            _check_complex_reduction(collective)
         if library == "nccl":
             _check_nccl_types(operator, collective, inputs, outputs)
             _check_nccl_layout(operator, collective, inputs, outputs)
@@ -71,15 +73,22 @@ def check(library: str, operator: str, collective: Collective, size: int) -> Non
 
 def can_gloo_carry(operator: str, collective: Collective, size: int) -> bool:
     """Return whether `--real all` can leave a call to the real gloo. Messages follow other rules in
-    NCCL, and NCCL's `all_gather` takes more shapes.
+    NCCL, and NCCL's `all_gather` and `reduce_scatter` take more shapes.
     """
-    if collective.op != "all_gather":
+    if collective.op not in ("all_gather", "reduce_scatter"):
         return collective.op not in MESSAGE_OPS
     try:
         check("gloo", operator, collective, size)
     except RuntimeError:
         return False
     return True
+
+
+def _check_complex_reduction(collective: Collective) -> None:
+    """The backends reduce the real and the imaginary parts apart (`isComplexViewAsRealAllowed`)."""
+    if collective.reduction not in (None, "sum", "avg", "premul_sum"):
+        text = f"{collective.op} does not support {collective.reduction} on complex tensors"
+        raise refused(RuntimeError(text))
 
 
 def _check_nccl_types(
@@ -155,16 +164,37 @@ def _check_gloo_layout(
         if not (first.is_contiguous() and outputs[0].is_contiguous()):
             raise refused(ValueError("Tensors must be contiguous"))
     elif collective.op in ("all_gather", "all_to_all"):
-        shapes = {tensor.shape for tensor in outputs}
-        if len(outputs) == 1 and outputs[0].dim():  # gloo cuts it along its first dimension
-            shapes = {torch.Size((-(-len(outputs[0]) // size), *outputs[0].shape[1:]))}
-        if others := shapes - {first.shape}:
-            raise RuntimeError(
-                f"ProcessGroupGloo::{collective.op}: invalid tensor size (expected "
-                f"{tuple(first.shape)}, got {tuple(others.pop())})"
-            )
+        _check_gloo_shapes(collective.op, outputs, first, size)
+    elif collective.op == "reduce_scatter":
+        _check_gloo_shapes(collective.op, inputs, outputs[0], size)
     if inputs and outputs and outputs[0].dtype != first.dtype:
         raise refused(RuntimeError(f"ProcessGroupGloo::{collective.op}: invalid tensor type"))
+
+
+def _check_gloo_shapes(op: str, whole: Tensors, part: Any, size: int) -> None:
+    shapes = {tensor.shape for tensor in whole}
+    if len(whole) == 1 and whole[0].dim():  # gloo cuts it along its first dimension
+        shapes = {torch.Size((-(-len(whole[0]) // size), *whole[0].shape[1:]))}
+    elif op == "reduce_scatter" and part.shape in shapes:
+        return  # only the rank's own input needs the shape of its output
+    if others := shapes - {part.shape}:
+        raise RuntimeError(
+            f"ProcessGroupGloo::{op}: invalid tensor size (expected {tuple(part.shape)}, got "
+            f"{tuple(others.pop())})"
+        )
+
+
+def as_gloo_divides(collective: Collective, size: int) -> Collective:
+    """Without splits, gloo divides the bytes of an all-to-all, even if that cuts numbers apart."""
+    if collective.op != "all_to_all" or collective.splits or collective.output_splits:
+        return collective
+    inputs, outputs = collective.parts[0]
+    if len(inputs) != 1 or inputs[0].numel() % size == 0:
+        return collective
+    _check_gloo_types(collective, inputs[0].dtype)
+    _check_gloo_layout(collective, inputs, outputs, size)
+    sent, received = (each[0].data.view(-1).view(torch.uint8) for each in (inputs, outputs))
+    return collective._replace(parts=[([sent], [received])])
 
 
 def _check_sizes(

@@ -66,6 +66,18 @@ def _end_descendants() -> None:
             os.wait()
 
 
+def prepare_child(pickled: bytes) -> None:
+    """Give a new interpreter of multiprocessing the GPUs and the files of its rank."""
+    LINK.job, LINK.rank, folder, has_chosen_gpus = pickle.loads(pickled)
+    _watch_imports(None, ImportCache(folder))
+    torch_checkout.install()
+    from emucoll.harness.runtime.script.rank import environment, main
+
+    if not has_chosen_gpus:
+        environment.show_emulated_gpus()
+    main.install_in_child()
+
+
 def serve() -> None:
     """Serve the coordinator's requests. The arguments are the descriptor of the socket, and a
     temporary folder for multiprocessing.
@@ -78,12 +90,18 @@ def serve() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     LINK.job = pickle.loads(control.recv(_MAX_MESSAGE_BYTES))
     stop_at = None if LINK.job.until is None else Breakpoint(parse_until(LINK.job.until))
-    _watch_imports(stop_at, ImportCache(folder))
+    if LINK.job.hash_seeds:
+        del os.environ["PYTHONHASHSEED"]  # torchrun does not set it
+    cache = ImportCache(folder)
+    _watch_imports(stop_at, cache)
     torch_checkout.install()
-    from emucoll.harness.runtime.script.rank import main
+    from emucoll.harness.runtime.script.rank import environment, main
 
+    environment.show_emulated_gpus()
     main.install()
     atexit._clear()  # a rank runs the script's exit handlers, and none of these
+    # Waiting for the first request would make the servers import these one after the other.
+    SHARED_IMPORTS.load(cache.shared_modules(LINK.job.command))
     with suppress(ConnectionError):
         while (received := socket.recv_fds(control, 4096, 3))[0]:
             request: Fork | Reap = pickle.loads(received[0])
@@ -107,5 +125,6 @@ def serve() -> None:
     _end_descendants()
     shutil.rmtree(folder, ignore_errors=True)
     for shared_memory in glob.glob(f"/dev/shm/{os.path.basename(folder)}-*"):
-        os.unlink(shared_memory)
+        with suppress(FileNotFoundError):  # the run's other server cleans up too
+            os.unlink(shared_memory)
     exit_process(0)
