@@ -10,6 +10,7 @@ import argparse
 import json
 import signal
 from pathlib import Path
+from urllib.parse import quote
 
 from benchmarks.protection.faults import Fault, find_catching_test, sample_faults
 from benchmarks.protection.recording import Recording, read_recording, source_files
@@ -26,14 +27,19 @@ def report_coverage(recording: Recording) -> None:
         print(f"{len(recording.seconds):,} tests cover {covered / total:.2%} of {total:,} {name}.")
 
 
-def report_faults(recording: Recording, count: int, seed: int, outcomes_file: Path) -> None:
-    """Plant each fault, run the tests that cover its line, and print which test has caught it."""
-    # The list is stored, so that it can be copied to another revision with the same source lines.
-    stored = STUDIES / f"fault-list-{count}-{seed}.json"
+def choose_faults(count: int, seed: int, since: str | None) -> list[Fault]:
+    """The list is stored, so that it can be copied to another revision with the same lines."""
+    suffix = "" if since is None else f"-{quote(since, safe='')}"
+    stored = STUDIES / f"fault-list-{count}-{seed}{suffix}.json"
     if not stored.exists():
         stored.parent.mkdir(parents=True, exist_ok=True)
-        stored.write_text(json.dumps(sample_faults(source_files(), count, seed)))
-    faults = {str(Fault(*row)): Fault(*row) for row in json.loads(stored.read_text())}
+        stored.write_text(json.dumps(sample_faults(source_files(), count, seed, since)))
+    return [Fault(*row) for row in json.loads(stored.read_text())]
+
+
+def report_faults(recording: Recording, faults_to_plant: list[Fault], outcomes_file: Path) -> None:
+    """Plant each fault, run the tests that cover its line, and print which test has caught it."""
+    faults = {str(fault): fault for fault in faults_to_plant}
 
     def plant(name: str) -> dict[str, object]:
         tests = recording.tests_of_line(faults[name].file, faults[name].line)
@@ -54,6 +60,7 @@ def main() -> None:
     parser.add_argument("recordings", nargs="+", type=Path, help="what EMUCOLL_COVERAGE named")
     parser.add_argument("--count", type=int, default=30, help="the number of faults [30]")
     parser.add_argument("--seed", type=int, default=1, help="selects the faults [1]")
+    parser.add_argument("--since", metavar="REF", help="put half of the faults into newer lines")
     options = parser.parse_args()
     if options.count < 1:
         parser.error(f"--count is {options.count}: expected at least 1")
@@ -70,7 +77,7 @@ def main() -> None:
         names = "+".join(directory.name for directory in options.recordings)
         file = options.recordings[0] / f"faults-{options.count}-{options.seed}-{names}.json"
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the source is restored
-        report_faults(recording, options.count, options.seed, file)
+        report_faults(recording, choose_faults(options.count, options.seed, options.since), file)
 
 
 if __name__ == "__main__":

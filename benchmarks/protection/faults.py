@@ -45,14 +45,35 @@ class Fault(NamedTuple):
         return f"{self.file}:{self.line}: {self.wrong}"
 
 
-def sample_faults(files: Sequence[Path], count: int, seed: int) -> list[Fault]:
-    """Return `count` faults, each in another file. Larger files are more likely to get one."""
+def sample_faults(
+    files: Sequence[Path], count: int, seed: int, since: str | None = None
+) -> list[Fault]:
+    """Return `count` faults, each in another file. Larger files are more likely to get one. With
+    `since`, half of them are in the lines that have changed since that commit.
+    """
     candidates = [fault for file in files for fault in possible_faults(file)]
     random.Random(seed).shuffle(candidates)
+    if since is None:
+        return _one_per_file(candidates)[:count]
+    changed = {str(file): _changed_lines(file, since) for file in files}
+    new = _one_per_file([fault for fault in candidates if fault.line in changed[fault.file]])
+    old = [fault for fault in candidates if fault.line not in changed[fault.file]]
+    return _one_per_file(new[: count // 2] + old)[:count]
+
+
+def _one_per_file(faults: Sequence[Fault]) -> list[Fault]:
     by_file: dict[str, Fault] = {}
-    for fault in candidates:
+    for fault in faults:
         by_file.setdefault(fault.file, fault)
-    return list(by_file.values())[:count]
+    return list(by_file.values())
+
+
+def _changed_lines(file: Path, since: str) -> set[int]:
+    diff = subprocess.check_output(["git", "diff", "-U0", since, "--", file], text=True)
+    lines: set[int] = set()
+    for first, length in re.findall(r"^@@ \S+ \+(\d+),?(\d*)", diff, re.MULTILINE):
+        lines.update(range(int(first), int(first) + int(length or 1)))
+    return lines
 
 
 def possible_faults(file: Path) -> list[Fault]:
