@@ -205,7 +205,8 @@ def _serve() -> NoReturn:
         finally:
             exit_at_once(0)
 
-    faulthandler.register(_DUMP_STACK, all_threads=False)
+    # On a busy machine, the signal often reaches an idle thread of a library, which has no stack.
+    faulthandler.register(_DUMP_STACK, all_threads=True)
     SampledSimulation(request, report, send).run()
 
 
