@@ -111,6 +111,7 @@ PROFILE_OPTIONS: OptionGroups = {
             f"scaled up to all steps. Default: {STEPS}, or {_STEPS_OF_A_RELEASE} for a built-in "
             "plan without -np.",
             COUNT,
+            default=None,
         ),
         *options_of_run("channels", "seed"),
     ],
@@ -152,7 +153,8 @@ PROFILE_OPTIONS: OptionGroups = {
     "Measurement": [
         Option(
             "--repeat K",
-            "Run each size K times. Default: 3, or 1 with --groups or --script.",
+            "Run each size K times. Default: 3, or 1 with --groups, with --script, and for a "
+            "built-in plan without -np.",
             COUNT,
             default=None,
         ),

@@ -505,6 +505,8 @@ def _few_sizes_warnings(spec: ProfileSpec) -> list[RunWarning]:
     """Warn if there are too few sizes to fit growth: for all figures, or for those of a server that
     works differently below a threshold.
     """
+    if spec.is_of_release:  # none of its times is extrapolated from these runs
+        return []
     if len(spec.n) < MIN_SIZES:
         text = (
             "There are too few sizes to extrapolate the CPU time and the memory that were "
