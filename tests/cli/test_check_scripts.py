@@ -328,6 +328,12 @@ def test_time_needs_repeats_only_near_its_bound(check: Check, cpu_s: float, repe
     assert (gate["verdict"], gate["pairs"]) == ("pass", repeats)
 
 
+def test_small_runs_are_not_timed_after_the_target_has_failed(check: Check) -> None:
+    ended = check(lambda _: ran(10.0), lambda n: ran(10.0 if n <= 4096 else 900.0))
+    assert ended.exit_code == 1
+    assert "script.cpu_s of train.py" not in [gate["name"] for gate in ended.document["gates"]]
+
+
 def test_base_runs_the_target_only_if_the_verdict_needs_it(check: Check) -> None:
     assert check(RAISES, broadcasts).document["base_target_run"]["outcome"] == "not-tried"
     slow = above(4096, lambda _: ran(20.0))

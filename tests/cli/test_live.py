@@ -198,6 +198,14 @@ def test_a_lost_replica_is_the_slowest_though_others_have_been_silent_for_longer
     assert [member[:3] for member in board.snapshot().slowest] == [("replica 1", "out", 3.0)]
 
 
+def test_the_activities_of_replicas_are_shown_as_ranks() -> None:
+    board = Board()
+    publisher = LivePagePublisher(board, FtSpec(replicas=3, ranks_per_replica=8, steps=5))
+    for replica, activity in enumerate(("in a step", "out", "in a step")):
+        publisher.set_activity(replica, activity, now_s=1.0)
+    assert board.snapshot().moments[-1][1] == {"in a step": 16, "out": 8}
+
+
 def test_rates_are_summed_and_moments_bounded() -> None:
     board = Board()
     for process, every_s in (("worker 0", 1.0), ("worker 1", 2.0), ("store", 5.0)):

@@ -237,3 +237,11 @@ async def test_out_of_descriptors() -> None:
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         network.close()
+
+
+async def test_an_end_leads_only_to_the_other_end_of_its_connection(world: World) -> None:
+    network = world.network()
+    assert isinstance(network, TcpNetwork)
+    (near, far), (_, other_far) = await connected(network), await connected(network)
+    assert near.leads_to(far) and far.leads_to(near)
+    assert not near.leads_to(other_far) and not near.leads_to(near)

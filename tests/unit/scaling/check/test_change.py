@@ -86,7 +86,7 @@ def test_function_is_unreached_if_only_a_large_job_calls_it() -> None:
     with changed(base, candidate, "main.py", 0, 8) as change:
         [unreached] = change.unreached(has_run_target=False)
         assert "far.py:2 did not run" in change.describe(unreached)
-        assert 4097 in change.suggested_sizes()
+        assert {4095, 4096, 4097} <= set(change.suggested_sizes())
     with changed({}, {}, "main.py", 0, 5000) as change:
         assert (change.lines_not_run(), change.unreached(has_run_target=False)) == ([], [])
 

@@ -4,20 +4,24 @@ from itertools import count
 
 import pytest
 
-from emucoll.harness.results.analysis.curves import LINEAR, term
+from emucoll.harness.results.analysis.curves import LINEAR, Estimate, term
 from emucoll.harness.scaling.profile.budget import Budget, predict_cost
 from emucoll.harness.scaling.profile.causes import traced_run
 from emucoll.harness.scaling.profile.causes.baseline import simulate_baseline
+from emucoll.harness.scaling.profile.causes.blame import Blame, cause_of
 from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Estimator, Impact
-from emucoll.harness.scaling.profile.causes.computation import Computation
+from emucoll.harness.scaling.profile.causes.computation import Computation, _calibrate_cheap_lines
 from emucoll.harness.scaling.profile.causes.corrections import Corrections
+from emucoll.harness.scaling.profile.causes.costs import CostsOfLines
 from emucoll.harness.scaling.profile.causes.experiments import Experiments, GivenUp
+from emucoll.harness.scaling.profile.causes.memory import Allocation
+from emucoll.harness.scaling.profile.causes.meters import LineUse
 from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, TimeOfStack
 from emucoll.harness.scaling.profile.causes.slow_lines import find_unforeseen_stack
 from emucoll.harness.scaling.profile.causes.target import TargetRun, describe_run
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from emucoll.sim.causes.trail import Call, Line, Site
+from emucoll.sim.causes.trail import Call, Cost, Line, Site
 from tests.unit.scaling.profile.small_profiles import source_at
 
 TARGET = 98_304
@@ -144,3 +148,31 @@ def test_the_line_of_a_loop_that_is_slow_only_at_the_target_is_named(ending: str
     else:
         corrections.use_unfinished(breakdown, [run], (body,), None, 54.0, has_stalled=False)
     assert (longest(breakdown).cause.site.line, longest(breakdown).only_rank) == (body, None)
+
+
+@pytest.mark.parametrize("is_same_line", [True, False])
+def test_large_memory_takes_over_the_proof_of_the_time_that_fills_it(is_same_line: bool) -> None:
+    experiments = experiments_of("neighbour", 3600)
+    cost = Cost("computation", Site(NEW_LINE, "compute"))
+    filling = Impact(
+        cause_of(cost), Blame.of(cost, 30.0), Estimate.exactly(30.0), term(30.0), saves_s=30.0
+    )
+    lines = CostsOfLines(
+        experiments, simulate_baseline(experiments, 16), [], Breakdown([filling], 30.0), []
+    )
+    line = NEW_LINE if is_same_line else NEW_LINE._replace(number=4)
+    table = Allocation(line, (), {8: 8e6, 16: 16e6}, term(1e6, LINEAR), {16: 0})
+    assert lines.memory(table, lines.times()).proof.saves_s == (30.0 if is_same_line else None)
+
+
+@pytest.mark.parametrize(("turns", "is_timed"), [(2, True), (10_000, False)])
+def test_a_loop_is_not_timed_in_a_rank_that_mostly_runs_emucolls_code(
+    turns: int, is_timed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    experiments = experiments_of("neighbour", 3600)
+    baseline = simulate_baseline(experiments, 16)
+    baseline.traces[8].turns[0] = turns
+    meter, loop = baseline.meters[8], LineUse(NEW_LINE, (), count=400, amount=600e-6)
+    monkeypatch.setattr(meter, "uses", lambda: {0: [loop]})
+    calibration = _calibrate_cheap_lines(experiments, baseline, {8: meter}, delay_s=0.0)
+    assert (calibration is not None) == is_timed
