@@ -221,6 +221,8 @@ class Costs:
     """
     lacks_waits: bool = False
     """Whether sleeps and waits could not be measured."""
+    missed_cost: str | None = None
+    """A sentence on a cost that the target is known to have, and that no size has shown."""
     advice: str = "Give -np more and larger sizes, or raise --repeat."
     """What to do if the answer is undecided."""
     failure: BaseException | None = None

@@ -237,6 +237,11 @@ def _find_regime(spec: ProfileSpec, n: int) -> _Regime:
     return _Regime(last_delay_s > 0, id_exchange=(nroots > 1, in_pieces), root_fullness=fullness)
 
 
+def hides_stagger(spec: ProfileSpec, n: int) -> bool:
+    """Return whether ranks sleep before their check-in at the target, but not yet among `n`."""
+    return _find_regime(spec, spec.target).staggers and not _find_regime(spec, n).staggers
+
+
 def _root_fullness(capacity: int, nroots: int, root_ranks: int) -> str:
     """Classify `nroots` roots with `root_ranks` ranks each as "full", "one" (a single root that is
     still filling) or "not full".

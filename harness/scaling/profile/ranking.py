@@ -80,6 +80,8 @@ def why_undecided(measured: Costs, ranked: Sequence[JobCost], target: int) -> st
     """Return why the first of the ranked costs may not be the bottleneck; None if it clearly is.
     This is the only rule for that, whatever the workload.
     """
+    if measured.missed_cost is not None:
+        return measured.missed_cost
     if not ranked and measured.is_only_about_growth:
         return _why_growth_is_unclear(measured.costs, target)
     if not ranked:

@@ -27,8 +27,8 @@ from emucoll.harness.spec.skew import StartSkew
 from emucoll.harness.spec.workload import Workload
 from emucoll.harness.spec.workloads import workload_of, workload_type
 from emucoll.loading import find_allgather, is_path
-from emucoll.plans import PLANS
 from emucoll.plans.nccl import MULTIROOT
+from emucoll.plans.releases import registered_name
 from emucoll.plans.steps import Gather
 
 Progress: TypeAlias = Callable[[str, float], None]
@@ -291,8 +291,10 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def is_release(plan: str | None) -> bool:
-    """Return whether a plan is a built-in one, which follows a real release."""
-    return plan is not None and plan.removesuffix(MULTIROOT) in PLANS
+    """Return whether a plan is a built-in one, which follows a real release. Raises UsageError
+    for a release that no plan stands for.
+    """
+    return plan is not None and registered_name(plan.removesuffix(MULTIROOT)) is not None
 
 
 def has_own_lines(allgather: str | None) -> bool:

@@ -1,5 +1,7 @@
 """The parts of a profile's verdict that follow its findings, and that workloads share."""
 
+import math
+
 from emucoll.harness.formatting import format_duration, pluralize
 from emucoll.harness.report.model import Statement, labelled
 from emucoll.harness.results.schema import JobFailure
@@ -110,7 +112,7 @@ def describe_total(result: ProfileResult, spec: ProfileSpec, basis: str = "simul
             why = "it could not be simulated"
         return Statement("time", f"The total time at the target is not known, because {why}.")
     whole_s, extra = result.whole_at_target_s or simulated_s, ""
-    if whole_s > simulated_s:
+    if whole_s > simulated_s and not math.isclose(whole_s, simulated_s):
         extra = (
             f" It includes {format_duration(whole_s - simulated_s)} of CPU time that the "
             "simulation lacks, and that was extrapolated from the measurements."

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import msgspec
 
-from emucoll.errors import HarnessError, UsageError
+from emucoll.errors import ErrorCode, HarnessError, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.formatting import as_sentence, join_words, pluralize
 from emucoll.harness.report.model import Statement
@@ -45,6 +45,7 @@ from emucoll.harness.scaling.profile.measure import (
     Series,
     TargetRegime,
     filter_to_target_regime,
+    hides_stagger,
     measure,
     own_cpu_series,
     record_largest_run,
@@ -143,7 +144,8 @@ class EmulatedProfiler(Profiler):
     def describe_runs(self) -> list[Statement]:
         """Also say what the process groups take, and what was simulated."""
         result, spec = self.result, self.spec
-        verb = "ran" if result.error is None else "tried to run"
+        has_run = result.error is None or result.error.code == ErrorCode.NO_BOTTLENECK
+        verb = "ran" if has_run else "tried to run"
         where = "on this machine" if spec.launch is None else "on several hosts"
         ran = f"emucoll {verb} {spec.label} {where} at {describe_sizes(spec)}."
         if sizes := result.simulated_sizes:
@@ -193,7 +195,8 @@ def _find_costs(
         remaining_progress = _stage_progress(progress, begin=0.5, end=1.0)
         return _simulate_after(runs, result, spec, cluster, series, remaining_progress)
     result.spec = spec = msgspec.structs.replace(spec, repeat=runs.passes)
-    result.warnings = [*_run_warnings(runs), *_few_sizes_warnings(spec)]
+    if not spec.is_of_release:  # none of a release's times rests on these runs
+        result.warnings = [*_run_warnings(runs), *_few_sizes_warnings(spec)]
     if spec.out is not None:
         progress(f"recording a run of {max(spec.n):,} ranks", 0.5)
         result.warnings += record_largest_run(spec, os.path.join(spec.out, RUN_FOLDER))
@@ -388,12 +391,30 @@ def collect_costs(
         *result.warnings,
     ]
     result.critical_path = merge_short_segments(evidence.at_target.path)
-    return Costs(
+    found = Costs(
         costs=costs,
         quantities=[*evidence.simulated, *quantities],
         whole=evidence.whole,
         total_s=evidence.at_target.total_s if evidence.whole.is_supported else None,
     )
+    return found if evidence.is_simulated else _as_projection(found, evidence)
+
+
+def _as_projection(costs: Costs, evidence: Evidence) -> Costs:
+    """Add what it means that the target was not simulated."""
+    spec = evidence.spec
+    if spec.excludes_target or spec.budget_s is not None:
+        option = "--max-np" if spec.excludes_target else "--budget"
+        costs = replace(costs, advice=f"Raise {option}, so that larger sizes are simulated.")
+    largest = max(n for n, breakdown in evidence.breakdowns.items() if breakdown.is_simulated)
+    if not hides_stagger(spec, largest):
+        return costs
+    missed = (
+        "At the target, ranks sleep before they check in with the root. Jobs of up to "
+        f"{largest:,} ranks do not, so no projection has that time."
+    )
+    unknown = evidence.whole._replace(is_supported=False)
+    return replace(costs, missed_cost=missed, whole=unknown, total_s=None)
 
 
 def _simulate_after(
@@ -505,8 +526,6 @@ def _few_sizes_warnings(spec: ProfileSpec) -> list[RunWarning]:
     """Warn if there are too few sizes to fit growth: for all figures, or for those of a server that
     works differently below a threshold.
     """
-    if spec.is_of_release:  # none of its times is extrapolated from these runs
-        return []
     if len(spec.n) < MIN_SIZES:
         text = (
             "There are too few sizes to extrapolate the CPU time and the memory that were "

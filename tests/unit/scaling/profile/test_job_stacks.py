@@ -9,6 +9,7 @@ import pytest
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.emulated.profiler import collect_costs, simulated_evidence
 from emucoll.harness.scaling.profile.emulated.remedies import try_remedies
+from emucoll.harness.scaling.profile.options import parse_profile_spec
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec, check_profile
@@ -67,6 +68,18 @@ def test_max_np_leaves_the_target_of_a_plan_to_a_projection() -> None:
     result = simulated(plan="nccl-2.28.9", max_np=512)
     assert max(n for figure in result.figures for n in figure.sizes) == 512
     assert "--max-np" in statements(result)["limits"]
+
+
+def test_sizes_below_the_stagger_give_no_verdict_and_no_total() -> None:
+    result = simulated(plan="nccl-2.28.9", max_np=256)  # NCCL_UID_STAGGER_THRESHOLD is 256
+    assert (result.verdict, result.total_at_target_s, result.stacks_at_target) == (None, None, [])
+    assert result.error is not None and "--max-np" in str(result.error.next)
+
+
+@pytest.mark.parametrize("plan", ["nccl-2.22.3", "nccl-2.22", "nccl-2.27.3+multiroot"])
+def test_any_name_of_a_release_gets_the_quick_defaults(plan: str) -> None:
+    spec = parse_profile_spec({"plan": plan})
+    assert (max(spec.n), spec.repeat, spec.steps, spec.sample) == (512, 1, 8, False)
 
 
 def test_a_remedy_saves_what_a_profile_of_the_changed_job_shows() -> None:
