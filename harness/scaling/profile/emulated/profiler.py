@@ -397,7 +397,7 @@ def collect_costs(
         whole=evidence.whole,
         total_s=evidence.at_target.total_s if evidence.whole.is_supported else None,
     )
-    return found if evidence.is_simulated else _as_projection(found, evidence)
+    return found if evidence.at_target.is_simulated else _as_projection(found, evidence)
 
 
 def _as_projection(costs: Costs, evidence: Evidence) -> Costs:
