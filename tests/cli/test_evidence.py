@@ -7,6 +7,7 @@ from typing import Any, TypeAlias
 import pytest
 
 from tests.cli.command import Commands, Ended
+from tests.given_clock import with_given_clock
 from tests.repositories import commit, write
 
 pytestmark = [pytest.mark.timeout(600)]
@@ -30,7 +31,8 @@ def check(emucoll: Commands, tmp_path: Path) -> Check:
         commit(top := tmp_path / "repository", {"mine.py": base})
         write(top, {"mine.py": candidate})
         words = ("--program", "mine:main", "--base", "main", "--markdown", tmp_path / "comment.md")
-        with emucoll.start("check", *words, *options, "--json", cwd=top) as running:
+        clock = with_given_clock()
+        with emucoll.start("check", *words, *options, "--json", cwd=top, env=clock) as running:
             return running.end(within_s=500)
 
     return run_check
