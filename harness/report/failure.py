@@ -27,11 +27,15 @@ _UNDECIDED_CODES = (
     ErrorCode.UNTIL_NOT_REACHED,
     ErrorCode.UNDECIDED,
 )
+_LIMIT_CODES = (ErrorCode.CANNOT_EMULATE, ErrorCode.CANNOT_IMPERSONATE, ErrorCode.NOT_EMULATED)
+"""These limits of emucoll leave open whether the user's code is right, whatever the exit code."""
 
 
 def failure_label(result: Document) -> str:
     """Return the heading of a result that is not ok. An undecided one must not blame the user."""
-    if isinstance(result, RunResult):  # no other document stores its exit code
+    if result.error is not None and result.error.code in _LIMIT_CODES:
+        is_undecided = True
+    elif isinstance(result, RunResult):  # no other document stores its exit code
         is_undecided = result.exit_code == UNDECIDED
     else:
         is_undecided = result.error is not None and result.error.code in _UNDECIDED_CODES

@@ -170,5 +170,6 @@ def test_ctrl_c_during_the_profiles_leaves_the_other_gates(
         send(running.process.pid, signal.SIGINT)
         ended = running.end()
     assert (ended.exit_code, ended.error["code"]) == (130, "interrupted")
+    assert "ran with up to" not in ended.error["what"]  # larger runs had begun
     passed = {gate["metric"] for gate in ended.document["gates"] if gate["verdict"] == "pass"}
     assert {"ranks.requests", "total_s"} <= passed

@@ -188,8 +188,11 @@ def _describe_outcome(result: CheckResult) -> str:
     sentences = [*_describe_gates(result), *(gap.outcome for gap in missing if gap)]
     evidence = result.evidence
     if evidence is not None and evidence.largest_n:
-        ran = f"The candidate ran with up to {pluralize(evidence.largest_n, 'rank')}."
-        if result.verdict == "inconclusive":
+        largest = pluralize(evidence.largest_n, "rank")
+        ran = f"The candidate ran with up to {largest}."
+        if was_interrupted(result):  # the progress may have shown larger runs
+            sentences.append(f"The runs that were judged had up to {largest}.")
+        elif result.verdict == "inconclusive":
             sentences.append(ran)
         elif _label(result) == "PASSED":
             sentences = [ran, *evidence.verified, *sentences]

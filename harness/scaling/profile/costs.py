@@ -70,7 +70,9 @@ class Quantity:
 
     @property
     def rises_only_at_last(self) -> bool:
-        """Whether the largest size alone speaks for the growth that is extrapolated."""
+        """Whether the amount was about flat up to the last size, so that its extrapolated growth
+        rests on one value.
+        """
         if not self.is_projected or self.growth.threshold != max(self.values, default=0):
             return False
         *earlier, _ = self.values.values()
@@ -78,8 +80,9 @@ class Quantity:
 
     @property
     def has_figure(self) -> bool:
-        """Whether the value at the target may be shown. Noise only widens its range, but a value
-        without noise that no fit supports would be a mere guess.
+        """Whether the value at the target may be shown. A measured amount that fits poorly is
+        shown with a wide range, because noise can explain that. Counted and simulated amounts have
+        no noise, so a poor fit means that their growth is unknown.
         """
         if self.is_withheld:
             return False

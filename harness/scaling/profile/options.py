@@ -76,10 +76,10 @@ PROFILE_OPTIONS: OptionGroups = {
         ),
         Option(
             "--budget T",
-            "Time that the profile should take at most. With more time, it reaches larger sizes "
-            "and repeats more runs. For your own program, formation or AllGather, it is the CPU "
-            "time for the run of the target. It never leaves out a size of -np. Default: 300s, or "
-            "60s for a plan. With -np, there is no default.",
+            "Time that the profile should take. With more time, it reaches larger sizes and "
+            "repeats more runs. For your own program, formation or AllGather, it is the CPU time "
+            "for the run of the target. The sizes of -np and a plan's small sizes always run, even "
+            "if they take longer. Default: 300s, or 60s for a plan. With -np, there is no default.",
             TIME,
             dest="budget_s",
             default=None,

@@ -84,13 +84,13 @@ class SimulationFailed(RunFailed):
 
     @property
     def error(self) -> RunError:
-        """What has happened."""
+        """The error of the failed run, whose text names the size."""
         assert self.result.error is not None
         return self.result.error
 
     @property
     def is_interruption(self) -> bool:
-        """Whether the user has ended the run."""
+        """Whether a signal such as Ctrl-C ended the run."""
         return self.result.exit_code == INTERRUPTED
 
 
@@ -105,7 +105,7 @@ class Part(NamedTuple):
 
 @dataclass(frozen=True)
 class TimeBreakdown:
-    """Where the time of one simulated run goes."""
+    """The total time of one simulated run, split into the parts of its critical path."""
 
     total_s: float
     """The time until the last rank is done, in seconds."""

@@ -179,6 +179,7 @@ def test_a_page_begins_with_the_error_and_labels_its_details() -> None:
     "result",
     [
         RunResult(ok=False, exit_code=4, error=FAILURE),
+        RunResult(ok=False, exit_code=2, error=replace(FAILURE, code=ErrorCode.CANNOT_EMULATE)),
         ProfileResult(ok=False, error=replace(FAILURE, code=ErrorCode.NO_BOTTLENECK)),
         CompareResult(ok=False, error=replace(FAILURE, code=ErrorCode.NOTHING_TO_COMPARE)),
     ],

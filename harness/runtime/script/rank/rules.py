@@ -193,7 +193,7 @@ def as_gloo_divides(collective: Collective, size: int) -> Collective:
         return collective
     _check_gloo_types(collective, inputs[0].dtype)
     _check_gloo_layout(collective, inputs, outputs, size)
-    sent, received = (each[0].data.view(-1).view(torch.uint8) for each in (inputs, outputs))
+    sent, received = (tensors[0].data.view(-1).view(torch.uint8) for tensors in (inputs, outputs))
     return collective._replace(parts=[([sent], [received])])
 
 

@@ -83,16 +83,22 @@ class Experiments:
         self.was_interrupted = False
         self._signals: list[int] = []
         self._progress = progress
-        self._share = 0.0
+        self._share = self._finished_share = 0.0
         self._uncollected_events = 0
 
     def report(self, stage: str, share: float | None = None) -> None:
         """Show what the profile is doing. By default, `share` follows from the budget."""
         if share is None:
-            share = min(1.0, self.budget.used_s / self.budget.total_s)
+            share = min(1.0, max(self._finished_share, self.budget.used_s / self.budget.total_s))
             share /= 2 if self.spec.runs_target else 1
         self._share = max(self._share, share)
         self._progress(stage, self._share)
+
+    def finish_stage(self, budget_share: float) -> None:
+        """Count the share of the budget up to which a stage could have run as done, so that the
+        progress of a quick profile does not lag.
+        """
+        self._finished_share = budget_share
 
     @contextmanager
     def surviving_interruption(self) -> Iterator[None]:

@@ -10,7 +10,11 @@ from emucoll.harness.results.analysis.curves import Estimate
 from emucoll.harness.results.failures import interrupted_result
 from emucoll.harness.results.schema import RunFailed, RunWarning
 from emucoll.harness.scaling.profile.budget import Budget
-from emucoll.harness.scaling.profile.causes.baseline import Baseline, simulate_baseline
+from emucoll.harness.scaling.profile.causes.baseline import (
+    BUDGET_SHARE,
+    Baseline,
+    simulate_baseline,
+)
 from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Estimator
 from emucoll.harness.scaling.profile.causes.computation import (
     find_computations,
@@ -20,6 +24,7 @@ from emucoll.harness.scaling.profile.causes.costs import CostsOfLines
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.larger_sizes import LargerSizes
 from emucoll.harness.scaling.profile.causes.memory import MIN_BYTES, find_allocations
+from emucoll.harness.scaling.profile.causes.scale_model import LAST_SHARE
 from emucoll.harness.scaling.profile.causes.target import TargetRun
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.costs import Costs, JobCost, Quantity, sum_times
@@ -50,10 +55,12 @@ def follow_causes(
     with TargetRun(spec, budget_s) as target_run:
         with experiments.surviving_interruption():
             baseline = simulate_baseline(experiments, min(spec.max_np or spec.target, spec.target))
+            experiments.finish_stage(BUDGET_SHARE)
             computations = find_computations(experiments, baseline)
             allocations = find_allocations(experiments, baseline)
             estimator = Estimator(experiments, baseline, computations)
             breakdown = estimator.estimate()
+            experiments.finish_stage(LAST_SHARE)
             larger = LargerSizes(
                 experiments, baseline, computations, allocations or [], breakdown, budget_s
             )

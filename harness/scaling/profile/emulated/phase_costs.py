@@ -148,7 +148,7 @@ class Evidence:
 
     @property
     def at_target(self) -> TimeBreakdown:
-        """Where the time goes at the target."""
+        """The breakdown of the job's time at the target."""
         return self.breakdowns[self.spec.target]
 
     @cached_property

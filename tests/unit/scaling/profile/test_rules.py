@@ -16,9 +16,11 @@ from emucoll.harness.scaling.profile.causes.costs import CostsOfLines
 from emucoll.harness.scaling.profile.causes.experiments import Experiments, GivenUp
 from emucoll.harness.scaling.profile.causes.memory import Allocation
 from emucoll.harness.scaling.profile.causes.meters import LineUse
+from emucoll.harness.scaling.profile.causes.run import follow_causes
 from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, TimeOfStack
 from emucoll.harness.scaling.profile.causes.slow_lines import find_unforeseen_stack
 from emucoll.harness.scaling.profile.causes.target import TargetRun, describe_run
+from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.sim.causes.trail import Call, Cost, Line, Site
@@ -50,6 +52,16 @@ def test_four_times_the_budget_simulates_four_times_the_ranks() -> None:
         assert baseline.given_up is None and experiments.budget.used_s < budget_s / 2
         largest.append(baseline.largest.n)
     assert largest[1] == 4 * largest[0]
+
+
+def test_the_progress_of_a_quick_profile_nears_its_end() -> None:
+    program = "tests.planted.at_scale:neighbour"
+    limits = {"budget_s": 3600, "max_np": 32, "chooses_sizes": True}
+    spec = ProfileSpec(n=(4, 8), target=TARGET, program=program, **limits)
+    shares: list[float] = []
+    cluster = find_cluster(spec.cluster, TARGET)
+    follow_causes(ProfileResult(ok=False), spec, cluster, lambda _, share: shares.append(share))
+    assert shares == sorted(shares) and shares[0] < 0.1 and 0.8 < shares[-1] <= 1
 
 
 def test_a_run_is_given_up_at_its_limit() -> None:
