@@ -195,14 +195,16 @@ class TimeMeter(LineMeter):
         now_s = perf_counter()
         seconds = now_s - self._since_s
         if seconds > _LONG_S:
-            cpu_s = thread_time()
-            stalled_s = (now_s - self._checked_s) - (cpu_s - self._checked_cpu_s)
+            stalled_s = (now_s - self._checked_s) - (thread_time() - self._checked_cpu_s)
             seconds -= min(seconds, max(0.0, stalled_s))
-            self._checked_cpu_s, self._checked_s = cpu_s, now_s
         use.amount += seconds
 
     def _restart(self) -> None:
         self._since_s = perf_counter()
+        # A stall in the meter's own code, or in emucoll's, must not be subtracted from this line.
+        if self._since_s - self._checked_s > _LONG_S:
+            self._checked_cpu_s = thread_time()
+            self._since_s = self._checked_s = perf_counter()
 
 
 class MemoryMeter(LineMeter):

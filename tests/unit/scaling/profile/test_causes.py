@@ -63,7 +63,10 @@ def test_traced_path_adds_up_to_the_ordinary_simulation(code: dict[str, str]) ->
     [
         ("hidden_loop", "n²", "Rank 3 alone", None),
         pytest.param("loop_in_chain", "n²", "one after another", None, marks=full),
-        pytest.param("work_in_c", "n²", "more work each time", None, marks=full),
+        # Only this growth is fitted to measured times, which other tests can double.
+        pytest.param(
+            "work_in_c", "n²", "more work each time", None, marks=[full, pytest.mark.alone]
+        ),
         pytest.param("host_chain", "n", "one after another", 0.01 * TARGET / 8, marks=full),
         pytest.param("joined_thread", "n", "longer in a larger job", 0.001 * TARGET, marks=full),
         pytest.param("background_thread", "constant", "does not depend", 30, marks=full),
