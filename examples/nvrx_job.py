@@ -8,9 +8,13 @@ import os
 
 from nvidia_resiliency_ext.fault_tolerance import ft_rendezvous_barrier as barrier
 from nvidia_resiliency_ext.fault_tolerance import launcher
-from torch.distributed import Store
+from torch.distributed import DistNetworkError, Store
 
 from examples.elastic_job import LAUNCH_OPTIONS, ModelledWorkers, run_node
+
+# The store ends with rank 0, so a late node cannot look up there that the job has finished.
+# The simulated ranks share this set on purpose, so the warning `shared-globals` does not apply.
+FINISHED_RANKS: set[int] = set()
 
 
 class Agent(ModelledWorkers, launcher.LocalElasticAgent):
@@ -49,4 +53,9 @@ def main(store: Store, rank: int, world_size: int) -> None:
         fault_tol_cfg=launcher.FaultToleranceConfig(),
         **LAUNCH_OPTIONS,
     )
-    run_node(store, lambda entrypoint: launcher.launch_agent(config, entrypoint, []), (0, 1))
+    try:
+        run_node(store, lambda entrypoint: launcher.launch_agent(config, entrypoint, []), (0, 1))
+    except DistNetworkError:
+        if not FINISHED_RANKS:
+            raise
+    FINISHED_RANKS.add(rank)
