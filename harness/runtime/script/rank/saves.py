@@ -40,13 +40,15 @@ class RecordingLayer(ObservedLayer):
     """The layer of a run of a search."""
 
     def __init__(self, layer: LayerSpec, log: SaveLogSpec) -> None:
-        super().__init__(self._record_change, layer.folder, layer.below, layer.direct)
+        super().__init__(self._announce_change, layer.folder, layer.below, layer.direct)
         self._log = log
         self.hashes: dict[str, str] = {}
         self._copies: dict[tuple[int, int, int], str] = {}
         self._copied_bytes = 0
         self._optimizers: dict[int, Any] = {}
         self._read: set[str] = set()
+        self._changes: dict[int, dict[str, Any]] = {}
+        """The change that each thread is about to make."""
 
     def _write(self, kind: Any, **fields: Any) -> None:
         rank = getattr(LINK, "rank", 0)  # the fork server has none while it imports
@@ -59,23 +61,36 @@ class RecordingLayer(ObservedLayer):
         if not self._log.copies_files:
             self._write(kind, **fields)
             return
-        # A pool's thread may have no line of the script, and would be named by our own `with`.
-        stack = tuple(frame for frame in current_stack() if frame.file != contextlib.__file__)
-        line = describe_caller(stack)
-        place = name_place(line)
-        with self.locked():
-            tree = dict(self._walk(self.tree))
-            self._write(kind, location=line["location"], place=place, tree=tree, **fields)
+        caller = _describe_caller()
+        with super().locked():
+            self._write_with_files(kind, caller | fields)
+
+    def _write_with_files(self, kind: str, fields: dict[str, Any]) -> None:
+        self._write(kind, tree=dict(self._walk(self.tree)), **fields)
 
     @contextmanager
-    def _record_change(self, operation: str, *paths: str) -> Iterator[None]:
-        if not self._log.copies_files:
+    def _announce_change(self, operation: str, *paths: str) -> Iterator[None]:
+        thread = threading.get_ident()
+        if self._log.copies_files:
+            _let_rank_0_go_first()
+            self._changes[thread] = _describe_caller() | {"operation": operation, "path": paths[-1]}
+        try:
             yield
-            return
-        _let_rank_0_go_first()
-        self.record("before", operation=operation, path=paths[-1])
-        yield
-        self.record("after", operation=operation, path=paths[-1])
+        finally:
+            self._changes.pop(thread, None)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Also record an announced change. That needs the same lock as the change itself, or
+        another rank's event could come between them and hide the state that it leaves.
+        """
+        change = self._changes.pop(threading.get_ident(), None)
+        with super().locked():
+            if change is not None:
+                self._write_with_files("before", change)
+            yield
+            if change is not None:
+                self._write_with_files("after", change)
 
     def _walk(self, folder: str) -> Iterator[tuple[str, Node]]:
         for name in sorted(posix.listdir(folder)):
@@ -157,6 +172,13 @@ class RecordingLayer(ObservedLayer):
                 f"optimizer state{which}": _hash(values),
                 f"learning rate{which}": _hash(group.get("lr") for group in groups),
             }
+
+
+def _describe_caller() -> dict[str, Any]:
+    # A pool's thread may have no line of the script, and would be named by our own `with`.
+    stack = tuple(frame for frame in current_stack() if frame.file != contextlib.__file__)
+    line = describe_caller(stack)
+    return {"location": line["location"], "place": name_place(line)}
 
 
 def _let_rank_0_go_first() -> None:
