@@ -12,10 +12,6 @@ from torch.distributed import DistNetworkError, Store
 
 from examples.elastic_job import LAUNCH_OPTIONS, ModelledWorkers, run_node
 
-# The store ends with rank 0, so a late node cannot look up there that the job has finished.
-# The simulated ranks share this set on purpose, so the warning `shared-globals` does not apply.
-FINISHED_RANKS: set[int] = set()
-
 
 class Agent(ModelledWorkers, launcher.LocalElasticAgent):
     """NVRx's agent, without real workers."""
@@ -40,6 +36,9 @@ barrier.IpcConnector = NoMessages
 barrier.GPUHealthCheck = lambda: lambda: True
 barrier.get_method_name = str  # for the log, and slow
 launcher._register_ft_rdzv_handler()
+# The store ends with rank 0, so a late node cannot look up there that the job has finished. All
+# simulated ranks share an installed module, and so this flag.
+launcher.job_is_done = False
 
 
 def main(store: Store, rank: int, world_size: int) -> None:
@@ -56,6 +55,6 @@ def main(store: Store, rank: int, world_size: int) -> None:
     try:
         run_node(store, lambda entrypoint: launcher.launch_agent(config, entrypoint, []), (0, 1))
     except DistNetworkError:
-        if not FINISHED_RANKS:
+        if not launcher.job_is_done:
             raise
-    FINISHED_RANKS.add(rank)
+    launcher.job_is_done = True
