@@ -22,7 +22,7 @@ def main(store, rank, world_size):
     store.set(f"a/{rank}", "10.0.0.1")
     store.get(f"a/{(rank + 1) % world_size}")
 """
-TARGET = ("--target", 2048, "--budget", "15s")
+TARGET = ("--target", 2048, "--budget", "3s")
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def test_smaller_claim_has_no_tick_and_needs_the_changed_code_to_run(
 def test_crash_is_one_failure_with_a_command_that_repeats_it(
     check: Check, emucoll: Commands, tmp_path: Path, added: str
 ) -> None:
-    ended = check(BASE + added, "--target", 2048, "--budget", "3s")
+    ended = check(BASE + added, *TARGET)
     [gate] = not_passed(ended)
     assert (ended.exit_code, gate["location"], gate["changed_line"]) == (
         1,
@@ -125,9 +125,6 @@ def test_start_skew_gates_a_timeout(check: Check) -> None:
     assert (ended.exit_code, not_passed(ended)[0]["location"]) == (1, "mine.py:8")
 
 
-QUICK = ("--target", 2048, "--budget", "3s")
-
-
 @pytest.mark.full
 def test_shorter_timeout_is_mentioned_without_a_skew(check: Check) -> None:
     base = BASE + "    store.wait(['a/1'], timedelta(seconds=100))\n"
@@ -138,14 +135,14 @@ def test_shorter_timeout_is_mentioned_without_a_skew(check: Check) -> None:
 @pytest.mark.ci
 def test_short_host_in_the_middle_is_tried(check: Check) -> None:
     added = "    import os\n    assert int(os.environ['LOCAL_RANK']) == rank % 8\n"
-    [gate] = not_passed(check(BASE + added, *QUICK))
+    [gate] = not_passed(check(BASE + added, *TARGET))
     assert gate["location"] == "mine.py:9" and "--ranks-per-host" in gate["command"]
 
 
 @pytest.mark.full
 def test_values_that_differ_only_in_large_jobs_are_no_pass(check: Check) -> None:
     base = BASE + "    store.set(f'offset/{rank}', str(rank * 7))\n"
-    ended = check(base.replace("rank * 7", "rank * 7 & 4095"), *QUICK, base=base)
+    ended = check(base.replace("rank * 7", "rank * 7 & 4095"), *TARGET, base=base)
     [gate] = not_passed(ended)
     assert (ended.exit_code, gate["changed_line"]) == (4, "mine.py:8")
 

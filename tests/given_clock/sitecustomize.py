@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 TICK_S = 2e-4
 """The time between two readings in the small sizes. Each turn of a rank reads the clock twice."""
-EVENT_S = 1e-5
+EVENT_S = 2e-6
 """The time of one event in the run of the target."""
 _CAUSES = "emucoll.harness.scaling.profile.causes."
 _tick = count(0.0, TICK_S).__next__

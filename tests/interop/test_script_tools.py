@@ -150,7 +150,8 @@ VALIDATION = "megatron/core/dist_checkpointing/validation.py"
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("base", "candidate", "verdict"), [("0.14.0", "0.13.1", "fail"), ("0.13.1", "0.14.0", "pass")]
+    ("base", "candidate", "verdict"),
+    [("0.14.0", "0.13.1", "fail"), ("0.13.1", "0.14.0", "inconclusive")],
 )
 def test_default_gates_judge_megatrons_gather_of_the_common_state(
     tmp_path: Path, base: str, candidate: str, verdict: str
@@ -173,9 +174,20 @@ def test_default_gates_judge_megatrons_gather_of_the_common_state(
     if verdict == "fail":
         gates = gates_by_metric(ended)
         failed = {metric for metric, gate in gates.items() if gate["verdict"] == "fail"}
-        # The count is certain, so the gates on CPU time and memory get no repeats.
-        assert failed == {"script.collective_bytes"}
+        # The count is certain, so the gates on CPU time and memory get no repeats. Rank 0 also
+        # compares all that it has gathered, which on a slow machine fails them in a single run.
+        measured = {metric for metric in failed if gates[metric]["kind"] == "time"}
+        assert failed - measured == {"script.collective_bytes"}
+        assert all(gates[metric]["pairs"] == 1 for metric in measured)
         lines = (package.parent / VALIDATION).read_text().splitlines()
         file, _, number = gates["script.collective_bytes"]["location"].partition(":")
         assert file == VALIDATION
         assert "gather_object(common_state_dict" in lines[int(number) - 1]
+    else:
+        # The fix passes every gate. But 0.14 also gathers from all ranks when it makes an
+        # optimizer, and the script makes none.
+        [unreached] = (gate for gate in ended.document["gates"] if gate["verdict"] != "pass")
+        file, _, number = unreached["location"].partition(":")
+        assert file == "megatron/core/optimizer/__init__.py"
+        next_line = (package.parent / file).read_text().splitlines()[int(number)]
+        assert "all_gather_object" in next_line
