@@ -96,7 +96,7 @@ def test_crash_is_one_failure_with_a_command_that_repeats_it(
 @pytest.mark.full
 def test_unfinished_target_is_inconclusive_even_if_the_base_is_as_slow(check: Check) -> None:
     slow = BASE + "    for _ in range(200):\n        store.add('count', 1)\n"
-    ended = check(slow + "    pass\n", "--target", 32768, "--budget", "10s", base=slow)
+    ended = check(slow + "    pass\n", "--target", 32768, "--budget", "5s", base=slow)
     assert (ended.exit_code, ended.document["target_run"]["outcome"]) == (4, "too-slow")
     assert ended.document["evidence"]["largest_n"] < 32768
     assert "--budget" in ended.error["next"]
@@ -157,6 +157,6 @@ def test_calls_that_shared_globals_hide_are_no_pass(check: Check) -> None:
 @pytest.mark.full
 def test_the_fix_of_a_quadratic_base_passes_without_simulating_that_base(check: Check) -> None:
     quadratic = BASE + "    for peer in range(world_size):\n        store.get(f'a/{peer}')\n"
-    ended = check(BASE, "--target", 16384, "--budget", "40s", base=quadratic)
+    ended = check(BASE, "--target", 16384, "--budget", "8s", base=quadratic)
     assert ended.exit_code == 0, ended.error
     assert any("Only the candidate ran" in limit for limit in ended.document["not_checked"])
