@@ -208,6 +208,7 @@ def test_a_rank_that_misbehaves(
     assert function in (ended.error["evidence"] or "")
 
 
+@pytest.mark.alone
 def test_profile_names_the_roots_function_and_the_pattern_of_messages(
     emucoll: Commands, library: Path, tmp_path: Path
 ) -> None:

@@ -278,6 +278,13 @@ def _costs(quantities: Sequence[Quantity]) -> Iterator[JobCost]:
                     f"messages (growth: {messages.growth.law}), and the longest chain has "
                     f"{chain.at_target.value:,.0f} ({chain.growth.law})."
                 )
-            is_too_fast = min(amount.growth.orders, default=ONE) > _N_LOG_N
-            is_too_fast = is_too_fast and amount.at_target.low >= least_s
+            is_too_fast = _outgrows_the_ranks(amount) and amount.at_target.low >= least_s
             yield JobCost(amount=amount, place=place, note=note, is_prohibitive=is_too_fast)
+
+
+def _outgrows_the_ranks(amount: Quantity) -> bool:
+    """When data outgrows a cache, a linear law with a jump can fit a quadratic time as well. So the
+    best law is enough if the exponent confirms it.
+    """
+    orders = amount.growth.orders
+    return min(orders[:1] if amount.is_superlinear else orders, default=ONE) > _N_LOG_N
