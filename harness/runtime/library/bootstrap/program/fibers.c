@@ -154,6 +154,8 @@ static nanos read_real_clock(clockid_t clock) {
   return time.tv_sec * SECOND + time.tv_nsec;
 }
 
+volatile bool is_reading_cpu_clock;
+
 /* Reading the CPU clock is a system call, which takes longer than a root's work between two calls.
  * So the wall clock stands in for it over intervals that are too short to contain a preemption. */
 static nanos cpu_time(void) {
@@ -161,9 +163,11 @@ static nanos cpu_time(void) {
   static nanos last_wall, not_running;
   nanos wall = read_real_clock(CLOCK_MONOTONIC);
   if (wall - last_wall > LONGEST_UNINTERRUPTED) {
+    is_reading_cpu_clock = true;
     nanos cpu = read_real_clock(CLOCK_THREAD_CPUTIME_ID);
     wall = read_real_clock(CLOCK_MONOTONIC);
     not_running = wall - cpu;
+    is_reading_cpu_clock = false;
   }
   last_wall = wall;
   return wall - not_running;

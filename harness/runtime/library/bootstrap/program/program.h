@@ -160,6 +160,8 @@ bool wait_for_event_time(nanos time);
 void add_measured_cpu(void);
 /* Leaves the CPU time since the last count out, because it was this program's own. */
 void restart_cpu_count(void);
+/* A sample during this would charge the measurement to the library's function that caused it. */
+extern volatile bool is_reading_cpu_clock;
 /* Runs until all ranks have finished, or until nothing can go on. */
 void run_fibers(void);
 /* Writes the return addresses of a suspended fiber to `frames`, and returns their number. */

@@ -50,8 +50,8 @@ void note_sleep(nanos duration) {
 
 static void take_sample(UNUSED int number, UNUSED siginfo_t *info, void *context) {
   greg_t *registers = ((ucontext_t *)context)->uc_mcontext.gregs;
-  if (is_recording || !self || !self->is_measured || !is_on_stack((void *)registers[REG_RSP]))
-    return;
+  if (is_recording || is_reading_cpu_clock) return;
+  if (!self || !self->is_measured || !is_on_stack((void *)registers[REG_RSP])) return;
   find_place(ROOT_COMPUTES, (void *)registers[REG_RIP])->amount++;
 }
 
