@@ -176,3 +176,19 @@ def test_two_incarnations_in_one_view_are_told_apart() -> None:
     kills = ("--inject", "replica=1:kill@1s,back=4s", "--inject", "replica=2:kill@1.1s,back=4s")
     printed = in_process(*VIRTUAL[:-1], "--replicas", 4, "--steps", 25, *kills).out
     assert b"  0 1.1 2 2.1 3  " in printed
+
+
+def test_both_jobs_train_equally_long_at_the_break_even_restart_time() -> None:
+    job = ("ett", *LARGE, "--checkpoint-write", "10s", "--isolation", 12, "--stall", "10min")
+    [point] = in_process(*job, "--restart", "1min").document["points"]
+    assert point["ett"] < point["without_isolation"]["ett"]
+    [even] = in_process(*job, "--restart", f"{point['break_even_restart_s']}s").document["points"]
+    assert even["ett"] == pytest.approx(even["without_isolation"]["ett"], abs=1e-3)
+
+
+def test_a_short_stall_pays_off_without_any_restart_time() -> None:
+    options = "--checkpoint-write", "10s", "--isolation", 12, "--stall", "1s", "--restart", "0s"
+    [point] = in_process("ett", *LARGE, *options).document["points"]
+    assert point["ett"] > point["without_isolation"]["ett"]
+    text = in_process("ett", *(word for word in LARGE if word != "--json"), *options).out.decode()
+    assert "pays off even if a restart takes no time" in re.sub(r"[\s#]+", " ", text)

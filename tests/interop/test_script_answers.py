@@ -222,3 +222,16 @@ def test_a_receive_from_any_source_is_named_as_undecided(tmp_path: Path) -> None
     """
     ended = Scripts(tmp_path).run(body, np=64)
     assert ended.exit_code == 4 and "from any source" in ended.error["what"]
+
+
+def test_the_summary_counts_the_lines_by_their_kind_of_answer(tmp_path: Path) -> None:
+    body = """
+        dist.barrier()
+        dist.broadcast(torch.ones(1, device="cuda"), 0)
+        dist.all_reduce(torch.tensor([rank], device="cuda"))
+    """
+    scripts = Scripts(tmp_path)
+    command = "run", "-np", 64, "--script", scripts.write(body)
+    shown = scripts.commands(*command, cwd=scripts.folder, env=scripts.environment()).out.decode()
+    text = " ".join(shown.replace("#", "").split())
+    assert "were exact at 2 lines and fitted to the real ranks at 1 line." in text
