@@ -89,19 +89,10 @@ def test_other_commands(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
     (tmp_path / "checks/a.toml").write_text('[[runs]]\nnp = 48\n[[gates]]\nexact = "messages"\n')
     emucoll("check", "checks/a.toml", "--update", cwd=tmp_path)
     assert on_hosts("check", "checks/a.toml")["verdict"] == "pass"
-    assert (
-        "host n1 cannot"
-        in emucoll(
-            "check",
-            "checks/a.toml",
-            "--launcher",
-            "false {host} {command}",
-            "--hosts",
-            "n1",
-            prefix=lab.enter(HEAD),
-            cwd=tmp_path,
-        ).out.decode()
-    )
+    broken = "--launcher", "false {host} {command}", "--hosts", "n1", "--json"
+    ended = emucoll("check", "checks/a.toml", *broken, prefix=lab.enter(HEAD), cwd=tmp_path)
+    assert (ended.exit_code, ended.error["code"]) == (2, "host-unreachable")
+    assert "n1 cannot be reached" in ended.error["what"]
     program = (
         f"from emucoll.api import *; assert run(spec(np=8, launcher={lab.template!r}, "
         f"hosts={HOSTS})).hosts"

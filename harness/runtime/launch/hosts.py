@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import zmq.asyncio
 
-from emucoll.errors import HarnessError, UsageError
+from emucoll.errors import ErrorCode, HarnessError, UsageError
 from emucoll.harness.runtime.launch.clocks import Offset
 from emucoll.harness.runtime.launch.launchers import POLL_S, choose_launcher
 from emucoll.harness.runtime.processes.children import Process
@@ -119,10 +119,12 @@ class RemoteSite:
         while len(self._hosts) != launcher.count:  # Ray's count is None at first
             for name, output in launcher.failures().items():
                 if name not in self._hosts:  # once it has registered, its heartbeats decide
-                    raise UsageError(_explain_failed_start(name, self._redact_keys(output)))
+                    why = _explain_failed_start(name, self._redact_keys(output))
+                    raise UsageError(why, error_code=ErrorCode.HOST_UNREACHABLE)
             self._raise_if_lost()
             if time.monotonic() > deadline:
-                raise HarnessError(self._explain_missing_hosts())
+                why = self._explain_missing_hosts()
+                raise HarnessError(why, error_code=ErrorCode.HOST_UNREACHABLE)
             await asyncio.sleep(POLL_S)
         for name, host in self._hosts.items():
             if host.protocol != messages.PROTOCOL:

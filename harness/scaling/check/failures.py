@@ -40,11 +40,14 @@ _MISSING_FEATURE_TEXT = re.compile(
 
 
 def reject_impossible_runs(records: Sequence[RunRecord], base_tree: Tree) -> None:
-    """Raise UsageError if a run failed in a way that shows a mistake in the check file or in
-    the choice of the base. Other failures of the candidate fail a gate instead.
+    """Raise UsageError if a run failed in a way that shows a mistake in the check file, in the
+    hosts or in the choice of the base. Other failures of the candidate fail a gate instead.
     """
     for record in records:
         failure, base_failure = record.failure, record.base_failure
+        for result in (failure, base_failure):
+            if result and result.error and result.error.code == ErrorCode.HOST_UNREACHABLE:
+                raise UsageError(record.explain(result), error_code=ErrorCode.HOST_UNREACHABLE)
         # If a baseline has the run, it was valid once, so rejecting it is a regression.
         if failure is not None and is_refused(failure) and not record.base:
             raise UsageError(f"one of the check's runs cannot start\n{record.explain(failure)}")
