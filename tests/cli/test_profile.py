@@ -223,7 +223,7 @@ def test_a_run_that_fails_is_told_and_kept(emucoll: Commands, tmp_path: Path) ->
     assert failed.exit_code == 1
     assert "ValueError: no" in failed.error["evidence"]
     reported = emucoll("report", tmp_path / "kept", "--json", cwd=tmp_path).document
-    assert reported["sections"] == ["verdict", "time", "path", "environment"]
+    assert reported["sections"] == ["verdict", "target", "time", "path", "environment"]
     assert json.loads((tmp_path / "kept" / "result.json").read_bytes())["environment"]
     page = (tmp_path / "kept" / "report.html").read_text()
     assert "ValueError: no" in page

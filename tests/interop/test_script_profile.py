@@ -91,7 +91,9 @@ def test_quadratic_validation_of_a_checkpoint(scripts: Scripts) -> None:
 @pytest.mark.timeout(400)
 def test_tuple_of_all_ranks_for_each_parameter(scripts: Scripts) -> None:
     script = CHECKOUT / "examples/hybrid_shards.py"
-    verdict = scripts.command("profile", "--script", script).document["verdict"]
+    # The default sizes depend on how many runs this machine makes within the time limit.
+    sizes = "-np", "2048..16384", "--repeat", 1
+    verdict = scripts.command("profile", "--script", script, *sizes).document["verdict"]
     assert (verdict["resource"], verdict["law"]) == ("memory", "n")
     assert "_flatten_rank_map = tuple(" in source_in_torch(verdict["location"])
     # Each of 384 tuples has a pointer and an integer of 32 bytes for each rank.

@@ -271,7 +271,7 @@ def test_training(torchft: str) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("count", [AT_A_TIME, 100])
+@pytest.mark.parametrize("count", [AT_A_TIME, pytest.param(100, marks=pytest.mark.alone)])
 def test_random_scripts_give_the_views_of_the_real_lighthouse(torchft: str, count: int) -> None:
     first = 1000 * (TORCHFT.index(Path(torchft).name))
     found = compare(torchft, {str(seed): drawn(seed) for seed in range(first, first + count)})
