@@ -83,7 +83,9 @@ def check_page(tmp_path: Path, directory: Path) -> None:
         page.until("document.documentElement.scrollWidth <= 420")
         check_drawn(page.evaluate(DRAWN), names)
         assert page.evaluate(COVERED) == []
-        assert page.evaluate("document.querySelectorAll('script').length") == 2 + len(names)
+        flame_graphs = page.evaluate("document.querySelectorAll('svg.flame').length")
+        scripts = page.evaluate("document.querySelectorAll('script').length")
+        assert scripts == 2 + len(names) + flame_graphs
         assert page.errors == []
         assert page.requests == []
 
