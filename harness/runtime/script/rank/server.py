@@ -5,11 +5,11 @@ It ends when its control socket closes, so nothing is left even if emucoll itsel
 
 import atexit
 import ctypes
-import glob
 import importlib
 import multiprocessing
 import os
 import pickle
+import posix
 import shutil
 import socket
 import sys
@@ -64,6 +64,15 @@ def _end_descendants() -> None:
                 process.kill()
         with suppress(ChildProcessError):
             os.wait()
+
+
+def _remove_shared_memory(prefix: str) -> None:
+    """The functions of `os` would act on the private layer, and leave the real files."""
+    with suppress(OSError):  # a container may have no such folder
+        for name in posix.listdir("/dev/shm"):
+            if name.startswith(prefix):
+                with suppress(FileNotFoundError):  # the run's other server cleans up too
+                    posix.unlink(f"/dev/shm/{name}")
 
 
 def prepare_child(pickled: bytes) -> None:
@@ -124,7 +133,5 @@ def serve() -> None:
             control.send(pickle.dumps(pid))
     _end_descendants()
     shutil.rmtree(folder, ignore_errors=True)
-    for shared_memory in glob.glob(f"/dev/shm/{os.path.basename(folder)}-*"):
-        with suppress(FileNotFoundError):  # the run's other server cleans up too
-            os.unlink(shared_memory)
+    _remove_shared_memory(f"{os.path.basename(folder)}-")
     exit_process(0)
