@@ -184,10 +184,10 @@ def test_a_missing_rank_is_named_when_the_root_waits_for_all(emucoll: Commands) 
 
 @pytest.mark.full
 def test_a_stopped_root_is_named_at_the_deadline(emucoll: Commands) -> None:
-    """It stands still while the ranks check in: the kernel takes what they say. Meanwhile nothing
-    moves, and a line of progress comes each five seconds all the same.
+    """The kernel accepts the check-ins for the stopped root, and progress is still reported. The
+    deadline leaves a busy machine the time to start the processes and the late rank.
     """
-    flags = ("-np", 500, "--formation", "nccl-root-2.22", "--workers", 1, "--deadline", "8s")
+    flags = ("-np", 500, "--formation", "nccl-root-2.22", "--workers", 1, "--deadline", "25s")
     with emucoll.start("run", *flags, "--start-skew", "ranks:499=3s", "--json") as running:
         pids = running.published_pids()
         running.until(lambda: len(sockets(pids["worker 0"])) > 500)

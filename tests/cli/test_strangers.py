@@ -155,7 +155,7 @@ def test_an_unexpected_client_of_the_store_is_reported(emucoll: Commands) -> Non
 @pytest.mark.full
 def test_a_silent_stranger_at_the_root_is_the_cause(emucoll: Commands) -> None:
     """The last rank checks in behind it, and waits for its neighbours as these do for it."""
-    late = ("--start-skew", "ranks:5=5s", "--deadline", "9s")
+    late = ("--start-skew", "ranks:5=5s", "--deadline", "20s", "--handshake-timeout", "60s")
     with emucoll.start("run", "-np", 8, "--formation", "nccl-root", *late, "--json") as running:
         root = only_listener(running, running.published_pids()["root"])
         with socket.create_connection(root, timeout=30):

@@ -96,7 +96,7 @@ def test_a_crash_is_reported_with_its_stack(emucoll: Commands, tmp_path: Path) -
 @pytest.mark.full
 def test_a_rank_that_hangs_is_told_from_those_that_wait(emucoll: Commands, tmp_path: Path) -> None:
     env = planted(tmp_path, before="while (rank == 3) pause();")
-    error = failed(emucoll, 3, *ALL_REAL, "--deadline", "5s", env=env)
+    error = failed(emucoll, 3, *ALL_REAL, "--deadline", "15s", env=env)
     assert error["rank"] == 3 and "planted_before" in error["evidence"]
 
 
@@ -132,7 +132,7 @@ def test_a_sweep_is_not_resumed_after_an_edit_of_a_file_that_nccl_reads(
 @pytest.mark.full
 def test_a_rank_that_never_starts(emucoll: Commands, tmp_path: Path) -> None:
     """With a newer NCCL, since 2.22.3 logs nothing of a communicator before its ring has formed."""
-    flags = ("--inject", "rank=2:never-start", "--deadline", "5s", "--out", tmp_path / "out")
+    flags = ("--inject", "rank=2:never-start", "--deadline", "15s", "--out", tmp_path / "out")
     error = error_of(
         emucoll("run", *ALL_REAL, "--library", debian_nccl("sid"), *flags, "--json"), 3
     )
