@@ -49,7 +49,7 @@ _SHORT_EXECUTION_S, _MAX_SHORT_GROWTH = 300e-6, Order(1, 1)
 """A short execution and its fastest growth. One that went through all pairs would not be short."""
 _MAX_UNTRACED_S = 2.0
 _MAX_TIMINGS, _TIMING_SHARE = 5, 0.05
-"""How often lines are timed without the meter, and the share of the budget for that."""
+"""How often lines are timed without the meter, and the share of the budget for repeated timings."""
 _LONG_LOOP, _MAX_DELAY_FACTOR = 500, 4.0
 """The executions that make a loop long, and the most that a run may lengthen the meter's delay."""
 
@@ -134,6 +134,7 @@ def find_computations(experiments: Experiments, baseline: Baseline) -> list[Comp
             by_line[line][n] = observation
     largest = max(meters)
     by_line = {line: by_size for line, by_size in by_line.items() if largest in by_size}
+    _retime_growing_lines(experiments, baseline, by_line, delay_s)
     calibration = _calibrate_cheap_lines(experiments, baseline, meters, delay_s)
 
     counts, each_s = dict[Line, Curve](), dict[Line, Curve]()
@@ -160,6 +161,39 @@ def find_computations(experiments: Experiments, baseline: Baseline) -> list[Comp
         if computation.seconds.at(target) >= MIN_SECONDS:
             computations.append(computation)
     return computations
+
+
+def _retime_growing_lines(
+    experiments: Experiments,
+    baseline: Baseline,
+    by_line: Mapping[Line, dict[int, _Timing]],
+    delay_s: float,
+) -> None:
+    """Time the short lines that seem to grow a second time, and keep the shorter time of each size.
+    Over a few small sizes, other load on the machine can imitate growth. All sizes are repeated or
+    none, since shortening only some would bend the curve.
+    """
+    meters, budget = _usable_meters(experiments, baseline), experiments.budget
+    if sum(baseline.traces[n].cost_s for n in meters) > _TIMING_SHARE * budget.total_s:
+        return
+    doubtful = [
+        line
+        for line, by_size in by_line.items()
+        if by_size[max(by_size)].each_s < _SHORT_EXECUTION_S
+        and _fit_each_s(by_size, None, experiments.spec.target).order.power > 0
+    ]
+    if not doubtful:
+        return
+    repeated = {}
+    for n, first_meter in meters.items():
+        meter = TimeMeter(set(first_meter.uses()))
+        if experiments.attempt(n, Scaling(), meter, budget.left_s(0.6)) is None:
+            return
+        repeated[n] = _observe(meter, _delay_in_run_s(meter, delay_s))
+    for line in doubtful:
+        for n, first in by_line[line].items():
+            second = repeated[n].get(line, first)
+            by_line[line][n] = first._replace(each_s=min(first.each_s, second.each_s))
 
 
 def _group_by_loop(
