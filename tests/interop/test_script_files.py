@@ -138,7 +138,7 @@ def test_a_command_that_ends_at_a_random_moment_harms_nothing(command: str, tmp_
             running.until(is_saving)
             time.sleep(chance.uniform(0, 3))  # any moment has to do
             pids = running.processes() if ending == "kill all" else [running.process.pid]
-            orphaned = socket_folders(pids)  # no process survives "kill all" to remove them
+            orphaned = socket_folders(running.processes())  # this block's end kills their owners
             for pid in pids:
                 send(pid, signal.SIGINT if ending == "ctrl-c" else signal.SIGKILL)
             running.process.wait()
@@ -246,3 +246,18 @@ def test_a_real_trainer_resumes_at_its_own_step_with_its_own_weights(
         assert ended.document["script"]["file_changes"]["removed"]
     assert contents(scripts.folder / "out") == before
     assert run_real_job(3)[0] == saved == ("2", saved[1])
+
+
+@pytest.mark.full
+def test_shared_memory_is_removed_if_the_fork_server_is_too_slow_to_end(tmp_path: Path) -> None:
+    name = f"kept-by-{os.getpid()}"
+    body = f"""
+        import signal
+        from multiprocessing.shared_memory import SharedMemory
+        from multiprocessing import resource_tracker
+        resource_tracker.register = lambda *_: None
+        memory = SharedMemory("{name}", create=True, size=8)
+        os.kill(os.getppid(), signal.SIGSTOP)
+    """
+    assert Scripts(tmp_path).run(body, np=1).document["error"] is None
+    assert not list(Path("/dev/shm").glob(f"*{name}"))

@@ -3,7 +3,6 @@
 import os
 import pickle
 import re
-import shutil
 import socket
 import subprocess
 import sys
@@ -16,6 +15,7 @@ import psutil
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.runtime.script.channel import Channel
+from emucoll.harness.runtime.script.cleanup import remove_temporary_files
 from emucoll.harness.runtime.script.import_cache import ImportCache
 from emucoll.harness.runtime.script.lines import OWN_FOLDERS
 from emucoll.harness.runtime.script.messages import (
@@ -204,6 +204,6 @@ class ForkServer:
         """End all processes, including those that the script has started."""
         for interpreter in self._interpreters:
             interpreter.close(_EXIT_WAIT_S if self.ranks else 0)
-        shutil.rmtree(self._folder, ignore_errors=True)  # if the server could not
+        remove_temporary_files(self._folder)  # if the server could not
         for process in self.ranks.values():
             process.close()

@@ -9,8 +9,6 @@ import importlib
 import multiprocessing
 import os
 import pickle
-import posix
-import shutil
 import socket
 import sys
 from contextlib import suppress
@@ -21,6 +19,7 @@ from typing import Any
 import psutil
 
 from emucoll import torch_checkout
+from emucoll.harness.runtime.script.cleanup import remove_temporary_files
 from emucoll.harness.runtime.script.import_cache import ImportCache
 from emucoll.harness.runtime.script.messages import Fork, Reap
 from emucoll.harness.runtime.script.rank.branches import instrument
@@ -64,15 +63,6 @@ def _end_descendants() -> None:
                 process.kill()
         with suppress(ChildProcessError):
             os.wait()
-
-
-def _remove_shared_memory(prefix: str) -> None:
-    """The functions of `os` would act on the private layer, and leave the real files."""
-    with suppress(OSError):  # a container may have no such folder
-        for name in posix.listdir("/dev/shm"):
-            if name.startswith(prefix):
-                with suppress(FileNotFoundError):  # the run's other server cleans up too
-                    posix.unlink(f"/dev/shm/{name}")
 
 
 def prepare_child(pickled: bytes) -> None:
@@ -132,6 +122,5 @@ def serve() -> None:
                 os.close(descriptor)
             control.send(pickle.dumps(pid))
     _end_descendants()
-    shutil.rmtree(folder, ignore_errors=True)
-    _remove_shared_memory(f"{os.path.basename(folder)}-")
+    remove_temporary_files(folder)
     exit_process(0)
