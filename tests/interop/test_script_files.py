@@ -138,7 +138,7 @@ def test_a_command_that_ends_at_a_random_moment_harms_nothing(command: str, tmp_
             running.until(is_saving)
             time.sleep(chance.uniform(0, 3))  # any moment has to do
             pids = running.processes() if ending == "kill all" else [running.process.pid]
-            orphaned = socket_folders(running.processes())  # this block's end kills their owners
+            orphaned = socket_folders(running.processes())  # nothing survives to remove them
             for pid in pids:
                 send(pid, signal.SIGINT if ending == "ctrl-c" else signal.SIGKILL)
             running.process.wait()
