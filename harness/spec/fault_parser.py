@@ -66,8 +66,8 @@ def parse_injection(typed: str) -> Injection:
             return fault
 
     # No kind matches. The text is cut, since finding the nearest example is slow for a long one.
-    typed = typed[:_MAX_COMPARED_CHARACTERS]
-    suggestion = _outage_by_synonym(text[:_MAX_COMPARED_CHARACTERS]) or _nearest_example(typed)
+    typed, text = typed[:_MAX_COMPARED_CHARACTERS], text[:_MAX_COMPARED_CHARACTERS]
+    suggestion = _outage_by_synonym(text) or _correct_spelling(text) or _nearest_example(typed)
     over_tcp = ", ".join(kind.form for kind in KINDS if "loopback" in kind.worlds)
     virtual_only = ", ".join(kind.form for kind in KINDS if "loopback" not in kind.worlds)
     raise UsageError(
@@ -85,6 +85,20 @@ def _outage_by_synonym(text: str) -> str | None:
             if match["back_s"]:
                 outage = f"{outage.partition(',')[0]},back={match['back_s']}"
             return f"{match['target']}:{outage}"
+    return None
+
+
+def _correct_spelling(text: str) -> str | None:
+    """Return `text` with one word corrected, if that gives it the form of a fault. Unlike an
+    example, this keeps the user's times and other values.
+    """
+    examples = " ".join(example for kind in KINDS for example in kind.examples)
+    known_words: set[str] = set(re.findall("[a-z]{3,}", examples))
+    for word in re.finditer("[a-z]+", text):
+        for known in difflib.get_close_matches(word[0], known_words):
+            corrected = text[: word.start()] + known + text[word.end() :]
+            if any(re.fullmatch(kind.pattern, corrected, re.ASCII) for kind in KINDS):
+                return corrected
     return None
 
 
