@@ -166,7 +166,10 @@ class Allowance:
         if status.turn_s > self._request.long_turn_s:  # it may never end
             return False
         # Beyond its granted time, a run goes on only if its pace may let it finish.
-        return cpu_s <= self._granted_s() or self._time_to_finish_s() < _ERROR_FACTOR * left_s
+        if cpu_s <= self._granted_s() or self._time_to_finish_s() < _ERROR_FACTOR * left_s:
+            return True
+        self.reason = f"Its progress was too slow for --budget {self._request.max_cpu_s:g}s."
+        return False
 
     def _foreseen_turn_s(self, status: Status) -> float | None:
         """Return the predicted time of the long computation that a rank is in. Return None if there

@@ -63,7 +63,9 @@ def test_a_formation_is_followed_by_its_events() -> None:
 
 
 def test_a_run_that_is_too_slow_gets_only_a_share() -> None:
-    assert follow(TOO_SLOW, steady(total_s=600))[0] == BUDGET_S / 5 + 1
+    stopped_s, allowance, _ = follow(TOO_SLOW, steady(total_s=600))
+    assert stopped_s == BUDGET_S / 5 + 1
+    assert allowance.reason is not None and "too slow for --budget 300s" in allowance.reason
 
 
 def test_more_calls_than_expected_at_one_line_are_no_progress() -> None:
