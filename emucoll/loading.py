@@ -77,7 +77,7 @@ _REQUIREMENTS = {
     _INVARIANT: _Requirements({}, ("__call__",)),
 }
 """The attributes and methods that an object of each kind must have."""
-_USE_SCRIPT = "\nTo run a whole torchrun script, use `emucoll run --script FILE`."
+_USE_SCRIPT = "\nFor a whole torchrun script, use --script FILE instead of --program."
 
 
 _folder = ""

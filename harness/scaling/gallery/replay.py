@@ -39,7 +39,7 @@ def gallery(
         return GalleryResult(spec=spec, ok=True, stories=[story.info for story in STORIES.values()])
     name = spec.name.strip().lower().replace("_", "-")
     if name not in (ALL, *STORIES):
-        raise unknown_name_error("story", spec.name, (ALL, *STORIES))
+        raise unknown_name_error("case", spec.name, (ALL, *STORIES))
     check_sampling(spec.n, spec.draws, spec.seed, min_ranks=2)
     stories = list(STORIES.values()) if name == ALL else [STORIES[name]]
     # Check all stories before the first is replayed. Those that need the largest multiple of ranks
