@@ -94,6 +94,20 @@ def test_crash_is_one_failure_with_a_command_that_repeats_it(
 
 
 @pytest.mark.full
+def test_projected_timeout_is_named_although_its_line_fails_other_gates(
+    check: Check, tmp_path: Path
+) -> None:
+    """At the target, the store would have to serve ten billion keys within its timeout of 300 s."""
+    reads_all = "    store.multi_get([f'a/{peer}' for peer in range(world_size)])\n"
+    ended = check(BASE + reads_all, "--max-np", 1024)
+    projected = [gate["metric"] for gate in not_passed(ended) if gate["is_projected_failure"]]
+    assert (ended.exit_code, projected) == (1, ["target.failures"])
+    headline, _, details = (tmp_path / "comment.md").read_text().partition("\n")
+    assert "is projected to fail" in headline
+    assert "gates, on" in details and "timeout of 300 s" in details
+
+
+@pytest.mark.full
 def test_unfinished_target_is_inconclusive_even_if_the_base_is_as_slow(check: Check) -> None:
     slow = BASE + "    for _ in range(200):\n        store.add('count', 1)\n"
     ended = check(slow + "    pass\n", "--target", 32768, "--budget", "5s", base=slow)

@@ -82,6 +82,10 @@ class GateResult(msgspec.Struct, frozen=True, kw_only=True):
     """The changed line that is nearest to `location`, as `file:line`."""
     command: str | None = None
     """If the gate did not pass, a command that shows the cause again in your working tree."""
+    is_projected_failure: bool = False
+    """Whether `target.failures` failed because of a projection from smaller jobs, and not because a
+    run failed.
+    """
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):

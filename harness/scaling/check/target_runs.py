@@ -94,7 +94,8 @@ def judge_runs(series: str, base: ProfileResult, candidate: ProfileResult) -> Ga
     is_close = any(warning.code == NEAR_TIMEOUT for warning in base.warnings)
     if candidate.fails and not base.fails and not is_close:
         failure = candidate.fails[0]
-        return failure_gate(series, target, describe_job_failure(failure, target), failure.location)
+        gate = failure_gate(series, target, describe_job_failure(failure, target), failure.location)
+        return replace(gate, is_projected_failure=failure.is_projected)
     works_in_base = {other.n for other in base.other_runs if other.outcome == "finished"}
     for other in candidate.other_runs:
         if other.n in works_in_base and not other.is_expected:

@@ -214,7 +214,8 @@ def _describe_gates(result: CheckResult) -> Iterator[str]:
     if broken is not None:
         size = "" if broken.nranks is None else f" with {pluralize(broken.nranks, 'rank')}"
         place = "" if broken.location is None else f" at {broken.location}"
-        yield f"The candidate fails{size}{place}."
+        fails = "is projected to fail" if broken.is_projected_failure else "fails"
+        yield f"The candidate {fails}{size}{place}."
     if failed > (broken is not None):
         yield f"{failed:,} of {gates} failed."
     if unclear:
@@ -254,7 +255,10 @@ def describe_line(gates: Sequence[GateResult]) -> str:
     """Return one paragraph about a line that fails all these gates."""
     best = _most_telling(gates)
     metrics = join_words(list(dict.fromkeys(gate.metric for gate in gates)))
-    return one_line(f"{best.location} fails {len(gates):,} gates, on {metrics}. {best.note or ''}")
+    # The note on a cost does not say why the job fails.
+    explaining = [*filter(is_broken_run, gates), best]
+    notes = " ".join(dict.fromkeys(gate.note for gate in explaining if gate.note))
+    return one_line(f"{best.location} fails {len(gates):,} gates, on {metrics}. {notes}")
 
 
 def describe_gate(gate: GateResult) -> str:
