@@ -266,9 +266,9 @@ def training(join_timeout_s: float) -> Script:
 def test_training(torchft: str) -> None:
     """Each replica asks again after each step."""
     # The steps keep their length, so enough of them fit into the script on a busy machine too.
-    for played in compare(torchft, {str(s): training(s).slower(3) for s in (0.5, 3.0)}):
-        assert len(played.issued) > 20
-        assert 3 <= played.issued[-1].epoch <= 5
+    for result in compare(torchft, {str(s): training(s).slower(3) for s in (0.5, 3.0)}):
+        assert len(result.issued) > 20
+        assert 3 <= result.issued[-1].epoch <= 5
 
 
 @pytest.mark.full
