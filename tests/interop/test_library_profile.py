@@ -54,7 +54,8 @@ def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(
 ) -> None:
     emucoll, out, plan = Commands(tmp_path), tmp_path / "out", tmp_path / "new" / "plan.toml"
     # Most of a small run's CPU goes to the real ranks of the sample hosts, so CI has small hosts.
-    small = "512..8192", "--repeat", 1, "--ranks-per-host", 2
+    # It keeps the default repeats, because a busy machine can halve the loop's speed in one run.
+    small = "512..8192", "--ranks-per-host", 2
     sizes = small if is_small else ("1024..16384",)
     channels = {"NCCL_MIN_NCHANNELS": "16"} if is_small else {}  # as on a host of 8 GPUs
     with emucoll.start(

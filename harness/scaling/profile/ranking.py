@@ -66,14 +66,18 @@ def find_contender(ranked: Sequence[JobCost]) -> JobCost | None:
     """Return the cost whose time no fit supports, and that is the largest if its guess is right."""
     timed = [(cost, cost.seconds.at_target) for cost in ranked if cost.seconds is not None]
     known_s = max((weight_s(cost) for cost, time in timed if time.is_supported), default=0.0)
+    unsupported = [cost for cost, time in timed if not time.is_supported]
+    contenders = [cost for cost in unsupported if _best_guess_s(cost) > known_s]
+    return max(contenders, key=_best_guess_s, default=None)
+
+
+def _best_guess_s(cost: JobCost) -> float:
+    """Return the likeliest time of a cost at the target, however wide its range is."""
     # An experiment can show that a cost is hidden, whatever its own time is.
-    guesses_s = [
-        (time.value if cost.weight_s is None else cost.weight_s, cost)
-        for cost, time in timed
-        if not time.is_supported
-    ]
-    guess_s, cost = max(guesses_s, key=lambda guess: guess[0], default=(0.0, None))
-    return cost if guess_s > known_s else None
+    if cost.weight_s is not None:
+        return cost.weight_s
+    assert cost.seconds is not None
+    return cost.seconds.at_target.value
 
 
 def why_undecided(measured: Costs, ranked: Sequence[JobCost], target: int) -> str | None:
@@ -127,6 +131,15 @@ def _judge_contender(contender: JobCost, ranked: Sequence[JobCost], target: int)
             f"The cost {_where(contender)} rises only at {largest:,} ranks, which may be noise."
         )
         return reason if is_largest_now or contender is ranked[0] else None
+    reason = (
+        f"The cost {_where(contender)} may be the largest, but its growth up to {largest:,} ranks "
+        "is too uncertain to decide."
+    )
+    # The verdict goes to the first cost, which may lead only because the contender was ranked by
+    # the lower end of its range. That is no answer if the measurements speak for the contender.
+    would_lead = weight_s(contender) < weight_s(ranked[0]) < _best_guess_s(contender)
+    if would_lead and (is_largest_now or time.is_superlinear):
+        return reason
     # It decides all the same if it would be the largest even with one power of n less, or if it
     # is the largest already and nothing that matters grows faster. Both need a steady rise.
     steps = pairwise(list(time.values.values())[-4:])
@@ -140,10 +153,7 @@ def _judge_contender(contender: JobCost, ranked: Sequence[JobCost], target: int)
         return None
     if time.kind == "measured" and contender is not ranked[0] and not is_largest_now:
         return None  # nothing but a wide range speaks for it, and the summary says so
-    return (
-        f"The cost {_where(contender)} may be the largest, but its growth up to {largest:,} ranks "
-        "does not tell."
-    )
+    return reason
 
 
 def _why_growth_is_unclear(costs: Sequence[JobCost], target: int) -> str | None:

@@ -69,7 +69,7 @@ def library_costs(result: ProfileResult, runs: Runs, target: int) -> Costs:
             *_other_amounts(runs, target),
         ],
         whole=whole,
-        advice="See the warnings for what is missing, or give -np more and larger sizes.",
+        advice="See the warnings for what is missing. Give -np larger sizes, or raise --repeat.",
     )
 
 

@@ -131,6 +131,32 @@ def test_a_measured_cost_that_rises_only_at_the_largest_size_may_be_noise() -> N
     assert "a.py:1" in str(result.error.evidence)
 
 
+def sampled(function: str, *milliseconds: float) -> JobCost:
+    """Return a function's CPU time at 512 to 8,192 ranks, with one sample for each millisecond."""
+    by_size = {512 * 2**step: [value / 1000] for step, value in enumerate(milliseconds)}
+    amount = Quantity.fit(by_size, CPU_TIME._replace(quantum=0.001), TARGET, resource="cpu")
+    return JobCost(amount=amount, place=Place(function))
+
+
+def disturbed_ring_check() -> JobCost:
+    """Return real times of NCCL 2.22's quadratic loop. A busy machine slowed the middle sizes."""
+    return sampled("ncclBuildRings", 2.0, 7.2, 27.4, 88.7, 203.8)
+
+
+@pytest.mark.parametrize("largest_ms", [200, 220])  # below and above the loop at 8,192 ranks
+def test_a_linear_cost_does_not_win_because_a_quadratic_one_is_noisy(largest_ms: float) -> None:
+    sockets = sampled("socketProgressOpt", 16.3, 37.9, 69.0, 106.9, largest_ms)
+    result = profile_of(disturbed_ring_check(), sockets)
+    assert result.verdict is None and result.error is not None
+    assert "ncclBuildRings may be the largest" in str(result.error.evidence)
+
+
+def test_a_noisy_cost_leaves_the_verdict_to_one_that_it_cannot_reach() -> None:
+    memory = cost("a.py:1", linear(20 * 2**30), resource="memory")
+    result = profile_of(disturbed_ring_check(), memory)
+    assert result.verdict is not None and result.verdict.location == "a.py:1"
+
+
 def test_two_sizes_decide_nothing() -> None:
     result = profile_of(cost("a.py:1", linear(50), sizes=SIZES[:2]))
     assert result.error is not None and "Only 100 and 200 ranks" in str(result.error.evidence)
