@@ -11,12 +11,8 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
-
-# Examples share cores with running ranks: how long one takes says nothing about it. CI repeats the
-# same examples.
-settings.register_profile("shared", deadline=None, derandomize="CI" in os.environ, print_blob=True)
-settings.load_profile("shared")
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 # Started in the background, tests inherit that Ctrl-C (a shell's &) or SIGHUP (nohup) is ignored,
 # and so would the commands whose reaction to these signals they test.
@@ -44,6 +40,26 @@ SLOW_TIER_TIMEOUT_S = 600
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", metavar="K/N", help="Run only the K-th of N parts of the tests.")
+
+
+@pytest.hookimpl(tryfirst=True)  # so that hypothesis applies its own options to this profile
+def pytest_configure(config: pytest.Config) -> None:
+    """Make the property tests draw the same examples in every run, or those of the given seed."""
+    settings.register_profile(
+        "shared",
+        derandomize=config.getoption("hypothesis_seed") is None,  # it would override the seed
+        database=None,
+        print_blob=True,
+        # Examples share cores with running ranks: how long one takes says nothing about it.
+        deadline=None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    settings.load_profile("shared")
+    # Hypothesis also draws the constants of the modules that happen to be imported, and has no
+    # setting against that. The examples would depend on which tests a process has run before.
+    patch = pytest.MonkeyPatch()
+    patch.setattr(providers, "is_local_module_file", lambda _path: False)
+    config.add_cleanup(patch.undo)
 
 
 def _keep_part(config: pytest.Config, items: list[pytest.Item], part: str) -> None:
