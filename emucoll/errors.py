@@ -6,7 +6,15 @@ so that the exception tells which side to look at. This module must not know of 
 or exit codes.
 """
 
+import re
 from enum import StrEnum
+
+_LONG_WORD = re.compile(r"[^\s/]{350,}")
+"""Matches what is far too long for a part of a path. Linux allows 255 bytes for a file's name, and
+a name that is only a little too long is still shown.
+"""
+_LONG_LINE = re.compile(r".{2001,}")
+"""Matches a line that would fill more than a terminal of 80 by 25 characters."""
 
 
 class ErrorCode(StrEnum):
@@ -75,6 +83,15 @@ class ErrorCode(StrEnum):
     NO_BOTTLENECK = "no-bottleneck"
     UNTIL_NOT_REACHED = "until-not-reached"
     UNDECIDED = "undecided"
+
+
+def shorten_long_values(message: str) -> str:
+    """Return a message without the middle of absurdly long words and lines, such as the content of
+    a file that was given in place of its name. Paths and commands of ordinary length stay whole.
+    """
+    message = _LONG_WORD.sub(lambda word: f"{word[0][:40]}...{word[0][-40:]}", message)
+    # The ends of a line have the option's name and the advice, so more of them is kept.
+    return _LONG_LINE.sub(lambda line: f"{line[0][:300]}...{line[0][-300:]}", message)
 
 
 class EmucollError(Exception):
@@ -163,6 +180,10 @@ class UsageError(EmucollError):
     """The user asked for something that is not possible; the message says what would be."""
 
     error_code = ErrorCode.INVALID_INPUT
+
+    def __str__(self) -> str:
+        """Return the message, which may repeat what the user gave, with long values shortened."""
+        return shorten_long_values(super().__str__())
 
 
 class PreflightRefused(UsageError):

@@ -11,7 +11,7 @@ import click
 
 from emucoll import __version__
 from emucoll.code_cache import WARNING_CODE, describe_ignored_files
-from emucoll.errors import EmucollError, ErrorCode
+from emucoll.errors import EmucollError, ErrorCode, shorten_long_values
 from emucoll.harness.cli.decorator import Command, failure_document, own_arguments
 from emucoll.harness.cli.forkserver import UnwindAfterFork
 from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedGroup, Entry
@@ -212,7 +212,7 @@ def run_command() -> socket.socket:
         usage_text = io.StringIO()
         with contextlib.redirect_stderr(usage_text):
             error.show()
-        write_stderr(usage_text.getvalue())
+        write_stderr(shorten_long_values(usage_text.getvalue()))
         raise SystemExit(USAGE) from None
     except EmucollError as error:
         fail(failure_from_exception(error))

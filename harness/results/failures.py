@@ -2,7 +2,7 @@
 
 import msgspec
 
-from emucoll.errors import AlgorithmError, EmucollError, ErrorCode
+from emucoll.errors import AlgorithmError, EmucollError, ErrorCode, shorten_long_values
 from emucoll.harness.exit_codes import INTERRUPTED, UNDECIDED, USAGE, exit_code_for_error
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
@@ -48,6 +48,7 @@ def failure_result(
     error. `what` says what happened, and `next` what the user can do about it. `spec` is None if
     the error came before the options were parsed.
     """
+    what = shorten_long_values(what)  # click's messages repeat the user's words whole
     return RunResult(
         spec=spec,
         environment=environment,

@@ -69,3 +69,15 @@ def test_a_branch_that_only_the_remote_has_is_suggested(
     monkeypatch.chdir(tmp_path / "clone")
     message = refusal(*line.split())
     assert "'origin/main'" in message and "shallow" not in message
+
+
+@pytest.mark.parametrize("output", [(), ("--json",)], ids=["text", "json"])
+@pytest.mark.parametrize("words", [("--groups",), ("--driver",), ()], ids=str)
+def test_an_absurdly_long_word_is_shortened(
+    words: tuple[str, ...], output: tuple[str, ...]
+) -> None:
+    """The error is emucoll's own for --groups, and click's for a choice and a stray argument."""
+    ended = in_process("run", "-np", 4, *words, "[" * 3000, *output)
+    message = ended.error["what"] if output else ended.err
+    assert ended.exit_code == 2
+    assert "[...[" in message and len(message) < 1000

@@ -36,6 +36,10 @@ class BuildFailed(UsageError):
         self.output = printable_lines(output.expandtabs()) or "(it printed nothing)"
         super().__init__(f"{tree.name} does not build. {self.reason}\n{self.output}")
 
+    def __str__(self) -> str:
+        """Return the whole message, because a compiler's commands and symbols are often long."""
+        return str(self.args[0])
+
 
 def named_files(command: str, folder: Path) -> list[Path]:
     """Return the existing files that a shell command names, if it runs in `folder`."""

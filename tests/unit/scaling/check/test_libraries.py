@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
+from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.libraries import Libraries
 from emucoll.harness.scaling.check.loader import read_check
 from emucoll.harness.scaling.check.worktrees import working_tree
@@ -60,3 +61,8 @@ def test_a_library_that_is_older_than_a_source_gets_a_warning(
     assert warnings() == {}
     os.utime("init.cc", (time.time() + 60,) * 2)
     assert "older than init.cc" in warnings()["stale-library"]
+
+
+def test_the_output_of_a_failed_build_stays_whole() -> None:
+    output = f"c++ {'-Iinclude ' * 300}init.cc\nundefined reference to _Z{'N4nccl' * 100}"
+    assert str(BuildFailed(working_tree(), "make", 2, output)).endswith(output)

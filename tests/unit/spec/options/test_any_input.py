@@ -138,6 +138,23 @@ def test_damaged_arguments_give_short_usage_errors(
     assert len(usage_error(parse, data.draw(typed)) or "") < 1000
 
 
+@pytest.mark.parametrize("parse", TYPED, ids=lambda parse: parse.__name__)
+def test_an_absurdly_long_value_gives_a_short_usage_error(parse: Callable[[str], object]) -> None:
+    for long in ("[" * 3000, "[0, 1], " * 3000, "folder/" * 3000, "\udc80" * 3000):
+        assert len(usage_error(parse, long) or "") < 1000
+
+
+def test_a_shortened_error_keeps_its_option_and_its_advice() -> None:
+    message = usage_error(parse_groups, "[" * 3000) or ""
+    assert message.startswith("--groups [[[") and "[...[" in message
+    assert message.endswith("as in tp=8,pp=16,dp=32, or a file")
+
+
+def test_a_long_path_stays_whole_in_a_usage_error() -> None:
+    path = "/".join(["a-folder-with-a-long-name"] * 30) + "/" + "x" * 200 + ".json"
+    assert path in (usage_error(parse_groups, path) or "")
+
+
 @pytest.fixture(scope="module")
 def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Where each example's file is."""
