@@ -33,9 +33,21 @@ def write(top: Path, files: dict[str, str]) -> None:
         (top / name).write_text(text)
 
 
-def git(top: Path, *words: str) -> None:
+def git(top: Path, *words: str) -> str:
     names = "-c", "user.name=one", "-c", "user.email=one@example.org"
-    subprocess.run(["git", *names, *words], cwd=top, capture_output=True, check=True)
+    done = subprocess.run(["git", *names, *words], cwd=top, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout.strip()
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    """Return all files below a folder, such as `.git`, to show that none of them changes."""
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def write_hook(git_dir: Path, name: str, commands: str) -> None:
+    write(git_dir, {f"hooks/{name}": f"#!/bin/sh\n{commands}\n"})
+    (git_dir / "hooks" / name).chmod(0o755)
 
 
 def commit(top: Path, files: dict[str, str]) -> None:
