@@ -10,9 +10,11 @@ import re
 import subprocess
 import sys
 from fnmatch import fnmatchcase
+from pathlib import Path
 
 from emucoll import api
 from emucoll.harness.report.text import render_full
+from emucoll.harness.scaling.check.git import raise_if_refused
 from emucoll.harness.scaling.check.report import build_report
 from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
 
@@ -88,10 +90,11 @@ def main() -> int:
     parser.add_argument("file", help="the check file")
     parser.add_argument("base", nargs="?", help="the revision to compare with [the merge base]")
     options = parser.parse_args()
-    revision = options.base or find_base()
-    if revision is None:
-        print("This clone has no earlier commit, so CPU time and memory are NOT compared.")
     try:
+        raise_if_refused(Path.cwd())  # which would look like a clone without history
+        revision = options.base or find_base()
+        if revision is None:
+            print("This clone has no earlier commit, so CPU time and memory are NOT compared.")
         return 0 if run_gates(options.file, revision) else 1
     except api.UsageError as error:
         print(f"The gates could not be checked: {error}", file=sys.stderr)

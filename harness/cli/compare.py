@@ -150,9 +150,13 @@ def _run_revisions(
 
 
 def _explain_missing_revisions(operands: tuple[str, ...]) -> UsageError:
-    """Return the error for `--runs` with operands that are not two revisions."""
+    """Return the error for `--runs` with operands that are not two revisions. Raises UsageError if
+    git refuses the repository.
+    """
+    from emucoll.harness.scaling.check.git import raise_if_refused
     from emucoll.harness.scaling.check.worktrees import advise_on_missing_revision, is_revision
 
+    raise_if_refused(Path.cwd())
     for name in operands:
         if not is_revision(name):
             advice = advise_on_missing_revision(Path.cwd(), name)

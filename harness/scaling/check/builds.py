@@ -17,6 +17,7 @@ from emucoll.harness.runtime.processes.helper import log_tail
 from emucoll.harness.runtime.processes.signals import postpone_signals
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.check.worktrees import Tree
+from emucoll.harness.scaling.git_environment import git_environment
 
 _LINES_SHOWN = 40
 """How many of its last lines a failed build shows. A parallel make goes on after the error."""
@@ -59,6 +60,7 @@ def build(tree: Tree, runs: Sequence[Run], progress: Callable[[str, float], None
                     command,
                     shell=True,
                     cwd=tree.folder,
+                    env=git_environment(tree.folder),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,

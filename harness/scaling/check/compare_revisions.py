@@ -1,4 +1,4 @@
-"""Compares two revisions of a repository: runs the same commands in a worktree of each, in
+"""Compares two revisions of a repository: runs the same commands in a checkout of each, in
 pairs.
 """
 

@@ -7,7 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from emucoll.harness.scaling.check.git import git, list_files
+from emucoll.harness.scaling.check.git import diff_working_tree, list_files
+from emucoll.harness.scaling.git_environment import git_environment
 
 NATIVE_ENDINGS = (".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".cuh")
 SOURCE_ENDINGS = (".py", *NATIVE_ENDINGS)
@@ -82,7 +83,7 @@ def _changed_names(
     base_top: Path, revision: str, top: Path
 ) -> Iterator[tuple[str | None, str | None]]:
     """Yield the old and the new name of each changed file."""
-    listing = git(top, "diff", "--name-status", "--find-renames", "-z", revision, "--")
+    listing = diff_working_tree(top, "--name-status", "--find-renames", "-z", revision, "--")
     fields, deleted = iter(filter(None, listing.split("\0"))), {}
     for status in fields:
         name = next(fields)
@@ -121,7 +122,10 @@ def _read_hunks(old: Path | None, new: Path | None) -> Iterator[Hunk]:
     options = ["--no-index", "--unified=0", "--inter-hunk-context=0", "--ignore-cr-at-eol"]
     options += ["--no-color", "--no-ext-diff", "--no-textconv"]
     command = ["git", "diff", *options, "--", old or "/dev/null", new or "/dev/null"]
-    output = subprocess.run(command, capture_output=True, check=False, stdin=subprocess.DEVNULL)
+    environment = git_environment(Path.cwd())
+    output = subprocess.run(
+        command, env=environment, capture_output=True, check=False, stdin=subprocess.DEVNULL
+    )
     for text in output.stdout.decode(errors="replace").split("\n@@")[1:]:
         head, *lines = f"@@{text}".split("\n")
         if (match := _HUNK.match(head)) is not None:

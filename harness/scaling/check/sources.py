@@ -15,7 +15,7 @@ from importlib import metadata
 from pathlib import Path, PurePosixPath
 from urllib.parse import unquote, urlparse
 
-from emucoll.harness.scaling.check.git import git, list_files
+from emucoll.harness.scaling.check.git import diff_working_tree, list_files
 from emucoll.harness.scaling.check.import_hook import Rules, is_inside
 from emucoll.source_files import installation_folders
 
@@ -298,7 +298,7 @@ class Repository:
 
     def _split_submodules(self) -> tuple[list[str], list[str]]:
         """Return the submodules that are the same in all checkouts, and those that are not. A
-        worktree has no submodules, so only the former can be used, from the working tree.
+        temporary checkout has no submodules, so only the former can be used, from the working tree.
         """
         tree = self._working_tree
         if tree.revision is None or not (tree.top / ".gitmodules").exists():
@@ -313,7 +313,7 @@ class Repository:
                 path = entry.partition("\t")[2]
                 options = "--name-only", "--ignore-submodules=untracked"
                 differs = any(
-                    git(tree.top, "diff", *options, commit, "--", path) for commit in commits
+                    diff_working_tree(tree.top, *options, commit, "--", path) for commit in commits
                 )
                 (changed if differs else unchanged).append(str(tree.top / path))
         return unchanged, changed

@@ -1,5 +1,5 @@
 """Runs two trees of one git repository side by side: the working tree, and a revision that is
-checked out in a worktree of its own. In each tree, `emucoll run` runs as its user would run it,
+checked out in a temporary folder. In each tree, `emucoll run` runs as its user would run it,
 with that tree's code.
 
 Every process of a run imports the repository's modules from its own tree, however they are
@@ -8,8 +8,6 @@ installed (see `import_hook`). All other modules are shared.
 
 import itertools
 import os
-import re
-import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -40,12 +38,15 @@ from emucoll.harness.scaling.check.core_swapping import (
 )
 from emucoll.harness.scaling.check.diff import SOURCE_ENDINGS
 from emucoll.harness.scaling.check.forkserver_client import ForkServer
-from emucoll.harness.scaling.check.git import git, last_line
+from emucoll.harness.scaling.check.git import git, last_line, raise_if_refused
 from emucoll.harness.scaling.check.loaded_files import ImportAudit
+from emucoll.harness.scaling.check.scratch_folders import scratch_folder
 from emucoll.harness.scaling.check.script_sources import with_located_script
 from emucoll.harness.scaling.check.sources import Checkout, Repository
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.check.target_runs import has_finished, largest_fitted_size
+from emucoll.harness.scaling.check.temporary_checkout import temporary_checkout
+from emucoll.harness.scaling.git_environment import git_environment
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.spec.workloads import workload_of
@@ -64,10 +65,6 @@ _PRELOADED = (
 """Modules that nearly every run imports. They are imported once for all runs."""
 _PRELOADED_WITHOUT_WORKERS = (*_PRELOADED[:2], "emucoll.harness.runtime.library.run")
 """The same if no run has ranks in emucoll's worker processes."""
-_OWN_WORKTREE = re.compile(r"worktree (?P<parent>.*/emucoll-(?P<pid>\d+)-\w+)/[^/]+")
-"""Matches a worktree that this module made, as `git worktree list` prints it, with its path and the
-id of the process that made it.
-"""
 
 
 @dataclass(frozen=True)
@@ -195,9 +192,9 @@ class SideBySide:
         if self._needs_engine:  # otherwise each tree would compile it, without a word
             load_engine("worker")
         with ExitStack() as stack:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix=IMPORT_HOOK_PREFIX))
+            folder = stack.enter_context(scratch_folder(IMPORT_HOOK_PREFIX))
             for number, (tree, audit) in enumerate(self.imports.items()):
-                self._hook_folders[tree] = Path(folder).resolve() / str(number)
+                self._hook_folders[tree] = folder / str(number)
                 audit.write_hook(self._hook_folders[tree])
             self._cleanup = stack.pop_all()  # keeps the folder until __exit__
         return self
@@ -332,7 +329,7 @@ class SideBySide:
         direct = filter(None, [str(self._hook_folders[tree]), os.environ.get(DIRECT_VARIABLE)])
         own = {"PYTHONPATH": os.pathsep.join(paths), DIRECT_VARIABLE: os.pathsep.join(direct)}
         own[CACHE_VARIABLE] = str(self._hook_folders[tree])
-        return {**os.environ, **self._variables, **own}
+        return {**git_environment(tree.folder), **self._variables, **own}
 
     def _idle_servers(self, trees: Sequence[Tree]) -> list[ForkServer]:
         """Return a different fork server for each entry of `trees`, since a server runs one command
@@ -362,7 +359,7 @@ def _is_only_projected(profile: ProfileResult) -> bool:
 
 def working_tree() -> Tree:
     """Return the tree that is checked out here, including uncommitted changes. Without a repository
-    or a commit, return the current folder.
+    that git accepts, or without a commit, return the current folder.
     """
     folder = Path.cwd()
     try:
@@ -422,11 +419,11 @@ def count_changed_files(tree: Tree) -> int:
 
 @contextmanager
 def temporary_worktree(here: Tree, revision: str) -> Iterator[Tree]:
-    """Check `revision` out in a temporary git worktree of the repository that holds the working
-    tree `here`, and remove it at the end of the block. Raises UsageError if the revision cannot be
-    checked out.
+    """Check `revision` out of the repository that holds the working tree `here`, and remove the
+    checkout at the end of the block. Raises UsageError if the revision cannot be checked out.
     """
     if here.revision is None:
+        raise_if_refused(here.folder)
         raise UsageError(
             f"cannot compare with {revision!r}, because {here.folder} is not in a git repository "
             "that has a commit\nRun the command in your repository. Without git, write a check "
@@ -437,33 +434,12 @@ def temporary_worktree(here: Tree, revision: str) -> Iterator[Tree]:
     except UsageError as error:
         advice = advise_on_missing_revision(here.folder, revision)
         raise UsageError(f"there is no revision {revision!r} here\n{error}\n{advice}") from None
-    _remove_stale_worktrees(here)
-    # By the process id in the name, a later check can tell that the folder was left behind.
-    with tempfile.TemporaryDirectory(prefix=f"emucoll-{os.getpid()}-") as parent:
-        top = Path(parent).resolve() / here.top.name
-        # A clone may be set to check links out as text files, with which the code cannot run.
-        with_symlinks = ("-c", "core.symlinks=true")
-        git(here.folder, *with_symlinks, "worktree", "add", "--detach", "--force", str(top), commit)
-        try:
-            # Commands start in the same subfolder as they do in the working tree.
-            folder = top / here.folder.relative_to(here.top)
-            if not folder.is_dir():
-                raise UsageError(
-                    f"{revision} has no folder {folder.relative_to(top)}. Start the check in a "
-                    "folder that both sides have."
-                )
-            yield Tree(f"{revision} ({commit[:10]})", folder, top, commit)
-        finally:
-            git(here.folder, "worktree", "remove", "--force", str(top))
-
-
-def _remove_stale_worktrees(here: Tree) -> None:
-    """Remove the temporary worktrees of checks that were killed. Their folder's name has the id of
-    the process that made them.
-    """
-    for line in git(here.folder, "worktree", "list", "--porcelain").splitlines():
-        match = _OWN_WORKTREE.fullmatch(line)
-        if match and Path(match["parent"]).is_dir() and not Path("/proc", match["pid"]).exists():
-            with suppress(UsageError):  # another check may remove it at the same time
-                git(here.folder, "worktree", "remove", "--force", line.removeprefix("worktree "))
-            shutil.rmtree(match["parent"], ignore_errors=True)
+    with temporary_checkout(here.top, commit) as top:
+        # Commands start in the same subfolder as they do in the working tree.
+        folder = top / here.folder.relative_to(here.top)
+        if not folder.is_dir():
+            raise UsageError(
+                f"{revision} has no folder {folder.relative_to(top)}. Start the check in a "
+                "folder that both sides have."
+            )
+        yield Tree(f"{revision} ({commit[:10]})", folder, top, commit)

@@ -8,6 +8,7 @@ from pathlib import Path
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.git_environment import git_environment
 from emucoll.harness.scaling.history.store import History, runs_to_keep
 from emucoll.harness.scaling.sweep.schema import Commit
 from emucoll.harness.spec.run import Spec
@@ -92,9 +93,9 @@ def _git(folder: Path, *arguments: str) -> str | None:
     """Return what a git command prints; None if it fails, is too slow, or git is missing."""
     try:
         output = subprocess.check_output(
-            # Without optional locks, this cannot get in the way of the user's own git commands.
-            ["git", "--no-optional-locks", *arguments],
+            ["git", *arguments],
             cwd=folder,
+            env=git_environment(folder),
             stdin=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             timeout=GIT_TIMEOUT_S,

@@ -73,7 +73,7 @@ def test_each_has_its_own_module(repository: Repository) -> None:
     here = working_tree()
     assert count_changed_files(here) == 1
     with temporary_worktree(here, "main") as base:
-        assert repository.worktrees() == 2
+        assert repository.worktrees() == 1
         imports = SideBySide(here, [base, here]).imports
         [there] = imports[base].rules.sources["mine"]
         assert Path(there).is_relative_to(base.top)
@@ -81,20 +81,6 @@ def test_each_has_its_own_module(repository: Repository) -> None:
         assert imports[here].rules.sources["mine"] == [str(repository.module)]
         assert "emucoll" not in imports[here].rules.sources | imports[base].rules.sources
         assert base.revision == here.revision
-
-
-@pytest.mark.parametrize("repository", [""], indirect=True)
-def test_worktrees_of_killed_checks_are_removed(repository: Repository, tmp_path: Path) -> None:
-    """And what one that still runs has is not."""
-    ended = subprocess.Popen(["true"])
-    ended.wait()
-    left, used = (tmp_path / f"emucoll-{pid}-abc" for pid in (ended.pid, os.getpid()))
-    for place in (left, used):
-        repository.git("worktree", "add", "--detach", str(place / "repository"), "HEAD")
-    with temporary_worktree(working_tree(), "HEAD"):
-        assert (left.exists(), used.exists()) == (False, True)
-        assert repository.worktrees() == 3
-    repository.git("worktree", "remove", str(used / "repository"))
 
 
 @pytest.mark.parametrize("repository", [""], indirect=True)

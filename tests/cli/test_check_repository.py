@@ -1,0 +1,171 @@
+"""A check leaves the repository as it found it: in git's hooks, in a rebase, and when killed."""
+
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.cli.command import Commands, send
+from tests.cli.in_process import in_process, refusal
+from tests.repositories import commit, contents, git, write, write_hook
+
+PROGRAM = """
+import os
+
+def main(store, rank, world_size):
+    assert not {"GIT_DIR", "GIT_INDEX_FILE"} & os.environ.keys()
+    store.set(f"here/{rank}", "1")
+"""
+RUNS = '[[runs]]\nnp = 2\nprogram = "hello:main"\nworld = "virtual"\n'
+FILES = {
+    ".gitignore": "__pycache__",
+    "README.md": "one",
+    "NEWS.md": "one",
+    "sub/hello.py": PROGRAM,
+    "sub/runs.toml": RUNS,
+    "sub/tiny.toml": f'{RUNS}[[gates]]\nexact = ["store.requests"]\n',
+}
+CHECK = "check tiny.toml --base main"
+COMPARE = "compare main HEAD --runs runs.toml"
+
+
+@pytest.fixture
+def top(tmp_path: Path) -> Path:
+    """A repository whose branch `feature` is a commit ahead of main."""
+    top = tmp_path / "top"
+    commit(top, FILES)
+    git(top, "switch", "--create", "feature")
+    commit(top, {"feature.md": "new"})
+    return top
+
+
+def guarded(top: Path, command: str = CHECK) -> str:
+    """Return a line for the shell that runs emucoll in the subfolder, and fails if that fails or
+    changes any file of the repository. Otherwise it makes the file `passed` beside `top`.
+    """
+    checksums = f"$(find {shlex.quote(str(top / '.git'))} -type f -exec cksum {{}} + | sort)"
+    emucoll = f"{shlex.quote(sys.executable)} -m emucoll.harness.cli.main {command}"
+    passed = shlex.quote(str(top.parent / "passed"))
+    steps = f"before={checksums}", "cd sub", emucoll, f'test "$before" = "{checksums}"'
+    return " && ".join([*steps, f"touch {passed}"])
+
+
+def committed(top: Path) -> list[str]:
+    return git(top, "show", "--name-only", "--format=").split()
+
+
+@pytest.mark.parametrize(
+    ("words", "is_linked", "expected"),
+    [
+        (["--all"], False, ["NEWS.md", "README.md"]),
+        pytest.param([], False, ["README.md"], marks=pytest.mark.ci),
+        pytest.param(["NEWS.md"], False, ["NEWS.md"], marks=pytest.mark.ci),
+        pytest.param(["--all"], True, ["NEWS.md", "README.md"], marks=pytest.mark.ci),
+        pytest.param([], True, ["README.md"], marks=pytest.mark.full),
+    ],
+    ids=["all", "staged", "partial", "all-linked", "staged-linked"],
+)
+def test_a_pre_commit_hook_leaves_the_commit_as_it_is(
+    top: Path, words: list[str], is_linked: bool, expected: list[str]
+) -> None:
+    write_hook(top / ".git", "pre-commit", guarded(top))
+    if is_linked:
+        git(top, "worktree", "add", "../linked")
+        top = top.parent / "linked"
+    write(top, {"README.md": "two", "NEWS.md": "two"})
+    git(top, "add", "README.md")
+    git(top, "commit", "-m", "an edit", *words)
+    assert (top.parent / "passed").exists()
+    assert committed(top) == expected
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("command", [CHECK, COMPARE], ids=["check", "compare"])
+def test_in_a_pre_push_hook(top: Path, command: str) -> None:
+    git(top.parent, "init", "--bare", "remote")
+    write_hook(top / ".git", "pre-push", guarded(top, command))
+    git(top, "push", "../remote", "feature")
+    assert (top.parent / "passed").exists()
+    assert git(top.parent / "remote", "rev-parse", "feature") == git(top, "rev-parse", "HEAD")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_stopped", [False, True], ids=["exec", "stopped"])
+def test_during_a_rebase(top: Path, is_stopped: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    git(top, "switch", "main")
+    commit(top, {"feature.md" if is_stopped else "other.md": "theirs"})
+    git(top, "switch", "feature")
+    if is_stopped:
+        with pytest.raises(AssertionError, match="CONFLICT"):
+            git(top, "rebase", "main")
+        subprocess.run(guarded(top), shell=True, cwd=top, check=True)
+        git(top, "add", "feature.md")
+        monkeypatch.setenv("GIT_EDITOR", "true")
+        git(top, "rebase", "--continue")
+    else:
+        git(top, "rebase", "--exec", guarded(top), "main")
+    assert (top.parent / "passed").exists()
+    assert (committed(top), git(top, "status", "--porcelain")) == (["feature.md"], "")
+
+
+def test_a_build_does_not_get_the_index_of_the_commit(
+    top: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    build = "echo index=${GIT_INDEX_FILE:-none} hooks=$(git config core.hooksPath); false"
+    runs = f'[[runs]]\nnp = 2\nlibrary = "lib.so"\nbuild = "{build}"\n'
+    write(top, {"build.toml": f'{runs}[[gates]]\nexact = "messages"\n'})
+    monkeypatch.setenv("GIT_INDEX_FILE", str(top / ".git" / "index.lock"))
+    monkeypatch.chdir(top)
+    assert "index=none hooks=/dev/null\n" in refusal("check", "build.toml", "--update") + "\n"
+
+
+@pytest.mark.ci
+def test_a_killed_check_changes_nothing_and_the_next_one_removes_its_files(
+    top: Path, tmp_path: Path, emucoll: Commands
+) -> None:
+    before = contents(top / ".git")
+    with emucoll.start(*CHECK.split(), cwd=top / "sub") as running:
+        running.until(lambda: any(tmp_path.glob("command-1/tmp/emucoll-imports-*/*")))
+        send(running.process.pid, signal.SIGKILL)
+    temporary = tmp_path / "command-1" / "tmp"
+    assert any(temporary.glob("emucoll-checkout-*/top/README.md"))
+    assert contents(top / ".git") == before
+    assert emucoll(*CHECK.split(), cwd=top / "sub", env={"TMPDIR": str(temporary)}).exit_code == 0
+    assert list(temporary.iterdir()) == []
+
+
+@pytest.fixture
+def of_another_owner(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)  # which may trust every folder
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+    if os.geteuid() == 0:
+        for path in (top, *top.rglob("*")):
+            os.chown(path, 12345, 12345)
+    else:
+        monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
+
+
+@pytest.mark.usefixtures("of_another_owner")
+@pytest.mark.parametrize("command", ["check plain.toml --base main", COMPARE])
+def test_gits_reason_for_refusing_a_repository_is_shown(top: Path, command: str) -> None:
+    write(top, {"plain.toml": '[[runs]]\nnp = 2\n[[gates]]\nexact = "messages"\n'})
+    ended = in_process(*command.split(), "--json", cwd=top)
+    assert ended.exit_code == 2
+    assert "dubious ownership" in ended.error["what"]
+    assert f"git config --global --add safe.directory {top}" in ended.error["evidence"]
+
+
+@pytest.mark.ci
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a repository away")
+@pytest.mark.usefixtures("of_another_owner")
+def test_a_repository_of_another_owner_is_checked_once_it_is_trusted(
+    top: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GIT_CONFIG_COUNT", "1")
+    monkeypatch.setenv("GIT_CONFIG_KEY_0", "safe.directory")
+    monkeypatch.setenv("GIT_CONFIG_VALUE_0", str(top))
+    subprocess.run(guarded(top), shell=True, cwd=top, check=True)

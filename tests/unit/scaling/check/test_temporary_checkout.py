@@ -1,0 +1,222 @@
+"""Checking out and comparing a base changes no file of the repository, whatever kind it is."""
+
+import os
+import subprocess
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from emucoll.errors import UsageError
+from emucoll.harness.scaling.check.diff import read_diff
+from emucoll.harness.scaling.check.worktrees import (
+    count_changed_files,
+    temporary_worktree,
+    working_tree,
+)
+from emucoll.harness.scaling.git_environment import git_environment
+from tests.repositories import commit, contents, git, write, write_hook
+
+FILES = {"mine.py": "one\nold\n", "same.py": "", "sub/other.py": "", "far/away.py": ""}
+
+
+@pytest.fixture
+def top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A repository with a tagged commit, which is the working folder."""
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+    commit(tmp_path / "top", FILES)
+    git(tmp_path / "top", "tag", "v1")
+    monkeypatch.chdir(tmp_path / "top")
+    return tmp_path / "top"
+
+
+def git_in_a_build(folder: Path, *words: str) -> str:
+    environment = git_environment(folder)
+    return subprocess.check_output(["git", *words], cwd=folder, env=environment, text=True).strip()
+
+
+def assert_compares_and_changes_nothing(top: Path, tmp_path: Path) -> None:
+    """Edit a line in `top`, and do all that a check does with git."""
+    write(top, {"mine.py": "one\nnew\n"})
+    os.utime(top / "same.py", (1, 1))  # git would like to note that in the index
+    before = contents(tmp_path)
+    here = working_tree()
+    assert here.top == top and here.revision is not None
+    with temporary_worktree(here, "HEAD") as base:
+        assert (base.top / "mine.py").read_text() == "one\nold\n"
+        [diff] = read_diff(base.top, here.revision, top)
+        assert [(hunk.start, hunk.removed, hunk.added) for hunk in diff.hunks] == [
+            (2, ["old"], ["new"])
+        ]
+        assert count_changed_files(here) == 1
+        assert here.checkout().files == base.checkout().files != set()
+        assert git_in_a_build(here.folder, "rev-parse", "--show-toplevel") == str(top)
+        assert git_in_a_build(base.folder, "rev-parse", "--show-toplevel") == str(base.top)
+        assert git_in_a_build(base.folder, "describe", "--tags", "--dirty") == "v1"
+    assert contents(tmp_path) == before
+
+
+def shallow_clone(top: Path) -> Path:
+    git(top, "commit", "--allow-empty", "-m", "another")
+    git(top, "tag", "--force", "v1")
+    git(top.parent, "clone", "--depth=1", top.as_uri(), "clone")
+    return top.parent / "clone"
+
+
+def linked_worktree(top: Path) -> Path:
+    git(top, "worktree", "add", "../linked")
+    return top.parent / "linked"
+
+
+def worktree_of_a_bare_clone(top: Path) -> Path:
+    git(top.parent, "clone", "--bare", "top", "bare")
+    return linked_worktree(top.parent / "bare")
+
+
+def submodule(top: Path) -> Path:
+    outer = top.parent / "outer"
+    commit(outer, {"README": ""})
+    git(outer, "-c", "protocol.file.allow=always", "submodule", "add", str(top), "inner")
+    return outer / "inner"
+
+
+def submodule_with_settings_per_worktree(top: Path) -> Path:
+    """With these, the submodule's core.worktree applies to all of its checkouts."""
+    inner = submodule(top)
+    git(inner, "config", "extensions.worktreeConfig", "true")
+    return inner
+
+
+def with_a_submodule(top: Path) -> Path:
+    commit(top.parent / "library", {"README": ""})
+    git(top, "-c", "protocol.file.allow=always", "submodule", "add", str(top.parent / "library"))
+    git(top, "commit", "-m", "a library")
+    git(top, "tag", "--force", "v1")
+    git(top, "config", "submodule.recurse", "true")
+    return top
+
+
+def sparse(top: Path) -> Path:
+    git(top, "sparse-checkout", "set", "--cone", "sub")
+    return top
+
+
+def split_index(top: Path) -> Path:
+    git(top, "config", "core.splitIndex", "true")
+    git(top, "update-index", "--split-index")
+    return top
+
+
+def in_format(top: Path, option: str) -> Path:
+    if subprocess.run(["git", "init", option, "../new"], cwd=top, capture_output=True).returncode:
+        pytest.skip(f"this git has no {option}")
+    new = top.parent / "new"
+    write(new, FILES)
+    git(new, "add", "--all")
+    git(new, "commit", "-m", "a change")
+    git(new, "tag", "v1")
+    return new
+
+
+def sha256(top: Path) -> Path:
+    return in_format(top, "--object-format=sha256")
+
+
+def reftable(top: Path) -> Path:
+    return in_format(top, "--ref-format=reftable")
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        *(shallow_clone, linked_worktree, worktree_of_a_bare_clone, sparse, split_index),
+        *(submodule, submodule_with_settings_per_worktree, with_a_submodule, sha256, reftable),
+    ],
+)
+def test_every_kind_of_repository_stays_as_it_is(
+    make: Callable[[Path], Path], top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(make(top))
+    assert_compares_and_changes_nothing(Path.cwd(), tmp_path)
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        "GIT_INDEX_FILE=.git/index GIT_PREFIX=sub/",
+        "GIT_DIR={top}/.git",
+        "GIT_DIR={top}/.git GIT_WORK_TREE=.",
+        "GIT_DIR=.git GIT_WORK_TREE={top} GIT_COMMON_DIR=nowhere GIT_OBJECT_DIRECTORY=nowhere",
+        "GIT_LITERAL_PATHSPECS=1 GIT_DIFF_OPTS=--unified=3",
+    ],
+)
+def test_gits_variables_make_no_difference_in_a_subfolder(
+    variables: str, top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(top / "sub")
+    for name, _, value in (word.partition("=") for word in variables.split()):
+        monkeypatch.setenv(name, value.format(top=top))
+    assert_compares_and_changes_nothing(top, tmp_path)
+
+
+@pytest.mark.parametrize("is_in_another_repository", [False, True])
+def test_a_repository_that_is_kept_apart_from_its_files(
+    is_in_another_repository: bool, top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (top / ".git").rename(tmp_path / "apart")
+    if is_in_another_repository:
+        git(tmp_path, "init")
+    monkeypatch.chdir(top / "sub")
+    monkeypatch.setenv("GIT_DIR", "../../apart")
+    monkeypatch.setenv("GIT_WORK_TREE", "..")
+    assert_compares_and_changes_nothing(top, tmp_path)
+
+
+def test_no_hook_runs(top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("post-checkout", "reference-transaction", "post-index-change", "fsmonitor"):
+        write_hook(top / ".git", name, f"echo {name} >> {tmp_path}/ran; exit 1")
+    hooks = top / ".git" / "hooks"
+    git(top, "config", "core.fsmonitor", str(hooks / "fsmonitor"))
+    for event in ("reference-transaction", "post-index-change"):  # for a newer git
+        git(top, "config", f"hook.my-{event}.command", str(hooks / event))
+        git(top, "config", f"hook.my-{event}.event", event)
+    monkeypatch.setenv("GIT_CONFIG_PARAMETERS", f"'core.hooksPath={hooks}'")
+    assert_compares_and_changes_nothing(top, tmp_path)
+    assert not (tmp_path / "ran").exists()
+
+
+def test_a_partial_clone_fetches_the_files_of_the_base(
+    top: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit(top, {"mine.py": "later"})
+    git(top, "config", "uploadpack.allowFilter", "true")
+    monkeypatch.delenv("GIT_NO_LAZY_FETCH", raising=False)
+    git(top.parent, "clone", "--filter=blob:none", top.as_uri(), "clone")
+    monkeypatch.chdir(top.parent / "clone")
+    with temporary_worktree(working_tree(), "v1") as base:
+        assert (base.top / "mine.py").read_text() == "one\nold\n"
+
+
+def test_the_base_has_links_and_filtered_files(top: Path) -> None:
+    (top / "link.py").symlink_to("mine.py")
+    commit(top, {".gitattributes": "mine.py filter=upper"})
+    git(top, "config", "core.symlinks", "false")
+    write(top / ".git", {"filters": '[filter "upper"]\nsmudge = tr a-z A-Z\n'})
+    git(top, "config", f"includeIf.gitdir:{top}/.path", "filters")
+    with temporary_worktree(working_tree(), "HEAD") as base:
+        assert (base.top / "link.py").read_text() == "ONE\nOLD\n"
+
+
+def test_a_failed_checkout_gives_the_reason_and_leaves_nothing(top: Path, tmp_path: Path) -> None:
+    commit(top, {".gitattributes": "mine.py filter=broken"})
+    git(top, "config", "filter.broken.smudge", "echo the key is missing >&2; false")
+    git(top, "config", "filter.broken.required", "true")
+    before = contents(tmp_path)
+    with (
+        pytest.raises(UsageError, match="git read-tree: the key is missing"),
+        temporary_worktree(working_tree(), "HEAD"),
+    ):
+        pass
+    assert contents(tmp_path) == before
