@@ -67,10 +67,10 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
 
     progress = invocation.progress
     if options["private_files"] and workload_type(options).supports("private_files"):
-        from emucoll.harness.runtime.simulation.program_files import import_privately
+        from emucoll.harness.runtime.simulation.program_files import import_before_run
 
         look_in_working_folder()
-        import_privately(options["program"])
+        import_before_run(options["program"])
     spec = make_spec(options)
     # The JSON of a failure has these fields, too.
     invocation.known_fields = {"spec": spec, "seed": spec.seed, "nranks": spec.nranks}

@@ -18,12 +18,12 @@ from emucoll.harness.report.model import (
     labelled,
 )
 from emucoll.harness.report.terminal import WIDTH, render_text, table_lines, text_lines
-from emucoll.harness.results.script import CHECKPOINT_CHANGED
+from emucoll.harness.results.script import CHECKPOINT_CHANGED, REAL_FILES_CHANGED
 
 MIN_LABEL_COLUMNS = 9
 _MAX_LABEL_COLUMNS = 16
 """A longer label, such as `PASSED up to 4,096 ranks`, does not widen the column of the others."""
-_WARNINGS_WITH_PATHS = ("unread", "empty")
+_WARNINGS_WITH_PATHS = ("unread", "empty", REAL_FILES_CHANGED)
 
 
 def render_summary(report: Report) -> Reflowable:

@@ -16,6 +16,8 @@ CHECKPOINT_CHANGED = "checkpoint-changed"
 """The code of the warning that a real checkpoint has changed, with which a verdict begins."""
 FILES_CHANGED = "files-changed"
 """The code of the warning that says what `FileChanges` does, for a command that has none."""
+REAL_FILES_CHANGED, NOT_CONFINED = "real-files-changed", "not-confined"
+"""The codes of the warnings that other real files have changed, and that native code can do so."""
 
 
 class ScriptLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -244,6 +246,8 @@ class FileChanges(msgspec.Struct, frozen=True, kw_only=True):
     """The files and folders whose changes this run has kept apart, including new ones."""
     emulated_checkpoints: list[str] = []
     """The checkpoints that the script has saved where no real one is. They are among your files."""
+    changed_for_real: list[str] = []
+    """The real files that unconfined native code or another program has changed during the run."""
 
 
 def describe_file_changes(changes: FileChanges, is_kept: bool = True) -> list[str]:
@@ -255,7 +259,9 @@ def describe_file_changes(changes: FileChanges, is_kept: bool = True) -> list[st
         what = (
             f"kept its changes to {paths} apart" if is_kept else f"discarded its changes to {paths}"
         )
-        texts.append(f"emucoll {what}, so a real job finds these paths as they were.")
+        if not changes.changed_for_real:
+            what += ", so a real job finds these paths as they were"
+        texts.append(f"emucoll {what}.")
     elif texts:
         texts.append("Emulated runs had written these files.")
     if changes.emulated_checkpoints:

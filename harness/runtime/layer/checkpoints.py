@@ -1,4 +1,4 @@
-"""Finds the checkpoints of real jobs, and notices if something has changed one behind the layer.
+"""Finds the checkpoints of real jobs, and notices what has changed behind the layer.
 
 A rank uses this module too, so it looks at the real files with `posix`.
 """
@@ -25,7 +25,7 @@ from emucoll.harness.runtime.layer.names import (
 
 Stamp = tuple[int, int]
 """The size of a file and the time of its last change. A folder has zeros."""
-_MAX_ENTRIES, _MAX_ENTRIES_OF_FOLDER = 50_000, 5_000
+MAX_ENTRIES, MAX_ENTRIES_OF_FOLDER = 50_000, 5_000
 """A search ends after so many entries, which take a few seconds on shared storage. The second limit
 keeps one data set from using up the first.
 """
@@ -57,7 +57,7 @@ def _entries(folder: str, limit: int | None = None) -> list[os.DirEntry[str]]:
 def search(tops: Iterable[str]) -> Iterator[str]:
     """Yield the files at and below these paths, the nearest first. Links to folders count."""
     pending, seen, count = deque(tops), set(), 0
-    while pending and count < _MAX_ENTRIES:
+    while pending and count < MAX_ENTRIES:
         path = pending.popleft()
         try:
             status = posix.stat(path)
@@ -67,7 +67,7 @@ def search(tops: Iterable[str]) -> Iterator[str]:
             yield path
         elif (status.st_dev, status.st_ino) not in seen:
             seen.add((status.st_dev, status.st_ino))
-            for entry in _entries(path, _MAX_ENTRIES_OF_FOLDER):
+            for entry in _entries(path, MAX_ENTRIES_OF_FOLDER):
                 count += 1
                 if entry.is_file(follow_symlinks=False):
                     yield entry.path
@@ -144,11 +144,12 @@ class RealFiles:
         return not self.holds_checkpoint(parent) and not any(self.checkpoints_below(parent))
 
 
-class CheckpointWatch:
-    """The state of the real checkpoints at and below some paths, as it was before a run."""
+class FileWatch:
+    """The state of the real files at and below some paths, as it was before a run."""
 
     def __init__(self, real: RealFiles, tops: Iterable[str]) -> None:
-        files = [file for file in search(tops) if real.is_data(file)]
+        self._states = {file: _state_of(file) for file in search(tops)}
+        files = [file for file in self._states if real.is_data(file)]
         self._folders: dict[str, set[str]] = {}
         """The entries of the folders in which a newer checkpoint would appear."""
         for file in files:
@@ -159,16 +160,32 @@ class CheckpointWatch:
         for folder in self._folders:
             self._folders[folder] = set(real.paths_in(folder))
         self.stamps: dict[str, Stamp | None] = {}
+        """The files from which a real job may resume."""
         for file in files:
             folder = os.path.dirname(file)
             is_side_file = folder in self._folders and not real.is_general(folder)
             if is_side_file or has_checkpoint_name(file) or file.endswith(DATABASE_SUFFIXES):
                 self.stamps[file] = stamp_of(file)
 
-    def changes(self, real: RealFiles) -> list[str]:
-        """Return the files that have changed or gone, and the checkpoints that were added."""
+    def changed_checkpoints(self, real: RealFiles) -> list[str]:
+        """Return their files that have changed or gone, and the checkpoints that were added."""
         changed = [path for path, stamp in self.stamps.items() if stamp_of(path) != stamp]
         for folder, earlier in self._folders.items():
             added = (path for path in real.paths_in(folder) if path not in earlier)
             changed += filter(real.is_checkpoint, added)
         return sorted(changed)
+
+    def changed_files(self) -> list[str]:
+        """Return all earlier files that have changed or gone, whatever they are."""
+        return sorted(path for path, state in self._states.items() if _state_of(path) != state)
+
+
+def _state_of(path: str) -> tuple[int, ...] | None:
+    """Return None also for a file that receives this command's output."""
+    try:
+        status = posix.stat(path)
+        if any(os.path.samestat(status, posix.fstat(stream)) for stream in (1, 2)):
+            return None
+    except OSError:
+        return None
+    return status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns

@@ -1,7 +1,7 @@
 """Makes Python's functions for files use a layer, in this process and in those that it forks.
 
-Native code and other programs call the kernel themselves, so they see the real files. A command
-line gets the layer's locations in place of the paths that exist only there.
+Native code and other programs call the kernel themselves, so they see the layer only where an
+overlay is mounted. Elsewhere, a command line gets the layer's locations in place of its paths.
 """
 
 # Most methods of `Calls` act like the functions of `os` with the same names.
@@ -134,7 +134,8 @@ class Calls:
             follows = options.get("follow_symlinks", name not in _NOT_FOLLOWING)
             entry = self._layer.require(_path_of(path, options.pop("dir_fd", None)), follows)
             is_bytes = isinstance(os.fspath(path), bytes)
-            path = os.fsencode(entry.location) if is_bytes else entry.location
+            location = self._layer.reach(entry)
+            path = os.fsencode(location) if is_bytes else location
         return getattr(posix, name)(path, *rest, **options)
 
     def set_attribute(self, name: str, path: Any, *rest: Any, **options: Any) -> None:
@@ -173,10 +174,11 @@ class Calls:
         folder = self._folder(given)
         names = self._layer.view.names(folder)
         entries: dict[str, Any] = {}
-        if folder.trees == (REAL,):
+        view = self._layer.view
+        if folder.trees == (REAL,) or (view.is_mounted(folder.path) and not view.earlier):
             # The kernel's entries know their types without a call. Its links may lead elsewhere.
             with suppress(OSError), posix.scandir(given) as real:
-                if os.path.samestat(posix.stat(given), posix.stat(folder.location)):
+                if os.path.samestat(posix.stat(given), posix.stat(self._layer.reach(folder))):
                     entries = {os.fsdecode(e.name): e for e in real if not e.is_symlink()}
         return FolderEntries([entries.get(name) or FolderEntry(given, name) for name in names])
 
@@ -194,7 +196,8 @@ class Calls:
         text = _path_of(path, dir_fd)
         self._layer.mkdir(text, mode)
         new = self._layer.now.find(text)
-        if REAL not in new.trees and self._is_ordinary(new.path):
+        is_hidden = REAL not in new.trees and not self._layer.now.is_mounted(new.path)
+        if is_hidden and self._is_ordinary(new.path):
             self._layer.add_stand_in(new.path)
 
     def remove(self, path: Any, *, dir_fd: int | None = None) -> None:
@@ -250,6 +253,8 @@ class Calls:
             text = os.fsdecode(word)
             if "/" in text or (text and shutil.which(text) is None):
                 entry = self._layer.view.find(os.path.join(folder, text))
+                if self._layer.view.is_mounted(entry.path):
+                    return word
                 if not entry.location and "/" in text:
                     return self._location_for_new(entry) or word
                 return entry.location if entry.location and not entry.is_real else word

@@ -1,11 +1,12 @@
 """Records changes to files in a tree of its own, and never writes to the trees below it.
 
 All state is on the disk, so any number of processes can share a layer, and a killed one leaves the
-real files as they were. Like `view`, this module must not call the replaced functions of `os`.
+real files as they were. Where an overlay is mounted, the tree is its upper folder, which the kernel
+wants changed only through that mount. Like `view`, this module must not call the replaced functions
+of `os`.
 """
 
 import errno
-import json
 import os
 import posix
 import re
@@ -15,48 +16,45 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from fcntl import LOCK_EX, lockf  # bound before the ranks of a program get their own
 from io import FileIO
-from typing import Literal, NamedTuple
 
 from emucoll.harness.runtime.layer.checkpoints import stamp_of
-from emucoll.harness.runtime.layer.names import without_numbers
+from emucoll.harness.runtime.layer.copying import (
+    MAX_COPIED_BYTES,
+    copy_start,
+    copy_whole,
+    is_partial,
+    make_folders,
+    remove_tree,
+)
+from emucoll.harness.runtime.layer.exposed import ExposedFiles
+from emucoll.harness.runtime.layer.journal import Journal, Kind, Record
+from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, is_within
+from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX, without_numbers
 from emucoll.harness.runtime.layer.view import (
+    GONE,
     MOVED_FROM,
+    OPAQUE_ATTRIBUTE,
     REAL,
     REMOVED,
     STAND_IN_MODE,
     TREE_NAME,
+    Confinement,
     Entry,
     View,
     error,
     visible_path,
 )
 
-MAX_COPIED_BYTES = 64 << 20
-"""A larger file is never copied. Copying this much takes less than a second on shared storage."""
 _MAX_VERSION_BYTES = 4096
 """Earlier versions are kept of files that are as small as a pointer to the latest checkpoint."""
-_PARTIAL = b"\0emucoll has only the end of this file, which a script has appended.\n"
-"""The start of a sparse file that stands for a large one with something appended."""
+_REFUSED_BY_OVERLAY = errno.EXDEV, errno.EBUSY, errno.EOVERFLOW
+"""An overlay moves neither a real folder nor its own top, and copies no file whose owner or group
+is unknown in the namespace. The layer then does that itself.
+"""
 CHANGING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC | os.O_CREAT
 _EXCLUSIVE = os.O_CREAT | os.O_EXCL
 _thread_lock = threading.RLock()
 os.register_at_fork(after_in_child=_thread_lock._at_fork_reinit)  # type: ignore[attr-defined]
-
-Kind = Literal["change", "append", "stand-in", "read", "miss", "list"]
-
-
-class Record(NamedTuple):
-    """A line of a layer's journal."""
-
-    kind: Kind
-    path: str
-    clock: int = 0
-    size: int = 0
-    """That of the file before it was appended to, or when it was read."""
-    mtime_ns: int = 0
-    """That of a file when it was read."""
-    version: str | None = None
-    """The location of a copy of a small file, as it was before this change."""
 
 
 class TooLarge(OSError):
@@ -87,19 +85,28 @@ class Layer:
         """What this process sees. It differs from `now` after `rewind`."""
         self.clock = 0
         """The logical time of this process, with which its changes are recorded."""
-        self.journal = f"{folder}/journal"
+        self.journal = Journal(f"{folder}/journal")
+        self.exposed = ExposedFiles(self.view, self.journal)
         self._ahead: dict[str, list[Record]] = {}
         self._looks: set[tuple[Kind, str]] = set()
         self._lock, self._catch_ups = f"{folder}/lock", 0
-        self._folders: dict[str, Entry] = {}
+        self._folders: dict[str, tuple[Entry, object]] = {}
         self._folders_version = 0, 0
+        self._copy_budget = 0
+        self.confinement = Confinement()
+
+    def confine(self, confinement: Confinement) -> None:
+        """Tell the layer what is mounted over it."""
+        self.confinement = confinement
+        for view in (self.before, self.now, self.view):
+            view.confinement = confinement
 
     def create(self) -> None:
         """Make the folder of a new layer. An existing one keeps its files, but not its past."""
         os.makedirs(self.tree, exist_ok=True)
         for name in set(posix.listdir(self.folder)) - {TREE_NAME}:
             remove_tree(f"{self.folder}/{name}")
-        for file in (self.journal, self._lock):
+        for file in (self.journal.location, self._lock):
             FileIO(file, "w").close()
 
     # -- reading
@@ -119,37 +126,66 @@ class Layer:
             self._folders, self._folders_version = {}, version
         entry = None
         if name not in ("", ".", "..") and not path.startswith("/proc/"):
-            parent = self._folders.get(folder) or self.view.find(folder + "/")
+            identity = self._identity_of(folder)
+            parent, known_identity = self._folders.get(folder, (None, None))
+            if parent is None or known_identity != identity:
+                parent = self.view.find(folder + "/")
             if parent.is_folder:
                 entry = self.view.child(parent, name)
             if parent.is_folder and parent.path == folder:  # a child process may change a link
-                self._folders[folder] = parent
+                self._folders[folder] = parent, identity
         if entry is None or stat.S_ISLNK(entry.mode):
             entry = self.view.find(path, follows)
         if not entry.location:
             raise error(errno.ENOENT)
         return entry
 
+    def _identity_of(self, folder: str) -> object:
+        """Native code does not change the layer's version. But when it first writes into a folder,
+        or replaces or removes that, something else takes the folder's place in the tree.
+        """
+        if not self.confinement.folders:
+            return None
+        try:
+            status = posix.lstat(self.tree + folder)
+        except OSError as failure:
+            return failure.errno, posix.access(self._in_overlay(folder), os.F_OK)
+        return status.st_ino, status.st_ctime_ns
+
     def locate(self, path: str, follows: bool = True) -> str:
         """Return where native code can read a file."""
         entry = self.require(path, follows)
+        self.exposed.note_reopening(entry)
         if is_partial(entry):
             raise TooLarge(entry.path)
-        return entry.location
+        return self.reach(entry)
 
-    def records(self) -> list[Record]:
-        """Return the journal, without a line that a full disk or a kill has cut off."""
-        records = []
-        with FileIO(self.journal) as file:
-            for line in file.readall().splitlines():
-                with suppress(ValueError):
-                    records.append(Record(*json.loads(line)))
-        return records
+    def locate_for_writing(self, path: str, is_replaced: bool = False) -> str:
+        """Empty or create a file, and return where native code has to write it."""
+        try:
+            posix.close(self.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666, is_replaced))
+        except OSError as failure:
+            failure.filename = path
+            raise
+        return self.locate(path)
 
-    def note(self, record: Record) -> None:
-        """Add a line to the journal."""
-        with _thread_lock, FileIO(self.journal, "a") as journal:
-            journal.write(f"\n{json.dumps(record)}".encode())
+    def reach(self, entry: Entry) -> str:
+        """Return the name by which to give an existing entry to the kernel. That is its own path if
+        an overlay shows it there, so that Python and native code share its locks and its folder.
+        """
+        if entry.is_elsewhere or not self.now.is_mounted(entry.path):
+            return entry.location
+        is_special = not (entry.is_folder or stat.S_ISREG(entry.mode) or stat.S_ISLNK(entry.mode))
+        if entry.is_real and is_special:
+            return entry.location  # a pipe in an overlay is not connected to the real one
+        if self.view.earlier:
+            current = self.now.at(entry.path)
+            if current.location != entry.location and not (current.is_folder and entry.is_folder):
+                return entry.location
+        return self._in_overlay(entry.path)
+
+    def _in_overlay(self, path: str) -> str:
+        return self.confinement.root + path
 
     def note_look(self, kind: Kind, path: str) -> None:
         """Record that the code reads, misses or lists an earlier path, as it does when it resumes.
@@ -165,13 +201,13 @@ class Layer:
                 is_own = bool(posix.listdir(self.tree + entry.path))
             if not (is_own or self.view.is_direct(entry.path)):
                 size, mtime_ns = stamp_of(entry.path) or (0, 0)
-                self.note(Record(kind, entry.path, size=size, mtime_ns=mtime_ns))
+                self.journal.note(Record(kind, entry.path, size=size, mtime_ns=mtime_ns))
 
     # -- going back in time
 
     def rewind(self) -> None:
         """Hide all changes so far from this process, which repeats what others have done."""
-        for record in self.records():
+        for record in self.journal.records():
             if record.kind in ("change", "append"):
                 self._ahead.setdefault(record.path, []).append(record)
         self.view.earlier = dict.fromkeys(self._ahead)
@@ -197,8 +233,10 @@ class Layer:
 
     # -- changing
 
-    def open(self, path: str, flags: int, mode: int = 0o777) -> int:
-        """Open a file, after giving the layer its own version if it may be written."""
+    def open(self, path: str, flags: int, mode: int = 0o777, is_replaced: bool = False) -> int:
+        """Open a file, after giving the layer its own version if it may be written. With
+        `is_replaced`, a new file takes its place, so that mappings of the old one stay valid.
+        """
         is_exclusive = flags & _EXCLUSIVE == _EXCLUSIVE
         follows = not (is_exclusive or flags & os.O_NOFOLLOW)
         if not flags & CHANGING_FLAGS:
@@ -211,11 +249,11 @@ class Layer:
                     raise error(errno.EEXIST)
                 if not entry.location and not flags & os.O_CREAT:
                     raise error(errno.ENOENT)
-                return self._open_own(entry, flags, mode)
+                return self._open_own(entry, flags, mode, is_replaced)
         # Opening a pipe waits for its other end, so it must not hold the lock.
         return posix.open(entry.location or entry.path, flags, mode)
 
-    def _open_own(self, entry: Entry, flags: int, mode: int) -> int:
+    def _open_own(self, entry: Entry, flags: int, mode: int, is_replaced: bool) -> int:
         is_kept = entry.location and not flags & os.O_TRUNC
         size = posix.stat(entry.location).st_size if is_kept else 0
         appends = flags & (os.O_APPEND | os.O_TRUNC) == os.O_APPEND
@@ -224,17 +262,23 @@ class Layer:
             raise TooLarge(entry.path)
         self._require_writable(entry if entry.location else self._parent(entry))
         if appends:
-            self.note(Record("append", entry.path, self.clock, size))
+            self.journal.note(Record("append", entry.path, self.clock, size))
+            self.exposed.note_outdated(entry)
         else:
             self._note_change(entry)
-        if is_own:
-            return posix.open(entry.location, flags, mode)
+        if is_own and not is_replaced:
+            return posix.open(self.reach(entry), flags, mode)
+        is_plain = not (is_own or entry.is_elsewhere) and size <= MAX_COPIED_BYTES
+        if is_plain and self.now.is_mounted(entry.path):
+            with _unless_overlay_refuses():
+                return posix.open(self._in_overlay(entry.path), flags, mode)
         # Other processes must not see the file before it has its content.
-        new = self._scratch()
+        new = self.scratch(entry.path)
         if entry.location:
-            _copy(entry.location, new, size)
+            self.exposed.note_reopening(entry)
+            copy_start(entry.location, new, size)
         descriptor = posix.open(new, flags, mode)
-        posix.rename(new, self._slot(entry.path))
+        self.put(new, entry.path)
         return descriptor
 
     def own_version(self, path: str, follows: bool = True) -> str | None:
@@ -246,15 +290,16 @@ class Layer:
             if not entry.location:
                 raise error(errno.ENOENT)
             if entry.location == self.tree + entry.path or self.now.is_direct(entry.path):
-                return entry.location
+                return self.reach(entry)
             size = posix.lstat(entry.location).st_size
             if not stat.S_ISREG(entry.mode) or size > MAX_COPIED_BYTES:
                 return None
             # A script may touch its log before it appends to it.
-            self.note(Record("append", entry.path, self.clock, size))
-            _copy(entry.location, new := self._scratch(), size)
-            posix.rename(new, self._slot(entry.path))
-            return self.tree + entry.path
+            self.journal.note(Record("append", entry.path, self.clock, size))
+            self.exposed.note_reopening(entry)
+            copy_start(entry.location, new := self.scratch(entry.path), size)
+            self.put(new, entry.path)
+            return self.reach(self.now.at(entry.path))
 
     def mkdir(self, path: str, mode: int = 0o777) -> None:
         """Make a folder."""
@@ -265,18 +310,17 @@ class Layer:
                 return  # this process repeats what another one has done
             self._require_new(entry)
             if self.now.is_direct(entry.path):
-                _make_folders(os.path.dirname(entry.path))  # they may exist only in the layer
+                make_folders(os.path.dirname(entry.path))  # they may exist only in the layer
                 posix.mkdir(entry.path, mode)
                 return
             self._note_change(entry)
-            posix.mkdir(new := self._scratch(), mode | stat.S_IRWXU)
-            self._place(new, entry.path)
+            self._put_folder(entry.path, mode)
 
     def add_stand_in(self, path: str) -> None:
         """Make an empty real folder for a new folder of the layer, which other layers ignore."""
         with suppress(OSError), self.locked():
             posix.mkdir(path, STAND_IN_MODE)
-            self.note(Record("stand-in", path))
+            self.journal.note(Record("stand-in", path))
 
     def symlink(self, target: str, path: str) -> None:
         """Make a link."""
@@ -320,7 +364,7 @@ class Layer:
                 if source.is_folder:
                     raise error(errno.EPERM)
                 self._note_change(target)
-                self._place(self._gather(source), target.path)
+                self._put_second_name(source, target.path)
             elif source.path != target.path:
                 self._move(source, target)
 
@@ -333,17 +377,60 @@ class Layer:
         self._require_replaceable(target, source.is_folder)
         self._note_change(source)
         self._note_change(target)
-        self._lift(source)
-        self._place(self.tree + source.path, target.path)
+        if any(self.now.is_mounted(e.path) or self._holds_mount(e.path) for e in (source, target)):
+            self._copy_budget = MAX_COPIED_BYTES
+            self._move_in_overlay(source, target.path)
+        else:
+            self._lift(source)
+            self.put(self.tree + source.path, target.path)
+            self.erase(source.path)
+
+    def _move_in_overlay(self, source: Entry, path: str) -> None:
+        """Let the kernel move what it can. It copies a file that the layer does not have yet, which
+        native code then sees as the regular file that it is. Beyond a budget, a marker has to do.
+        """
+        is_movable = self.now.is_mounted(source.path) and self.now.is_mounted(path)
+        if is_movable and not source.is_folder and source.trees != (self.tree,):
+            size = posix.lstat(source.location).st_size
+            is_movable = size <= self._copy_budget
+            self._copy_budget -= size * is_movable
+        if is_movable:
+            with _unless_overlay_refuses():
+                posix.rename(self._in_overlay(source.path), self._in_overlay(path))
+                return
+        if source.is_folder:
+            if not self.now.at(path).location:
+                self._put_folder(path, stat.S_IMODE(source.mode))
+            for child in self.now.children(source):
+                self._move_in_overlay(child, f"{path}/{os.path.basename(child.path)}")
+        else:
+            self._put_second_name(source, path)
         self.erase(source.path)
 
     def put(self, location: str, path: str) -> None:
-        """Move a file or a tree, from the layer's own file system, to a resolved path."""
-        self._place(location, path)
+        """Move something into the tree, where it takes the place of whatever a resolved path has.
+        It must be on the same mount.
+        """
+        if self.now.is_mounted(path):
+            posix.rename(location, self._in_overlay(path))
+            return
+        make_folders(self.tree + os.path.dirname(path))
+        slot = self.tree + path
+        is_folder = stat.S_ISDIR(posix.lstat(location).st_mode)
+        if is_folder:
+            self.cover(location, self.before.at(path))
+        with suppress(FileNotFoundError):
+            if is_folder or stat.S_ISDIR(posix.lstat(slot).st_mode):
+                remove_tree(slot)
+        posix.rename(location, slot)
 
     def erase(self, path: str) -> None:
-        """Make a resolved path disappear, with everything below it."""
-        if self.before.at(path).location:
+        """Make a resolved path disappear. Only without an overlay may there be more below it."""
+        if self._holds_mount(path):
+            posix.setxattr(self.tree + path, OPAQUE_ATTRIBUTE, GONE.encode())
+        elif self.now.is_mounted(path):
+            (posix.rmdir if self.now.at(path).is_folder else posix.unlink)(self._in_overlay(path))
+        elif self.before.at(path).location:
             self._put_link(REMOVED, path)
         else:
             remove_tree(self.tree + path)
@@ -359,6 +446,7 @@ class Layer:
             try:
                 yield
             finally:
+                self.exposed.watch_outdated()
                 file.write(b".")  # the size of this file counts the changes
 
     def _claim(self, path: str, follows: bool) -> Entry:
@@ -375,8 +463,10 @@ class Layer:
 
     def _require_writable(self, entry: Entry) -> None:
         """Refuse what the real file system would refuse."""
-        if not posix.access(entry.location, os.W_OK):
-            is_read_only = posix.statvfs(entry.location).f_flag & os.ST_RDONLY
+        location = self.reach(entry)
+        # The namespace's view of the real files is read-only, whatever they are themselves.
+        if not location.startswith(REAL_MOUNT) and not posix.access(location, os.W_OK):
+            is_read_only = posix.statvfs(location).f_flag & os.ST_RDONLY
             raise error(errno.EROFS if is_read_only else errno.EACCES)
 
     def _require_new(self, entry: Entry) -> None:
@@ -397,35 +487,38 @@ class Layer:
             with suppress(OSError):  # it is unreadable, or the real file behind it has gone
                 size = posix.stat(entry.location).st_size
                 if size <= _MAX_VERSION_BYTES:
-                    _copy(entry.location, copy := self._scratch(), size)
+                    self.exposed.note_reopening(entry)
+                    copy_start(entry.location, copy := self.scratch(), size)
                     version = copy
-        self.note(Record("change", entry.path, self.clock, version=version))
+        self.journal.note(Record("change", entry.path, self.clock, version=version))
+        self.exposed.note_outdated(entry)
 
-    def _scratch(self) -> str:
-        """Return an unused name beside the tree."""
-        return f"{self.folder}/{os.urandom(8).hex()}"
+    def _holds_mount(self, path: str) -> bool:
+        return any(is_within(folder, path) for folder in self.confinement.folders)
 
-    def _slot(self, path: str) -> str:
-        """Return the location of a path in the tree, after making the folders above it."""
-        _make_folders(self.tree + os.path.dirname(path))
-        return self.tree + path
+    def scratch(self, path: str | None = None) -> str:
+        """Return an unused name, from which `put` can move something to this path."""
+        name = os.urandom(8).hex()
+        if path is not None and self._holds_mount(path):
+            raise error(errno.EBUSY)
+        if path is not None and self.now.is_mounted(path):
+            return self._in_overlay(f"{os.path.dirname(path)}/{UNFINISHED_PREFIX}{name}")
+        return f"{self.folder}/{name}"
 
     def _put_link(self, target: str, path: str) -> None:
-        posix.symlink(target, new := self._scratch())
-        self._place(new, path)
+        posix.symlink(target, new := self.scratch(path))
+        self.put(new, path)
 
-    def _place(self, location: str, path: str) -> None:
-        """Move something into the tree, where it takes the place of whatever the path has."""
-        slot = self._slot(path)
-        is_folder = stat.S_ISDIR(posix.lstat(location).st_mode)
-        if is_folder:
-            self._cover(location, self.before.at(path))
-        with suppress(FileNotFoundError):
-            if is_folder or stat.S_ISDIR(posix.lstat(slot).st_mode):
-                remove_tree(slot)
-        posix.rename(location, slot)
+    def _put_folder(self, path: str, mode: int) -> None:
+        if self._holds_mount(path):  # it has stayed, and is empty
+            posix.removexattr(self.tree + path, OPAQUE_ATTRIBUTE)
+        elif self.now.is_mounted(path):
+            posix.mkdir(self._in_overlay(path), mode | stat.S_IRWXU)
+        else:
+            posix.mkdir(new := self.scratch(), mode | stat.S_IRWXU)
+            self.put(new, path)
 
-    def _cover(self, folder: str, lower: Entry) -> None:
+    def cover(self, folder: str, lower: Entry) -> None:
         """Add the markers without which a folder would be merged with a lower one."""
         for entry in self.before.children(lower) if lower.is_folder else ():
             location = f"{folder}/{os.path.basename(entry.path)}"
@@ -433,72 +526,41 @@ class Layer:
                 posix.symlink(REMOVED, location)
             except FileExistsError:
                 if stat.S_ISDIR(posix.lstat(location).st_mode):
-                    self._cover(location, entry)
+                    self.cover(location, entry)
 
     def _lift(self, entry: Entry) -> None:
         """Give the tree everything at and below an entry, so that it can be moved there."""
         if entry.is_folder:
-            _make_folders(self.tree + entry.path)
+            make_folders(self.tree + entry.path)
             for child in self.now.children(entry):
                 self._lift(child)
         elif entry.trees != (self.tree,):
-            self._place(self._gather(entry), entry.path)
+            self._put_second_name(entry, entry.path)
 
-    def _gather(self, entry: Entry) -> str:
-        """Return a new name beside the tree for anything but a folder."""
-        new = self._scratch()
+    def _put_second_name(self, entry: Entry, path: str) -> None:
+        """Let a path lead to the same content as anything but a folder."""
         if stat.S_ISLNK(entry.mode):
-            posix.symlink(posix.readlink(entry.location), new)
+            self._put_link(posix.readlink(entry.location), path)
         elif entry.location == self.tree + entry.path:
-            posix.link(entry.location, new)
+            new = self.scratch(path)
+            try:
+                posix.link(self.reach(entry), new)
+            except OSError as failure:
+                if failure.errno != errno.EXDEV:
+                    raise
+                copy_whole(entry.location, new)
+            self.put(new, path)
         else:
             # A hard link would let a later write reach the real file.
-            posix.symlink(MOVED_FROM + entry.location, new)
-        return new
+            self.exposed.save_original(entry.location, self.scratch())
+            marker = REAL_MOUNT if self.now.is_mounted(path) else MOVED_FROM
+            self._put_link(marker + entry.location.removeprefix(REAL_MOUNT), path)
 
 
-def is_partial(entry: Entry) -> bool:
-    """Return whether a layer has only what was appended to a large file."""
-    if entry.is_real or not stat.S_ISREG(entry.mode):
-        return False
-    if posix.stat(entry.location).st_size <= MAX_COPIED_BYTES:
-        return False
-    with FileIO(entry.location) as file:
-        return file.read(len(_PARTIAL)) == _PARTIAL
-
-
-def remove_tree(location: str) -> None:
-    """Remove a file or a folder of a layer, if it exists. No link is followed."""
-    with suppress(FileNotFoundError):
-        if not stat.S_ISDIR(posix.lstat(location).st_mode):
-            posix.unlink(location)
-            return
-        posix.chmod(location, stat.S_IRWXU)  # the script may have made it read-only
-        for name in posix.listdir(location):
-            remove_tree(f"{location}/{name}")
-        posix.rmdir(location)
-
-
-def _make_folders(location: str) -> None:
+@contextmanager
+def _unless_overlay_refuses() -> Iterator[None]:
     try:
-        posix.mkdir(location)
-    except FileExistsError:
-        pass
-    except FileNotFoundError:
-        _make_folders(os.path.dirname(location))
-        posix.mkdir(location)
-
-
-def _copy(source: str, target: str, size: int) -> None:
-    """Copy so many bytes of a file, with its mode and its times. A large one becomes a hole."""
-    status = posix.stat(source)
-    with FileIO(target, "x") as new:
-        if size > MAX_COPIED_BYTES:
-            new.write(_PARTIAL)
-            new.truncate(size)
-        elif size:
-            with FileIO(source) as old:
-                while posix.sendfile(new.fileno(), old.fileno(), None, size - new.tell()):
-                    pass
-    posix.chmod(target, stat.S_IMODE(status.st_mode))
-    posix.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
+        yield
+    except OSError as failure:
+        if failure.errno not in _REFUSED_BY_OVERLAY:
+            raise

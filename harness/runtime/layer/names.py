@@ -11,6 +11,8 @@ from emucoll.harness.results.storage import RANKS_FILE, RECORDING_FILE
 
 HIDDEN_PREFIX = ".emucoll-"
 """The beginning of the names of emucoll's own files, which a script does not see."""
+UNFINISHED_PREFIX = f"{HIDDEN_PREFIX}new-"
+"""That of a file that is renamed once it is complete."""
 NUMBER = re.compile(r"[0-9]+")
 TENSOR_SUFFIXES = (".distcp", ".pt", ".pth", ".ckpt", ".bin", ".safetensors")
 _STATE_SUFFIXES = (*TENSOR_SUFFIXES, ".pkl", ".pickle", ".npz", ".h5", ".msgpack", ".nemo")

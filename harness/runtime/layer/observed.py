@@ -30,10 +30,10 @@ class ObservedLayer(Layer):
             return nullcontext()
         return self._observer(operation, *absolute)
 
-    def open(self, path: str, flags: int, mode: int = 0o777) -> int:
+    def open(self, path: str, flags: int, mode: int = 0o777, is_replaced: bool = False) -> int:
         """Open a file."""
         with self._change("open", path) if flags & CHANGING_FLAGS else nullcontext():
-            return super().open(path, flags, mode)
+            return super().open(path, flags, mode, is_replaced)
 
     def mkdir(self, path: str, mode: int = 0o777) -> None:
         """Make a folder."""

@@ -18,12 +18,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from emucoll.harness.runtime.layer.checkpoints import RealFiles
-from emucoll.harness.runtime.layer.layer import MAX_COPIED_BYTES, Layer, is_partial, remove_tree
+from emucoll.harness.runtime.layer.checkpoints import RealFiles, stamp_of
+from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES, is_partial, remove_tree
+from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.names import (
-    HIDDEN_PREFIX,
     TABLE_SUFFIXES,
     TENSOR_SUFFIXES,
+    UNFINISHED_PREFIX,
     has_checkpoint_name,
     has_log_name,
     is_hidden,
@@ -51,10 +52,13 @@ class Change(NamedTuple):
 
 def appended_files(layer: Layer) -> dict[str, int]:
     """Return the earlier size of each file that was only ever opened for appending."""
-    records = layer.records()
+    records = layer.journal.records()
     changed = {record.path for record in records if record.kind == "change"}
-    appends = (r for r in reversed(records) if r.kind == "append" and r.path not in changed)
-    return {record.path: record.size for record in appends}
+    sizes: dict[str, int] = {}
+    for record in records:
+        if record.kind == "append" and record.path not in changed:
+            sizes[record.path] = min(record.size, sizes.get(record.path, record.size))
+    return sizes
 
 
 def find_changes(layer: Layer) -> list[Change]:
@@ -71,7 +75,7 @@ def find_changes(layer: Layer) -> list[Change]:
                     folders.append(after.path)
             elif not _is_unchanged(before, after):
                 size = appended.get(after.path)
-                is_longer = size is not None and _has_grown(before, after, size)
+                is_longer = size is not None and has_grown(before, after, size)
                 changes.append(Change(after.path, before, after, size if is_longer else None))
     return changes
 
@@ -89,8 +93,10 @@ def _is_unchanged(before: Entry, after: Entry) -> bool:
     return may_be_copy and _begins_alike(before, after, old.st_size)
 
 
-def _has_grown(before: Entry, after: Entry, size: int) -> bool:
-    """A script can also shorten a file that it has opened for appending."""
+def has_grown(before: Entry, after: Entry, size: int) -> bool:
+    """Return whether a file has only been added to since it had this size. A script can also
+    shorten a file that it has opened for appending.
+    """
     if not (stat.S_ISREG(before.mode) and stat.S_ISREG(after.mode)):
         return False
     if os.path.getsize(after.location) <= size:
@@ -100,7 +106,11 @@ def _has_grown(before: Entry, after: Entry, size: int) -> bool:
 
 def _begins_alike(before: Entry, after: Entry, size: int) -> bool:
     with open(before.location, "rb") as old, open(after.location, "rb") as new:
-        return old.read(size) == new.read(size)
+        for start in range(0, size, MAX_COPIED_BYTES):
+            count = min(MAX_COPIED_BYTES, size - start)
+            if old.read(count) != new.read(count):
+                return False
+    return True
 
 
 class Sorter:
@@ -108,7 +118,7 @@ class Sorter:
 
     def __init__(self, layer: Layer, real: RealFiles) -> None:
         self._layer, self._real = layer, real
-        records = layer.records()
+        records = layer.journal.records()
         self._read = {record.path for record in records if record.kind == "read"}
         self._read_patterns = set(map(without_numbers, self._read))
         self._missed = {without_numbers(r.path) for r in records if r.kind == "miss"}
@@ -124,6 +134,7 @@ class Sorter:
         if apart:  # the other parts of the new checkpoint, and pointers to it, may be anywhere
             apart.update(filter(self._may_be_state, changes))
         apart.update(filter(self._cannot_be_applied, changes))
+        apart.update(self._with_renamed_copies(changes))
         paths = {change.path for change in apart}
         folders = set(map(os.path.dirname, paths))
         for change in changes:
@@ -132,6 +143,18 @@ class Sorter:
             if describes_them or is_backup:
                 apart.add(change)
         return [change for change in changes if change in apart]
+
+    def _with_renamed_copies(self, changes: list[Change]) -> Iterator[Change]:
+        """Yield the changes that give the user's files new names, while the old ones have to stay.
+        An overlay copies such a file, and keeps its size and its time.
+        """
+        earlier = (file for change in changes for file in self._layer.before.files(change.before))
+        real = (file.path for file in earlier if not self._real.is_emulated(file.path))
+        stamps = set(filter(None, map(stamp_of, real)))
+        for change in changes if stamps else ():
+            files = self._layer.now.files(change.after)
+            if any(stamp_of(file.location) in stamps for file in files):
+                yield change
 
     def _cannot_be_applied(self, change: Change) -> bool:
         if not _REAL_FILES.at(os.path.dirname(change.path)).is_folder:
@@ -280,7 +303,7 @@ def apply_to_real_files(layer: Layer, change: Change) -> None:
         if error.errno != errno.EXDEV:
             raise
         # A real job must not find half of a file or of a folder.
-        unfinished = f"{os.path.dirname(change.path)}/{HIDDEN_PREFIX}new-{os.urandom(4).hex()}"
+        unfinished = f"{os.path.dirname(change.path)}/{UNFINISHED_PREFIX}{os.urandom(4).hex()}"
         try:
             if change.after.is_folder:
                 shutil.copytree(own, unfinished, symlinks=True)

@@ -9,6 +9,9 @@ import re
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from pathlib import Path
+
+from emucoll.harness.runtime.layer.mounts import is_within
 
 DIRECT_VARIABLE = "EMUCOLL_DIRECT"
 """Names further folders in which a script changes the real files, separated by colons."""
@@ -16,6 +19,11 @@ _CACHE_VARIABLES = (
     *("HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "TORCH_EXTENSIONS_DIR"),
     *("TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR"),
 )
+_SETTINGS_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".env", ".sh")
+_MAX_SETTINGS_BYTES = 1 << 16
+"""A larger file is data, such as a tokenizer's vocabulary."""
+_PATH_IN_TEXT = re.compile(r"(?<![\w.:/~-])(?:/|~/|\.\./)[^\s'\"`,;:|&<>(){}\[\]]*")
+"""Matches a path that may lead out of the working folder."""
 _SYSTEM = re.compile(r"/(proc|sys)(/|$)|/dev/(?!shm(/|$))")
 
 
@@ -37,33 +45,61 @@ def _caches() -> Iterator[str]:
     yield from filter(None, map(variables.get, _CACHE_VARIABLES))
 
 
-def direct_paths(job_paths: Iterable[str], state: str, mark: str) -> re.Pattern[str]:
-    """Return a pattern for the paths that bypass the layer. `state` is the folder with the layers.
-    Temporary names with `mark` in them are unique, so they are private anyway.
-    """
+def _resolve(path: str) -> str:
+    return os.path.realpath(os.path.expanduser(path))
 
-    def resolve(folder: str) -> str:
-        return os.path.realpath(os.path.expanduser(folder)).rstrip("/") + "/"
 
+def direct_folders(job_paths: Iterable[str], state: str) -> list[str]:
+    """Return the folders that bypass the layer, beginning with `state`, which has the layers."""
     # A variable for a cache may name a whole scratch space, which also has the job.
-    of_job = [resolve(path) for path in job_paths]
-    caches = (c for c in map(resolve, _caches()) if not any(p.startswith(c) for p in of_job))
+    of_job = [_resolve(path) for path in job_paths]
+    caches = (c for c in map(_resolve, _caches()) if not any(is_within(p, c) for p in of_job))
     chosen = filter(None, os.environ.get(DIRECT_VARIABLE, "").split(os.pathsep))
-    folders = [*caches, *map(resolve, (state, *chosen))]
-    temporary = map(resolve, (tempfile.gettempdir(), "/tmp", "/dev/shm"))
+    return [_resolve(state), *caches, *map(_resolve, chosen)]
+
+
+def direct_paths(job_paths: Iterable[str], state: str, mark: str) -> re.Pattern[str]:
+    """Return a pattern for all paths that bypass the layer. Temporary names with `mark` in them are
+    unique, so they are private anyway.
+    """
+    temporary = map(_resolve, (tempfile.gettempdir(), "/tmp", "/dev/shm"))
     patterns = [
         _SYSTEM.pattern,
-        *(f"{re.escape(folder[:-1])}(/|$)" for folder in folders),
-        *(f"{re.escape(folder)}[^/]*{mark}" for folder in temporary),
+        *(f"{re.escape(folder.rstrip('/'))}(/|$)" for folder in direct_folders(job_paths, state)),
+        *(f"{re.escape(folder.rstrip('/'))}/[^/]*{mark}" for folder in temporary),
     ]
     return re.compile("|".join(patterns))
 
 
-def likely_checkpoint_paths(source: ast.Module | None, arguments: Iterable[str]) -> list[str]:
-    """Return the paths that the script or its arguments name, and then the working folder."""
+def _texts_in(source: ast.Module | None, arguments: Iterable[str]) -> list[str]:
     nodes = ast.walk(source) if source else ()
     texts = [n.value for n in nodes if isinstance(n, ast.Constant) and isinstance(n.value, str)]
-    words = [word for text in (*arguments, *texts) for word in text.split() if "\0" not in word]
+    return [text for text in (*arguments, *texts) if "\0" not in text]
+
+
+def mentioned_paths(source: ast.Module | None, arguments: Iterable[str]) -> list[str]:
+    """Return all paths that the code or its arguments may mean, also by way of a variable of the
+    environment, a file of settings or a shell script. A wrong guess only costs a mount.
+    """
+    texts = _texts_in(source, arguments)
+    texts += [os.environ[text] for text in texts if text.isidentifier() and text in os.environ]
+    for word in {word.rpartition("=")[2] for text in texts for word in text.split()}:
+        with suppress(OSError):
+            is_settings = word.endswith(_SETTINGS_SUFFIXES) and os.path.isfile(word)
+            if is_settings and os.path.getsize(word) <= _MAX_SETTINGS_BYTES:
+                texts.append(Path(word).read_text(errors="replace").replace("\0", ""))
+    paths = []
+    for text in texts:
+        expanded = os.path.expandvars(text)
+        paths += _PATH_IN_TEXT.findall(expanded)
+        if expanded.startswith(("/", "~", "..")):  # it may have blanks
+            paths.append(expanded)
+    return list(dict.fromkeys(os.path.abspath(os.path.expanduser(path)) for path in paths))
+
+
+def likely_checkpoint_paths(source: ast.Module | None, arguments: Iterable[str]) -> list[str]:
+    """Return the paths that the script or its arguments name, and then the working folder."""
+    words = [word for text in _texts_in(source, arguments) for word in text.split()]
     paths = []
     for path in named_paths(word for word in words if word.strip(os.sep)):
         # A new checkpoint is named, but the earlier ones are beside it.

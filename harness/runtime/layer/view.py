@@ -4,6 +4,9 @@ A tree is a folder that mirrors absolute paths, so `TREE/data/a.pt` stands for `
 highest tree that has a path decides what it is, and folders are merged. Two kinds of dangling link
 are markers: one hides what the lower trees have, and the other stands for a file that was renamed.
 
+During a run, parts of the highest tree may be the upper folders of overlay mounts. The kernel then
+hides a lower file with a device that has the number 0, and a lower folder with an attribute.
+
 This module calls `posix`, because `interception` replaces the functions of `os`.
 """
 
@@ -15,17 +18,37 @@ import stat
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, is_within_any
+
 REAL = ""
 """The tree that is the real file system."""
 TREE_NAME = ".emucoll-tree"
 REMOVED, MOVED_FROM = ".emucoll-removed", ".emucoll-moved-from:"
 """The targets of the markers. The second is followed by the location of the content."""
+OPAQUE_ATTRIBUTE = "user.overlay.opaque"
+OPAQUE, GONE = "y", "gone"
+"""Its values. The kernel gives the first to a folder that has replaced a lower one. A layer gives
+the second to a folder that was removed, but has to stay because of a mount.
+"""
 STAND_IN_MODE = stat.S_ISVTX | 0o755
 """Marks a real folder that only exists so that native code can write into a new folder of a layer.
 Nobody else has a use for the sticky bit on a folder that only its owner can write to.
 """
 _MAX_LINKS = 40
 """Linux follows this many links in one path."""
+
+
+class Confinement(NamedTuple):
+    """What keeps native code from harming the real files during a run."""
+
+    folders: tuple[str, ...] = ()
+    """The folders that an overlay covers. Their part of the layer changes only through that."""
+    root: str = ""
+    """How a process outside the namespace reaches its root folder. It is empty within."""
+    originals: str | None = None
+    """The folder for copies of the real files that are renamed where there is no overlay."""
+    opens: int | None = None
+    """An inotify descriptor, which watches the real files that are outdated there."""
 
 
 class Entry(NamedTuple):
@@ -46,8 +69,13 @@ class Entry(NamedTuple):
 
     @property
     def is_real(self) -> bool:
-        """True if the kernel finds it at its own path."""
-        return self.location == self.path
+        """True for a real file or folder that is at its own path."""
+        return self.location.removeprefix(REAL_MOUNT) == self.path
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """True for a file that a marker or an earlier version stands for."""
+        return bool(self.location) and visible_path(self.location) != self.path
 
 
 def error(number: int) -> OSError:
@@ -57,7 +85,29 @@ def error(number: int) -> OSError:
 
 def visible_path(location: str) -> str:
     """Return the path for which a location in a tree stands. Any other path stays as it is."""
-    return location.rpartition(f"/{TREE_NAME}")[2] or "/"
+    return location.removeprefix(REAL_MOUNT).rpartition(f"/{TREE_NAME}")[2] or "/"
+
+
+def is_whiteout(status: posix.stat_result) -> bool:
+    """Return whether this is the kernel's marker for a removed file."""
+    return stat.S_ISCHR(status.st_mode) and status.st_rdev == 0
+
+
+def opacity_of(location: str) -> str:
+    """Return `OPAQUE` or `GONE` for a folder of a tree that hides the lower ones, or else ""."""
+    try:
+        return posix.getxattr(location, OPAQUE_ATTRIBUTE).decode()
+    except OSError:
+        return ""
+
+
+def moved_from(link_target: str) -> str | None:
+    """Return the location of the content, if a link in a tree stands for a renamed file. Beneath an
+    overlay, such a link is not dangling, so that native code can read the file.
+    """
+    if link_target.startswith(f"{REAL_MOUNT}/"):
+        return link_target.removeprefix(REAL_MOUNT)
+    return link_target.removeprefix(MOVED_FROM) if link_target.startswith(MOVED_FROM) else None
 
 
 def is_stand_in(mode: int) -> bool:
@@ -77,6 +127,7 @@ class View:
     def __init__(self, trees: tuple[str, ...], direct: re.Pattern[str] | None = None) -> None:
         """Paths that match `direct` are always the real ones."""
         self.trees, self._direct = trees, direct
+        self.confinement = Confinement()
         self.earlier: dict[str, str | None] = {}
         """The paths for which the highest tree is ignored. Each has the location of an earlier
         version of its file, or None if the lower trees decide.
@@ -85,6 +136,16 @@ class View:
     def is_direct(self, path: str) -> bool:
         """Return whether a resolved path bypasses the layers."""
         return self._direct is not None and self._direct.match(path) is not None
+
+    def is_mounted(self, path: str) -> bool:
+        """Return whether native code finds a resolved path in an overlay."""
+        return is_within_any(path, self.confinement.folders) and not self.is_direct(path)
+
+    def _location(self, tree: str, path: str) -> str:
+        """Within the namespace, a covered path leads to the overlay and not to the real file."""
+        if tree == REAL and not self.confinement.root and self.is_mounted(path):
+            return REAL_MOUNT + path
+        return tree + path
 
     def find(self, path: str, follows: bool = True) -> Entry:
         """Resolve a path, whose last part need not exist. `follows` applies to that part."""
@@ -138,40 +199,63 @@ class View:
             trees = tuple(tree for tree in trees if tree != self.trees[0])
         merged = Entry(path)
         for tree in trees:
-            location = tree + path
+            location = self._location(tree, path)
             try:
-                mode = posix.lstat(location).st_mode
+                status = posix.lstat(location)
             except (FileNotFoundError, NotADirectoryError):
                 continue
+            mode = status.st_mode
             if not stat.S_ISDIR(mode):
-                return merged if merged.location else _file(path, tree, mode)
+                return merged if merged.location else self._file(path, tree, status)
+            opacity = "" if tree == REAL else opacity_of(location)
+            if opacity == GONE:
+                break
             if tree == REAL and is_stand_in(mode):
-                if not merged.location and _is_unused_stand_in(path):
+                if not merged.location and _is_unused_stand_in(location):
                     break
                 location = merged.location or location
             # The lowest folder has the true owner, mode and file system.
             merged = Entry(path, location, mode, (*merged.trees, tree))
+            if opacity == OPAQUE:
+                break
         return merged
+
+    def _file(self, path: str, tree: str, status: posix.stat_result) -> Entry:
+        """Return the entry for anything but a folder, which may be a marker."""
+        location = self._location(tree, path)
+        if tree != REAL and is_whiteout(status):
+            return Entry(path)
+        if tree != REAL and stat.S_ISLNK(status.st_mode):
+            target = posix.readlink(location)
+            if target == REMOVED:
+                return Entry(path)
+            if (content := moved_from(target)) is not None:
+                return Entry(path, self._location(REAL, content), stat.S_IFREG, (tree,))
+        return Entry(path, location, status.st_mode, (tree,))
 
     def children(self, folder: Entry) -> list[Entry]:
         """Return what a folder holds."""
         if not folder.is_folder:
             raise error(errno.ENOTDIR if folder.location else errno.ENOENT)
-        names = (name for tree in folder.trees for name in posix.listdir(tree + folder.path))
+        locations = (self._location(tree, folder.path) for tree in folder.trees)
+        names = (name for location in locations for name in posix.listdir(location))
         entries = (self.child(folder, name) for name in dict.fromkeys(names))
         return [entry for entry in entries if entry.location]
 
     def names(self, folder: Entry) -> list[str]:
         """Return the names in a folder, which may be a million files of a data set."""
-        if folder.trees != (REAL,):
+        if REAL not in folder.trees or not folder.is_folder:
             return [os.path.basename(entry.path) for entry in self.children(folder)]
-        with posix.scandir(folder.location) as entries:
-            return [
-                entry.name
-                for entry in entries
-                if not entry.is_dir(follow_symlinks=False)
-                or self.child(folder, entry.name).location
-            ]
+        upper = (name for tree in folder.trees[:-1] for name in posix.listdir(tree + folder.path))
+        may_be_hidden = dict.fromkeys(upper, True)
+        with posix.scandir(self._location(REAL, folder.path)) as entries:
+            for entry in entries:
+                may_be_hidden.setdefault(entry.name, entry.is_dir(follow_symlinks=False))
+        return [
+            name
+            for name, needs_look in may_be_hidden.items()
+            if not needs_look or self.child(folder, name).location
+        ]
 
     def files(self, top: Entry) -> Iterator[Entry]:
         """Yield everything but the folders in a tree, or the entry itself if it is no folder."""
@@ -180,15 +264,3 @@ class View:
                 yield from self.files(entry)
         elif top.location:
             yield top
-
-
-def _file(path: str, tree: str, mode: int) -> Entry:
-    """Return the entry for anything but a folder, which may be a marker."""
-    location = tree + path
-    if tree != REAL and stat.S_ISLNK(mode):
-        target = posix.readlink(location)
-        if target == REMOVED:
-            return Entry(path)
-        if target.startswith(MOVED_FROM):
-            return Entry(path, target.removeprefix(MOVED_FROM), stat.S_IFREG, (tree,))
-    return Entry(path, location, mode, (tree,))

@@ -5,6 +5,7 @@ All of this is in the state folder, where no real job searches for a checkpoint:
     files/running/HOST-XXXX     the layers of a command, which is alive while it locks its folder
     files/NAME-HASH/written     the files that emulated runs in the folder NAME have let appear
     files/NAME-HASH/kept-apart  the layer with their other changes, from which later runs start
+    files/rescued-XXXX          the files of a command whose native code has changed real ones
 """
 
 import fcntl
@@ -15,7 +16,7 @@ import re
 import socket
 import stat
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
@@ -26,17 +27,22 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.script import (
     CHECKPOINT_CHANGED,
     FILES_CHANGED,
+    NOT_CONFINED,
+    REAL_FILES_CHANGED,
     FileChanges,
     describe_file_changes,
 )
 from emucoll.harness.results.state import STATE_VARIABLE, state_folder
 from emucoll.harness.runtime.layer.checkpoints import (
-    CheckpointWatch,
+    FileWatch,
     RealFiles,
     read_written,
     stamp_of,
 )
-from emucoll.harness.runtime.layer.layer import Layer, remove_tree
+from emucoll.harness.runtime.layer.copying import remove_tree
+from emucoll.harness.runtime.layer.coverage import choose_overlays
+from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.mounts import is_within_any
 from emucoll.harness.runtime.layer.names import has_checkpoint_name, without_numbers
 from emucoll.harness.runtime.layer.outputs import (
     Change,
@@ -48,6 +54,14 @@ from emucoll.harness.runtime.layer.outputs import (
     fetch_renamed,
     find_changes,
     has_weights,
+)
+from emucoll.harness.runtime.layer.overlay import OverlayPlan
+from emucoll.harness.runtime.layer.places import direct_folders
+from emucoll.harness.runtime.layer.rescue import (
+    ORIGINALS,
+    lost_originals,
+    may_have_lost_files,
+    rescue,
 )
 from emucoll.harness.runtime.layer.view import REAL, View
 from emucoll.harness.runtime.processes.signals import postpone_signals
@@ -68,61 +82,103 @@ class Workspace:
         self.warnings: list[RunWarning] = []
         self.root = self.home = ""
         """The folder for all working folders, and that for this one. The first run sets them."""
-        self._is_discarded = is_discarded or bool(os.environ.get(DISCARD_VARIABLE))
-        self._keeps_apart = keeps_apart and not self._is_discarded
+        self.overlays = OverlayPlan()
+        """What the current run has to mount."""
+        self._chosen_for: object = None
+        self._changed_for_real: set[str] = set()
+        self._has_rescued = False
+        self.is_discarded = is_discarded or bool(os.environ.get(DISCARD_VARIABLE))
+        self._keeps_apart = keeps_apart and not self.is_discarded
         self._layers: list[Layer] = []
         self._cleanup = ExitStack()
 
     @property
     def kept(self) -> str | None:
         """The folder of the layer from which this command's layers start."""
-        return None if self._is_discarded else f"{self.home}/kept-apart"
+        return None if self.is_discarded else f"{self.home}/kept-apart"
 
     def real_files(self) -> RealFiles:
         """Return a fresh look at the real folders."""
         return RealFiles(read_written(self.home), self._working_folder)
 
     @contextmanager
-    def watching(self, paths: Iterable[str]) -> Iterator[None]:
-        """Enclose one run, and warn if a real checkpoint changes meanwhile. It has to be at or
-        below one of these paths, or be read by the script. Raises UsageError.
+    def watching(
+        self, paths: Sequence[str], mentioned: Sequence[str] = (), obstacle: str | None = None
+    ) -> Iterator[None]:
+        """Enclose one run, and warn if a real file changes meanwhile. It has to be at or below one
+        of the `paths`, or be read by the script. The overlays also cover the `mentioned` paths,
+        unless the caller has an `obstacle` to mounting them. Raises UsageError.
         """
         self.make_room()
         if not self.root:
-            with self._explaining():
+            with explaining_errors(str(state_folder())):
                 self._open()
-        watch, earlier_layers = CheckpointWatch(self.real_files(), paths), len(self._layers)
+        if self._chosen_for != (paths, mentioned):
+            self._chosen_for = paths, mentioned
+            with explaining_errors(self.root):
+                self._choose_overlays(paths, mentioned, obstacle)
+        self._watch, self._earlier_layers = FileWatch(self.real_files(), paths), len(self._layers)
         try:
             yield
         finally:
-            real = self.real_files()
-            for layer in self._layers[earlier_layers:]:
-                with self._explaining():
-                    reads = [r for r in layer.records() if r.kind == "read" and r.mtime_ns]
-                for read in reads:
-                    if real.is_data(read.path):
-                        watch.stamps.setdefault(read.path, (read.size, read.mtime_ns))
-            if changed := watch.changes(real):
-                self._warn(
-                    f"{name_some([*map(shorten, changed)])} changed during the run, and a real job "
-                    "may resume from that. emucoll cannot keep apart what a child process, a C "
-                    "library or another program writes. Check your checkpoint before you use it.",
-                    CHECKPOINT_CHANGED,
-                )
+            with postpone_signals(), explaining_errors(self.root):
+                self._report_real_changes()
 
-    @contextmanager
-    def _explaining(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise UsageError(
-                f"cannot use the script's private layer of files in {self.root}: {error.strerror}. "
-                f"Nothing may remove it during a run. To move it, set {STATE_VARIABLE}."
-            ) from None
+    def _choose_overlays(
+        self, paths: Sequence[str], mentioned: Sequence[str], obstacle: str | None
+    ) -> None:
+        trial = Layer(tempfile.mkdtemp(dir=self._folder))
+        trial.create()
+        bypasses = direct_folders(paths, self.root)
+        plan, warning = choose_overlays([*paths, *mentioned], bypasses, trial, obstacle)
+        remove_tree(trial.folder)
+        originals = f"{self._folder}/{ORIGINALS}"
+        self.overlays = plan._replace(originals=originals)
+        if warning is not None:
+            os.makedirs(originals, exist_ok=True)  # for `may_have_lost_files`
+            self._warn(warning, NOT_CONFINED)
+
+    def _report_real_changes(self) -> None:
+        real, watch = self.real_files(), self._watch
+        for layer in self._layers[self._earlier_layers :]:
+            for read in layer.journal.records():
+                if read.kind == "read" and read.mtime_ns and real.is_data(read.path):
+                    watch.stamps.setdefault(read.path, (read.size, read.mtime_ns))
+        checkpoints = {*watch.changed_checkpoints(real), *lost_originals(self._folder)}
+        # Beneath an overlay, only other programs change a file, such as the user's editor.
+        expected = (*self.overlays.folders, *self.overlays.bypasses, _real_state_folder())
+        others = set(watch.changed_files()) - checkpoints
+        others = {path for path in others if not is_within_any(path, expected)}
+        new = (checkpoints | others) - self._changed_for_real
+        self._changed_for_real |= new
+        may_be_lost = (path for path in new if not is_within_any(path, expected))
+        rescued = self._rescue(self._folder) if any(map(real.is_data, may_be_lost)) else ""
+        cause = "Native code that was not confined, or another program, has done this."
+        if names := name_some(sorted(map(shorten, checkpoints & new))):
+            self._warn(
+                f"{names} changed during the run, and a real job may resume from that. {cause} "
+                f"Check your checkpoint before you use it.{rescued}",
+                CHECKPOINT_CHANGED,
+            )
+            rescued = ""
+        if names := name_some(sorted(map(shorten, others & new))):
+            self._warn(f"{names} changed during the run. {cause}{rescued}", REAL_FILES_CHANGED)
+
+    def _rescue(self, folder: str) -> str:
+        """Return sentences about where the files of a command now are, each after a blank."""
+        restored, rescued = rescue(folder, self.root)
+        text = "".join(
+            f" What {shorten(old)} held is now in {shorten(new)}, as the script had renamed it."
+            for old, new in restored.items()
+        )
+        if rescued is not None:
+            self._has_rescued = True
+            text += f" The script's own files, with any backup that it made, are below {rescued}."
+        return text
 
     def new_layer(self, direct: re.Pattern[str] | None = None) -> Layer:
         """Return an empty layer for an attempt of the current run. Raises UsageError."""
-        with self._explaining():
+        with explaining_errors(self.root):
             layer = Layer(tempfile.mkdtemp(dir=self._folder), self.kept, direct)
             layer.create()
         self._layers.append(layer)
@@ -130,11 +186,12 @@ class Workspace:
 
     def new_folder(self) -> str:
         """Return an empty folder that lasts as long as the command. Raises UsageError."""
-        with self._explaining():
+        with explaining_errors(self.root):
             return tempfile.mkdtemp(dir=self._folder)
 
     def discard_latest(self) -> None:
         """Drop the latest layer, as if its attempt had not happened."""
+        self._report_real_changes()
         layer = self._layers.pop()
         _remove_stand_ins(layer)
         remove_tree(layer.folder)
@@ -181,7 +238,8 @@ class Workspace:
 
     def _close_temporary(self, unusable: str) -> None:
         if self.changes is None or self.changes.kept_apart is None:
-            remove_tree(self.root)
+            if not self._has_rescued:
+                remove_tree(self.root)
             return
         self._warn(
             f"Later runs will not see the changes that were kept apart, because emucoll cannot "
@@ -196,6 +254,9 @@ class Workspace:
                 with suppress(OSError), _locked(folder, waits=False):
                     for layer in (layers := os.listdir(folder)):
                         _remove_stand_ins(Layer(f"{folder}/{layer}"))
+                    if may_have_lost_files(folder) and (rescued := self._rescue(folder)):
+                        text = "Real files have changed since a killed command used them."
+                        self._warn(text + rescued, REAL_FILES_CHANGED)
                     if layers:  # or else its command may be about to lock it
                         remove_tree(folder)
 
@@ -231,7 +292,9 @@ class Workspace:
         """
         with postpone_signals(), self._cleanup:
             # A layer without a journal was damaged, which its run has reported.
-            self._layers = [layer for layer in self._layers if os.path.exists(layer.journal)]
+            self._layers = [
+                layer for layer in self._layers if os.path.exists(layer.journal.location)
+            ]
             for layer in self._layers:
                 _remove_stand_ins(layer)
             if not (is_complete or self._keeps_apart):
@@ -264,6 +327,7 @@ class Workspace:
             removed=sorted(shorten(path) for path, is_there in earlier if not is_there),
             emulated_checkpoints=sorted(map(shorten, saved)),
             not_applied=sorted(shorten(change.path) for change in apart if not change.is_hidden),
+            changed_for_real=sorted(map(shorten, self._changed_for_real)),
         )
 
     def _publish(self, layer: Layer, changes: list[Change], real: RealFiles) -> list[Change]:
@@ -293,6 +357,18 @@ class Workspace:
             _save_json(_describe(kept, self.real_files()), f"{kept.folder}/state")
         except OSError as error:
             self._warn(f"emucoll could not keep all changes in {kept.folder}: {error.strerror}.")
+
+
+@contextmanager
+def explaining_errors(folder: str) -> Iterator[None]:
+    """Turn an OSError about the layers in this folder into a UsageError."""
+    try:
+        yield
+    except OSError as error:
+        raise UsageError(
+            f"cannot use the script's private layer of files in {folder}: {error.strerror}. "
+            f"Nothing may remove it during a run. To move it, set {STATE_VARIABLE}."
+        ) from None
 
 
 @contextmanager
@@ -331,6 +407,10 @@ def shorten(path: str) -> str:
     return path.removeprefix(os.getcwd().rstrip("/") + "/")
 
 
+def _real_state_folder() -> str:
+    return os.path.realpath(state_folder())
+
+
 def _paths_in(view: View, path: str) -> Iterator[str]:
     yield path
     if (entry := view.at(path)).is_folder:
@@ -359,7 +439,7 @@ def _describe(kept: Layer, real: RealFiles) -> dict[str, Any]:
 def _remove_stand_ins(layer: Layer) -> None:
     """Remove the real folders that were made for a layer. One that native code has used stays."""
     with suppress(FileNotFoundError):
-        for record in reversed(layer.records()):
+        for record in reversed(layer.journal.records()):
             if record.kind == "stand-in":
                 with suppress(OSError):
                     if (mode := os.lstat(record.path).st_mode) & stat.S_ISVTX:

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import HARNESS, UNDECIDED, USAGE, WRONG
-from emucoll.harness.formatting import format_bytes, format_duration
+from emucoll.harness.formatting import format_bytes, format_duration, name_some
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.results.state import STATE_VARIABLE, state_folder
+from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.script.lines import describe_line, name_caller, name_place
 from emucoll.harness.runtime.script.messages import (
     CONNECT_OP,
@@ -57,6 +58,11 @@ class ScriptStopped(Exception):
         advice = _advise_settling_run(recording, inexact)
         error = replace(self._error, code=ErrorCode.UNDECIDED, what=what, cause=doubt, next=advice)
         return error, UNDECIDED
+
+    def add_doubt(self, doubt: str, is_best: bool = False) -> None:
+        """Note a way in which the emulation may have caused the failure."""
+        if is_best or self._doubt is None:
+            self._doubt = doubt
 
     def error_if_answers_hold(self) -> RunError | None:
         """Return the script's error, unless something but an inexact answer may be its cause."""
@@ -180,9 +186,34 @@ class RankFailed(ScriptStopped):
         advice = f"To start the real ranks together, add --real-ranks {ranks}."
         return replace(error, next=advice), exit_code
 
-    def add_doubt(self, doubt: str) -> None:
-        """Note a way in which the emulation may have caused the failure."""
-        self._doubt = self._doubt or doubt
+
+def describe_overlay_error(text: str) -> str:
+    """Return why native code that has failed with this message may be correct."""
+    return (
+        f'The error "{text}" may come from the overlay that guards your files. There, native code '
+        "cannot change a file of another owner or group, or rename an earlier folder, and needs "
+        f"room in {state_folder()}. To let it change a folder directly, name that in "
+        f"{DIRECT_VARIABLE}."
+    )
+
+
+class OutdatedFilesOpened(ScriptStopped):
+    """Unconfined native code has used real files in place of the script's versions."""
+
+    def __init__(self, paths: list[str]) -> None:
+        self.cause = (
+            f"Native code or another program has opened the real {name_some(paths)}, which the "
+            "script had changed only in emucoll's private layer."
+        )
+        error = RunError(
+            code=ErrorCode.UNDECIDED,
+            what="emucoll cannot tell whether the script works, because it may have used outdated "
+            "files.",
+            cause=self.cause,
+            next="Run it where native code is confined. To let the script change a folder "
+            f"directly, name that in {DIRECT_VARIABLE}.",
+        )
+        super().__init__(error, UNDECIDED)
 
 
 def _out_of_memory(rank: int, what: str) -> RunError:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Literal, NamedTuple, TypeAlias
 
+from emucoll.harness.runtime.layer.view import Confinement
 from emucoll.harness.runtime.script.fit.objects import ObjectModel
 from emucoll.harness.runtime.script.fit.tensors import Array, TensorModel
 from emucoll.harness.runtime.script.fit.terms import Integers
@@ -96,6 +97,7 @@ class LayerSpec(NamedTuple):
     """The folder with what emucoll knows about the working folder."""
     mark: str
     """A random text, by which `direct` knows the names of the run's temporary files."""
+    confinement: Confinement = Confinement()
 
 
 class Job(NamedTuple):

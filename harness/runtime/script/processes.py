@@ -9,11 +9,13 @@ import sys
 import tempfile
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import psutil
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.runtime.layer.mounts import Namespace
 from emucoll.harness.runtime.script.channel import Channel
 from emucoll.harness.runtime.script.cleanup import remove_temporary_files
 from emucoll.harness.runtime.script.import_cache import ImportCache
@@ -111,19 +113,23 @@ class RankProcess:
 class _Interpreter:
     """A process that has imported PyTorch. The ranks that it forks have its hash seed."""
 
-    def __init__(self, job: Job, folder: str, hash_seed: int | None) -> None:
+    def __init__(
+        self, job: Job, folder: str, hash_seed: int | None, namespace: Namespace | None
+    ) -> None:
         self._errors = create_memory_file("errors")
         variables = {"OMP_NUM_THREADS": "1", **os.environ, **_VARIABLES}
         if hash_seed is not None:
             variables["PYTHONHASHSEED"] = str(hash_seed)
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        inherited = theirs.fileno(), job.layer.confinement.opens
         with theirs:
             self._server = subprocess.Popen(
                 [sys.executable, "-P", "-c", _SERVE, str(theirs.fileno()), folder],
                 stdin=subprocess.DEVNULL,
                 stdout=self._errors,
                 stderr=self._errors,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[descriptor for descriptor in inherited if descriptor is not None],
+                preexec_fn=None if namespace is None else partial(namespace.join, os.getcwd()),
                 env=variables,
                 start_new_session=True,  # Ctrl-C is for the coordinator
             )
@@ -165,7 +171,7 @@ class ForkServer:
     fitted rules need not hold for it, so a gathered set does not turn an answer into a guess.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, namespace: Namespace | None = None) -> None:
         self.job = job
         self.ranks: dict[int, RankProcess] = {}
         is_short = len(os.fsencode(tempfile.gettempdir())) <= _LONGEST_SOCKET_PARENT
@@ -174,7 +180,7 @@ class ForkServer:
         )
         self.import_cache = ImportCache(self._folder)
         seeds = job.hash_seeds or (None,)
-        self._interpreters = [_Interpreter(job, self._folder, seed) for seed in seeds]
+        self._interpreters = [_Interpreter(job, self._folder, seed, namespace) for seed in seeds]
 
     def _parent_of(self, rank: int) -> _Interpreter:
         return self._interpreters[0 if rank == 0 else -1]

@@ -118,6 +118,8 @@ class Recording:
     """A sentence for each condition that an absent rank may take the other way."""
     attempts: int = 1
     """How often the script was started, including this time."""
+    overlay_error: str | None = None
+    """A line of a rank's output with an error that an overlay may have caused."""
 
     @property
     def has_absent_ranks(self) -> bool:

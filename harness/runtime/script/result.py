@@ -170,7 +170,7 @@ def script_warnings(spec: Spec, recording: Recording, script: ScriptResult) -> I
         most = max(script.processes, key=lambda row: row.count)
         text = (
             f"At {most.full_location}, the job starts a program {pluralize(most.count, 'time')}. "
-            "What programs do with files and servers is not seen."
+            "What programs do with files and servers is not counted."
         )
         yield RunWarning(code="script-commands", text=text)
     if recording.attempts > 1:

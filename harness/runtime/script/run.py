@@ -7,7 +7,7 @@ import resource
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -21,13 +21,35 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.places import direct_paths, likely_checkpoint_paths
-from emucoll.harness.runtime.layer.workspace import Workspace, private_files
+from emucoll.harness.runtime.layer.mounts import Namespace
+from emucoll.harness.runtime.layer.opens import watching_opens
+from emucoll.harness.runtime.layer.overlay import (
+    OverlayPlan,
+    confining,
+    protect_from_kept_changes,
+    watching_reads,
+)
+from emucoll.harness.runtime.layer.places import (
+    direct_paths,
+    likely_checkpoint_paths,
+    mentioned_paths,
+)
+from emucoll.harness.runtime.layer.workspace import (
+    Workspace,
+    explaining_errors,
+    private_files,
+    shorten,
+)
 from emucoll.harness.runtime.library.limits import free_memory
 from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
 from emucoll.harness.runtime.script.coordinator import Coordinator
-from emucoll.harness.runtime.script.failure import RankFailed, ScriptStopped
+from emucoll.harness.runtime.script.failure import (
+    OutdatedFilesOpened,
+    RankFailed,
+    ScriptStopped,
+    describe_overlay_error,
+)
 from emucoll.harness.runtime.script.fit.population import JobShape
 from emucoll.harness.runtime.script.messages import Job, LayerSpec
 from emucoll.harness.runtime.script.processes import ForkServer
@@ -93,16 +115,35 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
         # A profile makes many runs, and only asks what they cost.
         count = 1 if locates_memory or spec.nranks == 1 else 2
         job = job._replace(hash_seeds=_choose_hash_seeds(spec.seed, count))
-        return _attempt(spec, job, ranks, numbers, layer, progress)
+        with ExitStack() as stack:
+            # The runs of a check overlap, and inotify does not say who has opened a file.
+            opens = None if files.is_discarded else stack.enter_context(watching_opens())
+            with explaining_errors(files.root):
+                namespace = stack.enter_context(confining(layer, files.overlays, opens))
+                protect_from_kept_changes(layer)
+            return _attempt(spec, job, ranks, numbers, layer, namespace, progress)
 
-    with private_files() as files, files.watching(paths):
+    with private_files() as files, files.watching(paths, paths_to_guard(spec, source)):
         return _attempt_until_settled(spec, attempt, files, progress)
 
 
+def paths_to_guard(spec: Spec, source: ast.Module | None) -> list[str]:
+    """Return the script's own file, and the paths that it or its arguments may mean."""
+    own = [] if source is None else [os.path.abspath(spec.label)]
+    return [*own, *mentioned_paths(source, spec.script_args)]
+
+
 def record_saves(
-    spec: Spec, search_folder: str, folder: str, below: str | None, log: SaveLogSpec
-) -> Outcome:
-    """Run the script for `ft fuzz`, silently and with a layer in `folder` that is never applied."""
+    spec: Spec,
+    search_folder: str,
+    folder: str,
+    below: str | None,
+    log: SaveLogSpec,
+    overlays: OverlayPlan,
+) -> tuple[Outcome, set[str]]:
+    """Run the script for `ft fuzz`, silently and with a layer in `folder` that is never applied.
+    Also return the files of the layer `below` that were read through an overlay.
+    """
     source, mark = parse_script(spec), secrets.token_hex(4)
     direct = direct_paths(likely_checkpoint_paths(source, spec.script_args), search_folder, mark)
     layer = Layer(f"{folder}/layer", below, direct)
@@ -110,7 +151,12 @@ def record_saves(
     layer_spec = LayerSpec(layer.folder, below, direct, folder, mark)
     job = _make_job(spec, time.time(), layer_spec, locates_memory=False)._replace(save_log=log)
     numbers = _numbers_in(source, spec.script_args)
-    return _attempt(spec, job, first_ranks(spec), numbers, layer, Progress(enabled=False))
+    with ExitStack() as stack:
+        with explaining_errors(search_folder):
+            namespace = stack.enter_context(confining(layer, overlays))
+            reads = stack.enter_context(watching_reads(layer))
+        silent = Progress(enabled=False)
+        return _attempt(spec, job, first_ranks(spec), numbers, layer, namespace, silent), reads
 
 
 def _attempt_until_settled(
@@ -180,19 +226,28 @@ def _attempt(
     ranks: dict[int, str],
     numbers: tuple[int, ...],
     layer: Layer,
+    namespace: Namespace | None,
     progress: Progress,
 ) -> Outcome:
+    job = job._replace(layer=job.layer._replace(confinement=layer.confinement._replace(root="")))
     recording = Recording(spec.nranks, installed_torch())
     shape = JobShape(spec.nranks, job.ranks_per_host, numbers)
-    files, server = WrittenFiles(recording, shape, job.began_at, layer), ForkServer(job)
+    files, server = WrittenFiles(recording, shape, job.began_at, layer), ForkServer(job, namespace)
+    stopped = None
     try:
         with closing(server):
             Coordinator(spec, server, recording, shape, memory_limit(), files, progress).run(ranks)
-    except ScriptStopped as stopped:
-        return Outcome(recording, stopped)
+    except ScriptStopped as reason:
+        stopped = reason
     finally:
         files.finish()
-    return Outcome(recording, None)
+    if stopped is not None and recording.overlay_error is not None:
+        stopped.add_doubt(describe_overlay_error(recording.overlay_error), is_best=True)
+    if paths := layer.exposed.opened_while_outdated():
+        outdated = OutdatedFilesOpened([*map(shorten, paths)])
+        stopped = stopped or outdated
+        stopped.add_doubt(outdated.cause, is_best=True)
+    return Outcome(recording, stopped)
 
 
 def _ranks_for_another_attempt(spec: Spec, outcome: Outcome) -> dict[int, str]:

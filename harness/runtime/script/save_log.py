@@ -24,7 +24,7 @@ class Node(NamedTuple):
 
     mode: int
     content: str
-    """The name of a file's copy, or the target of a link."""
+    """The name of a file's copy, the target of a link, or a folder's `opacity_of`."""
     size: int
     mtime_ns: int
     inode: int

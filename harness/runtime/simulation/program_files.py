@@ -5,6 +5,7 @@ A script has a process of its own, so its layer replaces Python's functions for 
 share a process with emucoll, so the replacements act only within ranks, and can be undone.
 """
 
+import ast
 import atexit
 import errno
 import fcntl
@@ -20,22 +21,33 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import Context
 from functools import cached_property, partial
 from importlib.machinery import SourceFileLoader
 from io import FileIO
+from pathlib import Path
 from traceback import walk_stack
 from types import FrameType, ModuleType
 from typing import Any
 
+from emucoll.harness.results.script import NOT_CONFINED
 from emucoll.harness.runtime.layer import interception
 from emucoll.harness.runtime.layer.layer import Layer, TooLarge
+from emucoll.harness.runtime.layer.mounts import can_gain_right_to_mount, gain_right_to_mount
 from emucoll.harness.runtime.layer.observed import HALF_WRITE, WRITE, ObservedLayer
-from emucoll.harness.runtime.layer.places import direct_paths
-from emucoll.harness.runtime.layer.view import visible_path
-from emucoll.harness.runtime.layer.workspace import Workspace, discarded_files, shorten
-from emucoll.harness.runtime.processes.skip_cleanup import abandon
+from emucoll.harness.runtime.layer.overlay import OverlayPlan, confining_this_thread
+from emucoll.harness.runtime.layer.places import direct_paths, mentioned_paths
+from emucoll.harness.runtime.layer.view import Confinement, visible_path
+from emucoll.harness.runtime.layer.workspace import (
+    Workspace,
+    discarded_files,
+    explaining_errors,
+    shorten,
+)
+from emucoll.harness.runtime.processes.skip_cleanup import abandon, may_abandon
+from emucoll.harness.runtime.torch_files import functions_with_paths
+from emucoll.harness.spec.options.remarks import remark
 from emucoll.loading import find_program
 from emucoll.programs.calls import LocalCall, users_line
 from emucoll.programs.clocks import pause
@@ -134,10 +146,10 @@ class _Writer:
 class ProgramFiles:
     """The files of one run. A method that gets an `original` function replaces that function."""
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, folder: str, overlays: OverlayPlan) -> None:
         """`folder` is an empty one in a workspace."""
         tempfile.gettempdir()  # its test of the folder must be a real one
-        self._folder = folder
+        self._folder, self._overlays = folder, overlays
         self._lock_holders: dict[int, EmulatedProcess] = {}
         self._thread = threading.get_ident()
         self._is_shown_to_all = False
@@ -150,6 +162,7 @@ class ProgramFiles:
         direct = Context().run(direct_paths, [posix.getcwd()], self._folder, secrets.token_hex(8))
         layer = ObservedLayer(_point, self._folder, None, direct)
         Context().run(layer.create)
+        layer.confine(Confinement(originals=self._overlays.originals))
         self._is_shown_to_all = was_shown
         return layer
 
@@ -160,6 +173,13 @@ class ProgramFiles:
     @cached_property
     def _functions_of_os(self) -> dict[str, Callable[..., Any]]:
         return interception.functions_of_os(self._calls)
+
+    def confining(self) -> AbstractContextManager[None]:
+        """Enclose the user's code. Native code announces no write, so this cannot wait for one."""
+        if not self._overlays.folders:
+            return nullcontext()
+        gain_right_to_mount()
+        return confining_this_thread(self._layer, self._overlays)
 
     def applies_to_caller(self) -> bool:
         """Return whether the running code is to see the layer, and not the real files."""
@@ -201,6 +221,10 @@ class ProgramFiles:
             location = posix.readlink(f"/proc/self/fd/{descriptor}")
             if location.startswith(self._layer.tree):
                 return visible_path(location)
+            # The command's own output may go to a real file at such a path.
+            is_mounted = self._layer.now.is_mounted(location)
+            if is_mounted and os.path.samestat(posix.fstat(descriptor), posix.stat(location)):
+                return location
         return None
 
     def _writer_for(self, descriptor: int) -> _Writer | None:
@@ -282,12 +306,30 @@ class ProgramFiles:
 
     def write_natively(self, original: Any, /, data: Any, filename: Any, **options: Any) -> None:
         """Let safetensors write a file, which it replaces in one step."""
-        posix.close(self._layer.open(os.fsdecode(filename), os.O_CREAT | os.O_TRUNC, 0o666))
-        original(data, self._layer.locate(os.fsdecode(filename)), **options)
+        location = self._layer.locate_for_writing(os.fsdecode(filename), is_replaced=True)
+        original(data, location, **options)
 
     def read_natively(self, original: Any, /, filename: Any, *rest: Any, **options: Any) -> Any:
         """Let native code read a file."""
         return original(self._layer.locate(os.fsdecode(filename)), *rest, **options)
+
+    def map_natively(
+        self, original: Any, /, filename: Any, shared: Any = False, *rest: Any, **options: Any
+    ) -> Any:
+        """Let PyTorch map a file, which it can change if the mapping is shared."""
+        if shared:
+            posix.close(self._layer.open(os.fsdecode(filename), os.O_RDWR | os.O_CREAT, 0o600))
+        return self.read_natively(original, filename, shared, *rest, **options)
+
+    def locate(self, _original: Any, path: str) -> str:
+        """Return where native code can read a file."""
+        with suppress(FileNotFoundError):  # the library has its own words for that
+            return self._layer.locate(path)
+        return path
+
+    def locate_for_writing(self, _original: Any, path: str) -> str:
+        """Return where native code has to write a file."""
+        return self._layer.locate_for_writing(path)
 
 
 def _flush(reference: "weakref.ref[Any]") -> None:
@@ -308,12 +350,23 @@ class _FileCall(Redirect):
 _LIBRARIES: dict[str, dict[str, Callable[..., Any]]] = {
     "sqlite3": {"connect": ProgramFiles.open_database},
     "torch.serialization": {"save": ProgramFiles.save_tensors},
+    "torch": {},  # see `_patch_torch`
     "safetensors": {
         "serialize_file": ProgramFiles.write_natively,
         "safe_open": ProgramFiles.read_natively,
     },
 }
 """The functions that reach files without Python's, by module."""
+
+
+def _patch_torch(patches: Patches) -> None:
+    torch = sys.modules["torch"]
+    for_reading = _FileCall(os.fspath, ProgramFiles.locate)
+    for_writing = _FileCall(os.fspath, ProgramFiles.locate_for_writing)
+    for owner, name, function in functions_with_paths(torch, for_reading, for_writing):
+        patches.set(owner, name, function)
+    for owner in (torch, torch.UntypedStorage):
+        patches.set(owner, "from_file", _FileCall(owner.from_file, ProgramFiles.map_natively))
 
 
 def patch_files() -> Patches:
@@ -333,6 +386,8 @@ def patch_files() -> Patches:
     def patch_library(name: str) -> None:
         functions = _LIBRARIES[name].items()
         patches.rebind(_FileCall(getattr(sys.modules[name], key), new) for key, new in functions)
+        if name == "torch":
+            _patch_torch(patches)
 
     with patches.rebinding_together():
         patches.rebind(_FileCall(original, method) for original, method in methods.items())
@@ -357,10 +412,19 @@ def patch_files() -> Patches:
 
 
 @contextmanager
-def using_files(folder: str) -> Iterator[ProgramFiles]:
+def using_files(folder: str, overlays: OverlayPlan) -> Iterator[ProgramFiles]:
     """Let the ranks that run within the block use a new layer, after `patch_files`."""
+    files = ProgramFiles(folder, overlays)
+    with ExitStack() as stack:
+        with explaining_errors(folder):
+            stack.enter_context(files.confining())
+        yield stack.enter_context(_activating(files))
+
+
+@contextmanager
+def _activating(files: ProgramFiles) -> Iterator[ProgramFiles]:
     global _active
-    _active = ProgramFiles(folder)
+    _active = files
     earlier_handlers = list(vars(logging)["_handlerList"])
     try:
         yield _active
@@ -375,21 +439,46 @@ def using_files(folder: str) -> Iterator[ProgramFiles]:
         _active = None
 
 
-def import_privately(program: str) -> None:
+def import_privately(program: str, folder: str, overlays: OverlayPlan) -> None:
     """Import a program without letting that change the real files. Raises UsageError."""
-    with (
-        tempfile.TemporaryDirectory(prefix="emucoll-") as folder,
-        patch_files(),
-        using_files(os.path.realpath(folder)),
-    ):
+    with patch_files(), using_files(tempfile.mkdtemp(dir=folder), overlays):
         loaded = find_program(program)
     abandon(loaded)  # a command then ends without the finalizers of its objects
 
 
-@contextmanager
-def folder_for_layers() -> Iterator[tuple[Workspace, str]]:
-    """Yield a folder that is removed afterwards. Its workspace warns if native code has changed a
-    real checkpoint meanwhile.
+def import_before_run(program: str) -> None:
+    """Do `import_privately` in a workspace of its own, and say what that has changed."""
+    with workspace_for(program, obstacle_to_mounting()) as workspace:
+        import_privately(program, workspace.new_folder(), workspace.overlays)
+    for warning in workspace.warnings:
+        if warning.code != NOT_CONFINED:  # the run will say that
+            remark(warning.text, warning.code)
+
+
+def obstacle_to_mounting() -> str | None:
+    """Return why this process cannot mount overlays for itself. It would have to enter namespaces
+    for good, which emucoll does not do to the process of another program.
     """
-    with discarded_files() as workspace, workspace.watching([os.getcwd()]):
-        yield workspace, workspace.new_folder()
+    if may_abandon() and can_gain_right_to_mount():
+        return None
+    return "the run shares its process with other code. To confine it, use the command line"
+
+
+@contextmanager
+def workspace_for(program: str, obstacle: str | None = None) -> Iterator[Workspace]:
+    """Yield a workspace for layers that are discarded. It warns if native code has changed a real
+    file meanwhile.
+    """
+    mentioned = mentioned_paths(_parse_program(program), ())
+    with discarded_files() as workspace, workspace.watching([os.getcwd()], mentioned, obstacle):
+        yield workspace
+
+
+def _parse_program(program: str) -> ast.Module | None:
+    """Importing it would run it, before anything guards the paths that it names."""
+    name = program.partition(":")[0].removesuffix(".py").replace(".", "/")
+    for folder in (".", *sys.path):
+        for file in (Path(folder, f"{name}.py"), Path(folder, name, "__init__.py")):
+            with suppress(OSError, SyntaxError, ValueError):
+                return ast.parse(file.read_bytes())
+    return None

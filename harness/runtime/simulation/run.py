@@ -170,10 +170,13 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
     if spec.private_files:
         from emucoll.harness.runtime.simulation import program_files
 
+        obstacle = program_files.obstacle_to_mounting()
         with (
-            program_files.folder_for_layers() as (workspace, folder),
+            program_files.workspace_for(str(spec.program), obstacle) as workspace,
             program_files.patch_files(),
-            program_files.using_files(folder) as simulator.files,
+            program_files.using_files(
+                workspace.new_folder(), workspace.overlays
+            ) as simulator.files,
         ):
             outcome = simulator.run()
         warnings = workspace.warnings

@@ -8,7 +8,12 @@ from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunResult, RunWarning
-from emucoll.harness.results.script import CHECKPOINT_CHANGED, FILES_CHANGED
+from emucoll.harness.results.script import (
+    CHECKPOINT_CHANGED,
+    FILES_CHANGED,
+    NOT_CONFINED,
+    REAL_FILES_CHANGED,
+)
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.evidence import Observed
 from emucoll.harness.scaling.check.libraries import Libraries
@@ -117,10 +122,10 @@ class RunMaker:
                     warning.text
                 )
             # It must reach the user even if the check ends early.
-            if warning.code == CHECKPOINT_CHANGED:
+            if warning.code in (CHECKPOINT_CHANGED, REAL_FILES_CHANGED):
                 remark(warning.text, warning.code)
                 self.warnings_about_files[warning.text] = warning
-            elif warning.code == FILES_CHANGED and tree is self.candidate:
+            elif warning.code in (FILES_CHANGED, NOT_CONFINED) and tree is self.candidate:
                 self.warnings_about_files[warning.code] = warning
 
     def make_each_run(self, has_failed_gate: Callable[[], bool]) -> None:

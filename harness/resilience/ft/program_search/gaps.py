@@ -90,7 +90,7 @@ def gaps_in_code(
     if usage.subprocesses:
         yield (
             f"The program starts subprocesses at {_name_lines(usage.subprocesses)}. No fault "
-            "strikes them, and they change the real files."
+            "strikes them."
         )
     if usage.changes_files:
         yield (

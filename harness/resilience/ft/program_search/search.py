@@ -39,9 +39,14 @@ from emucoll.harness.runtime.failure.recovery import (
     PROGRAMS_FAILURES,
     describe_shared_globals,
 )
+from emucoll.harness.runtime.layer.workspace import Workspace
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.simulation.program_faults import GRACE_S
-from emucoll.harness.runtime.simulation.program_files import folder_for_layers, import_privately
+from emucoll.harness.runtime.simulation.program_files import (
+    import_privately,
+    obstacle_to_mounting,
+    workspace_for,
+)
 from emucoll.harness.spec.faults import Outage
 from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.program import ProgramWorkload
@@ -73,22 +78,26 @@ def search(spec: SearchSpec, progress: Progress) -> tuple[FuzzResult, int]:
     check_search(spec)
     known = KnownViolations(spec.accept, spec.compare)
     look_in_working_folder()
-    import_privately(spec.program)
-    job = _job_without_faults(spec)
     # Two processes have different seeds for their hashes, which shows a program that depends on it.
     processes = max(2, len(os.sched_getaffinity(0)))
-    with folder_for_layers() as (workspace, folder), ProcessPool(processes) as pool:
-        result, exit_code = _Search(spec, job, pool, folder, progress).run(known)
+    with workspace_for(spec.program) as workspace, ProcessPool(processes) as pool:
+        overlays = workspace.overlays
+        # The trials are confined in any case, since they have processes of their own.
+        for_import = overlays._replace(folders=()) if obstacle_to_mounting() else overlays
+        import_privately(spec.program, workspace.new_folder(), for_import)
+        job = _job_without_faults(spec)
+        result, exit_code = _Search(spec, job, pool, workspace, progress).run(known)
     result.warnings[:0] = workspace.warnings
     return result, exit_code
 
 
 class _Search:
     def __init__(
-        self, spec: SearchSpec, job: Spec, pool: ProcessPool, folder: str, progress: Progress
+        self, spec: SearchSpec, job: Spec, pool: ProcessPool, files: Workspace, progress: Progress
     ) -> None:
         self._spec, self._job, self._pool = spec, job, pool
-        self._folder, self._progress = folder, progress
+        self._folder, self._overlays = files.new_folder(), files.overlays
+        self._progress = progress
         self._began_s = time.monotonic()
         self._search_path = own_search_path()
         self._baseline = Outcome()
@@ -152,7 +161,11 @@ class _Search:
     def _trial(self, schedule: Schedule) -> Trial:
         spec = self._run_spec(schedule)
         return Trial(
-            spec=spec, search_path=self._search_path, folder=self._folder, max_cpu_s=self._max_cpu_s
+            spec=spec,
+            search_path=self._search_path,
+            folder=self._folder,
+            overlays=self._overlays,
+            max_cpu_s=self._max_cpu_s,
         )
 
     def _simulate(self, trials: Sequence[Trial], pool: ProcessPool | None = None) -> list[Outcome]:

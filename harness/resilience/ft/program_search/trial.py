@@ -12,6 +12,7 @@ import os
 import random
 import signal
 import sys
+import tempfile
 import traceback
 from collections import defaultdict
 from contextlib import suppress
@@ -32,7 +33,9 @@ from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.block_marks import mark_blocks_at_import
 from emucoll.harness.runtime.failure.errors import explain_failure
-from emucoll.harness.runtime.layer.layer import remove_tree
+from emucoll.harness.runtime.layer.copying import remove_tree
+from emucoll.harness.runtime.layer.mounts import can_gain_right_to_mount
+from emucoll.harness.runtime.layer.overlay import OverlayPlan
 from emucoll.harness.runtime.simulation.call_history import Call
 from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
 from emucoll.harness.runtime.simulation.program_files import (
@@ -77,6 +80,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     """The folders in which the user's modules are looked for."""
     folder: str
     """Where the layers of files are."""
+    overlays: OverlayPlan
     max_cpu_s: float
     not_after: float = float("inf")
     """The time on the monotonic clock after which the trial is skipped."""
@@ -116,17 +120,20 @@ def run_trial(trial: Trial) -> Outcome | None:
         return None
     look_in(os.getcwd(), *trial.search_path)
     _entered_blocks()
-    resolved, setting = _prepare(msgspec.structs.replace(trial.spec, inject=(), deadline_s=1.0))
+    without_faults = msgspec.structs.replace(trial.spec, inject=(), deadline_s=1.0)
+    resolved, setting = _prepare(without_faults, trial.folder, trial.overlays)
     reading, writing = os.pipe()
+    folder = tempfile.mkdtemp(dir=trial.folder)
     if (pid := os.fork()) == 0:
         os.close(reading)
-        _TrialRun(replace(resolved, spec=trial.spec), setting, writing).run_and_exit(trial)
+        _TrialRun(replace(resolved, spec=trial.spec), setting, writing).run_and_exit(trial, folder)
     os.close(writing)
     with open(reading, "rb") as pipe:
         # A subprocess of the program may hold the pipe open, so this must not wait for its end.
         reply = pipe.readline()
     _, status = os.waitpid(pid, 0)
-    remove_tree(f"{trial.folder}/{pid}")
+    if trial.spec.inject:  # the files of the first run may have to be rescued
+        remove_tree(folder)
     if not reply:
         code = os.waitstatus_to_exitcode(status)
         ending = (
@@ -149,10 +156,11 @@ def _entered_blocks() -> set[tuple[str, int]]:
 
 
 @cache
-def _prepare(spec: Spec) -> tuple[Resolved, Setting]:
+def _prepare(spec: Spec, folder: str, overlays: OverlayPlan) -> tuple[Resolved, Setting]:
     # This runs last of the exit handlers, so no finalizer of the program sees the real files.
     atexit.register(_exit, 0)
-    import_privately(str(spec.program))
+    for_import = overlays if can_gain_right_to_mount() else overlays._replace(folders=())
+    import_privately(str(spec.program), folder, for_import)
     prepared = prepare(spec)
     if spec.invariant is not None:
         find_invariant(spec.invariant)
@@ -183,12 +191,12 @@ class _TrialRun(VirtualRun):
         self._known_modules = set(sys.modules)
         self._calls_before_fault: set[Call] = set()
 
-    def run_and_exit(self, trial: Trial) -> NoReturn:
+    def run_and_exit(self, trial: Trial, folder: str) -> NoReturn:
         try:
             _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
             signal.signal(signal.SIGPROF, self._stop)
             signal.setitimer(signal.ITIMER_PROF, trial.max_cpu_s)
-            with using_files(f"{trial.folder}/{os.getpid()}") as self.files:
+            with using_files(folder, trial.overlays) as self.files:
                 self.run()
         except BaseException:
             traceback.print_exc()

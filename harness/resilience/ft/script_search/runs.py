@@ -9,7 +9,8 @@ import msgspec
 from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.resilience.ft.script_search.states import Tree, rebuild
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.runtime.layer.layer import remove_tree
+from emucoll.harness.runtime.layer.copying import remove_tree
+from emucoll.harness.runtime.layer.overlay import OverlayPlan
 from emucoll.harness.runtime.script.failure import RankFailed
 from emucoll.harness.runtime.script.import_cache import CACHE_VARIABLE
 from emucoll.harness.runtime.script.lines import describe_caller, name_caller
@@ -25,6 +26,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     spec: Spec
     folder: str
     """The folder of the search, which has the first run's log."""
+    overlays: OverlayPlan
     tree: Tree | None = None
     """The files that a crash has left. It is None for the first run."""
 
@@ -53,7 +55,7 @@ class Run(msgspec.Struct, kw_only=True):
 
 
 def run_script(request: Request) -> Run:
-    """Make a run, which leaves nothing but the first run's log."""
+    """Make a run, which leaves nothing but the first run's log and layer."""
     os.environ[CACHE_VARIABLE] = request.folder
     own_folder = tempfile.mkdtemp(dir=request.folder)
     below, log = None, SaveLogSpec(request.folder, copies_files=True)
@@ -62,11 +64,15 @@ def run_script(request: Request) -> Run:
         rebuild(request.tree, request.folder, below)
     events = Path(log.folder, EVENTS_FILE)
     events.touch()
-    recording, stopped = record_saves(request.spec, request.folder, own_folder, below, log)
+    (recording, stopped), reads = record_saves(
+        request.spec, request.folder, own_folder, below, log, request.overlays
+    )
     # The end of the run may have cut the last line off.
     *lines, _ = events.read_bytes().split(b"\n")
     run = Run(events=[msgspec.json.decode(line, type=Event) for line in lines])
-    remove_tree(own_folder)
+    run.events += [Event(kind="read", rank=0, operation="read", path=path) for path in reads]
+    if request.tree is not None:  # the first run's files may have to be rescued
+        remove_tree(own_folder)
     if stopped is None:
         run.error = own_ranks_error(recording)
         endings = filter(None, (rank.finished for rank in recording.ranks.values()))

@@ -29,16 +29,16 @@ from emucoll.harness.resilience.ft.schema import FuzzResult, ScriptSearch, Viola
 from emucoll.harness.resilience.ft.script_search.judge import Judge, kind_of_steps
 from emucoll.harness.resilience.ft.script_search.report import describe_crash
 from emucoll.harness.resilience.ft.script_search.runs import Request, Run, run_script
-from emucoll.harness.resilience.ft.script_search.states import State, contents_of, find_states
+from emucoll.harness.resilience.ft.script_search.states import State, Tree, contents_of, find_states
 from emucoll.harness.resilience.ft.search_spec import ScriptSearchSpec
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.runtime.layer.names import without_numbers
-from emucoll.harness.runtime.layer.observed import HALF_WRITE
+from emucoll.harness.runtime.layer.observed import HALF_WRITE, WRITE
 from emucoll.harness.runtime.layer.places import likely_checkpoint_paths
-from emucoll.harness.runtime.layer.workspace import discarded_files, shorten
+from emucoll.harness.runtime.layer.workspace import Workspace, discarded_files, shorten
 from emucoll.harness.runtime.processes.pool import ProcessPool
-from emucoll.harness.runtime.script.run import parse_script
+from emucoll.harness.runtime.script.run import parse_script, paths_to_guard
 from emucoll.harness.runtime.script.save_log import MAX_BYTES
 from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.run import Spec
@@ -67,15 +67,16 @@ def search(spec: ScriptSearchSpec, progress: Progress) -> tuple[FuzzResult, int]
     if spec.budget_s <= 0:
         raise UsageError(f"--budget is {spec.budget_s:g} s: expected more than 0")
     known, began_s = KnownViolations(spec.accept, spec.compare), time.monotonic()
-    paths = likely_checkpoint_paths(parse_script(_job_of(spec)), spec.script_args)
+    source = parse_script(job := _job_of(spec))
+    paths = likely_checkpoint_paths(source, spec.script_args)
     installed_torch()
-    with discarded_files() as files, files.watching(paths):
+    with discarded_files() as files, files.watching(paths, paths_to_guard(job, source)):
         try:
-            result, exit_code = _Search(spec, known, files.new_folder(), began_s, progress).run()
+            result, exit_code = _Search(spec, known, files, began_s, progress).run()
         except _NeedsAllRanks:
             progress.note("Two real ranks are not enough for this script, so all ranks now run.")
             spec = replace(spec, real="all")
-            result, exit_code = _Search(spec, known, files.new_folder(), began_s, progress).run()
+            result, exit_code = _Search(spec, known, files, began_s, progress).run()
     result.warnings[:0] = files.warnings
     return result, exit_code
 
@@ -96,11 +97,12 @@ class _Search:
         self,
         spec: ScriptSearchSpec,
         known: KnownViolations,
-        folder: str,
+        files: Workspace,
         began_s: float,
         progress: Progress,
     ) -> None:
-        self._spec, self._known, self._folder = spec, known, folder
+        self._spec, self._known, self._folder = spec, known, files.new_folder()
+        self._overlays = files.overlays
         self._began_s, self._progress = began_s, progress
         self._job = _job_of(spec)
         cores = len(os.sched_getaffinity(0))
@@ -141,7 +143,7 @@ class _Search:
     def _record(self) -> None:
         self._progress.step("searching", 0.0, "recording a run without faults", time_left_s=None)
         began_s = time.monotonic()
-        [self._first] = self._run_all([Request(spec=self._job, folder=self._folder)])
+        [self._first] = self._run_all([self._request(None)])
         limit_s = max(_MIN_RESTART_S, _RESTART_FACTOR * (time.monotonic() - began_s))
         self._job = replace(self._job, deadline_s=min(limit_s, self._job.deadline_s))
         self._require_clean_run(self._first)
@@ -149,7 +151,8 @@ class _Search:
         sizes = (size for state in self._states for _, size in contents_of(state.tree).values())
         if not any(sizes):
             advice = (
-                "Let it save about three times. Logs and what a subprocess writes do not count."
+                "Let it save about three times. Logs and what unconfined native code writes do not "
+                "count."
             )
             raise self._refuse("never saves, so there is nothing to search", advice)
         if not self._first.steps(kind_of_steps(self._first)):
@@ -218,6 +221,9 @@ class _Search:
     def _left_s(self) -> float:
         return self._began_s + self._spec.budget_s - time.monotonic()
 
+    def _request(self, tree: Tree | None) -> Request:
+        return Request(spec=self._job, folder=self._folder, overlays=self._overlays, tree=tree)
+
     def _run_all(self, requests: Sequence[Request]) -> list[Run]:
         return self._pool.map(run_script, requests, lambda *_: None)
 
@@ -240,9 +246,7 @@ class _Search:
             detail = f"restarted from {len(self._tried):,} of {len(self._states):,} states"
             self._progress.step("searching", min(1.0, share), detail, time_left_s=None)
             batch = pending[: self._pool.max_processes]
-            requests = [
-                Request(spec=self._job, folder=self._folder, tree=state.tree) for state in batch
-            ]
+            requests = [self._request(state.tree) for state in batch]
             self._restarts += zip(batch, self._run_all(requests), strict=True)
 
     def _equivalent_restart(self, state: State) -> Run | None:
@@ -349,6 +353,11 @@ class _Search:
         )
         return self._known.judge(result, warnings[0].text if warnings else None)
 
+    def _files_of_native_code(self) -> list[str]:
+        written = (s for s in self._states if s.operation == WRITE and s.cause.operation != "open")
+        files = (s.path for s in written if stat.S_ISREG(s.tree[s.path].mode))
+        return sorted(set(map(shorten, files)))
+
     def _gaps(self) -> Iterator[str]:
         if not self._judge.restored:
             yield (
@@ -367,9 +376,12 @@ class _Search:
                 "The checkpoint may lack the scheduler's state."
             )
         if self._first.commands:
+            commands = join_words(self._first.commands)
+            yield f"No crash came within the programs that {commands} starts."
+        if natives := self._files_of_native_code():
             yield (
-                f"The programs that {join_words(self._first.commands)} starts change the real "
-                "files, and no crash came within them."
+                f"No crash came while native code wrote {name_some(natives, 3)}, so a restart has "
+                "never met half of such a file."
             )
         if not self._spec.real and len(self._job.real_ranks) < self._spec.nranks:
             ranks = join_words([str(rank) for rank in self._job.real_ranks])

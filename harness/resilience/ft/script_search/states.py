@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from emucoll.harness.runtime.layer.names import has_log_name, is_hidden, without_numbers
 from emucoll.harness.runtime.layer.observed import HALF_WRITE, WRITE
-from emucoll.harness.runtime.layer.view import TREE_NAME
+from emucoll.harness.runtime.layer.view import OPAQUE_ATTRIBUTE, TREE_NAME
 from emucoll.harness.runtime.script.save_log import Event, Node
 
 Tree: TypeAlias = dict[str, Node]
@@ -44,7 +44,8 @@ def contents_of(tree: Tree, read_logs: Set[str] = frozenset()) -> Contents:
     contents = {}
     for path, node in tree.items():
         if stat.S_ISDIR(node.mode):
-            counts = not os.path.isdir(path)  # a tree also has the real folders above its files
+            # A tree also has the real folders above its files.
+            counts = bool(node.content) or not os.path.isdir(path)
         else:
             is_log = has_log_name(path) and without_numbers(path) not in read_logs
             counts = not is_log and not is_hidden(path)
@@ -126,6 +127,8 @@ def rebuild(tree: Tree, copies: str, layer_folder: str) -> None:
     for path, node in sorted(tree.items()):
         if stat.S_ISDIR(node.mode):
             os.mkdir(top + path)
+            if node.content:
+                os.setxattr(top + path, OPAQUE_ATTRIBUTE, node.content.encode())
         elif stat.S_ISLNK(node.mode):
             os.symlink(node.content, top + path)
         elif stat.S_ISREG(node.mode):

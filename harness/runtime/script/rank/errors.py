@@ -14,7 +14,9 @@ import torch.distributed as dist
 
 from emucoll.harness.runtime.layer.layer import TooLarge
 from emucoll.harness.runtime.layer.names import has_checkpoint_name
+from emucoll.harness.runtime.layer.overlay import OVERLAY_LIMITS
 from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
+from emucoll.harness.runtime.script.failure import describe_overlay_error
 from emucoll.harness.runtime.script.lines import OWN_FOLDERS, is_worth_naming
 from emucoll.harness.runtime.script.messages import Failed, Frame, Stack, Trust
 from emucoll.harness.runtime.script.rank import backends, cuda, cuda_memory, generators, tensors
@@ -157,10 +159,14 @@ def _may_miss_private_file(error: BaseException) -> bool:
 
 def _doubt(error: BaseException) -> str | None:
     for each in _chain(error):
+        outputs = (getattr(each, name, "") for name in ("stderr", "output"))
+        limit = OVERLAY_LIMITS.search(" ".join(map(str, (each, *outputs))))
+        if limit is not None and FILES.layer.confinement.folders:
+            return describe_overlay_error(limit[0])
         if _may_miss_private_file(each):
             return (
-                "A child process or a C library may have missed a file or a folder that the script "
-                "had made, because these stay in emucoll's private layer until the run ends. To "
+                "A child process or a C library may have missed a file. It does not see those of "
+                "the absent ranks, and sees the script's changes only where it is confined. To "
                 f"let the script change a folder directly, name it in {DIRECT_VARIABLE}."
             )
         if isinstance(each, FileNotFoundError) and (path := absolute(each.filename)):

@@ -17,7 +17,8 @@ import torch.distributed as dist
 
 from emucoll.harness.runtime.layer import interception
 from emucoll.harness.runtime.layer.checkpoints import RealFiles, read_written
-from emucoll.harness.runtime.layer.layer import Kind, Layer
+from emucoll.harness.runtime.layer.journal import Kind
+from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.names import NUMBER, is_hidden, without_numbers
 from emucoll.harness.runtime.layer.places import named_paths
 from emucoll.harness.runtime.script.last_call import is_last_call
@@ -85,6 +86,7 @@ class RankFiles:
         if LINK.job.save_log is not None:
             self.saves = RecordingLayer(spec, LINK.job.save_log)
         self.layer = self.saves or Layer(spec.folder, spec.below, spec.direct)
+        self.layer.confine(spec.confinement)
         self.absent = AbsentFiles(self.layer)
         self.real_files = partial(RealFiles, read_written(spec.home), os.getcwd())
         interception.install(self.layer, self._may_really_create, spec.mark)
@@ -94,8 +96,10 @@ class RankFiles:
         return self.saves is None and self.real_files().is_far_from_checkpoints(folder)
 
     def has_private_files(self) -> bool:
-        """Return whether the script sees other files than native code does."""
-        return any(os.path.isdir(tree) and os.listdir(tree) for tree in self.layer.now.trees[:-1])
+        """Return whether the script may see other files than native code does."""
+        if any(os.path.isdir(tree) and os.listdir(tree) for tree in self.layer.before.trees[:-1]):
+            return True
+        return any(record.kind in ("change", "append") for record in self.layer.journal.records())
 
     def start(self, is_late: bool) -> None:
         """Prepare a new rank. A late one would otherwise resume from the checkpoint that the others

@@ -21,7 +21,8 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from emucoll.harness.runtime.layer.observed import ObservedLayer
-from emucoll.harness.runtime.layer.view import Entry, visible_path
+from emucoll.harness.runtime.layer.overlay import is_incidental
+from emucoll.harness.runtime.layer.view import REMOVED, Entry, is_whiteout, opacity_of, visible_path
 from emucoll.harness.runtime.script.lines import describe_caller, name_place
 from emucoll.harness.runtime.script.messages import LayerSpec, Sleep, Trust
 from emucoll.harness.runtime.script.rank.frames import NotEmulated, current_stack, transparent
@@ -95,14 +96,20 @@ class RecordingLayer(ObservedLayer):
     def _walk(self, folder: str) -> Iterator[tuple[str, Node]]:
         for name in sorted(posix.listdir(folder)):
             location = f"{folder}/{name}"
+            if is_incidental(self, visible_path(location)):
+                continue
             with suppress(FileNotFoundError):  # native code has just renamed it
                 status = posix.lstat(location)
-                content, size = "", 0
-                if stat.S_ISLNK(status.st_mode):
+                mode, content, size = status.st_mode, "", 0
+                if is_whiteout(status):
+                    mode, content = stat.S_IFLNK, REMOVED
+                elif stat.S_ISDIR(status.st_mode):
+                    content = opacity_of(location)
+                elif stat.S_ISLNK(status.st_mode):
                     content = posix.readlink(location)
                 elif stat.S_ISREG(status.st_mode):
                     content, size = self._copy(location, status), status.st_size
-                node = Node(status.st_mode, content, size, status.st_mtime_ns, status.st_ino)
+                node = Node(mode, content, size, status.st_mtime_ns, status.st_ino)
                 yield visible_path(location), node
                 if stat.S_ISDIR(status.st_mode):
                     yield from self._walk(location)
@@ -132,11 +139,11 @@ class RecordingLayer(ObservedLayer):
             self._note_read(entry)
         return entry
 
-    def open(self, path: str, flags: int, mode: int = 0o777) -> int:
+    def open(self, path: str, flags: int, mode: int = 0o777, is_replaced: bool = False) -> int:
         """Also note the files whose content a restart takes over."""
         if not flags & posix.O_TRUNC and self._is_unread(entry := self.now.find(path)):
             self._note_read(entry, "append" if flags & posix.O_WRONLY else "read")
-        return super().open(path, flags, mode)
+        return super().open(path, flags, mode, is_replaced)
 
     def _is_unread(self, entry: Entry) -> bool:
         is_left = not self._log.copies_files and entry.location.startswith(self.before.trees[0])

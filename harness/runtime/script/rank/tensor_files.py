@@ -18,6 +18,7 @@ from emucoll.harness.runtime.script.rank.link import LINK
 from emucoll.harness.runtime.script.rank.marks import mark
 from emucoll.harness.runtime.script.rank.meter import UnreadBytes
 from emucoll.harness.runtime.script.rank.placeholders import release_pages
+from emucoll.harness.runtime.torch_files import functions_with_paths
 
 _COPIED_BYTES, _LARGE_BYTES = 256 << 20, 64 << 10
 """Once a rank has loaded this much from absent files, their larger tensors get placeholders."""
@@ -62,17 +63,15 @@ def _for_reading(given: Any) -> Any:
     return given
 
 
-def _for_writing(given: Any) -> tuple[str, Callable[[], None]]:
-    """Return where native code has to write a file, and what counts that file afterwards."""
+def _counter_for(given: Any) -> Callable[[], None]:
+    """Return what counts a file once native code has written it."""
     path, is_created = os.path.abspath(os.fsdecode(given)), not os.path.exists(given)
-    os.close(os.open(given, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
-    location = FILES.layer.locate(os.fsdecode(given))
 
     def count() -> None:
         if LINK.is_rank:
-            FILES.note_write(path, is_created).written_bytes += os.path.getsize(location)
+            FILES.note_write(path, is_created).written_bytes += os.path.getsize(path)
 
-    return location, count
+    return count
 
 
 def _native_reader(read: Callable[..., Any], keyword: str) -> Any:
@@ -91,7 +90,10 @@ def _native_writer(write: Callable[..., Any], keyword: str) -> Any:
 
     @transparent
     def write_in_layer(first: Any, *arguments: Any, **keywords: Any) -> None:
-        location, count = _for_writing(arguments[0] if arguments else keywords.pop(keyword))
+        given = arguments[0] if arguments else keywords.pop(keyword)
+        count = _counter_for(given)
+        # safetensors replaces a file in one step, while its tensors may be mapped from the old one.
+        location = FILES.layer.locate_for_writing(os.fsdecode(given), is_replaced=True)
         write(first, location, *arguments[1:], **keywords)
         count()
 
@@ -157,8 +159,8 @@ def install(_replacements: Replacements) -> None:
 
     @transparent
     def begin_archive(self: Any, name: str) -> None:
-        location, self.count_bytes = _for_writing(name)
-        open_writer(self, location)
+        self.count_bytes = _counter_for(name)
+        open_writer(self, name)
 
     @transparent
     def end_archive(self: Any, *exception: Any) -> None:
@@ -166,6 +168,9 @@ def install(_replacements: Replacements) -> None:
         self.count_bytes()
 
     reader.__init__, writer.__init__, writer.__exit__ = open_archive, begin_archive, end_archive
+    for_writing = FILES.layer.locate_for_writing
+    for owner, name, function in functions_with_paths(torch, _for_reading, for_writing):
+        setattr(owner, name, transparent(function))
     torch.UntypedStorage.from_file = _mapper(torch.UntypedStorage.from_file)
     torch.from_file = _mapper(torch.from_file)
     _map_large_arrays_privately()

@@ -1,21 +1,30 @@
 """Makes and reads small folders, and runs Python code in a layer over the working folder."""
 
+import json
 import os
-import re
 import subprocess
 import sys
 import textwrap
+from functools import partial
 from pathlib import Path
+from typing import Any
 
+from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.mounts import Namespace
+from emucoll.harness.runtime.layer.overlay import confining, protect_from_kept_changes
+from emucoll.harness.runtime.layer.places import direct_paths
 from emucoll.harness.runtime.layer.workspace import Workspace, private_files
 
 PRELUDE = """\
-import glob, os, re, shutil, subprocess, sys
+import glob, json, os, re, shutil, subprocess, sys
 from emucoll.harness.runtime.layer import interception
 from emucoll.harness.runtime.layer.checkpoints import RealFiles, read_written
 from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.view import Confinement
 own, below, home, direct = sys.argv[1:]
 layer = Layer(own, below or None, re.compile(direct))
+layer.confine(Confinement(*json.loads(os.environ["CONFINEMENT"])))
 real = RealFiles(read_written(home), os.getcwd())
 interception.install(layer, real.is_far_from_checkpoints)
 def write(path, text="emulated", mode="w"):
@@ -31,6 +40,11 @@ def list_folder(path):
     layer.note_look("list", os.path.abspath(path))
     return sorted(os.listdir(path))
 """
+
+
+def warnings_of(files: Workspace) -> list[RunWarning]:
+    """Return all warnings but the one that every command without overlays has."""
+    return [warning for warning in files.warnings if warning.code != "not-confined"]
 
 
 def make(*paths: str) -> None:
@@ -54,18 +68,27 @@ def contents(top: Path = Path()) -> dict[str, object]:
     return found
 
 
-def run_in(files: Workspace, code: str) -> None:
+def options_for_child(layer: Layer, namespace: Namespace | None) -> dict[str, Any]:
+    """Return the options of `subprocess` with which a child joins the overlays of a layer."""
+    confinement = json.dumps(layer.confinement._replace(root=""))
+    join = None if namespace is None else partial(namespace.join, os.getcwd())
+    return {"env": os.environ | {"CONFINEMENT": confinement}, "preexec_fn": join}
+
+
+def run_in(files: Workspace, code: str, *mentioned: str) -> None:
     """Make one run of a command."""
-    with files.watching([os.getcwd()]):
-        layer = files.new_layer()
-        direct = f"/proc|/dev/null|{re.escape(files.root)}"
-        arguments = layer.folder, files.kept or "", files.home, direct
+    with files.watching([os.getcwd()], mentioned):
+        layer = files.new_layer(direct := direct_paths([os.getcwd()], files.root, "no-mark"))
+        arguments = layer.folder, files.kept or "", files.home, direct.pattern
         program = PRELUDE + textwrap.dedent(code)
-        subprocess.run([sys.executable, "-c", program, *arguments], check=True)
+        with confining(layer, files.overlays) as namespace:
+            protect_from_kept_changes(layer)
+            options = options_for_child(layer, namespace)
+            subprocess.run([sys.executable, "-c", program, *arguments], check=True, **options)
 
 
-def run(code: str) -> Workspace:
+def run(code: str, *mentioned: str) -> Workspace:
     """Make a command with a single run."""
     with private_files(keeps_apart=True) as files:
-        run_in(files, code)
+        run_in(files, code, *mentioned)
     return files

@@ -6,16 +6,20 @@ Usage: SEED COUNT [LAYER [LOWER_LAYER]]. Without a layer, the kernel answers.
 import errno
 import glob
 import io
+import json
 import os
+import posix
 import random
 import shutil
 import stat
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from emucoll.harness.runtime.layer import interception
 from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.view import Confinement
 
 NAMES = "a", "b", "c"
 seed, count, *layers = sys.argv[1:]
@@ -130,8 +134,38 @@ OPERATIONS: dict[str, Callable[[str], object]] = {
     "dir_fd": by_descriptor,
 }
 
+confinement = Confinement(*json.loads(os.environ.get("CONFINEMENT", "[]")))
+# Without an overlay, Python's functions have to stand in for the kernel's.
+native: Any = posix if confinement.folders else os
+
+
+def write_natively(path: str) -> object:
+    flags = os.O_RDWR | os.O_CREAT | chance.choice((0, os.O_TRUNC, os.O_APPEND))
+    descriptor = native.open(path, flags, 0o644)
+    try:
+        return os.write(descriptor, b"native"), os.pread(descriptor, 100, 0)
+    finally:
+        os.close(descriptor)
+
+
+def rename_natively(path: str) -> None:
+    if os.path.isfile(path):  # an overlay does not move every folder
+        native.rename(path, any_path())
+
+
+OPERATIONS |= {
+    "native write": write_natively,
+    "native rename": rename_natively,
+    "native listdir": lambda path: sorted(native.listdir(path)),
+    "native stat": lambda path: describe(native.lstat(path)),
+    "native mkdir": lambda path: native.mkdir(path),
+    "native remove": lambda path: native.unlink(path),
+    "native rmdir": lambda path: native.rmdir(path),
+}
+
 if layers:
-    interception.install(Layer(*layers))
+    (layer := Layer(*layers)).confine(confinement)
+    interception.install(layer)
 for _ in range(int(count)):
     name, path = chance.choice(list(OPERATIONS)), any_path()
     try:

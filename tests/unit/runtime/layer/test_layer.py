@@ -5,21 +5,27 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from emucoll.harness.runtime.layer.checkpoints import RealFiles
-from emucoll.harness.runtime.layer.layer import MAX_COPIED_BYTES, Layer
+from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
+from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.outputs import apply_to_layer, fetch_renamed, find_changes
-from tests.unit.runtime.layer.folders import contents, make, run
+from emucoll.harness.runtime.layer.overlay import OverlayPlan, confining
+from tests.unit.runtime.layer.folders import contents, make, options_for_child, run
 
+pytestmark = pytest.mark.usefixtures("either_way")
 OPERATIONS = Path(__file__).with_name("random_operations.py")
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(4, 60))]
 
 
-def observe(folder: Path, seed: str, count: int, *layers: Layer) -> list[str]:
+def observe(folder: Path, seed: str, count: int, *layers: Layer, **options: Any) -> list[str]:
     command = [sys.executable, OPERATIONS, seed, str(count), *(layer.folder for layer in layers)]
-    done = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, text=True, check=True)
+    done = subprocess.run(
+        command, cwd=folder, stdout=subprocess.PIPE, text=True, check=True, **options
+    )
     return done.stdout.splitlines()
 
 
@@ -30,8 +36,13 @@ def new_layer(folder: Path, below: Layer | None = None) -> Layer:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_operations_observe_what_the_kernel_shows(job: Path, seed: int) -> None:
-    """Three runs follow each other. Each one's changes move into the layer below the next."""
+def test_random_operations_observe_what_the_kernel_shows(
+    job: Path, seed: int, either_way: str
+) -> None:
+    """Three runs follow each other. Each one's changes move into the layer below the next. Beneath
+    an overlay, some operations go straight to the kernel, as those of native code do.
+    """
+    plan = OverlayPlan((str(job),) if either_way == "confined" else ())
     make("a/a/a", "a/a/b", "a/b", "b/a/c", "b/c", "c")
     os.symlink("../b", "a/c")
     observe(job, f"start {seed}", 20)
@@ -40,7 +51,9 @@ def test_random_operations_observe_what_the_kernel_shows(job: Path, seed: int) -
     kept = new_layer(job.with_name("kept"))
     for number, count in enumerate((40, 40, 400)):
         layer, name = new_layer(job.with_name(f"layer{number}"), kept), f"run {number} of {seed}"
-        assert observe(job, name, count, layer, kept) == observe(twin, name, count)
+        with confining(layer, plan) as namespace:
+            observed = observe(job, name, count, layer, kept, **options_for_child(layer, namespace))
+        assert observed == observe(twin, name, count)
         changes = find_changes(layer)
         for change in changes:
             fetch_renamed(layer, change, RealFiles({}, str(job)))

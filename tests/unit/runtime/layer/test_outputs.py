@@ -16,7 +16,9 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE, private_files
 from tests.cli.command import CHECKOUT
-from tests.unit.runtime.layer.folders import contents, make, run, run_in
+from tests.unit.runtime.layer.folders import contents, make, run, run_in, warnings_of
+
+pytestmark = pytest.mark.usefixtures("either_way")
 
 NEVER_APPLIED = {
     "rotation": (
@@ -139,7 +141,7 @@ def test_what_was_kept_apart_gives_way_to_a_newer_real_checkpoint() -> None:
     make_real_checkpoint(5)
     run(ROTATE.format(expected=6))
     make_real_checkpoint(50)
-    (warning,) = run(ROTATE.format(expected=51)).warnings
+    (warning,) = warnings_of(run(ROTATE.format(expected=51)))
     assert "ck/5.pt has changed since" in warning.text
 
 
@@ -150,7 +152,7 @@ def test_a_damaged_layer_is_set_aside_with_the_cause(damage: str) -> None:
     make_real_checkpoint(5)
     changes = run(ROTATE.format(expected=6)).changes
     subprocess.run(damage, shell=True, cwd=changes and changes.kept_apart, check=True)
-    (warning,) = run(ROTATE.format(expected=6)).warnings
+    (warning,) = warnings_of(run(ROTATE.format(expected=6)))
     assert "damaged" in warning.text and Path(warning.text.split()[-1].rstrip(".")).is_dir()
 
 
@@ -186,7 +188,9 @@ def test_the_runs_of_a_check_leave_nothing(monkeypatch: pytest.MonkeyPatch) -> N
     before = contents()
     run(ROTATE.format(expected=6))
     monkeypatch.setenv(DISCARD_VARIABLE, "1")
-    (warning,) = run(ROTATE.format(expected=6) + "    write('out/train.log', mode='a')").warnings
+    (warning,) = warnings_of(
+        run(ROTATE.format(expected=6) + "    write('out/train.log', mode='a')")
+    )
     assert contents() == before and "removed ck/5.pt" in warning.text
 
 
@@ -204,7 +208,7 @@ def test_two_commands_in_one_folder_keep_all_lines_and_what_a_real_job_wrote() -
     assert contents() == logs | {"ck/1.pt": b"real"}
 
 
-def test_the_next_command_removes_the_layer_of_a_killed_one(job: Path) -> None:
+def test_the_next_command_removes_the_layer_of_a_killed_one(job: Path, either_way: str) -> None:
     make("ck/5.pt")
     code = """
         import os
@@ -216,29 +220,11 @@ def test_the_next_command_removes_the_layer_of_a_killed_one(job: Path) -> None:
     """
     environment = os.environ | {"PYTHONPATH": str(CHECKOUT)}
     killed = subprocess.run([sys.executable, "-c", textwrap.dedent(code)], env=environment)
-    assert (killed.returncode, contents()) == (-9, {"ck/5.pt": b"real", "logs": None})
+    stand_ins = {"logs": None} if either_way == "unconfined" else {}
+    assert (killed.returncode, contents()) == (-9, {"ck/5.pt": b"real"} | stand_ins)
+    assert str(job) not in Path("/proc/self/mountinfo").read_text()
     run("assert glob.glob('*/*') == ['ck/5.pt']")
     assert contents() == {"ck/5.pt": b"real"} and not list(job.parent.rglob("6.pt"))
-
-
-@pytest.mark.parametrize(
-    ("command", "named"),
-    [
-        ("rm ck/5/model.pt", "ck/5/model.pt"),
-        ("echo >> ck/5/state.json", "ck/5/state.json"),
-        ("cp ck/5/model.pt ck/5/model-2.pt", "ck/5/model-2.pt"),
-        ("echo >> unusual", "unusual"),
-        ("echo >> study.db", "study.db"),
-        ("echo >> ck/5/train.log; echo >> notes.txt", None),
-    ],
-)
-def test_a_child_process_that_changes_a_checkpoint_is_reported(
-    command: str, named: str | None
-) -> None:
-    make("ck/5/model.pt", "ck/5/state.json", "ck/5/train.log", "unusual", "study.db", "notes.txt")
-    warnings = run(f"read('unusual'); os.system({command!r})").warnings
-    expected = [("checkpoint-changed", named)] if named else []
-    assert [(warning.code, warning.text.split()[0]) for warning in warnings] == expected
 
 
 def test_an_output_that_cannot_be_written_is_named_and_spoils_nothing() -> None:
@@ -249,7 +235,7 @@ def test_an_output_that_cannot_be_written_is_named_and_spoils_nothing() -> None:
         restoring.callback(resource.setrlimit, resource.RLIMIT_FSIZE, limits)
         resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))  # like a disk that is full
     assert Path("logs/a.log").read_text() == "real"
-    assert "could not write logs/a.log: File too large" in files.warnings[0].text
+    assert "could not write logs/a.log: File too large" in warnings_of(files)[0].text
 
 
 def test_outputs_reach_another_file_system(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,5 +252,5 @@ def test_without_a_state_folder_the_files_are_still_protected(
     monkeypatch.setenv("EMUCOLL_STATE", os.devnull)
     monkeypatch.setattr(tempfile, "tempdir", str(job.parent))
     make_real_checkpoint(5)
-    (warning,) = run(ROTATE.format(expected=6)).warnings
+    (warning,) = warnings_of(run(ROTATE.format(expected=6)))
     assert "cannot write to /dev/null" in warning.text and Path("ck/5.pt").exists()

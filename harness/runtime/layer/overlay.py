@@ -1,0 +1,311 @@
+"""Mounts overlays beneath a layer, so that native code sees the layer and writes into it.
+
+The layer's tree is their upper folder. After the run, `settle` turns the kernel's markers into the
+layer's own, so that no later step has to know who has made a change.
+"""
+
+import errno
+import json
+import os
+import re
+import shutil
+import stat
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import NamedTuple
+
+from emucoll.harness.runtime.layer import mounts
+from emucoll.harness.runtime.layer.copying import make_folders, remove_tree
+from emucoll.harness.runtime.layer.journal import Record
+from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, Namespace, Overlay
+from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX
+from emucoll.harness.runtime.layer.opens import READ, triggered_watches, watch_opens, watching_opens
+from emucoll.harness.runtime.layer.outputs import find_changes, has_grown
+from emucoll.harness.runtime.layer.view import (
+    GONE,
+    MOVED_FROM,
+    OPAQUE,
+    OPAQUE_ATTRIBUTE,
+    REAL,
+    Confinement,
+    Entry,
+    View,
+    error,
+    is_whiteout,
+    moved_from,
+    opacity_of,
+    visible_path,
+)
+
+
+class OverlayPlan(NamedTuple):
+    """What the runs of a command mount. It passes to the processes of a search as JSON."""
+
+    folders: tuple[str, ...] = ()
+    foreign: tuple[str, ...] = ()
+    """The folders within them whose owner or group is unknown in a user namespace."""
+    bypasses: tuple[str, ...] = ()
+    originals: str | None = None
+    """See `Confinement`."""
+
+
+OVERLAY_LIMITS = re.compile(
+    "Value too large for defined data type|Invalid cross-device link|Device or resource busy"
+    "|Read-only file system|No space left on device|Disk quota exceeded"
+)
+"""The errors that native code may get from an overlay where a real folder would give none."""
+
+
+def try_overlays(layer: Layer, plan: OverlayPlan) -> dict[str, int]:
+    """Return 0 or the kernel's error for each outermost folder that it takes, and for those that it
+    refuses. The layer is only for this trial. Raises OSError if there can be no namespace.
+    """
+    errors, namespace = _mount_in_helper(_prepare(layer, plan), plan)
+    namespace.close()
+    return errors
+
+
+@contextmanager
+def confining(
+    layer: Layer, plan: OverlayPlan, opens: int | None = None
+) -> Iterator[Namespace | None]:
+    """Yield the namespace that the user's code has to join, or None if nothing is mounted. All its
+    processes must have ended by the end of the block. Raises OSError.
+    """
+    confinement = Confinement(plan.folders, "", plan.originals, opens)
+    if not plan.folders:
+        layer.confine(confinement)
+        yield None
+        return
+    errors, namespace = _mount_in_helper(_prepare(layer, plan), plan)
+    try:
+        with closing(namespace):
+            _require_all(errors)
+            layer.confine(confinement._replace(root=f"/proc/self/fd/{namespace.root}"))
+            yield namespace
+    finally:
+        layer.confine(Confinement())
+        settle(layer)
+
+
+@contextmanager
+def confining_this_thread(layer: Layer, plan: OverlayPlan) -> Iterator[None]:
+    """Run the block over the overlays, after `gain_right_to_mount`. Raises OSError."""
+    working_folder = os.getcwd()
+    with closing(Namespace.of("thread-self")) as outside:
+        try:
+            _require_all(mounts.mount_overlays(_prepare(layer, plan), _existing(plan.bypasses)))
+            layer.confine(Confinement(plan.folders, "", plan.originals))
+            yield
+        finally:
+            outside.join(working_folder)
+            layer.confine(Confinement())
+    settle(layer)
+
+
+def protect_from_kept_changes(layer: Layer) -> None:
+    """Treat the changes in the layer below like the run's own, where there is no overlay."""
+    if not os.path.isdir(layer.before.trees[0]):
+        return
+    for file in _files_below(layer):
+        if file.is_elsewhere and os.path.exists(file.location):
+            layer.exposed.save_original(file.location, layer.scratch())
+    kept = Layer(os.path.dirname(layer.before.trees[0]))
+    for change in find_changes(kept):
+        for file in kept.before.files(change.before):
+            layer.exposed.note_outdated(file)
+    layer.exposed.watch_outdated()
+
+
+@contextmanager
+def watching_reads(layer: Layer) -> Iterator[set[str]]:
+    """Yield a set that finally has the files of the layer below that were read through an overlay.
+    A file that cannot be watched counts as read.
+    """
+    reads: set[str] = set()
+    paths: dict[int, list[str]] = defaultdict(list)  # hard links share a watch
+    with watching_opens() as descriptor:
+        for file in _files_below(layer):
+            if stat.S_ISREG(file.mode) and layer.now.is_mounted(file.path):
+                reads.add(file.path)
+                with suppress(OSError):
+                    if descriptor is not None:
+                        paths[watch_opens(descriptor, layer.reach(file), READ)].append(file.path)
+                        reads.remove(file.path)
+        yield reads
+        for watch in () if descriptor is None else triggered_watches(descriptor):
+            reads.update(paths[watch])
+
+
+def _files_below(layer: Layer) -> Iterator[Entry]:
+    for folder, _, names in os.walk(layer.before.trees[0]):  # the real tree has no name to walk
+        yield from (layer.before.at(visible_path(f"{folder}/{name}")) for name in names)
+
+
+def _require_all(errors: dict[str, int]) -> None:
+    """A command has said what it confines, so it must not go on with less."""
+    for number in filter(None, errors.values()):
+        raise error(number)
+
+
+def _existing(folders: tuple[str, ...]) -> list[str]:
+    return sorted(filter(os.path.isdir, folders))
+
+
+def _mount_in_helper(
+    overlays: list[Overlay], plan: OverlayPlan
+) -> tuple[dict[str, int], Namespace]:
+    """The caller stays outside, where it sees and finally changes the real files."""
+    command = [sys.executable, "-I", "-S", mounts.__file__]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, start_new_session=True) as helper:
+        assert helper.stdin and helper.stdout
+        helper.stdin.write(json.dumps([overlays, _existing(plan.bypasses)]).encode() + b"\n")
+        helper.stdin.flush()
+        # A filter of system calls may kill the helper instead of refusing.
+        answer = json.loads(helper.stdout.readline() or str(errno.EPERM))
+        if isinstance(answer, int):
+            raise error(answer)
+        return answer, Namespace.of(str(helper.pid))
+
+
+def _prepare(layer: Layer, plan: OverlayPlan) -> list[Overlay]:
+    overlays = []
+    for number, folder in enumerate(plan.folders):
+        _make_upper_folder(layer, folder)
+        os.mkdir(work := f"{layer.folder}/work-{number}")
+        between, entry = None, layer.before.at(folder)
+        if entry.trees != (REAL,):
+            between = f"{layer.folder}/between-{number}"
+            _translate_lower_layer(layer.before, entry, between)
+        overlays.append(Overlay(folder, layer.tree + folder, work, between))
+    # The kernel would refuse to copy these folders, and so any change below them.
+    for folder in plan.foreign:
+        if layer.before.at(folder).is_folder:
+            _make_upper_folder(layer, folder)
+    for folder in reversed(plan.foreign + plan.folders):
+        with suppress(FileNotFoundError):
+            _copy_access(folder, layer.tree + folder)
+    return overlays
+
+
+def _make_upper_folder(layer: Layer, folder: str) -> None:
+    make_folders(layer.tree + folder)
+    while not layer.before.at(folder).is_folder:  # an earlier run has removed it
+        os.setxattr(layer.tree + folder, OPAQUE_ATTRIBUTE, GONE.encode())
+        folder = os.path.dirname(folder)
+
+
+def _copy_access(folder: str, upper: str) -> None:
+    """The user owns the upper folder, which still must allow only what the real one does."""
+    status = os.stat(folder)
+    writes = stat.S_IWUSR if os.access(folder, os.W_OK) else 0
+    os.chmod(upper, stat.S_IMODE(status.st_mode) & ~stat.S_IWUSR | 0o500 | writes)
+    os.utime(upper, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def _translate_lower_layer(view: View, folder: Entry, target: str) -> None:
+    """Repeat a folder of the layer below with the kernel's markers. No content is copied."""
+    os.mkdir(target)
+    names: set[str] = set()
+    if view.trees[0] in folder.trees and folder.is_folder:
+        names.update(os.listdir(view.trees[0] + folder.path))
+    if REAL not in folder.trees and os.path.isdir(folder.path):
+        names.update(os.listdir(folder.path))
+    for name in names:
+        entry = view.child(folder, name) if folder.is_folder else Entry(name)
+        if not entry.location:
+            os.mknod(f"{target}/{name}", stat.S_IFCHR, 0)
+        elif entry.is_folder:
+            _translate_lower_layer(view, entry, f"{target}/{name}")
+        elif entry.is_elsewhere:
+            os.symlink(REAL_MOUNT + entry.location, f"{target}/{name}")
+        elif not entry.is_real:
+            os.link(entry.location, f"{target}/{name}", follow_symlinks=False)
+
+
+def is_incidental(layer: Layer, path: str) -> bool:
+    """Return whether a path in the tree is no change of the script's. Python writes its bytecode
+    whenever it imports, and git its index whenever it looks at the files. Some of git's changes
+    without the others would also damage the repository.
+    """
+    if layer.now.is_direct(path) or os.path.basename(path).startswith(UNFINISHED_PREFIX):
+        return True
+    if path.endswith("/.git"):
+        return REAL in layer.now.at(path).trees
+    if path.endswith("/__pycache__"):
+        return layer.now.at(path).is_folder and REAL in layer.now.at(os.path.dirname(path)).trees
+    return False
+
+
+def settle(layer: Layer) -> None:
+    """Leave a tree as the layer alone would have made it."""
+    with suppress(FileNotFoundError):  # the layer was removed, which its command reports
+        noted = {record.path for record in layer.journal.records() if record.kind == "change"}
+        for name in os.listdir(layer.tree):
+            _settle_path(layer, f"/{name}", noted)
+
+
+def _settle_path(layer: Layer, path: str, noted: set[str]) -> None:
+    location = layer.tree + path
+    status = os.lstat(location)
+    if stat.S_ISDIR(status.st_mode):
+        os.chmod(location, stat.S_IMODE(status.st_mode) | stat.S_IRWXU)
+    opacity = opacity_of(location) if stat.S_ISDIR(status.st_mode) else ""
+    if is_incidental(layer, path):
+        _release(location, path)
+    elif is_whiteout(status) or opacity == GONE:
+        remove_tree(location)
+        layer.erase(path)
+    elif stat.S_ISDIR(status.st_mode):
+        for name in os.listdir(location):
+            _settle_path(layer, f"{path}/{name}", noted)
+        if opacity == OPAQUE:
+            layer.cover(location, layer.before.at(path))
+        _remove_kernels_attributes(location)
+    elif stat.S_ISLNK(status.st_mode):
+        if (content := moved_from(os.readlink(location))) is not None:
+            os.unlink(location)
+            os.symlink(MOVED_FROM + content, location)
+    elif stat.S_ISREG(status.st_mode):
+        _remove_kernels_attributes(location)
+        if path not in noted:
+            _note_native_append(layer, path)
+    else:  # a socket or a pipe, whose process has ended
+        os.unlink(location)
+
+
+def _remove_kernels_attributes(location: str) -> None:
+    with suppress(OSError):  # a read-only file keeps them, which does no harm
+        for name in os.listxattr(location):
+            if name.startswith("user.overlay."):
+                os.removexattr(location, name)
+
+
+def _note_native_append(layer: Layer, path: str) -> None:
+    before = layer.before.at(path)
+    with suppress(OSError):  # it is new, or unreadable
+        size = os.path.getsize(before.location)
+        if has_grown(before, layer.now.at(path), size):
+            layer.journal.note(Record("append", path, size=size))
+
+
+def _release(location: str, path: str) -> None:
+    """Let bytecode and new caches become real, as they do without an overlay."""
+    with suppress(OSError):
+        if path.endswith("/__pycache__"):
+            os.makedirs(path, exist_ok=True)
+            for name in os.listdir(location):
+                if name.endswith(".pyc") and os.path.isfile(f"{location}/{name}"):
+                    unfinished = shutil.copy(f"{location}/{name}", f"{path}/{name}.{os.getpid()}")
+                    os.replace(unfinished, f"{path}/{name}")
+        elif not (
+            UNFINISHED_PREFIX in path or os.path.lexists(path) or is_whiteout(os.lstat(location))
+        ):
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            shutil.move(location, path)
+    remove_tree(location)

@@ -1,0 +1,286 @@
+"""Native code changes no real file beneath an overlay, and nothing is lost without one."""
+
+import os
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from emucoll.harness.results.script import describe_file_changes
+from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
+from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE, private_files
+from tests.cli.command import CHECKOUT
+from tests.namespaces import AS_ORDINARY_USER, WITHOUT_NAMESPACES
+from tests.unit.runtime.layer.folders import contents, make, run, run_in, warnings_of
+
+with_overlays = pytest.mark.usefixtures("confined")
+without_overlays = pytest.mark.usefixtures("unconfined")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can set this up")
+
+
+def shell(command: str) -> str:
+    """Return code whose shell hides its paths from anything but the kernel."""
+    return f"subprocess.run(['sh'], input={command.encode()!r}, check=True)\n"
+
+
+def run_command(prefix: tuple[str, ...], code: str, check: bool = True) -> str:
+    """Run test code in a process that `prefix` starts, and return what it prints."""
+    program = "from tests.unit.runtime.layer.test_overlay import *\n" + textwrap.dedent(code)
+    environment = os.environ | {"PYTHONPATH": str(CHECKOUT)}
+    command = [*prefix, sys.executable, "-c", program]
+    return subprocess.run(
+        command, env=environment, check=check, stdout=subprocess.PIPE, text=True
+    ).stdout
+
+
+HARMFUL = {
+    "overwrite": "echo emulated > ck/5/weights",
+    "in place": "printf X | dd of=ck/5/weights conv=notrunc status=none",
+    "remove": "rm -r ck",
+    "replace a folder": "rm -r ck/5 && mkdir ck/5 && echo emulated > ck/5/other",
+    "rename a file": "mv notes notes-of-yesterday",
+    "rename a folder": "mv ck old",
+    "add a checkpoint": "cp -r ck/5 ck/6",
+    "through a hard link": "ln notes twin && echo more >> twin && rm twin",
+    "mode": "chmod 600 notes",
+    "through a link": "echo emulated > elsewhere/weights",
+    "all": "rm -r ./*",
+}
+
+
+@with_overlays
+@pytest.mark.parametrize("name", HARMFUL)
+def test_a_child_process_changes_no_real_file_and_the_next_run_sees_its_changes(
+    name: str, job: Path
+) -> None:
+    make("ck/5/weights", "notes", "../storage/ck/weights")
+    os.symlink("../storage/ck", "elsewhere")
+    (twin := job.parent / "twin").mkdir()
+    subprocess.run(["cp", "-a", job, job.parent / "storage", twin], check=True)
+    subprocess.run(["sh", "-c", HARMFUL[name]], cwd=twin / "job", check=True)
+    listing = "find -L . -type f -printf '%p %m ' -exec cat {} ';' -printf '\\n' | sort"
+    expected = subprocess.check_output(listing, shell=True, cwd=twin / "job")
+    before = contents(), contents(job.parent / "storage"), os.stat("notes").st_mode
+
+    files = run(shell(HARMFUL[name]))
+    assert (contents(), contents(job.parent / "storage"), os.stat("notes").st_mode) == before
+    assert files.changes and files.changes.not_applied and not files.warnings
+    run(f"assert subprocess.check_output(['sh'], input={listing.encode()!r}) == {expected!r}")
+
+
+@with_overlays
+def test_the_ordinary_outputs_of_a_child_process_appear_without_traces_of_the_overlay() -> None:
+    make("train.log", "ck/5.pt")
+    append = shell("printf ' child' >> train.log; mkdir plots; printf png > plots/loss.png")
+    files = run(append + "write('train.log', ' script', 'a')")
+    expected = {"train.log": b"real child script", "plots/loss.png": b"png", "ck/5.pt": b"real"}
+    assert contents() == expected and files.changes and files.changes.kept_apart is None
+    assert not any(os.listxattr(path) for path in Path().rglob("*"))
+
+
+@with_overlays
+def test_native_code_sees_renamed_files_and_cannot_change_a_large_one_through_its_new_name() -> (
+    None
+):
+    make("ck/small", "ck/large")
+    os.truncate("ck/large", size := 2 * MAX_COPIED_BYTES)
+    look = shell(
+        "test ! -e ck && test ! -L old/small && test $(cat old/small) = real && "
+        f"test $(head -c 4 old/large) = real && test $(wc -c < old/large) = {size} && "
+        "! (echo emulated > old/large) 2> /dev/null"
+    )
+    run("os.rename('ck', 'old')\n" + look)
+    run(look)
+    assert sorted(os.listdir()) == ["ck"] and os.path.getsize("ck/large") == size
+
+
+@with_overlays
+def test_python_and_a_child_process_share_a_lock() -> None:
+    run("""
+        import fcntl
+        fcntl.flock(held := open("job.lock", "w"), fcntl.LOCK_EX)
+        assert subprocess.run(["sh"], input=b"flock -n job.lock true").returncode == 1
+    """)
+
+
+@with_overlays
+def test_a_named_folder_can_be_replaced_as_a_whole(job: Path) -> None:
+    make("../storage/ck/5.pt")
+    folder = job.parent / "storage/ck"
+    run(shell(f"mv {folder} {folder}.old && mkdir {folder} && echo > {folder}/6.pt"), str(folder))
+    assert contents(job.parent / "storage") == {"ck/5.pt": b"real"}
+
+
+@with_overlays
+def test_python_can_remove_and_replace_the_top_of_a_mount(job: Path) -> None:
+    """Its parent holds the state directory, so the folder is mounted by itself."""
+    make("../ck/5.pt")
+    folder = str(job.parent / "ck")
+    run(f"shutil.rmtree({folder!r}); assert not os.path.exists({folder!r})", folder)
+    replace = f"""
+        assert not os.path.exists({folder!r})
+        write("new/6.pt"); os.rename("new", {folder!r})
+        assert subprocess.check_output(["sh"], input=b"ls {folder}") == b"6.pt\\n"
+    """
+    run(replace, folder)
+    assert contents(job.parent / "ck") == {"5.pt": b"real"}
+
+
+@with_overlays
+def test_git_and_imports_are_no_changes_of_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+    Path("module.py").write_text("")
+    subprocess.run("git init -q && git add module.py && touch module.py", shell=True, check=True)
+    before = contents(Path(".git"))
+    files = run("import module\n" + shell("git status > /dev/null && git tag -l && git gc -q"))
+    assert contents(Path(".git")) == before and list(Path("__pycache__").glob("module.*.pyc"))
+    assert files.changes and not describe_file_changes(files.changes)
+
+
+@with_overlays
+def test_direct_folders_stay_real(monkeypatch: pytest.MonkeyPatch) -> None:
+    make("shared/value")
+    monkeypatch.setenv("EMUCOLL_DIRECT", "shared:new/cache")
+    monkeypatch.setenv(DISCARD_VARIABLE, "1")
+    run(shell("printf changed > shared/value; mkdir -p new/cache; printf x > new/cache/entry"))
+    assert contents() == {"shared/value": b"changed", "new/cache/entry": b"x"}
+
+
+@with_overlays
+def test_a_folder_that_holds_the_state_directory_has_its_other_folders_covered(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    make("ck/5.pt")
+    monkeypatch.setenv("EMUCOLL_STATE", ".local/state")
+    (warning,) = run(shell("rm ck/5.pt")).warnings
+    assert warning.code == "not-confined" and "set EMUCOLL_STATE" in warning.text
+    assert Path("ck/5.pt").exists()
+
+
+@with_overlays
+def test_an_ordinary_user_is_confined_and_keeps_their_id_and_their_limits() -> None:
+    make("ck/5.pt", "read-only")
+    os.chmod("read-only", 0o444)
+    command = "test $(id -u) = 1234 && rm ck/5.pt && ! (echo > read-only) 2> /dev/null"
+    assert run_command(AS_ORDINARY_USER, f"print(run(shell({command!r})).warnings)") == "[]\n"
+    assert contents() == {"ck/5.pt": b"real", "read-only": b"real"}
+
+
+@with_overlays
+@needs_root
+def test_python_can_change_the_files_of_another_owner_which_a_group_shares() -> None:
+    make("team/ck/latest", "team/ck/5.pt", "team/train.log")
+    subprocess.run("chown -R 4321:4321 team && chmod -R a+rwX team", shell=True, check=True)
+    code = """
+        write("team/train.log", "+", "a"); write("team/ck/latest")
+        os.rename("team/ck/5.pt", "team/ck/old.pt")
+        command = b"cd team/ck && cat latest old.pt > new && rm old.pt && cat new"
+        assert subprocess.check_output(["sh"], input=command) == b"emulatedreal"
+    """
+    run_command(AS_ORDINARY_USER, f"run({code!r})")
+    real = {"team/ck/latest": b"real", "team/ck/5.pt": b"real", "team/train.log": b"real+"}
+    assert contents() == real
+
+
+@with_overlays
+@pytest.mark.parametrize(
+    ("mount", "cause"),
+    [
+        ("mount -t ramfs none ../state", "on local file systems"),
+        ("mount -t tmpfs none volume", "volume is mounted within it"),
+        # The kernel stacks at most two overlays.
+        (
+            "mount -t tmpfs none .. && cd $(dirname $PWD) && mkdir a b c job state && "
+            "mount -t overlay -o lowerdir=a:b none c && mount -t overlay -o lowerdir=c:a none job "
+            "&& cd job",
+            None,
+        ),
+    ],
+)
+def test_a_file_system_that_cannot_be_covered_gets_its_cause(mount: str, cause: str | None) -> None:
+    for folder in ("../state", "volume"):
+        os.mkdir(folder)
+    prefix = "unshare", "--map-root-user", "--mount", "sh", "-c", f'{mount} && exec "$@"', "sh"
+    printed = run_command(prefix, "print(*run('pass').warnings)")
+    assert cause in printed if cause else printed == "\n"  # a read-only one needs no guard
+
+
+@with_overlays
+def test_where_namespaces_are_forbidden_one_sentence_says_so() -> None:
+    printed = run_command(WITHOUT_NAMESPACES, "print(*(w.text for w in run('pass').warnings))")
+    assert printed.startswith("Native code is not confined and can change your files, because this")
+    assert "To confine it, allow user namespaces" in printed
+
+
+ROTATIONS = {
+    "rename": "os.replace('out/last', 'out/previous')",
+    "rename the folder": "os.rename('out', 'out.old'); os.mkdir('out')",
+    "rename over a backup": "os.replace('out/last', 'out/backup')",
+    "copy": "read('out/last'); shutil.copy('out/last', 'out/previous')",
+}
+
+
+def files_with(text: bytes, top: Path) -> list[Path]:
+    return [path for path in top.rglob("*") if path.is_file() and path.read_bytes() == text]
+
+
+@without_overlays
+@pytest.mark.parametrize("is_check", [False, True])
+@pytest.mark.parametrize("name", ROTATIONS)
+def test_the_backup_survives_if_unconfined_code_overwrites_the_real_file(
+    name: str, is_check: bool, job: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make("out/backup")
+    Path("out/last").write_text("weights")
+    monkeypatch.setenv(DISCARD_VARIABLE, "1" * is_check)
+    files = run(ROTATIONS[name] + "\n" + shell("echo emulated > out/last"))
+    said = " ".join(warning.text for warning in files.warnings)
+    rescued = [path for path in files_with(b"weights", job.parent) if "kept-apart" not in str(path)]
+    assert len(rescued) == 1 and "out/last changed during the run" in said
+    place = rescued[0].relative_to(job) if rescued[0].is_relative_to(job) else "/files/rescued-"
+    assert str(place) in said and Path("out/backup").read_text() == "real"
+    assert files.changes and files.changes.changed_for_real == ["out/last"]
+    assert "as they were" not in said + " ".join(describe_file_changes(files.changes))
+
+
+@without_overlays
+def test_the_next_command_rescues_the_backup_of_a_killed_one() -> None:
+    make("out/last")
+    code = ROTATIONS["rename"] + "\n" + shell("printf emulated > out/last")
+    run_command((), f"run({code!r} + 'os.kill(os.getppid(), 9)')", check=False)
+    (warning,) = warnings_of(run("pass"))
+    assert "out/last held is now in out/previous" in warning.text
+    assert contents() == {"out/last": b"emulated", "out/previous": b"real"}
+
+
+@without_overlays
+def test_no_copy_outlasts_a_command_that_harmed_nothing(job: Path) -> None:
+    make("out/last")
+    with private_files() as files:
+        run_in(files, ROTATIONS["rename"])
+    assert files_with(b"real", job.parent) == [job / "out/last"]
+
+
+@without_overlays
+@pytest.mark.parametrize(
+    ("command", "code", "named"),
+    [
+        ("rm ck/5/model.pt", "checkpoint-changed", "ck/5/model.pt"),
+        ("echo >> ck/5/state.json", "checkpoint-changed", "ck/5/state.json"),
+        ("cp ck/5/model.pt ck/5/model-2.pt", "checkpoint-changed", "ck/5/model-2.pt"),
+        ("echo >> unusual", "checkpoint-changed", "unusual"),
+        ("echo >> study.db", "checkpoint-changed", "study.db"),
+        ("echo >> ck/5/train.log", "real-files-changed", "ck/5/train.log"),
+        ("chmod 600 notes.txt", "real-files-changed", "notes.txt"),
+        ("rm train.py", "real-files-changed", "train.py"),
+    ],
+)
+def test_every_file_that_unconfined_code_changes_is_reported(
+    command: str, code: str, named: str
+) -> None:
+    make("ck/5/model.pt", "ck/5/state.json", "ck/5/train.log", "unusual", "study.db")
+    make("notes.txt", "train.py")
+    warnings = warnings_of(run(f"read('unusual'); os.system({command!r})"))
+    assert [(warning.code, warning.text.split()[0]) for warning in warnings] == [(code, named)]
