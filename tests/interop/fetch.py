@@ -156,6 +156,16 @@ def fetch_trainers() -> tuple[Path, Path]:
     return folder / "own", folder / "needs"
 
 
+def fetch_file_libraries() -> Path:
+    """A folder with libraries that write files in C, C++ or Rust.
+
+    Installed once, into the cache. Raises FetchError.
+    """
+    folder = cache_folder() / "file-libraries" / sys.implementation.cache_tag
+    _install_once(folder, "--no-deps", "h5py", "pyarrow", "safetensors==0.8.0")
+    return folder
+
+
 def fetch_triton() -> Path:
     """A folder with Triton, which trainers import even if they run none of its kernels: 700 MB.
 
@@ -332,6 +342,7 @@ if __name__ == "__main__":
             fetch_nccl(version)
     with contextlib.suppress(FetchError):
         fetch_torch()
+        fetch_file_libraries()
     for requirement in TORCHFT:
         with contextlib.suppress(FetchError):
             fetch_torchft(requirement)

@@ -22,6 +22,7 @@ from tests.unit.runtime.layer.folders import contents
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
+UNCONFINED = {"EMUCOLL_CONFINE": "off"}
 ROTATING = """
     import glob, sys
     step = int(open("ck/latest").read())
@@ -153,7 +154,7 @@ def test_a_verdict_begins_with_a_checkpoint_that_a_child_process_has_changed(
 ) -> None:
     job = RealJob(tmp_path)
     script = job.scripts.write("rank or os.system('rm ck/step_1000.pt')")
-    options = {"cwd": job.scripts.folder, "env": job.scripts.environment()}
+    options = {"cwd": job.scripts.folder, "env": job.scripts.environment() | UNCONFINED}
     ended = job.scripts.commands.on_terminal("run", "-np", 16, "--script", script, **options)
     assert ended.out.decode().startswith("CHANGED  ck/step_1000.pt changed during the run")
 
@@ -168,10 +169,10 @@ def test_native_code_that_misses_a_private_file_is_not_blamed(tmp_path: Path) ->
     """
     (scripts.folder / "data").mkdir()
     options = ("-np", 16, "--real-ranks", 0, "--script", scripts.write(body))
-    ended = scripts.command("run", *options)
+    ended = scripts.command("run", *options, env=scripts.environment() | UNCONFINED)
     assert ended.exit_code == 4 and "EMUCOLL_DIRECT" in ended.error["cause"]
     (scripts.folder / "data/list.txt").unlink()
-    direct = scripts.environment() | {"EMUCOLL_DIRECT": "data"}
+    direct = scripts.environment() | UNCONFINED | {"EMUCOLL_DIRECT": "data"}
     assert scripts.command("run", *options, env=direct).exit_code == 0
 
 
