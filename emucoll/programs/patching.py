@@ -1,12 +1,13 @@
 """Replaces functions and classes wherever modules have bound them, and puts them back."""
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from types import FunctionType, ModuleType
+from types import ModuleType
 from typing import Any
 
 from emucoll.programs.process import CURRENT, NotEmulated
+from emucoll.rebinding import rebind_within
 from emucoll.source_files import is_installed, is_users_file
 
 _UNPATCHED_MODULES = ("emucoll", "_socket", "_signal", "posix")
@@ -69,7 +70,11 @@ def refuse(name: str, advice: str) -> Callable[..., None]:
 class Patches(ExitStack):
     """Changes to modules and classes, which are undone when this is closed."""
 
-    _postponed: list[Redirect] | None = None
+    def __init__(self, keepers: Container[str] = _KEEPERS_OF_ORIGINALS) -> None:
+        """`rebind` also searches the functions and classes of the packages in `keepers`."""
+        super().__init__()
+        self._keepers = keepers
+        self._postponed: list[Redirect] | None = None
 
     @contextmanager
     def rebinding_together(self) -> Iterator[None]:
@@ -91,8 +96,9 @@ class Patches(ExitStack):
             return
         redirects = list(redirects)
         # Globals are matched by `id`, because they may be unhashable or define their own `==`.
-        _rebind({id(redirect.__wrapped__): redirect for redirect in redirects})
-        self.callback(_rebind, {id(redirect): redirect.__wrapped__ for redirect in redirects})
+        _rebind({id(redirect.__wrapped__): redirect for redirect in redirects}, self._keepers)
+        originals = {id(redirect): redirect.__wrapped__ for redirect in redirects}
+        self.callback(_rebind, originals, self._keepers)
 
     def set(self, owner: object, name: str, value: object) -> None:
         """Replace one attribute of a module or a class."""
@@ -135,7 +141,7 @@ def namespace(module: ModuleType) -> dict[str, Any]:
     return names
 
 
-def _rebind(replacements: dict[int, Any]) -> None:
+def _rebind(replacements: dict[int, Any], keepers: Container[str]) -> None:
     """Replace every global whose `id` is a key of `replacements`."""
     for module in patchable_modules():
         names = namespace(module)
@@ -144,21 +150,6 @@ def _rebind(replacements: dict[int, Any]) -> None:
                 names[name] = replacements.get(id(value), value)
         # Searching the functions of all installed packages would take seconds with PyTorch.
         file, name = str(names.get("__file__") or "<frozen>"), str(names.get("__name__"))
-        if name in _KEEPERS_OF_ORIGINALS or (is_users_file(file) and not is_installed(file, name)):
-            for value in list(names.values()):
-                _rebind_within(value, name, replacements)
-
-
-def _rebind_within(value: Any, module_name: object, replacements: dict[int, Any]) -> None:
-    """Replace default arguments and class attributes, such as in `def retry(sleep=time.sleep)`."""
-    if type(value) is FunctionType and value.__module__ == module_name:
-        if value.__defaults__:
-            value.__defaults__ = tuple(replacements.get(id(old), old) for old in value.__defaults__)
-        for name, old in (value.__kwdefaults__ or {}).items():
-            value.__kwdefaults__[name] = replacements.get(id(old), old)  # type: ignore[index]
-    elif issubclass(type(value), type) and vars(value).get("__module__") == module_name:
-        for name, old in list(vars(value).items()):
-            if id(old) in replacements:
-                setattr(value, name, replacements[id(old)])
-            elif type(old) is FunctionType:
-                _rebind_within(old, module_name, replacements)
+        is_keeper = name.partition(".")[0] in keepers
+        if is_keeper or (is_users_file(file) and not is_installed(file, name)):
+            rebind_within(names, replacements)

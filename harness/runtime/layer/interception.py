@@ -27,6 +27,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.view import REAL, Entry, error, visible_path
+from emucoll.rebinding import rebind_within
 
 _READERS = ("stat", "lstat", "readlink", "getxattr", "listxattr", "statvfs", "pathconf", "chdir")
 _ATTRIBUTE_WRITERS = ("chmod", "chown", "lchown", "utime", "setxattr", "removexattr")
@@ -394,7 +395,9 @@ def _replace_popen(calls: Calls) -> None:
 
 
 def replace(module: Any, functions: Mapping[str, Callable[..., Any]]) -> None:
-    """Replace built-in functions, also in the modules that have them under names of their own."""
+    """Replace built-in functions, also in the modules that have them under names of their own, and
+    in the classes and default arguments of the standard library.
+    """
     stand_ins = {}
     for name, function in functions.items():
         original = getattr(module, name)
@@ -407,6 +410,8 @@ def replace(module: Any, functions: Mapping[str, Callable[..., Any]]) -> None:
         names = getattr(owner, "__dict__", {}) if owner_name not in ("posix", __name__) else {}
         for key in [key for key, value in names.items() if id(value) in stand_ins]:
             names[key] = stand_ins[id(names[key])]
+        if owner_name.partition(".")[0] in sys.stdlib_module_names:
+            rebind_within(names, stand_ins)
 
 
 def hidden_references() -> Iterator[tuple[object, str, object]]:
@@ -417,10 +422,6 @@ def hidden_references() -> Iterator[tuple[object, str, object]]:
         openers = sources._file_openers
         yield openers, "_file_openers", {**openers._file_openers, None: io.open}
         yield openers, "_loaded", False  # undoing this also undoes what it loads meanwhile
-    for method in vars(tempfile._TemporaryFileCloser).values():  # type: ignore[attr-defined]
-        if posix.unlink in (defaults := getattr(method, "__defaults__", None) or ()):
-            new = tuple(os.unlink if value is posix.unlink else value for value in defaults)
-            yield method, "__defaults__", new
 
 
 def install(

@@ -371,7 +371,7 @@ def _patch_torch(patches: Patches) -> None:
 
 def patch_files() -> Patches:
     """Lead the functions for files to the active `ProgramFiles`, until the result is closed."""
-    patches = Patches()
+    patches = Patches(keepers=sys.stdlib_module_names)
     methods: dict[Any, Callable[..., Any]] = {
         **{getattr(posix, name): ProgramFiles.call_os for name in interception.NAMES_IN_OS},
         **dict.fromkeys((io.open, FileIO), ProgramFiles.open),

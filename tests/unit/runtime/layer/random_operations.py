@@ -13,7 +13,7 @@ import random
 import shutil
 import stat
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -92,6 +92,33 @@ def set_attributes(path: str) -> None:
         os.utime(path, (7, 7))
 
 
+def match(search: Callable[[str], Iterable[Path]]) -> object:
+    pattern = chance.choice(("*", "*/", "*/*", "a", "a/b", "*/c", "**", "**/b", "b/../*"))
+    return pattern, sorted(map(str, search(pattern)))
+
+
+def walk(path: str) -> object:
+    steps = Path(path).walk()
+    return sorted((str(folder), sorted(folders), sorted(files)) for folder, folders, files in steps)
+
+
+def inspect(path: str) -> object:
+    """`iterdir` fills in `info` from the entries of the folder, and other paths ask for it."""
+    paths = [Path(path), *(sorted(Path(path).iterdir()) if os.path.isdir(path) else ())]
+    infos = [(each.name, each.info) for each in paths]
+    return [(name, i.exists(), i.is_dir(), i.is_file(), i.is_symlink()) for name, i in infos]
+
+
+def copy_path(path: str) -> object:
+    target = any_path()
+    if Path(os.path.realpath(target)).is_relative_to(os.path.realpath(path)):
+        return "into itself"  # that would not end
+    # A broken link would stop the copy of a folder, at a point that depends on the listing's order.
+    follows = chance.random() < 0.5 and not os.path.isdir(path)
+    preserves = chance.random() < 0.5
+    return str(Path(path).copy(target, follow_symlinks=follows, preserve_metadata=preserves))
+
+
 def everything() -> object:
     found = {}
     for folder, folders, files in os.walk("."):
@@ -132,7 +159,16 @@ OPERATIONS: dict[str, Callable[[str], object]] = {
     "attributes": set_attributes,
     "chdir": from_inside,
     "dir_fd": by_descriptor,
+    "Path.iterdir": lambda path: sorted(map(str, Path(path).iterdir())),
+    "Path.glob": lambda path: match(Path(path).parent.glob),
+    "Path.rglob": lambda path: match(Path(path).parent.rglob),
 }
+if sys.version_info >= (3, 12):
+    OPERATIONS["Path.walk"] = walk
+if sys.version_info >= (3, 14):
+    OPERATIONS["Path.info"] = inspect
+    OPERATIONS["Path.copy"] = copy_path
+    OPERATIONS["Path.move"] = lambda path: str(Path(path).move(any_path()))
 
 confinement = Confinement(*json.loads(os.environ.get("CONFINEMENT", "[]")))
 # Without an overlay, Python's functions have to stand in for the kernel's.

@@ -63,6 +63,14 @@ def test_random_operations_observe_what_the_kernel_shows(
     assert (contents(job), {path: path.lstat().st_mtime_ns for path in job.rglob("*")}) == before
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("workload", ["script", "program"])
+def test_the_standard_library_keeps_no_original_function(workload: str, job: Path) -> None:
+    search = Path(__file__).with_name("missed_references.py")
+    command = [sys.executable, search, workload, job.with_name("layer")]
+    assert subprocess.check_output(command, text=True).splitlines() == []
+
+
 def test_no_large_file_is_copied(job: Path) -> None:
     make("train.log", "ck/model.pt", "ck/optimizer.pt")
     for name in ("train.log", "ck/model.pt", "ck/optimizer.pt"):
