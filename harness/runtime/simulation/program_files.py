@@ -64,6 +64,10 @@ _FIRST_WRITES = 8
 """Of the later writes to an open file, only the 16th, the 32nd and so on are points. A checkpoint
 has thousands, between which a crash leaves the same kind of damage.
 """
+_MAX_COPY_BYTES = 1 << 26
+"""Limits the memory that a copy takes. The kernel, too, may copy less than it was asked to."""
+_FICLONE = 0x40049409
+"""From linux/fs.h. `fcntl` has it only since Python 3.12."""
 _LOCK_POLL_S = 0.1
 _real_flock = fcntl.flock
 _active: "ProgramFiles | None" = None
@@ -238,11 +242,46 @@ class ProgramFiles:
         writer = self._writer_for(descriptor)
         return original(descriptor, data) if writer is None else writer(data)
 
-    def send_file(self, original: Any, /, out_fd: int, *arguments: Any, **keywords: Any) -> Any:
-        """Refuse to copy within the kernel, so that `shutil` makes ordinary writes instead."""
-        if self._path_of(out_fd) and sys._getframe(2).f_globals.get("__name__") == "shutil":
-            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-        return original(out_fd, *arguments, **keywords)
+    def send_file(
+        self, original: Any, /, out_fd: int, in_fd: int, offset: int | None, count: int
+    ) -> Any:
+        """Copy with an ordinary write, because no fault could strike within the kernel's copy."""
+        writer = self._writer_for(out_fd)
+        if writer is None:
+            return original(out_fd, in_fd, offset, count)
+        content = _read_for_copy(in_fd, count, offset)
+        return writer(content) if content else 0
+
+    def copy_range(
+        self,
+        original: Any,
+        /,
+        src: int,
+        dst: int,
+        count: int,
+        offset_src: int | None = None,
+        offset_dst: int | None = None,
+    ) -> Any:
+        """Do `os.copy_file_range` in the same way as `send_file`."""
+        writer = self._writer_for(dst)
+        if writer is None:
+            return original(src, dst, count, offset_src, offset_dst)
+        content = _read_for_copy(src, count, offset_src)
+        if not content:
+            return 0
+        if offset_dst is None:
+            return writer(content)
+        position = posix.lseek(dst, 0, os.SEEK_CUR)
+        posix.lseek(dst, offset_dst, os.SEEK_SET)
+        written = writer(content)
+        posix.lseek(dst, position, os.SEEK_SET)
+        return written
+
+    def control(self, original: Any, file: Any, request: int, /, *arguments: Any) -> Any:
+        """Refuse to clone a file, as many file systems do. The caller then has to copy it."""
+        if request == _FICLONE and self._path_of(file if isinstance(file, int) else file.fileno()):
+            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+        return original(file, request, *arguments)
 
     def lock(self, original: Any, file: Any, operation: int, /, *part: int) -> None:
         """Lock a file while other ranks go on. Only `flock` excludes ranks that share a process."""
@@ -332,6 +371,13 @@ class ProgramFiles:
         return self._layer.locate_for_writing(path)
 
 
+def _read_for_copy(descriptor: int, count: int, offset: int | None) -> bytes:
+    count = min(count, _MAX_COPY_BYTES)
+    if offset is None:
+        return posix.read(descriptor, count)
+    return posix.pread(descriptor, count, offset)
+
+
 def _flush(reference: "weakref.ref[Any]") -> None:
     file = reference()
     if file is not None and not file.closed:
@@ -378,10 +424,13 @@ def patch_files() -> Patches:
         **dict.fromkeys((fcntl.flock, fcntl.lockf), ProgramFiles.lock),
         os.write: ProgramFiles.write,
         os.sendfile: ProgramFiles.send_file,
+        fcntl.ioctl: ProgramFiles.control,
         os.system: ProgramFiles.run_shell,
         atexit.register: ProgramFiles.register_at_exit,
     }
     del methods[posix.chdir]  # ranks may not call it at all
+    if hasattr(os, "copy_file_range"):  # a Python that was built for an old C library lacks it
+        methods[os.copy_file_range] = ProgramFiles.copy_range
 
     def patch_library(name: str) -> None:
         functions = _LIBRARIES[name].items()
