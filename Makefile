@@ -12,7 +12,7 @@
 #   make test-scale    the slower tests that need nothing but this checkout
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P
 #   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root
-#   make test-install  the oldest allowed dependencies, and installing from a ZIP; needs the package index
+#   make test-install  the oldest allowed dependencies, other Pythons, and installing from a ZIP; needs the package index
 #                      With SCALE=ci, these four run only the tests that CI runs.
 #   make gates         emucoll check of emucoll itself, against its baseline and against the merge base (or BASE=REF)
 #   make lint          ruff (checks and format), mypy --strict, import-linter

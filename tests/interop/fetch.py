@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from emucoll.errors import UsageError
@@ -40,11 +40,12 @@ TORCH = "2.13.0"
 
 
 def fetch_torch() -> Path:
-    """A folder with this PyTorch and what it needs, to be put in PYTHONPATH; about 1 GB.
+    """A folder with this PyTorch and what it needs, to be put in PYTHONPATH; about 1 GB, or 4.5 GB
+    if the registry has only the CUDA build for this Python.
 
     Installed once, into the cache. Raises FetchError.
     """
-    folder = cache_folder() / "torch" / TORCH
+    folder = cache_folder() / "torch" / f"{TORCH}-{sys.implementation.cache_tag}"
 
     def install(target: Path) -> None:
         _run(sys.executable, *_INSTALL, f"torch=={TORCH}", "--target", target)
@@ -240,6 +241,35 @@ def fetch_extrap() -> Path:
             _run(python, *_INSTALL, *MODELLING)
             made.touch()
     return python
+
+
+def fetch_python(version: str, requirements: Sequence[str]) -> Path:
+    """The interpreter of a virtual environment with this Python (such as "3.14") and these
+    packages; about 600 MB. Made once, in the cache. Raises FetchError.
+    """
+    folder = cache_folder() / "python" / version
+    python, made = folder / "bin" / "python", folder / "made"
+    wanted = "\n".join(requirements)
+    with _lock(folder):
+        if not (python.exists() and made.is_file() and made.read_text() == wanted):
+            _run(_find_or_install_python(version), "-m", "venv", "--clear", folder)
+            _run(python, *_INSTALL, *requirements)
+            made.write_text(wanted)
+    return python
+
+
+def _find_or_install_python(version: str) -> str | Path:
+    name = f"python{version}"
+    # pyenv has commands for versions that it refuses to run, and Debian's Python may lack pip.
+    with contextlib.suppress(FetchError, OSError):
+        _run(name, "-c", "import ensurepip")
+        return name
+    if shutil.which("micromamba") is None:
+        raise FetchError(f"PATH has neither a {name} that can install packages, nor micromamba")
+    prefix = cache_folder() / "python" / f"conda-{version}"
+    options = ("--yes", "--quiet", "--override-channels", "--channel", "conda-forge")
+    _run("micromamba", "create", *options, "--prefix", prefix, f"python={version}")
+    return prefix / "bin" / name
 
 
 VIZTRACER = "1.1.1"

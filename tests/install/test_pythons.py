@@ -1,0 +1,57 @@
+"""The tests of the private layer of files under other Pythons. The layer replaces functions of the
+standard library, and each release uses them in other ways.
+"""
+
+import os
+import subprocess
+import sysconfig
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.installed import CHECKOUT
+from tests.interop.fetch import FetchError, fetch_python
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
+
+PYTHONS = ("3.11", "3.13", "3.14")
+"""The oldest, one whose `pathlib` differs from both others, and the newest."""
+LAYER_TESTS = (
+    "tests/unit/runtime/layer",
+    "tests/unit/programs/test_endings.py",
+    "tests/unit/programs/test_files.py",
+    "tests/interop/test_script_files.py",
+)
+PARTS = 8
+"""All these tests together would take longer than a single test may."""
+PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
+REQUIREMENTS = (*PROJECT["dependencies"], "hypothesis", "pytest", "pytest-timeout")
+"""emucoll itself comes from the checkout, so that all checkouts can share an environment."""
+
+
+@pytest.mark.parametrize("part", range(1, PARTS + 1))
+@pytest.mark.parametrize("version", PYTHONS)
+def test_the_layer_works_under(version: str, part: int, tmp_path: Path) -> None:
+    if version == sysconfig.get_python_version():
+        pytest.skip(f"the tests themselves run under Python {version}")
+    try:
+        python = fetch_python(version, REQUIREMENTS)
+    except FetchError as error:
+        pytest.skip(str(error))
+    environment = os.environ | {"PYTHONPATH": str(CHECKOUT)}
+    environment.pop("EMUCOLL_TEST_TORCH", None)  # that one is for this Python
+    options = ("-m", "", "-p", "no:cacheprovider", "--basetemp", tmp_path / "tests")
+    done = subprocess.run(
+        [python, "-m", "pytest", *options, "--part", f"{part}/{PARTS}", *LAYER_TESTS],
+        cwd=CHECKOUT,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+    assert done.returncode == 0, done.stdout
+    # A test is skipped if it cannot get PyTorch, for example. That must not look like a pass.
+    skipped = [line for line in done.stdout.splitlines() if line.startswith("SKIPPED")]
+    if skipped:
+        pytest.skip("\n".join(["no test has failed, but not all have run:", *skipped]))
