@@ -22,6 +22,7 @@ LAYER_TESTS = (
     "tests/unit/programs/test_endings.py",
     "tests/unit/programs/test_files.py",
     "tests/interop/test_script_files.py",
+    "tests/interop/test_script_native.py",
 )
 PARTS = 8
 """All these tests together would take longer than a single test may."""
