@@ -322,7 +322,7 @@ def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) ->
         emucoll ft fuzz --program mine:main -np 4 --invariant mine:one_leader
 
     With --script, it kills a trainer at each state of its files. Each restart must go on from a
-    complete checkpoint. Both searches discard what Python code changes in your files.
+    complete checkpoint. Both searches discard what your code changes in your files.
 
         emucoll ft fuzz --script train.py -np 16 -- --steps 3 --save-every 1
 
