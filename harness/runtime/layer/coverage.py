@@ -21,7 +21,7 @@ CONFINE_VARIABLE = "EMUCOLL_CONFINE"
 """With the value `off`, nothing is mounted."""
 _MAX_FOLDERS = 64
 """Each mount takes about a millisecond in every run."""
-_SYSTEM = re.compile(r"/$|/(proc|sys|run|etc|usr|s?bin|lib\w*|var/run)(/|$)|/dev(?!/shm/)(/|$)")
+_SYSTEM = re.compile(r"/$|/(proc|sys|run|etc|usr|s?bin|lib|lib64|var/run)(/|$)|/dev(?!/shm/)(/|$)")
 """A script names these folders to read them, or for their sockets, which an overlay would hide."""
 _NOT_SURVEYED = ("site-packages", "node_modules", "__pycache__", ".git")
 _NO_NAMESPACE = (
@@ -44,7 +44,7 @@ def choose_overlays(
     """
     bypasses = tuple(bypasses)
     named = [folder for folder in map(_nearest_folder, paths) if not _SYSTEM.match(folder)]
-    linked, foreign = _survey([os.getcwd(), *named], bypasses)
+    linked, foreign = _survey([os.getcwd(), *(f for f in named if not _is_scratch(f))], bypasses)
     wanted = [
         folder
         for folder in dict.fromkeys([os.getcwd(), *named, *linked])
@@ -95,9 +95,12 @@ def _nearest_folder(path: str) -> str:
 
 
 def _is_worth_a_warning(folder: str) -> bool:
-    """Scripts name the temporary folder for their scratch files."""
-    is_scratch = folder in ("/tmp", tempfile.gettempdir()) and folder != os.getcwd()
-    return os.access(folder, os.W_OK) and not is_scratch
+    return os.access(folder, os.W_OK) and not _is_scratch(folder)
+
+
+def _is_scratch(folder: str) -> bool:
+    """Scripts name the temporary folder for their scratch files, and the rest is not theirs."""
+    return folder in ("/tmp", tempfile.gettempdir()) and folder != os.getcwd()
 
 
 def _find_obstacles(layers: str) -> dict[str, str]:
@@ -121,6 +124,8 @@ def _candidates(wanted: list[str], obstacles: dict[str, str]) -> Iterator[str]:
     for folder in wanted:
         if not is_within_any(os.path.dirname(folder), wanted) or _obstacle(folder, obstacles):
             yield folder
+    # git acts on its whole checkout, from whichever of its folders it is started.
+    yield from (str(folder) for folder in Path.cwd().parents if os.path.exists(folder / ".git"))
     for folder in filter(_is_worth_a_warning, wanted):
         parent = os.path.dirname(folder)
         if _obstacle(folder, obstacles):

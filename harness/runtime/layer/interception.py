@@ -135,7 +135,8 @@ class Calls:
             follows = options.get("follow_symlinks", name not in _NOT_FOLLOWING)
             entry = self._layer.require(_path_of(path, options.pop("dir_fd", None)), follows)
             is_bytes = isinstance(os.fspath(path), bytes)
-            location = self._layer.reach(entry)
+            # An overlay would report the free space of the state folder.
+            location = entry.location if name == "statvfs" else self._layer.reach(entry)
             path = os.fsencode(location) if is_bytes else location
         return getattr(posix, name)(path, *rest, **options)
 
@@ -144,8 +145,15 @@ class Calls:
         if not isinstance(path, int) or _is_real_file(path):
             follows = options.get("follow_symlinks", name not in _NOT_FOLLOWING)
             path = self._layer.own_version(_path_of(path, options.pop("dir_fd", None)), follows)
-        if path is not None:
+        if path is None:
+            return
+        try:
             getattr(posix, name)(path, *rest, **options)
+        except OSError as failure:
+            # The user's other groups have no numbers in a user namespace.
+            is_unknown_group = name.endswith("chown") and failure.errno == errno.EINVAL
+            if not (is_unknown_group and self._layer.confinement.folders):
+                raise
 
     def access(self, path: Any, mode: int, **options: Any) -> bool:
         try:

@@ -200,6 +200,7 @@ def _serve() -> None:
     try:
         gain_right_to_mount()
         answer = mount_overlays([Overlay(*fields) for fields in overlays], bypasses)
+        Namespace.of("self").join("/")  # as the ranks will, which takes one more right
     except OSError as error:
         answer = error.errno
     os.write(1, json.dumps(answer).encode() + b"\n")

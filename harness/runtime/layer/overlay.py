@@ -244,7 +244,7 @@ def is_incidental(layer: Layer, path: str) -> bool:
 
 def settle(layer: Layer) -> None:
     """Leave a tree as the layer alone would have made it."""
-    with suppress(FileNotFoundError):  # the layer was removed, which its command reports
+    with suppress(OSError):  # the layer was removed, which its command reports
         noted = {record.path for record in layer.journal.records() if record.kind == "change"}
         for name in os.listdir(layer.tree):
             _settle_path(layer, f"/{name}", noted)
@@ -263,7 +263,8 @@ def _settle_path(layer: Layer, path: str, noted: set[str]) -> None:
         layer.erase(path)
     elif stat.S_ISDIR(status.st_mode):
         for name in os.listdir(location):
-            _settle_path(layer, f"{path}/{name}", noted)
+            with suppress(OSError):  # on a full disk, the other paths still have to be settled
+                _settle_path(layer, f"{path}/{name}", noted)
         if opacity == OPAQUE:
             layer.cover(location, layer.before.at(path))
         _remove_kernels_attributes(location)

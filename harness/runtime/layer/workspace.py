@@ -43,7 +43,7 @@ from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.coverage import choose_overlays
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.mounts import is_within_any
-from emucoll.harness.runtime.layer.names import has_checkpoint_name, without_numbers
+from emucoll.harness.runtime.layer.names import has_checkpoint_name, has_log_name, without_numbers
 from emucoll.harness.runtime.layer.outputs import (
     Change,
     Sorter,
@@ -152,7 +152,8 @@ class Workspace:
         new = (checkpoints | others) - self._changed_for_real
         self._changed_for_real |= new
         may_be_lost = (path for path in new if not is_within_any(path, expected))
-        rescued = self._rescue(self._folder) if any(map(real.is_data, may_be_lost)) else ""
+        needs_rescue = lost_originals(self._folder) or not all(map(has_log_name, may_be_lost))
+        rescued = self._rescue(self._folder) if needs_rescue else ""
         cause = "Native code that was not confined, or another program, has done this."
         if names := name_some(sorted(map(shorten, checkpoints & new))):
             self._warn(

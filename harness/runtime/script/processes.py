@@ -118,6 +118,8 @@ class _Interpreter:
     ) -> None:
         self._errors = create_memory_file("errors")
         variables = {"OMP_NUM_THREADS": "1", **os.environ, **_VARIABLES}
+        if namespace is not None:  # git would stop at the top of an overlay
+            variables.setdefault("GIT_DISCOVERY_ACROSS_FILESYSTEM", "1")
         if hash_seed is not None:
             variables["PYTHONHASHSEED"] = str(hash_seed)
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)

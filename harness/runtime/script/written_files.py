@@ -120,7 +120,9 @@ class WrittenFiles:
     def _locate(self, folder: str, name: str) -> str:
         """Return where a file is in the script's layer, or "" if it does not exist."""
         with suppress(OSError):
-            return self._layer.now.find(os.path.join(folder, name)).location
+            entry = self._layer.now.find(os.path.join(folder, name))
+            self._layer.exposed.note_reopening(entry)
+            return entry.location
         return ""
 
     def _with_fingerprints(self, folder: str, family: Family) -> Family:

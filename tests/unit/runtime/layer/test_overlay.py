@@ -140,6 +140,15 @@ def test_git_and_imports_are_no_changes_of_the_script(monkeypatch: pytest.Monkey
 
 
 @with_overlays
+def test_git_finds_its_checkout_from_a_subfolder_and_harms_none_of_it() -> None:
+    make("untracked", "training/notes")
+    subprocess.run(["git", "init", "-q"], check=True)
+    os.chdir("training")
+    run(shell("git clean -fq :/ && test ! -e ../untracked"))
+    assert Path("../untracked").exists()
+
+
+@with_overlays
 def test_direct_folders_stay_real(monkeypatch: pytest.MonkeyPatch) -> None:
     make("shared/value")
     monkeypatch.setenv("EMUCOLL_DIRECT", "shared:new/cache")
@@ -175,6 +184,7 @@ def test_python_can_change_the_files_of_another_owner_which_a_group_shares() -> 
     subprocess.run("chown -R 4321:4321 team && chmod -R a+rwX team", shell=True, check=True)
     code = """
         write("team/train.log", "+", "a"); write("team/ck/latest")
+        os.chown("team/ck/latest", -1, 4321)
         os.rename("team/ck/5.pt", "team/ck/old.pt")
         command = b"cd team/ck && cat latest old.pt > new && rm old.pt && cat new"
         assert subprocess.check_output(["sh"], input=command) == b"emulatedreal"
@@ -243,6 +253,13 @@ def test_the_backup_survives_if_unconfined_code_overwrites_the_real_file(
     assert str(place) in said and Path("out/backup").read_text() == "real"
     assert files.changes and files.changes.changed_for_real == ["out/last"]
     assert "as they were" not in said + " ".join(describe_file_changes(files.changes))
+
+
+@without_overlays
+def test_a_renamed_log_is_rescued_too() -> None:
+    make("train.log")
+    run("os.rename('train.log', 'old.log')\n" + shell("printf emulated > train.log"))
+    assert contents() == {"train.log": b"emulated", "old.log": b"real"}
 
 
 @without_overlays
