@@ -256,9 +256,8 @@ def describe_file_changes(changes: FileChanges, is_kept: bool = True) -> list[st
     texts = [f"The script {verb} {name_some(paths)}." for verb, paths in actions.items() if paths]
     if changes.not_applied:
         paths = name_some(changes.not_applied)
-        what = (
-            f"kept its changes to {paths} apart" if is_kept else f"discarded its changes to {paths}"
-        )
+        subject = f"the script's changes to {paths}"
+        what = f"kept {subject} apart" if is_kept else f"discarded {subject}"
         if not changes.changed_for_real:
             what += ", so a real job finds these paths as they were"
         texts.append(f"emucoll {what}.")

@@ -73,7 +73,7 @@ class Job:
 
     def __init__(self, folder: Path, how: str) -> None:
         require_overlays(folder)
-        self.scripts, self._prefix = Scripts(folder), PREFIXES[how]
+        self.scripts, self.prefix = Scripts(folder), PREFIXES[how]
         self.folder = self.scripts.folder
         try:
             libraries = torch_environment(fetch_file_libraries())
@@ -86,7 +86,7 @@ class Job:
             (self.folder / name).write_bytes(content)
 
     def command(self, command: str, *arguments: Any) -> Ended:
-        popen = {"cwd": self.folder, "env": self._environment, "prefix": self._prefix}
+        popen = {"cwd": self.folder, "env": self._environment, "prefix": self.prefix}
         return self.scripts.commands(*command.split(), "--json", *arguments, **popen)
 
     def run(self, body: str) -> Ended:
@@ -172,6 +172,43 @@ def test_a_limit_of_the_overlay_is_not_the_scripts_failure(
     os.chown(foreign, 4321, 4321)
     ended = job.run(f"assert os.system({command!r}) == 0")
     assert (ended.exit_code, foreign.read_text()) == (exit_code, "real")
+
+
+@full
+def test_native_code_that_misses_the_file_of_an_absent_rank_is_not_blamed(tmp_path: Path) -> None:
+    body = """
+        import pyarrow.parquet
+        pyarrow.parquet.write_table(pyarrow.table({"rank": [0]}), "out/part-0.parquet")
+        pyarrow.parquet.read_table("out/part-1.parquet")
+    """
+    ended = Job(tmp_path, "as it is").run(body)
+    assert ended.exit_code == 4 and "absent ranks" in ended.error["cause"]
+
+
+@full
+def test_a_full_disk_is_not_the_scripts_failure(tmp_path: Path) -> None:
+    (tmp_path / "state").mkdir()
+    mount = 'mount -t tmpfs -o size=4m none ../state && exec "$@"'
+    job = Job(tmp_path, "as it is")
+    job.prefix = "unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"
+    ended = job.run('assert os.system("head -c 9M /dev/zero > big 2> /dev/null") == 0')
+    assert ended.exit_code in (2, 4) and "EMUCOLL_STATE" in str(ended.error)
+
+
+@full
+def test_a_limit_of_the_overlay_is_no_violation_of_a_program(tmp_path: Path) -> None:
+    job = Job(tmp_path, "as it is")
+    program = """
+        import os
+
+        def main(store, rank, world_size):
+            if store.add(f"starts/{rank}", 1) > 1 and rank == 0:
+                assert os.system("perl -e 'rename q(ckpt), q(old) or die $!'") == 0
+            store.set(f"done/{rank}", "1")
+    """
+    job.scripts.write(program, "saving.py", preamble="")
+    ended = job.command("ft fuzz", "-np", 2, "--program", "saving:main", "--seeds", 0)
+    assert ended.exit_code == 4 and "overlay" in ended.warnings["undecided-schedules"]
 
 
 MAPPING_PROGRAM = """

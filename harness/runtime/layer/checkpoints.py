@@ -123,6 +123,19 @@ class RealFiles:
         others = (other for other in self.paths_in(os.path.dirname(path)) if other != path)
         return any(without_numbers(other) == pattern and self.has_data(other) for other in others)
 
+    def accompanies_data(self, path: str) -> bool:
+        """Return whether a file would change what the user's data means. SQLite replays
+        `study.db-wal` into `study.db`, and RocksDB its numbered logs.
+        """
+        folder, name = os.path.split(path)
+        if name.removesuffix(".log").isdigit() and name.endswith(".log"):
+            owners = [f"{folder}/CURRENT"]
+        elif has_log_name(path):
+            owners = []
+        else:
+            owners = [f"{folder}/{name[:end]}" for end in range(1, len(name)) if name[end] in "-."]
+        return any(os.path.isfile(owner) and self.is_data(owner) for owner in owners)
+
     def checkpoints_below(self, folder: str) -> Iterator[str]:
         """Yield the files of checkpoints at any depth."""
         return filter(self.is_checkpoint, search([folder]))
@@ -166,6 +179,8 @@ class FileWatch:
             is_side_file = folder in self._folders and not real.is_general(folder)
             if is_side_file or has_checkpoint_name(file) or file.endswith(DATABASE_SUFFIXES):
                 self.stamps[file] = stamp_of(file)
+            if file.endswith(DATABASE_SUFFIXES):
+                self.stamps[f"{file}-wal"] = stamp_of(f"{file}-wal")
 
     def changed_checkpoints(self, real: RealFiles) -> list[str]:
         """Return their files that have changed or gone, and the checkpoints that were added."""

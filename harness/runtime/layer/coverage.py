@@ -29,6 +29,10 @@ _NO_NAMESPACE = (
     "give root in a container the capability SYS_ADMIN"
 )
 _OLD_KERNEL = "this kernel lacks what that needs ({}). To confine it, use Linux 5.12 or newer"
+_BAD_STATE = (
+    "the state directory cannot hold an overlay ({}). To confine it, set "
+    f"{STATE_VARIABLE} to a folder on a local file system such as ext4 or XFS"
+)
 _REFUSED = (
     "the kernel refuses an overlay there ({}). To confine it, keep that folder and "
     f"{STATE_VARIABLE} on local file systems"
@@ -62,7 +66,7 @@ def choose_overlays(
         return plan, None
     reason = reasons.get("") or _obstacle(exposed[0], obstacles) or reasons.get(exposed[0])
     reason = reason or f"emucoll covers at most {_MAX_FOLDERS} folders. To confine it, name fewer"
-    place = f" in {name_some(exposed)}" if mounted else ""
+    place = "" if "" in reasons else f" in {name_some(exposed)}"
     return plan, f"Native code is not confined{place} and can change your files, because {reason}."
 
 
@@ -75,7 +79,7 @@ def _try(trial: Layer, plan: OverlayPlan, obstacle: str | None) -> tuple[list[st
     try:
         os.setxattr(trial.folder, "user.emucoll", b"")  # an overlay needs such attributes
     except OSError as error:
-        return [], {"": _REFUSED.format(error.strerror)}
+        return [], {"": _BAD_STATE.format(error.strerror)}
     try:
         errors = try_overlays(trial, plan)
     except OSError as error:
@@ -109,9 +113,14 @@ def _find_obstacles(layers: str) -> dict[str, str]:
     for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
         unescaped = re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), line.split()[4])
         point = os.fsdecode(unescaped)
-        obstacles[point] = f"{point} is mounted within it. To confine it, use another folder"
+        obstacles[point] = (
+            f"{point} is mounted within that folder. To confine it, use another folder"
+        )
     advice = f"To confine it, set {STATE_VARIABLE} to a folder elsewhere"
-    return {f"{layers}/running": f"it holds emucoll's state directory. {advice}", **obstacles}
+    return {
+        f"{layers}/running": f"that folder holds emucoll's state directory. {advice}",
+        **obstacles,
+    }
 
 
 def _obstacle(folder: str, obstacles: dict[str, str]) -> str | None:
@@ -124,8 +133,7 @@ def _candidates(wanted: list[str], obstacles: dict[str, str]) -> Iterator[str]:
     for folder in wanted:
         if not is_within_any(os.path.dirname(folder), wanted) or _obstacle(folder, obstacles):
             yield folder
-    # git acts on its whole checkout, from whichever of its folders it is started.
-    yield from (str(folder) for folder in Path.cwd().parents if os.path.exists(folder / ".git"))
+    yield from _folders_of_git()
     for folder in filter(_is_worth_a_warning, wanted):
         parent = os.path.dirname(folder)
         if _obstacle(folder, obstacles):
@@ -136,6 +144,18 @@ def _candidates(wanted: list[str], obstacles: dict[str, str]) -> Iterator[str]:
             # The top of a mount can be neither renamed nor removed, as checkpoints often are.
             yield parent if os.access(parent, os.W_OK) else folder
         yield folder
+
+
+def _folders_of_git() -> Iterator[str]:
+    """git acts on its whole checkout and on the repository, which a linked checkout only names."""
+    for top in (Path.cwd(), *Path.cwd().parents):
+        if os.path.exists(top / ".git"):
+            yield str(top)
+            with suppress(OSError, ValueError):  # it is a folder
+                named = top / (top / ".git").read_text().removeprefix("gitdir:").strip()
+                repository = named.parent.parent if named.parent.name == "worktrees" else named
+                yield str(repository.resolve(strict=True))
+            return
 
 
 def _entries(folder: str) -> list[os.DirEntry[str]]:

@@ -9,11 +9,21 @@ import posix
 import stat
 from contextlib import suppress
 
+from emucoll.harness.runtime.layer.checkpoints import stamp_of
 from emucoll.harness.runtime.layer.copying import copy_whole, make_folders
 from emucoll.harness.runtime.layer.journal import Journal, Record
 from emucoll.harness.runtime.layer.names import has_log_name
 from emucoll.harness.runtime.layer.opens import triggered_watches, watch_opens
-from emucoll.harness.runtime.layer.view import Entry, View, visible_path
+from emucoll.harness.runtime.layer.view import REAL, Entry, View, visible_path
+
+
+def state_of(path: str) -> tuple[int, int]:
+    """Return the size and the time of a real file, or the number of a real folder's entries."""
+    with suppress(OSError):
+        entry = (real := View((REAL,))).at(path)
+        if entry.is_folder:
+            return len(real.names(entry)), 0
+    return stamp_of(path) or (0, 0)
 
 
 class ExposedFiles:
@@ -38,6 +48,13 @@ class ExposedFiles:
             make_folders(os.path.dirname(copy))
             copy_whole(location, scratch)
             posix.rename(scratch, copy)
+
+    def note_use(self, entry: Entry) -> None:
+        """Remember the state of a path that the script lists, or gives to another program. That may
+        move a file from there into an overlay, where it would be discarded.
+        """
+        if entry.is_real and self._is_exposed(entry.path) and not self._view.is_direct(entry.path):
+            self._journal.note(Record("exposed", entry.path, 0, *state_of(entry.path)))
 
     def note_outdated(self, entry: Entry) -> None:
         """Note a file that is being changed in the layer. People open a log to follow their job."""

@@ -264,6 +264,7 @@ class Calls:
                 entry = self._layer.view.find(os.path.join(folder, text))
                 if self._layer.view.is_mounted(entry.path):
                     return word
+                self._layer.exposed.note_use(entry)
                 if not entry.location and "/" in text:
                     return self._location_for_new(entry) or word
                 return entry.location if entry.location and not entry.is_real else word

@@ -5,7 +5,9 @@ from contextlib import suppress
 from io import FileIO
 from typing import Literal, NamedTuple
 
-Kind = Literal["change", "append", "stand-in", "read", "miss", "list", "outdated", "reopen"]
+Kind = Literal[
+    "change", "append", "stand-in", "read", "miss", "list", "outdated", "reopen", "exposed"
+]
 
 
 class Record(NamedTuple):
@@ -16,7 +18,7 @@ class Record(NamedTuple):
     clock: int = 0
     size: int = 0
     """That of the file before it was appended to, or when it was read. For an outdated real file,
-    it is the number of its watch.
+    it is the number of its watch, and for an exposed folder that of its entries.
     """
     mtime_ns: int = 0
     """That of a file when it was read."""

@@ -196,6 +196,8 @@ class Layer:
         self._looks.add(key)
         with suppress(OSError):
             entry = self.view.find(path)
+            if kind == "list":
+                self.exposed.note_use(entry)
             is_own = self.tree in entry.trees
             if is_own and kind == "list":  # a script makes its folder before it searches in it
                 is_own = bool(posix.listdir(self.tree + entry.path))

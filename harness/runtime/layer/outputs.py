@@ -153,7 +153,7 @@ class Sorter:
         stamps = set(filter(None, map(stamp_of, real)))
         for change in changes if stamps else ():
             files = self._layer.now.files(change.after)
-            if any(stamp_of(file.location) in stamps for file in files):
+            if change.appended_at is None and any(stamp_of(f.location) in stamps for f in files):
                 yield change
 
     def _cannot_be_applied(self, change: Change) -> bool:
@@ -184,7 +184,7 @@ class Sorter:
             is_state = has_checkpoint_name(file.path) or file.path in self._read
             if is_state and real.is_data(file.path):
                 return True
-        if real.has_other_version(path):
+        if real.has_other_version(path) or real.accompanies_data(path):
             return True
         files = self._files(change)
         if files and all(map(self._is_log, files)) and not has_checkpoint_name(path):

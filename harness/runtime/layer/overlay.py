@@ -7,7 +7,6 @@ layer's own, so that no later step has to know who has made a change.
 import errno
 import json
 import os
-import re
 import shutil
 import stat
 import subprocess
@@ -15,6 +14,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import takewhile
 from typing import NamedTuple
 
 from emucoll.harness.runtime.layer import mounts
@@ -22,7 +22,7 @@ from emucoll.harness.runtime.layer.copying import make_folders, remove_tree
 from emucoll.harness.runtime.layer.journal import Record
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, Namespace, Overlay
-from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX
+from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX, has_log_name
 from emucoll.harness.runtime.layer.opens import READ, triggered_watches, watch_opens, watching_opens
 from emucoll.harness.runtime.layer.outputs import find_changes, has_grown
 from emucoll.harness.runtime.layer.view import (
@@ -51,13 +51,6 @@ class OverlayPlan(NamedTuple):
     bypasses: tuple[str, ...] = ()
     originals: str | None = None
     """See `Confinement`."""
-
-
-OVERLAY_LIMITS = re.compile(
-    "Value too large for defined data type|Invalid cross-device link|Device or resource busy"
-    "|Read-only file system|No space left on device|Disk quota exceeded"
-)
-"""The errors that native code may get from an overlay where a real folder would give none."""
 
 
 def try_overlays(layer: Layer, plan: OverlayPlan) -> dict[str, int]:
@@ -288,11 +281,20 @@ def _remove_kernels_attributes(location: str) -> None:
 
 
 def _note_native_append(layer: Layer, path: str) -> None:
-    before = layer.before.at(path)
+    before, began_at = layer.before.at(path), os.path.getmtime(layer.tree)
     with suppress(OSError):  # it is new, or unreadable
         size = os.path.getsize(before.location)
+        if has_log_name(path) and os.path.getmtime(before.location) > began_at:
+            size = _length_of_common_lines(before.location, layer.tree + path)
         if has_grown(before, layer.now.at(path), size):
             layer.journal.note(Record("append", path, size=size))
+
+
+def _length_of_common_lines(first: str, second: str) -> int:
+    """A real job has added to its log, so its size no longer says how much the overlay copied."""
+    with open(first, "rb") as one, open(second, "rb") as other:
+        common = takewhile(lambda lines: lines[0] == lines[1], zip(one, other, strict=False))
+        return sum(len(line) for line, _ in common)
 
 
 def _release(location: str, path: str) -> None:

@@ -24,6 +24,7 @@ _MAX_SETTINGS_BYTES = 1 << 16
 """A larger file is data, such as a tokenizer's vocabulary."""
 _PATH_IN_TEXT = re.compile(r"(?<![\w.:/~-])(?:/|~/|\.\./)[^\s'\"`,;:|&<>(){}\[\]]*")
 """Matches a path that may lead out of the working folder."""
+_FOLDER_NAME = re.compile(r"\w[\w./-]{0,200}")
 _SYSTEM = re.compile(r"/(proc|sys)(/|$)|/dev/(?!shm(/|$))")
 
 
@@ -88,8 +89,12 @@ def mentioned_paths(source: ast.Module | None, arguments: Iterable[str]) -> list
             is_settings = word.endswith(_SETTINGS_SUFFIXES) and os.path.isfile(word)
             if is_settings and os.path.getsize(word) <= _MAX_SETTINGS_BYTES:
                 texts.append(Path(word).read_text(errors="replace").replace("\0", ""))
-    paths = []
+    paths: list[str] = []
+    # A script may join a name to the home folder, or to a folder above its own.
+    bases = [os.path.expanduser("~"), *map(str, Path.cwd().parents[:-1][:2])]
     for text in texts:
+        if _FOLDER_NAME.fullmatch(text):
+            paths += filter(os.path.isdir, (f"{base}/{text}" for base in bases))
         expanded = os.path.expandvars(text)
         paths += _PATH_IN_TEXT.findall(expanded)
         if expanded.startswith(("/", "~", "..")):  # it may have blanks

@@ -7,11 +7,14 @@ import glob
 import os
 import shutil
 import tempfile
+from collections.abc import Iterator
 from contextlib import suppress
 
 from emucoll.harness.runtime.layer.checkpoints import stamp_of
+from emucoll.harness.runtime.layer.exposed import state_of
+from emucoll.harness.runtime.layer.journal import Record
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.view import TREE_NAME, moved_from, visible_path
+from emucoll.harness.runtime.layer.view import REMOVED, TREE_NAME, moved_from, visible_path
 
 ORIGINALS = "originals"
 """The folder of a command in which its layers keep the real files that they have renamed."""
@@ -34,16 +37,31 @@ def lost_originals(folder: str) -> list[str]:
     return [path for path, copy in copies.items() if stamp_of(path) != stamp_of(copy)]
 
 
+def harmed_paths(folder: str) -> list[str]:
+    """Return the real files that a command's layers have renamed or given to other programs, and
+    that have changed since. A folder counts if it has lost entries.
+    """
+    harmed = lost_originals(folder)
+    for record in _records_in(folder):
+        if record.kind == "exposed" and record.path not in ("/tmp", tempfile.gettempdir()):
+            size, mtime_ns = state_of(record.path)
+            if size < record.size or mtime_ns != record.mtime_ns:
+                harmed.append(record.path)
+    return harmed
+
+
 def may_have_lost_files(folder: str) -> bool:
-    """Return whether a file has changed that a killed command had renamed or read."""
+    """Return whether a file has changed that a killed command had used."""
     is_unconfined = os.path.isdir(f"{folder}/{ORIGINALS}")
-    for layer in _layers_in(folder) if is_unconfined else ():
-        with suppress(OSError):
-            for record in layer.journal.records():
-                was_read = record.kind == "read" and record.mtime_ns
-                if was_read and stamp_of(record.path) != (record.size, record.mtime_ns):
-                    return True
-    return bool(lost_originals(folder))
+    reads = (record for record in _records_in(folder) if record.kind == "read" and record.mtime_ns)
+    has_changed = any(stamp_of(read.path) != (read.size, read.mtime_ns) for read in reads)
+    return (is_unconfined and has_changed) or bool(harmed_paths(folder))
+
+
+def _records_in(folder: str) -> Iterator[Record]:
+    for layer in _layers_in(folder):
+        with suppress(OSError):  # a search keeps a state of the files without a journal
+            yield from layer.journal.records()
 
 
 def rescue(folder: str, root: str) -> tuple[dict[str, str], str | None]:
@@ -58,13 +76,16 @@ def rescue(folder: str, root: str) -> tuple[dict[str, str], str | None]:
         for location in _files_in(layer.tree):
             path = visible_path(location)
             if not os.path.islink(location):
-                if os.path.isfile(location):
+                if os.path.isfile(location):  # and no marker of the kernel's
                     files.setdefault(path, location)
             elif (old := moved_from(os.readlink(location))) in lost and not os.path.lexists(path):
                 with suppress(OSError):
                     os.makedirs(os.path.dirname(path), exist_ok=True)
                     shutil.move(f"{folder}/{ORIGINALS}{old}", path)
                     restored[old] = path
+                    os.unlink(location)  # the rename is now real, and no change of the layer's
+                    if os.readlink(layer.tree + old) == REMOVED:
+                        os.unlink(layer.tree + old)
     originals = {f"{path}.before": f"{folder}/{ORIGINALS}{path}" for path in lost_originals(folder)}
     if not (files or originals):
         return restored, None

@@ -59,6 +59,7 @@ from emucoll.harness.runtime.layer.overlay import OverlayPlan
 from emucoll.harness.runtime.layer.places import direct_folders
 from emucoll.harness.runtime.layer.rescue import (
     ORIGINALS,
+    harmed_paths,
     lost_originals,
     may_have_lost_files,
     rescue,
@@ -144,10 +145,12 @@ class Workspace:
             for read in layer.journal.records():
                 if read.kind == "read" and read.mtime_ns and real.is_data(read.path):
                     watch.stamps.setdefault(read.path, (read.size, read.mtime_ns))
-        checkpoints = {*watch.changed_checkpoints(real), *lost_originals(self._folder)}
+        checkpoints = set(watch.changed_checkpoints(real))
+        checkpoints.update(filter(real.is_data, lost_originals(self._folder)))
         # Beneath an overlay, only other programs change a file, such as the user's editor.
         expected = (*self.overlays.folders, *self.overlays.bypasses, _real_state_folder())
-        others = set(watch.changed_files()) - checkpoints
+        others = {*watch.changed_files(), *harmed_paths(self._folder)} - checkpoints
+        others -= set(map(os.path.dirname, checkpoints | others))  # its files say more
         others = {path for path in others if not is_within_any(path, expected)}
         new = (checkpoints | others) - self._changed_for_real
         self._changed_for_real |= new
@@ -174,7 +177,9 @@ class Workspace:
         )
         if rescued is not None:
             self._has_rescued = True
-            text += f" The script's own files, with any backup that it made, are below {rescued}."
+            text += (
+                f" What the script has copied or moved, with its other files, is below {rescued}."
+            )
         return text
 
     def new_layer(self, direct: re.Pattern[str] | None = None) -> Layer:

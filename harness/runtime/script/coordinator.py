@@ -9,7 +9,7 @@ from functools import partial
 from multiprocessing.connection import wait
 
 from emucoll.harness.report.progress import DRAW_INTERVAL_S, Progress
-from emucoll.harness.runtime.layer.overlay import OVERLAY_LIMITS
+from emucoll.harness.runtime.layer.limits import find_overlay_limit
 from emucoll.harness.runtime.script import failure
 from emucoll.harness.runtime.script.agreement import require_same_splits
 from emucoll.harness.runtime.script.collectives import Collectives
@@ -110,8 +110,8 @@ class Coordinator:
             text = (
                 line.rstrip(b"\r").rpartition(b"\r")[2][:_MAX_LINE_BYTES].decode(errors="replace")
             )
-            if self._server.job.layer.confinement.folders and OVERLAY_LIMITS.search(text):
-                self._recording.overlay_error = text.strip()
+            if limit := find_overlay_limit(text):
+                self._recording.overlay_limit = limit
             if count <= _MAX_PRINTED_LINES:
                 self._progress.show_output(f"[rank {rank}] {text}")
             elif count == _MAX_PRINTED_LINES + 1:

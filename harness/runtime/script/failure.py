@@ -40,6 +40,7 @@ class ScriptStopped(Exception):
         """
         super().__init__(error.what)
         self._error, self._exit_code, self._ranks, self._doubt = error, exit_code, [*ranks], doubt
+        self._advice: str | None = None
 
     def _read_trust(self, recording: Recording) -> Trust:
         return max((recording.ranks[rank].read_trust for rank in self._ranks), default=Trust.EXACT)
@@ -55,14 +56,16 @@ class ScriptStopped(Exception):
             place = f", such as that at {name_caller(inexact[-1].stack)}" if inexact else ""
             doubt = f"The script had read a {kind} answer{place}, which may be wrong."
         what = f"emucoll cannot tell whether the script is at fault. {self._error.what}"
-        advice = _advise_settling_run(recording, inexact)
+        advice = self._advice or _advise_settling_run(recording, inexact)
         error = replace(self._error, code=ErrorCode.UNDECIDED, what=what, cause=doubt, next=advice)
         return error, UNDECIDED
 
-    def add_doubt(self, doubt: str, is_best: bool = False) -> None:
-        """Note a way in which the emulation may have caused the failure."""
-        if is_best or self._doubt is None:
-            self._doubt = doubt
+    def add_doubt(self, doubt: str, advice: str | None = None) -> None:
+        """Note a way in which the emulation may have caused the failure. One with its own `advice`
+        takes the place of others.
+        """
+        if advice is not None or self._doubt is None:
+            self._doubt, self._advice = doubt, advice
 
     def error_if_answers_hold(self) -> RunError | None:
         """Return the script's error, unless something but an inexact answer may be its cause."""
@@ -187,16 +190,6 @@ class RankFailed(ScriptStopped):
         return replace(error, next=advice), exit_code
 
 
-def describe_overlay_error(text: str) -> str:
-    """Return why native code that has failed with this message may be correct."""
-    return (
-        f'The error "{text}" may come from the overlay that guards your files. There, native code '
-        "cannot change a file of another owner or group, or rename an earlier folder, and needs "
-        f"room in {state_folder()}. To let it change a folder directly, name that in "
-        f"{DIRECT_VARIABLE}."
-    )
-
-
 class OutdatedFilesOpened(ScriptStopped):
     """Unconfined native code has used real files in place of the script's versions."""
 
@@ -205,13 +198,16 @@ class OutdatedFilesOpened(ScriptStopped):
             f"Native code or another program has opened the real {name_some(paths)}, which the "
             "script had changed only in emucoll's private layer."
         )
+        self.advice = (
+            "Let emucoll confine native code there. If no warning says how, name that folder in an "
+            f"argument. To let the script change it directly, name it in {DIRECT_VARIABLE}."
+        )
         error = RunError(
             code=ErrorCode.UNDECIDED,
             what="emucoll cannot tell whether the script works, because it may have used outdated "
             "files.",
             cause=self.cause,
-            next="Run it where native code is confined. To let the script change a folder "
-            f"directly, name that in {DIRECT_VARIABLE}.",
+            next=self.advice,
         )
         super().__init__(error, UNDECIDED)
 

@@ -471,6 +471,8 @@ class Failed:
     misses_hosts_file: bool = False
     """True if a file or shared memory is missing, which another rank of the host may create."""
     overflow: Stack | None = None
+    overlay_limit: str | None = None
+    """A sentence about an error that an overlay may have caused."""
 
 
 class Fork(NamedTuple):

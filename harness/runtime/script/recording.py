@@ -118,8 +118,8 @@ class Recording:
     """A sentence for each condition that an absent rank may take the other way."""
     attempts: int = 1
     """How often the script was started, including this time."""
-    overlay_error: str | None = None
-    """A line of a rank's output with an error that an overlay may have caused."""
+    overlay_limit: str | None = None
+    """A sentence about an error in a rank's output that an overlay may have caused."""
 
     @property
     def has_absent_ranks(self) -> bool:

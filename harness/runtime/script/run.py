@@ -21,6 +21,7 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, find_full_disk
 from emucoll.harness.runtime.layer.mounts import Namespace
 from emucoll.harness.runtime.layer.opens import watching_opens
 from emucoll.harness.runtime.layer.overlay import (
@@ -48,7 +49,6 @@ from emucoll.harness.runtime.script.failure import (
     OutdatedFilesOpened,
     RankFailed,
     ScriptStopped,
-    describe_overlay_error,
 )
 from emucoll.harness.runtime.script.fit.population import JobShape
 from emucoll.harness.runtime.script.messages import Job, LayerSpec
@@ -241,12 +241,14 @@ def _attempt(
         stopped = reason
     finally:
         files.finish()
-    if stopped is not None and recording.overlay_error is not None:
-        stopped.add_doubt(describe_overlay_error(recording.overlay_error), is_best=True)
+    if stopped is not None and namespace is not None:
+        own = stopped.failed.overlay_limit if isinstance(stopped, RankFailed) else None
+        if limit := own or recording.overlay_limit or find_full_disk(layer.folder):
+            stopped.add_doubt(limit, OVERLAY_ADVICE)
     if paths := layer.exposed.opened_while_outdated():
         outdated = OutdatedFilesOpened([*map(shorten, paths)])
         stopped = stopped or outdated
-        stopped.add_doubt(outdated.cause, is_best=True)
+        stopped.add_doubt(outdated.cause, outdated.advice)
     return Outcome(recording, stopped)
 
 

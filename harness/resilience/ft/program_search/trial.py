@@ -27,13 +27,15 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
-from emucoll.errors import Deadlock, HarnessError
+from emucoll.errors import Deadlock, ErrorCode, HarnessError
+from emucoll.harness.exit_codes import UNDECIDED
 from emucoll.harness.resilience.ft.program_search.gaps import blocks_to_mark
 from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.block_marks import mark_blocks_at_import
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.layer.copying import remove_tree
+from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, find_full_disk, find_overlay_limit
 from emucoll.harness.runtime.layer.mounts import can_gain_right_to_mount
 from emucoll.harness.runtime.layer.overlay import OverlayPlan
 from emucoll.harness.runtime.simulation.call_history import Call
@@ -57,6 +59,7 @@ from emucoll.source_files import is_own_file, loaded_files
 _PR_SET_PDEATHSIG = 1
 _LATER_POINTS = 16
 """How many of the calls after its last fault a trial offers for a further fault."""
+_MAX_PRINTED_BYTES = 1 << 20
 _prctl = ctypes.CDLL(None).prctl
 
 
@@ -124,6 +127,7 @@ def run_trial(trial: Trial) -> Outcome | None:
     resolved, setting = _prepare(without_faults, trial.folder, trial.overlays)
     reading, writing = os.pipe()
     folder = tempfile.mkdtemp(dir=trial.folder)
+    printed_before = os.fstat(2).st_size  # a pool's process has a file as its stderr
     if (pid := os.fork()) == 0:
         os.close(reading)
         _TrialRun(replace(resolved, spec=trial.spec), setting, writing).run_and_exit(trial, folder)
@@ -144,9 +148,22 @@ def run_trial(trial: Trial) -> Outcome | None:
             f"the process that simulated {trial.spec.program} with {faults} {ending}"
         )
     outcome = msgspec.json.decode(reply, type=Outcome)
+    if outcome.error is not None and trial.overlays.folders:
+        _consider_overlay(outcome, os.pread(2, _MAX_PRINTED_BYTES, printed_before), trial.folder)
     if trial.preloads and (missing := set(outcome.imported) - _preloaded):
         _preload(str(trial.spec.program), [name for name in outcome.imported if name in missing])
     return outcome
+
+
+def _consider_overlay(outcome: Outcome, printed: bytes, folder: str) -> None:
+    """Leave a failure undecided if it may come from a limit of the overlay."""
+    assert outcome.error is not None
+    text = f"{outcome.error.what} {printed.decode(errors='replace')}"
+    if limit := find_overlay_limit(text) or find_full_disk(folder):
+        outcome.exit_code = UNDECIDED
+        outcome.error = msgspec.structs.replace(
+            outcome.error, code=ErrorCode.UNDECIDED, evidence=limit, next=OVERLAY_ADVICE
+        )
 
 
 @cache

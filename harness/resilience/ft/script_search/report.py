@@ -5,9 +5,9 @@ import stat
 from emucoll.harness.formatting import as_sentence, join_words, pluralize
 from emucoll.harness.report.model import Block, Line, Report, Table
 from emucoll.harness.resilience.ft.schema import Crash, FuzzResult, Violation
-from emucoll.harness.resilience.ft.script_search.states import Contents, State
+from emucoll.harness.resilience.ft.script_search.states import NATIVE_CODE, Contents, State
 from emucoll.harness.resilience.ft.search_report import search_report
-from emucoll.harness.runtime.layer.view import MOVED_FROM, REMOVED
+from emucoll.harness.runtime.layer.view import REMOVED, moved_from
 from emucoll.harness.runtime.layer.workspace import shorten
 
 _MAX_FILES_SHOWN = 24
@@ -31,15 +31,18 @@ def describe_crash(state: State, contents: Contents) -> Crash:
             files[shorten(path)] = pluralize(node.size, "byte")
         elif node.content == REMOVED:
             files[shorten(path)] = "removed"
-        elif node.content.startswith(MOVED_FROM):
-            files[shorten(path)] = f"was {shorten(node.content.removeprefix(MOVED_FROM))}"
+        elif (old_name := moved_from(node.content)) is not None:
+            files[shorten(path)] = f"was {shorten(old_name)}"
         elif stat.S_ISLNK(node.mode):
             files[shorten(path)] = f"a link to {node.content}"
         elif not any(other.startswith(f"{path}/") for other in state.tree):
             files[shorten(path)] = "an empty folder"
+    action = f"rank {state.cause.rank} had {_DONE[state.operation]}"
+    if state.cause is NATIVE_CODE:
+        action = "native code had changed"
     return Crash(
         steps=state.steps,
-        what=f"rank {state.cause.rank} had {_DONE[state.operation]} {shorten(state.path)}",
+        what=f"{action} {shorten(state.path)}",
         after=state.cause.place,
         before=None if state.following is None else state.following.place,
         files=files,

@@ -29,12 +29,18 @@ from emucoll.harness.resilience.ft.schema import FuzzResult, ScriptSearch, Viola
 from emucoll.harness.resilience.ft.script_search.judge import Judge, kind_of_steps
 from emucoll.harness.resilience.ft.script_search.report import describe_crash
 from emucoll.harness.resilience.ft.script_search.runs import Request, Run, run_script
-from emucoll.harness.resilience.ft.script_search.states import State, Tree, contents_of, find_states
+from emucoll.harness.resilience.ft.script_search.states import (
+    NATIVE_CODE,
+    State,
+    Tree,
+    contents_of,
+    find_states,
+)
 from emucoll.harness.resilience.ft.search_spec import ScriptSearchSpec
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.runtime.layer.names import without_numbers
-from emucoll.harness.runtime.layer.observed import HALF_WRITE, WRITE
+from emucoll.harness.runtime.layer.observed import HALF_WRITE
 from emucoll.harness.runtime.layer.places import likely_checkpoint_paths
 from emucoll.harness.runtime.layer.workspace import Workspace, discarded_files, shorten
 from emucoll.harness.runtime.processes.pool import ProcessPool
@@ -353,11 +359,6 @@ class _Search:
         )
         return self._known.judge(result, warnings[0].text if warnings else None)
 
-    def _files_of_native_code(self) -> list[str]:
-        written = (s for s in self._states if s.operation == WRITE and s.cause.operation != "open")
-        files = (s.path for s in written if stat.S_ISREG(s.tree[s.path].mode))
-        return sorted(set(map(shorten, files)))
-
     def _gaps(self) -> Iterator[str]:
         if not self._judge.restored:
             yield (
@@ -378,10 +379,10 @@ class _Search:
         if self._first.commands:
             commands = join_words(self._first.commands)
             yield f"No crash came within the programs that {commands} starts."
-        if natives := self._files_of_native_code():
+        if natives := sorted({shorten(s.path) for s in self._states if s.cause is NATIVE_CODE}):
             yield (
-                f"No crash came while native code wrote {name_some(natives, 3)}, so a restart has "
-                "never met half of such a file."
+                f"Native code changes {name_some(natives, 3)}. No crash came within such a change, "
+                "so no restart has met half of it."
             )
         if not self._spec.real and len(self._job.real_ranks) < self._spec.nranks:
             ranks = join_words([str(rank) for rank in self._job.real_ranks])

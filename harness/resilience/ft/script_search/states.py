@@ -15,6 +15,8 @@ from emucoll.harness.runtime.script.save_log import Event, Node
 
 Tree: TypeAlias = dict[str, Node]
 Contents: TypeAlias = dict[str, tuple[str, int]]
+NATIVE_CODE = Event(kind="after", rank=0, location="native", place="a call of native code")
+"""Stands for the unknown cause of a change that has come through an overlay."""
 
 
 @dataclass(eq=False)
@@ -74,10 +76,14 @@ def find_states(events: Iterable[Event], step: str, read_logs: Set[str]) -> list
         else:
             # The layer does not see writes, so they show only as a difference at the next event.
             for path in changed:
-                opener = openers.get(tree.get(path, event.tree[path]).inode, event)
-                written = State(tree | {path: event.tree[path]}, WRITE, path, opener, steps)
-                _add_write(states, written, tree.get(path))
-                tree = written.tree
+                if (opener := _opener_of(tree.get(path), event.tree[path], openers)) is not None:
+                    written = State(tree | {path: event.tree[path]}, WRITE, path, opener, steps)
+                    _add_write(states, written, tree[path])
+                    tree = written.tree
+            # The order of native code's changes is unknown, so they make a single state.
+            before = contents_of(tree, read_logs)
+            if others := sorted(p for p in before | now if before.get(p) != now.get(p)):
+                states.append(State(event.tree, WRITE, others[-1], NATIVE_CODE, steps))
         tree = event.tree
         is_step = event.rank == 0 and event.kind == step
         steps += is_step
@@ -95,14 +101,23 @@ def find_states(events: Iterable[Event], step: str, read_logs: Set[str]) -> list
     return states
 
 
-def _add_write(states: list[State], written: State, old: Node | None) -> None:
+def _opener_of(old: Node | None, new: Node, openers: dict[int, Event]) -> Event | None:
+    """Return the call that has opened a file for this change. The layer leaves an empty file for
+    the libraries that it knows, which may then replace it.
+    """
+    if old is None or (old.inode != new.inode and old.size):
+        return None
+    return openers.get(old.inode)
+
+
+def _add_write(states: list[State], written: State, old: Node) -> None:
     """Add the state after a file was written, and the one in the middle of that."""
     path, new = written.path, written.tree[written.path]
-    if old is not None and old.inode != new.inode:
+    if old.inode != new.inode:
         # Native code has replaced the file in one step. Only emucoll had emptied it before that.
         if states and (states[-1].operation, states[-1].path) == ("open", path):
             states.pop()
-    elif old is not None and new.size > old.size + 1:
+    elif new.size > old.size + 1:
         half = written.tree | {path: new._replace(size=(old.size + new.size) // 2)}
         states.append(State(half, HALF_WRITE, path, written.cause, written.steps))
     states.append(written)

@@ -13,10 +13,9 @@ from typing import Literal
 import torch.distributed as dist
 
 from emucoll.harness.runtime.layer.layer import TooLarge
+from emucoll.harness.runtime.layer.limits import find_overlay_limit
 from emucoll.harness.runtime.layer.names import has_checkpoint_name
-from emucoll.harness.runtime.layer.overlay import OVERLAY_LIMITS
 from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
-from emucoll.harness.runtime.script.failure import describe_overlay_error
 from emucoll.harness.runtime.script.lines import OWN_FOLDERS, is_worth_naming
 from emucoll.harness.runtime.script.messages import Failed, Frame, Stack, Trust
 from emucoll.harness.runtime.script.rank import backends, cuda, cuda_memory, generators, tensors
@@ -153,16 +152,17 @@ def _may_miss_private_file(error: BaseException) -> bool:
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if frames and frames[-1].f_code.co_filename.startswith(OWN_FOLDERS):
         return False  # the call has gone through the layer
-    is_native = isinstance(error, subprocess.CalledProcessError) or _NO_FILE.search(str(error))
-    return bool(is_native) and FILES.has_private_files()
+    is_native = isinstance(error, subprocess.CalledProcessError | FileNotFoundError)
+    return bool(is_native or _NO_FILE.search(str(error))) and FILES.has_private_files()
+
+
+def _with_output(error: BaseException) -> str:
+    """Return an exception's text, and what a child process has printed into it."""
+    return f"{error} {getattr(error, 'stderr', '')} {getattr(error, 'output', '')}"
 
 
 def _doubt(error: BaseException) -> str | None:
     for each in _chain(error):
-        outputs = (getattr(each, name, "") for name in ("stderr", "output"))
-        limit = OVERLAY_LIMITS.search(" ".join(map(str, (each, *outputs))))
-        if limit is not None and FILES.layer.confinement.folders:
-            return describe_overlay_error(limit[0])
         if _may_miss_private_file(each):
             return (
                 "A child process or a C library may have missed a file. It does not see those of "
@@ -260,5 +260,6 @@ def describe_failure(error: BaseException) -> Failed:
         damage=(damage := None if is_refused else FILES.absent.find_damage()),
         misses_hosts_file=damage is None and _misses_hosts_file(error),
         overflow=LINK.overflow,
+        overlay_limit=find_overlay_limit(" ".join(map(_with_output, _chain(error)))),
         placeholder_read=None if is_refused else LINK.placeholder_read,
     )

@@ -20,7 +20,9 @@ from emucoll.harness.runtime.layer.checkpoints import RealFiles, read_written
 from emucoll.harness.runtime.layer.journal import Kind
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.names import NUMBER, is_hidden, without_numbers
+from emucoll.harness.runtime.layer.overlay import is_incidental
 from emucoll.harness.runtime.layer.places import named_paths
+from emucoll.harness.runtime.layer.view import visible_path
 from emucoll.harness.runtime.script.last_call import is_last_call
 from emucoll.harness.runtime.script.lines import is_users_own, is_worth_naming
 from emucoll.harness.runtime.script.messages import (
@@ -99,7 +101,15 @@ class RankFiles:
         """Return whether the script may see other files than native code does."""
         if any(os.path.isdir(tree) and os.listdir(tree) for tree in self.layer.before.trees[:-1]):
             return True
-        return any(record.kind in ("change", "append") for record in self.layer.journal.records())
+        if any(record.kind in ("change", "append") for record in self.layer.journal.records()):
+            return True
+        # The absent ranks would have written files with native code, too.
+        for folder, folders, files in os.walk(self.layer.tree):
+            if files:
+                return True
+            path = visible_path(folder).rstrip("/")
+            folders[:] = [f for f in folders if not is_incidental(self.layer, f"{path}/{f}")]
+        return False
 
     def start(self, is_late: bool) -> None:
         """Prepare a new rank. A late one would otherwise resume from the checkpoint that the others

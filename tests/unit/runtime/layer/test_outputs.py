@@ -59,6 +59,7 @@ NEVER_APPLIED = {
         "train.log",
         "os.remove('train.log'); write('train.log'); write('train.log.1')",
     ),
+    "log of a database": ("index/CURRENT index/000003.log", "write('index/000007.log')"),
     "appended index": ("ck/5.pt ck/index", "write('ck/index', mode='a')"),
     "whole folder": ("out/a/weights out/train.log", "shutil.rmtree('out'); write('out/b')"),
     "rewritten log": ("train.log", "write('train.log')"),

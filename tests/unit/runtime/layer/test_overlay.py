@@ -1,19 +1,30 @@
 """Native code changes no real file beneath an overlay, and nothing is lost without one."""
 
 import os
+import sqlite3
 import subprocess
 import sys
 import textwrap
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from emucoll.harness.results.script import describe_file_changes
 from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
+from emucoll.harness.runtime.layer.overlay import confining
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE, private_files
 from tests.cli.command import CHECKOUT
 from tests.namespaces import AS_ORDINARY_USER, WITHOUT_NAMESPACES
-from tests.unit.runtime.layer.folders import contents, make, run, run_in, warnings_of
+from tests.repositories import commit, git
+from tests.unit.runtime.layer.folders import (
+    contents,
+    make,
+    options_for_child,
+    run,
+    run_in,
+    warnings_of,
+)
 
 with_overlays = pytest.mark.usefixtures("confined")
 without_overlays = pytest.mark.usefixtures("unconfined")
@@ -149,6 +160,60 @@ def test_git_finds_its_checkout_from_a_subfolder_and_harms_none_of_it() -> None:
 
 
 @with_overlays
+def test_git_changes_nothing_of_the_repository_of_a_linked_checkout(job: Path) -> None:
+    commit(main := job.parent / "main", {"notes": "real"})
+    git(main, "worktree", "add", "--detach", str(job))
+    before = contents(main)
+    run(shell("git tag run-1 && git gc -q && test $(git tag) = run-1"))
+    assert contents(main) == before
+
+
+def test_an_unfinished_transaction_never_reaches_the_real_database(either_way: str) -> None:
+    with closing(sqlite3.connect("study.db")) as database:
+        database.executescript(
+            "pragma journal_mode=wal; create table t(x); insert into t values(1)"
+        )
+    run("""
+        import sqlite3
+        (database := sqlite3.connect("study.db")).executescript("delete from t")
+        os._exit(0)
+    """)
+    with closing(sqlite3.connect("study.db")) as database:
+        assert database.execute("select x from t").fetchall() == [(1,)]
+
+
+@with_overlays
+def test_a_child_process_adds_to_a_log_while_a_real_job_does() -> None:
+    Path("train.log").write_text("step 1\n")
+    with private_files() as files, files.watching([os.getcwd()]):
+        layer = files.new_layer()
+        with confining(layer, files.overlays) as namespace, open("train.log", "a") as real_log:
+            options = options_for_child(layer, namespace)
+            subprocess.run("echo step 7 >> train.log", shell=True, check=True, **options)
+            print("step 2", file=real_log)
+    assert Path("train.log").read_text() == "step 1\nstep 2\nstep 7\n"
+
+
+@with_overlays
+@pytest.mark.parametrize(
+    "move",
+    [
+        "subprocess.run(['mv', '../inbox/shard', 'data'], check=True)",
+        "list_folder('../inbox')\n" + shell("mv ../inbox/* data"),
+    ],
+)
+def test_a_file_that_is_moved_into_an_overlay_from_elsewhere_is_not_discarded(
+    move: str, job: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make("../inbox/shard")
+    os.mkdir("data")
+    monkeypatch.setenv(DISCARD_VARIABLE, "1")
+    said = " ".join(warning.text for warning in run(move).warnings)
+    (rescued,) = files_with(b"real", job.parent)
+    assert "inbox" in said and str(rescued).removesuffix(f"{job}/data/shard") in said
+
+
+@with_overlays
 def test_direct_folders_stay_real(monkeypatch: pytest.MonkeyPatch) -> None:
     make("shared/value")
     monkeypatch.setenv("EMUCOLL_DIRECT", "shared:new/cache")
@@ -198,8 +263,8 @@ def test_python_can_change_the_files_of_another_owner_which_a_group_shares() -> 
 @pytest.mark.parametrize(
     ("mount", "cause"),
     [
-        ("mount -t ramfs none ../state", "on local file systems"),
-        ("mount -t tmpfs none volume", "volume is mounted within it"),
+        ("mount -t ramfs none ../state", "state directory cannot hold an overlay"),
+        ("mount -t tmpfs none volume", "volume is mounted within that folder"),
         # The kernel stacks at most two overlays.
         (
             "mount -t tmpfs none .. && cd $(dirname $PWD) && mkdir a b c job state && "
