@@ -202,7 +202,7 @@ class Layer:
             if is_own and kind == "list":  # a script makes its folder before it searches in it
                 is_own = bool(posix.listdir(self.tree + entry.path))
             if not (is_own or self.view.is_direct(entry.path)):
-                size, mtime_ns = stamp_of(entry.path) or (0, 0)
+                size, mtime_ns = stamp_of(self.view.real_location(entry.path)) or (0, 0)
                 self.journal.note(Record(kind, entry.path, size=size, mtime_ns=mtime_ns))
 
     # -- going back in time

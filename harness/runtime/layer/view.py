@@ -141,11 +141,13 @@ class View:
         """Return whether native code finds a resolved path in an overlay."""
         return is_within_any(path, self.confinement.folders) and not self.is_direct(path)
 
+    def real_location(self, path: str) -> str:
+        """Return where a real file is. Within the namespace, its path may lead to an overlay."""
+        is_hidden = not self.confinement.root and self.is_mounted(path)
+        return REAL_MOUNT + path if is_hidden else path
+
     def _location(self, tree: str, path: str) -> str:
-        """Within the namespace, a covered path leads to the overlay and not to the real file."""
-        if tree == REAL and not self.confinement.root and self.is_mounted(path):
-            return REAL_MOUNT + path
-        return tree + path
+        return self.real_location(path) if tree == REAL else tree + path
 
     def find(self, path: str, follows: bool = True) -> Entry:
         """Resolve a path, whose last part need not exist. `follows` applies to that part."""
@@ -230,7 +232,7 @@ class View:
             if target == REMOVED:
                 return Entry(path)
             if (content := moved_from(target)) is not None:
-                return Entry(path, self._location(REAL, content), stat.S_IFREG, (tree,))
+                return Entry(path, self.real_location(content), stat.S_IFREG, (tree,))
         return Entry(path, location, status.st_mode, (tree,))
 
     def children(self, folder: Entry) -> list[Entry]:
@@ -248,7 +250,7 @@ class View:
             return [os.path.basename(entry.path) for entry in self.children(folder)]
         upper = (name for tree in folder.trees[:-1] for name in posix.listdir(tree + folder.path))
         may_be_hidden = dict.fromkeys(upper, True)
-        with posix.scandir(self._location(REAL, folder.path)) as entries:
+        with posix.scandir(self.real_location(folder.path)) as entries:
             for entry in entries:
                 may_be_hidden.setdefault(entry.name, entry.is_dir(follow_symlinks=False))
         return [

@@ -133,7 +133,8 @@ def _comes_from_socket(error: BaseException) -> bool:
 
 
 def _is_part_of_real_checkpoint(path: str) -> bool:
-    return has_checkpoint_name(path) and FILES.real_files().has_other_version(path)
+    location = FILES.layer.now.real_location(path)
+    return has_checkpoint_name(path) and FILES.real_files().has_other_version(location)
 
 
 def _misses_hosts_file(error: BaseException) -> bool:

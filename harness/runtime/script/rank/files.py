@@ -90,7 +90,9 @@ class RankFiles:
         self.layer = self.saves or Layer(spec.folder, spec.below, spec.direct)
         self.layer.confine(spec.confinement)
         self.absent = AbsentFiles(self.layer)
-        self.real_files = partial(RealFiles, read_written(spec.home), os.getcwd())
+        locate = self.layer.now.real_location
+        written = {locate(path): stamp for path, stamp in read_written(spec.home).items()}
+        self.real_files = partial(RealFiles, written, os.getcwd())
         interception.install(self.layer, self._may_really_create, spec.mark)
 
     def _may_really_create(self, folder: str) -> bool:

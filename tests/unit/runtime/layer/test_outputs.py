@@ -120,7 +120,9 @@ def make_real_checkpoint(step: int) -> None:
 
 def test_later_runs_resume_from_what_was_kept_apart_until_it_is_discarded() -> None:
     make_real_checkpoint(5)
-    first, second = (run(ROTATE.format(expected=step)).changes for step in (6, 7))
+    commands = [run(ROTATE.format(expected=step)) for step in (6, 7)]
+    assert not any(map(warnings_of, commands))
+    first, second = (files.changes for files in commands)
     assert first and (first.overwritten, first.removed) == (["ck/latest"], ["ck/5.pt"])
     assert second and second.removed == ["ck/6.pt"] and second.kept_apart
     shutil.rmtree(second.kept_apart)
