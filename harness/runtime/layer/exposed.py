@@ -27,7 +27,7 @@ def state_of(path: str) -> tuple[int, int]:
 
 
 class ExposedFiles:
-    """Its methods ignore what is not a real file, or is beneath an overlay."""
+    """The exposed files of one layer. A path beneath an overlay is ignored by all methods."""
 
     def __init__(self, view: View, journal: Journal) -> None:
         self._view, self._journal = view, journal

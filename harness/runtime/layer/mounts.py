@@ -174,7 +174,7 @@ def _mount(source: str | None, target: str, flags: int, kind: str = "", options:
 
 @contextmanager
 def _using_capabilities() -> Iterator[None]:
-    """At other times they are off, because they would let the user's code ignore files' modes."""
+    """Have them only in the block, since they would let the user's code ignore files' modes."""
     _set_capabilities(are_effective=True)
     try:
         yield

@@ -120,7 +120,8 @@ def make_real_checkpoint(step: int) -> None:
 
 def test_later_runs_resume_from_what_was_kept_apart_until_it_is_discarded() -> None:
     make_real_checkpoint(5)
-    commands = [run(ROTATE.format(expected=step)) for step in (6, 7)]
+    resume = "    read('ck/6.pt')"  # it is no real file, whose change would be reported
+    commands = [run(resume + ROTATE.format(expected=step)) for step in (6, 7)]
     assert not any(map(warnings_of, commands))
     first, second = (files.changes for files in commands)
     assert first and (first.overwritten, first.removed) == (["ck/latest"], ["ck/5.pt"])
