@@ -17,7 +17,7 @@ from emucoll.harness.scaling.check.git import git
 from emucoll.harness.scaling.check.scratch_folders import scratch_folder
 
 _FILES_OF_A_WORKTREE = ("config.worktree", "info/sparse-checkout")
-"""What a new worktree inherits from the one in which it is made, so that both are equally sparse."""
+"""What a new worktree inherits from the one in which it is made, so that it is as sparse."""
 
 
 @contextmanager
