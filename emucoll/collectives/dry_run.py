@@ -13,8 +13,10 @@ import sys
 import traceback
 import warnings
 from collections import deque
-from collections.abc import Coroutine
-from contextlib import redirect_stdout, suppress
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager, redirect_stdout, suppress
+from contextvars import ContextVar
+from types import FrameType
 from typing import Any, TypeAlias
 
 from emucoll.collectives.blocks import Blocks
@@ -40,6 +42,7 @@ MAX_SENDS_BASE, MAX_SENDS_PER_RANK = 10_000, 16
 """One of n ranks that has sent 10,000 + 16 n messages is taken to be in an endless loop."""
 STUCK_S = 5.0
 """The seconds for which a rank may run without sending, receiving or returning."""
+_allowed_turn_s = ContextVar("allowed turn", default=0.0)
 _MAX_NEW_BOUNDS = 1 << 12
 _MAX_RANKS_SHOWN = 6
 _USES_ASYNCIO = "uses asyncio, but an AllGather may await only comm's send, recv and sendrecv"
@@ -50,6 +53,29 @@ _Message: TypeAlias = tuple[int, Blocks, int, CallSite]
 """A message's number, its blocks, its place in the longest chain that leads to it, and the call
 that sent it.
 """
+
+
+@contextmanager
+def allow_long_turns(seconds: float) -> Iterator[None]:
+    """Let a rank run for so long within the block, if that is more than STUCK_S. A profile has to
+    measure a slow line, and must not take it for an endless loop.
+    """
+    token = _allowed_turn_s.set(seconds)
+    try:
+        yield
+    finally:
+        _allowed_turn_s.reset(token)
+
+
+def _stuck_s() -> float:
+    return max(STUCK_S, _allowed_turn_s.get())
+
+
+def running_rank(frame: FrameType | None) -> int | None:
+    """Return the rank of a dry run whose code has this frame, if it is one's."""
+    while frame is not None and frame.f_code is not DryRun._resume.__code__:
+        frame = frame.f_back
+    return None if frame is None else int(frame.f_locals["rank"])
 
 
 class _Wait:
@@ -166,9 +192,9 @@ class DryRun:
 
     def _run_ranks(self) -> None:
         """Resume ranks until none can go on."""
-        ready, order = self.ready, self.new_order
+        ready, order, stuck_s = self.ready, self.new_order, _stuck_s()
         # A send changes the first number, a receive the second, and a switch of ranks the third.
-        with interrupt_when_stuck(lambda: (self.sent, len(order), len(ready)), STUCK_S):
+        with interrupt_when_stuck(lambda: (self.sent, len(order), len(ready)), stuck_s):
             while ready:
                 self._resume(ready.popleft())
                 if len(self.new_bounds) > _MAX_NEW_BOUNDS or self.sent > MAX_MESSAGES:
@@ -202,7 +228,7 @@ class DryRun:
         except CommMisuse as error:
             raise self._mistake(rank, error.text, error.line) from None
         except Stuck as error:
-            text = f"has run for {STUCK_S:g} s without sending, receiving or returning"
+            text = f"has run for {_stuck_s():g} s without sending, receiving or returning"
             raise self._mistake(rank, text, self._raising_line(error)) from None
         except _ForeignAwait as error:
             raise self._mistake(rank, str(error), self._raising_line(error)) from None

@@ -27,6 +27,10 @@ class Budget:
         """Return the time that is left until `share` of the budget is used."""
         return share * self.total_s - self.used_s
 
+    def spend(self, seconds: float) -> None:
+        """Count time that the clock has not seen, such as that of another process."""
+        self._began_s -= seconds
+
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Do not count the time of the block."""

@@ -73,17 +73,6 @@ def expect(
     spec, largest = experiments.spec, baseline.largest
     target = spec.target
     events = fit_growth({n: trace.events for n, trace in baseline.traces.items()}, None, target)
-    if spec.workload.forms_ring and spec.allgather != NO_ALLGATHER:
-        # A large AllGather is computed without events, up to a limit on its messages. So it
-        # counts as free below that limit, and as impossible above it.
-        share_of_limit = events.at(target) / _EVENTS_PER_MESSAGE / MAX_MESSAGES
-        cpu_s = math.inf if share_of_limit > 1 else 0.0
-        least_cpu_s = math.inf if share_of_limit > _MAX_ERROR_FACTOR else 0.0
-        return Expectation(cpu_s=cpu_s, least_cpu_s=least_cpu_s, is_known=False)
-    per_event_s = min(trace.cost_s / trace.events for trace in baseline.traces.values())
-    all_events = max(events.at(target), largest.events * target / largest.n)
-    all_events_s = all_events * per_event_s / _TRACING_SLOWDOWN
-
     computing_s = least_computing_s = 0.0
     seconds_by_line: dict[Line, float] = {}
     for computation in computations:
@@ -91,6 +80,21 @@ def expect(
         computing_s += rank_s * computation.ranks(target)
         least_computing_s += rank_s * (target if computation.is_uniform else 1)
         seconds_by_line |= dict.fromkeys(computation.counts, rank_s)
+    least_computing_s = min(least_computing_s, computing_s)
+
+    if spec.workload.forms_ring and spec.allgather != NO_ALLGATHER:
+        # A large AllGather is computed without events, up to a limit on its messages. So these
+        # count as free below that limit, and as impossible above it.
+        share_of_limit = events.at(target) / _EVENTS_PER_MESSAGE / MAX_MESSAGES
+        return Expectation(
+            cpu_s=math.inf if share_of_limit > 1 else computing_s,
+            least_cpu_s=math.inf if share_of_limit > _MAX_ERROR_FACTOR else least_computing_s,
+            is_known=False,
+            computing_s=seconds_by_line,
+        )
+    per_event_s = min(trace.cost_s / trace.events for trace in baseline.traces.values())
+    all_events = max(events.at(target), largest.events * target / largest.n)
+    all_events_s = all_events * per_event_s / _TRACING_SLOWDOWN
 
     own_bytes = least_own_bytes = 0.0
     for allocation in allocations:
@@ -100,7 +104,7 @@ def expect(
             least_own_bytes += size_bytes
     return Expectation(
         cpu_s=all_events_s + computing_s,
-        least_cpu_s=all_events_s + min(least_computing_s, computing_s),
+        least_cpu_s=all_events_s + least_computing_s,
         own_bytes=own_bytes,
         least_own_bytes=least_own_bytes,
         work=_expected_calls(baseline, target) or {EVENTS: all_events},

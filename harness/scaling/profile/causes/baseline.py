@@ -215,7 +215,7 @@ def _run(experiments: Experiments, n: int, meter: TimeMeter | None) -> Trace:
 
 def _simulate_size(experiments: Experiments, baseline: Baseline, n: int) -> None:
     counts_lines = not any(meter.unfinished for meter in baseline.meters.values())
-    meter = TimeMeter(_watched_ranks(baseline, n)) if counts_lines else None
+    meter = TimeMeter(watched_ranks(baseline, n)) if counts_lines else None
     baseline.traces[n] = trace = _run(experiments, n, meter)
     baseline.elastic |= trace.polls
     baseline.sites.update(trace.calls)
@@ -280,7 +280,7 @@ def usual_ranks(n: int) -> tuple[int, int, int]:
     return 0, n - 1, n // 2 + 1
 
 
-def _watched_ranks(baseline: Baseline, n: int) -> set[int]:
+def watched_ranks(baseline: Baseline, n: int) -> set[int]:
     """Return the ranks whose lines are counted at size `n`: all of a small job, and else a few that
     stand for those that have done most at some line.
     """

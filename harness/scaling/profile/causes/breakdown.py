@@ -26,7 +26,7 @@ from emucoll.harness.scaling.profile.causes.scale_model import LAST_SHARE, Scale
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
 from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE
 from emucoll.harness.scaling.profile.schema import Experiment
-from emucoll.sim.causes.trail import Cost, Scaling
+from emucoll.sim.causes.trail import Cost, Line, Scaling
 
 MAX_REMOVED = 4
 """The number of causes without which the job is simulated. The others save less than these take.
@@ -72,6 +72,11 @@ class Impact:
     """`JobCost` describes these two."""
     at_least_s: float = 0.0
     """Its longest time in a smaller or an unfinished run."""
+
+    @property
+    def line(self) -> Line:
+        """The line that causes it."""
+        return self.cause.site.line
 
     @property
     def seconds(self) -> float:

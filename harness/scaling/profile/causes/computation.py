@@ -1,5 +1,6 @@
 """Turns the counted lines of a few ranks into the seconds that each loop or line computes."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -8,14 +9,21 @@ from itertools import chain
 from statistics import median
 from typing import NamedTuple
 
-from emucoll.harness.results.analysis.curves import Curve, Order, sum_of, term
+from emucoll.harness.results.analysis.curves import Curve, Order, exponent_between, sum_of, term
 from emucoll.harness.results.analysis.growth import CPU_TIME, fit_growth
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.causes.baseline import Baseline
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.large_jobs import (
+    STEP,
+    LargeJobs,
+    TimedRun,
+    curve_through,
+)
 from emucoll.harness.scaling.profile.causes.meters import Charge, LineUse, TimeMeter
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
 from emucoll.harness.scaling.profile.causes.users_lines import enclosing_loop
+from emucoll.harness.scaling.profile.spec import has_own_lines
 from emucoll.sim.causes.network import COMPUTE
 from emucoll.sim.causes.trail import Call, Cost, Line, Scaling, Site
 
@@ -47,6 +55,8 @@ _TURN_S = 25e-6
 """Roughly what emucoll's own code adds to the CPU time of each turn."""
 _SHORT_EXECUTION_S, _MAX_SHORT_GROWTH = 300e-6, Order(1, 1)
 """A short execution and its fastest growth. One that went through all pairs would not be short."""
+_SLOPE_ROUNDING = 0.4
+"""A slope is rounded up from 0.6 on. Other load can double a time, which is a slope of 0.5."""
 _MAX_UNTRACED_S = 2.0
 _MAX_TIMINGS, _TIMING_SHARE = 5, 0.05
 """How often lines are timed without the meter, and the share of the budget for repeated timings."""
@@ -93,6 +103,8 @@ class Computation:
     """Unless a single rank does this, the share of the ranks that do."""
     is_uniform: bool = True
     """Whether all ranks do about as much of it as the busiest. In a tree, for example, few do."""
+    timed_sizes: Sequence[int] = ()
+    """The sizes at which a rank was timed here, in ascending order."""
 
     @property
     def cost(self) -> Cost:
@@ -123,14 +135,16 @@ def charges_at(computations: Iterable[Computation], n: int) -> dict[Line, Charge
     }
 
 
-def find_computations(experiments: Experiments, baseline: Baseline) -> list[Computation]:
+def find_computations(
+    experiments: Experiments, baseline: Baseline, large_jobs: LargeJobs | None = None
+) -> list[Computation]:
     """Return the loops and lines that compute for a notable time at the target."""
     if not (meters := _usable_meters(experiments, baseline)):
         return []
     target, delay_s = experiments.spec.target, _meter_delay_s()
     by_line: dict[Line, dict[int, _Timing]] = defaultdict(dict)
     for n, meter in meters.items():
-        for line, observation in _observe(meter, _delay_in_run_s(meter, delay_s)).items():
+        for line, observation in _observe(meter, delay_s).items():
             by_line[line][n] = observation
     largest = max(meters)
     by_line = {line: by_size for line, by_size in by_line.items() if largest in by_size}
@@ -143,8 +157,20 @@ def find_computations(experiments: Experiments, baseline: Baseline) -> list[Comp
         counts[line] = fit_growth(executions, None, target)
         each_s[line] = _fit_each_s(by_size, calibration, target)
 
-    computations = []
     at_largest = {line: by_size[largest] for line, by_size in by_line.items()}
+    growing = {line: counts[line] for line in by_line if _grows(counts[line], each_s[line], target)}
+    large_times_s: dict[Line, dict[int, float]] = {}
+    if large_jobs and _needs_large_jobs(experiments, [by_line[line] for line in growing]):
+        runs = large_jobs.time_lines(growing, largest)
+        large_times_s = _times_in_large_jobs(runs, each_s, delay_s)
+    for line, times_s in large_times_s.items():
+        last_s = times_s[max(times_s)]
+        at_largest[line] = at_largest[line]._replace(each_s=last_s)
+        # The meter's delay swamps a cheap line, for which the calibrated time is better.
+        if last_s > _HEAVY_S or each_s[line].at(max(times_s)) > _HEAVY_S:
+            each_s[line] = _extend_each_s(by_line[line], times_s, each_s[line], counts[line])
+
+    computations = []
     for lines in _group_by_loop(at_largest, counts):
         # Times vary between profiles, so the line that stands for a group is chosen by its count.
         main_line = max(lines, key=lambda line: (at_largest[line].executions, -line.number))
@@ -157,10 +183,69 @@ def find_computations(experiments: Experiments, baseline: Baseline) -> list[Comp
             target=target,
             share_of_ranks=_share_of_ranks(by_line[main_line], meters),
             is_uniform=at_largest[main_line].is_uniform,
+            timed_sizes=[*by_line[main_line], *large_times_s.get(main_line, ())],
         )
         if computation.seconds.at(target) >= MIN_SECONDS:
             computations.append(computation)
     return computations
+
+
+def _grows(count: Curve, each_s: Curve, target: int) -> bool:
+    """Return whether a line does predictably more work in a larger job. Polls, for one, do not."""
+    return count.times(each_s).order.power > 0 and count.estimate(target).is_supported
+
+
+def _needs_large_jobs(experiments: Experiments, growing: Sequence[Mapping[int, _Timing]]) -> bool:
+    """Return whether there are growing lines that the run of the target will not time. It can do
+    the work of a single rank, except in an AllGather, which it computes from its messages.
+    """
+    spec = experiments.spec
+    if spec.runs_target and not has_own_lines(spec.allgather):
+        return not all(map(_only_ranks, growing))
+    return bool(growing)
+
+
+def _times_in_large_jobs(
+    runs: Iterable[TimedRun],
+    each_s: Mapping[Line, Curve],
+    quiet_delay_s: float,
+) -> dict[Line, dict[int, float]]:
+    """Return by line and size the time of one execution in the slowest rank. `each_s` is what the
+    small sizes predict.
+    """
+    times_s: dict[Line, dict[int, float]] = defaultdict(dict)
+    for wanted_lines, run in runs:
+        uses = list(chain(*run.line_uses.values()))
+        delay_s = _delay_in_run_s(uses, quiet_delay_s)
+        for wanted in wanted_lines:
+            line, here = wanted.line, [use for use in uses if use.line == wanted.line]
+            if not here:
+                continue
+            slowest = max(here, key=lambda use: use.amount)
+            # Divide by the expected count, so that the line's time is right even if that is not.
+            seconds = _each_s(slowest, delay_s) * slowest.count / max(1.0, wanted.executions)
+            # An unfinished line has only shown its least time, which matters if it is surprising.
+            earlier_s = [size_s * run.n / size for size, size_s in times_s.get(line, {}).items()]
+            is_surprising = seconds > max(_HEAVY_S, each_s[line].at(run.n), *earlier_s[-1:])
+            if run.is_finished or wanted.is_done(slowest) or is_surprising:
+                times_s[line][run.n] = seconds
+    return times_s
+
+
+def _extend_each_s(
+    small: Mapping[int, _Timing], large_s: Mapping[int, float], fitted: Curve, count: Curve
+) -> Curve:
+    """Return the time of one execution of a line, which goes on as between the largest sizes."""
+    times_s = {n: timing.each_s for n, timing in small.items()} | dict(large_s)
+    last = max(times_s)
+    earlier = max((n for n in times_s if STEP * n <= last), default=min(times_s))
+    offset_s = _offset_s(small[max(small)].use)
+    slope = exponent_between(earlier, times_s[earlier] + offset_s, last, times_s[last] + offset_s)
+    # The end of a cache makes one step steeper than the growth is. So a line is not taken to go
+    # through more than all pairs of ranks, unless the small sizes have shown that, too.
+    max_power = max(1, 2 - math.floor(count.order.power), round(fitted.order.power))
+    power = min(max(0, math.floor(slope + _SLOPE_ROUNDING)), max_power)
+    return curve_through(times_s, Order(power))
 
 
 def _retime_growing_lines(
@@ -189,7 +274,7 @@ def _retime_growing_lines(
         meter = TimeMeter(set(first_meter.uses()))
         if experiments.attempt(n, Scaling(), meter, budget.left_s(0.6)) is None:
             return
-        repeated[n] = _observe(meter, _delay_in_run_s(meter, delay_s))
+        repeated[n] = _observe(meter, delay_s)
     for line in doubtful:
         for n, first in by_line[line].items():
             second = repeated[n].get(line, first)
@@ -260,10 +345,11 @@ def _each_s(use: LineUse, delay_s: float) -> float:
     return max(_MIN_LINE_S, (use.amount - meter_s) / use.count)
 
 
-def _observe(meter: TimeMeter, delay_s: float) -> dict[Line, _Timing]:
+def _observe(meter: TimeMeter, quiet_delay_s: float) -> dict[Line, _Timing]:
     """Summarize each line over the ranks that the meter has watched."""
     by_line: dict[Line, dict[int, LineUse]] = defaultdict(dict)
     watched = meter.uses()
+    delay_s = _delay_in_run_s(chain(*watched.values()), quiet_delay_s)
     for rank, lines in watched.items():
         for use in lines:
             by_line[use.line][rank] = use
@@ -305,9 +391,7 @@ def _fit_each_s(
     """Return the time of one execution of a line. It grows if the fitter rules out a constant."""
     at_largest = sizes[max(sizes)]
     if at_largest.each_s * at_largest.executions > _CLEAR_LINE_S:
-        # The fitter expects relative errors, but subtracting the meter's time has left an absolute
-        # one. Without this offset, a time near zero would seem to rise from nothing.
-        offset_s = _RESUMPTION_S if at_largest.use.resumptions else _METER_ERROR_S
+        offset_s = _offset_s(at_largest.use)
         max_order = _MAX_SHORT_GROWTH if at_largest.each_s < _SHORT_EXECUTION_S else None
         times_s = {n: seen.each_s + offset_s for n, seen in sizes.items()}
         curve = fit_growth(times_s, CPU_TIME, target, max_order)
@@ -320,6 +404,13 @@ def _fit_each_s(
         return term(calibration.factor * sizes[calibration.n].each_s, spread=_TIMING_SPREAD)
     recent_s = [seen.each_s for seen in sizes.values()][-MIN_POINTS:]
     return term(median(recent_s), spread=_TIMING_SPREAD)
+
+
+def _offset_s(use: LineUse) -> float:
+    """Subtracting the meter's time leaves an absolute error. Return what has to be added to a
+    line's times before they are compared, or a time near zero would seem to rise from nothing.
+    """
+    return _RESUMPTION_S if use.resumptions else _METER_ERROR_S
 
 
 def _meter_delay_s() -> float:
@@ -335,11 +426,10 @@ def _meter_delay_s() -> float:
     return min(delays_s)
 
 
-def _delay_in_run_s(meter: TimeMeter, quiet_delay_s: float) -> float:
+def _delay_in_run_s(uses: Iterable[LineUse], quiet_delay_s: float) -> float:
     """Return the meter's delay in one simulation, where cold caches and other processes lengthen
     it. The quickest line of any long loop does next to nothing, so it shows that delay.
     """
-    uses = (use for lines in meter.uses().values() for use in lines)
     times_s = (use.amount / (use.count + 2 * use.calls) for use in uses if use.count >= _LONG_LOOP)
     delay_s = min(times_s, default=0.0) - _MIN_LINE_S
     return delay_s if quiet_delay_s < delay_s < _MAX_DELAY_FACTOR * quiet_delay_s else quiet_delay_s
@@ -353,7 +443,7 @@ def _calibrate_cheap_lines(
     """
     affordable = [n for n in meters if baseline.traces[n].cost_s < _MAX_UNTRACED_S]
     n = max(affordable, default=min(meters))
-    delay_s = _delay_in_run_s(meters[n], delay_s)
+    delay_s = _delay_in_run_s(chain(*meters[n].uses().values()), delay_s)
     # Without the meter, a rank is timed as a whole, so use only those where cheap lines dominate.
     estimates = {}
     for rank, uses in meters[n].uses().items():

@@ -32,6 +32,8 @@ SURPRISING_SHARE = 0.1
 """A line is called slower than predicted if it exceeds its projection by this share of the total
 time.
 """
+_CLEAR_S = 0.1
+"""A rank's time at a line from which on it has enough samples, namely 25."""
 _UNKNOWN_OPERATION = "wait"
 
 
@@ -64,9 +66,42 @@ class Corrections:
             computing_s[self.line_standing_for(line)] += seconds
         computations = self._sampled_impacts(breakdown, run, computing_s, is_computation=True)
         waits = self._reconcile_waits(breakdown, run, run.reached_s - sum(computing_s.values()))
-        breakdown.impacts = [*waits, *computations]
-        breakdown.total_s = run.reached_s
+        unsampled = []
+        if run.lacks_allgather_computation:
+            projected = (impact for impact in breakdown.impacts if impact.is_computation)
+            unsampled = [impact for impact in projected if impact.line not in computing_s]
+        breakdown.impacts = [*waits, *computations, *unsampled]
+        breakdown.total_s = run.reached_s + sum(impact.seconds for impact in unsampled)
         breakdown.is_sampled = True
+
+    def use_busiest_ranks(self, breakdown: Breakdown, run: Observation) -> None:
+        """The job takes at least as long as any of its ranks has computed. Raise the projected
+        times to that, where the run's own total does not include them.
+        """
+        for stack, _, seconds, _ in run.busiest_ranks:
+            is_in_total = run.is_finished and run.times_at(stack[-1])
+            if is_in_total or seconds < MIN_FINDING_SHARE * breakdown.total_s or seconds < _CLEAR_S:
+                continue
+            known_as = self.line_standing_for(stack[-1])
+            impact = _largest_impact_at(breakdown.impacts, known_as, is_computation=True)
+            if impact is not None and seconds <= impact.time.high:
+                low, value, high, is_supported = impact.time
+                raised = _with_time(impact, max(value, seconds))
+                raised.time = Estimate(max(low, seconds), raised.seconds, high, is_supported)
+            elif impact is None and seconds < SURPRISING_SHARE * breakdown.total_s:
+                continue  # it may overlap with a longer cost, as the scale model has found
+            else:
+                growth = as_guess(term(seconds / self._target, LINEAR))
+                raised = self._unforeseen_impact(
+                    run, stack, True, Estimate.exactly(seconds), growth
+                )
+                if not run.is_finished:
+                    raised.time = growth.estimate(self._target)
+                    raised.at_least_s = seconds
+                    raised.is_lower_bound = seconds > SURPRISING_SHARE * breakdown.total_s
+            others = [other for other in breakdown.impacts if other is not impact]
+            breakdown.impacts = [raised, *others]
+            breakdown.total_s += raised.seconds - (impact.seconds if impact else 0.0)
 
     def _reconcile_waits(
         self, breakdown: Breakdown, run: Observation, waiting_s: float
@@ -92,7 +127,7 @@ class Corrections:
         # A large AllGather is computed without running the user's lines, so it has no samples.
         # Give its time to the top projected wait, or else to the line that defines the code.
         top_wait = max(projected, key=lambda wait: wait.weight, default=None)
-        line = self._entry if top_wait is None else top_wait.cause.site.line
+        line = self._entry if top_wait is None else top_wait.line
         unsampled_s = max(0.0, waiting_s - sum(sampled_s.values()))
         sampled_s[line] = sampled_s.get(line, 0.0) + unsampled_s
         return self._sampled_impacts(breakdown, run, sampled_s, is_computation=False)
@@ -233,8 +268,8 @@ class Corrections:
         )
 
     def _only_rank(self, observation: Observation | None, line: Line) -> int | None:
-        ranks = observation.only_ranks if observation else []
-        return next((rank for at, rank in ranks if at == line), None)
+        ranks = observation.busiest_ranks if observation else []
+        return next((each.rank for each in ranks if each.stack[-1] == line and each.is_alone), None)
 
     def _operation_at(self, observation: Observation | None, line: Line) -> str:
         calls = observation.calls if observation else []
@@ -262,7 +297,7 @@ class Corrections:
 
 
 def _impacts_at(impacts: Sequence[Impact], line: Line) -> list[Impact]:
-    return [impact for impact in impacts if impact.cause.site.line == line]
+    return [impact for impact in impacts if impact.line == line]
 
 
 def _largest_impact_at(

@@ -99,7 +99,8 @@ class CostsOfLines:
         """Return a cause's time on the critical path by size."""
         site = impact.cause.site
         values = self._seconds_by_size(impact)
-        is_sampled = self._breakdown.is_sampled
+        # The run of the target leaves the computation of a large AllGather projected.
+        is_sampled = self._breakdown.is_sampled and impact.time.low == impact.time.high
         is_traced = self._breakdown.at_target is not None
         if is_sampled or is_traced:
             values[self._target] = impact.seconds
@@ -298,7 +299,9 @@ class CostsOfLines:
         blames = self._breakdown.blames
         if impact.cause.activity != "computation" or impact.is_unforeseen:
             return {n: path.get(impact.cause, Blame()).seconds for n, path in blames.items()}
-        return {n: impact.growth.at(n) for n in blames}
+        computation = self._computations.get(impact.blame.main_cost)
+        timed_sizes = computation.timed_sizes if computation else ()
+        return {n: impact.growth.at(n) for n in sorted({*blames, *timed_sizes})}
 
     # -- memory
 

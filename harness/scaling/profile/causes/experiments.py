@@ -9,6 +9,7 @@ from time import thread_time
 
 import msgspec
 
+from emucoll.collectives.dry_run import allow_long_turns
 from emucoll.errors import AlgorithmError, ErrorCode
 from emucoll.harness.exit_codes import USAGE, WRONG
 from emucoll.harness.results.failures import error_from_exception
@@ -105,9 +106,10 @@ class Experiments:
         """Let the first Ctrl-C within the block only shorten the work that remains."""
         with record_signals() as self._signals:
             yield
-        self._check_signals()
+        self.check_signals()
 
-    def _check_signals(self) -> None:
+    def check_signals(self) -> None:
+        """Act on a Ctrl-C that was held back. Raises KeyboardInterrupt."""
         if self._signals:
             self._signals.clear()
             if not self._try_shortening_budget():
@@ -133,7 +135,7 @@ class Experiments:
         """Simulate `n` ranks within `max_cpu_s` and `max_events`. With `watches_keys`,
         add to `key_habits` or `collisions`. Raises GivenUp at a limit, and SimulationFailed.
         """
-        self._check_signals()
+        self.check_signals()
         if self._uncollected_events > _EVENTS_PER_COLLECTION:
             gc.collect()
             self._uncollected_events = 0
@@ -141,7 +143,8 @@ class Experiments:
         run_class = TracedFormation if self.spec.workload.forms_ring else TracedProgram
         resolved = resolve(spec)
         try:
-            resolved.plan.scripts(n)  # called only to report a wrong algorithm before the run
+            with allow_long_turns(max_cpu_s if max_cpu_s < math.inf else 0.0):
+                resolved.plan.scripts(n)  # called only to report a wrong algorithm before the run
         except AlgorithmError as error:
             raise SimulationFailed.with_error(spec, error_from_exception(error), WRONG) from None
         run = run_class(

@@ -127,6 +127,7 @@ class LargerSizes:
             # A traced run of the target has its critical path, so samples do not replace it.
             if observation is not None and observation.is_finished and not breakdown.at_target:
                 corrections.use_finished(breakdown, observation)
+                corrections.use_busiest_ranks(breakdown, observation)
                 self.allocations = corrections.with_observed_memory(self.allocations, observation)
             return False
 
@@ -136,6 +137,8 @@ class LargerSizes:
             slow_stack = observation.busy  # a smaller size may know only the line with most calls
         else:
             slow_stack = already_slow
+        if observation is not None:
+            corrections.use_busiest_ranks(breakdown, observation)
         if slow_stack:
             self._add_slow_line(slow_stack, should_fit=target_run.result.outcome != "failed")
         return bool(slow_stack)

@@ -10,7 +10,7 @@ import sys
 import tracemalloc
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from time import perf_counter, thread_time
 from types import FrameType
@@ -31,6 +31,9 @@ for every line, but the wall clock also runs while another process has the core.
 
 class Meter:
     """Installs a trace function for the turns of some ranks. This base class watches none."""
+
+    first_ranks: Sequence[int] = ()
+    """The ranks that are to start before the others."""
 
     def __init__(self) -> None:
         self.was_displaced = False
@@ -108,6 +111,15 @@ class LineMeter(Meter, ABC):
             rank: [use for lines in files.values() for use in lines.values() if use.count]
             for rank, files in self._uses.items()
         }
+
+    def use_of(self, rank: int, line: Line) -> LineUse | None:
+        """Return what a rank has done at a line, if it has executed it."""
+        return self._uses.get(rank, {}).get(line.file, {}).get(line.number)
+
+    def forget_rank(self, rank: int) -> None:
+        """Drop the lines of a rank that has no running frames."""
+        self._uses.pop(rank, None)
+        self._lines_left.pop(rank, None)
 
     def forget(self) -> None:
         """See Meter. The running frames keep their entries, so these are emptied in place."""

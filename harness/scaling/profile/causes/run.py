@@ -17,11 +17,13 @@ from emucoll.harness.scaling.profile.causes.baseline import (
 )
 from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Estimator
 from emucoll.harness.scaling.profile.causes.computation import (
+    Computation,
     find_computations,
     uncounted_computation,
 )
 from emucoll.harness.scaling.profile.causes.costs import CostsOfLines
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.large_jobs import MAX_REACH, LargeJobs
 from emucoll.harness.scaling.profile.causes.larger_sizes import LargerSizes
 from emucoll.harness.scaling.profile.causes.memory import MIN_BYTES, find_allocations
 from emucoll.harness.scaling.profile.causes.scale_model import LAST_SHARE
@@ -36,6 +38,9 @@ from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.scaling.profile.spec import BUDGET_S, LONG_BUDGET_S, ProfileSpec, Progress
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import resolve
+
+_LARGE_JOBS_SHARE = 0.2
+"""The share of the budget for timing a few ranks of large jobs, in processes of their own."""
 
 
 def follow_causes(
@@ -56,7 +61,9 @@ def follow_causes(
         with experiments.surviving_interruption():
             baseline = simulate_baseline(experiments, min(spec.max_np or spec.target, spec.target))
             experiments.finish_stage(BUDGET_SHARE)
-            computations = find_computations(experiments, baseline)
+            large_jobs = LargeJobs(experiments, baseline, _LARGE_JOBS_SHARE * budget_s)
+            computations = find_computations(experiments, baseline, large_jobs)
+            experiments.budget.spend(max(0.0, large_jobs.used_s - (budget_s - traced_budget_s)))
             allocations = find_allocations(experiments, baseline)
             estimator = Estimator(experiments, baseline, computations)
             breakdown = estimator.estimate()
@@ -91,7 +98,10 @@ def follow_causes(
         result.critical_path = merge_short_segments(line_costs.path_segments(breakdown.at_target))
     if spec.chooses_sizes:
         result.spec = msgspec.structs.replace(spec, n=tuple(baseline.traces))
-    warnings = _warnings(experiments, baseline, breakdown, has_memory=allocations is not None)
+    warnings = [
+        *_warnings(experiments, baseline, breakdown, has_memory=allocations is not None),
+        *_timing_warnings(computations, breakdown, spec.target),
+    ]
     result.warnings[:0] = [RunWarning(code=code, text=text) for code, text in warnings]
     whole = _total_time(breakdown, times)
     failure: BaseException | None = larger.failure
@@ -119,7 +129,8 @@ def _counts(lines: Sequence[Line], baseline: Baseline) -> list[Quantity]:
 
 
 def _total_time(breakdown: Breakdown, times: list[JobCost]) -> Estimate:
-    if breakdown.is_sampled:
+    is_exact = all(impact.time.low == impact.time.high for impact in breakdown.impacts)
+    if breakdown.is_sampled and is_exact:
         return Estimate.exactly(breakdown.total_s)
     total = sum_times(times).scaled_to(breakdown.total_s)
     if any(impact.saturates or impact.is_lower_bound for impact in breakdown.impacts):
@@ -135,6 +146,22 @@ def _follow_lines(experiments: Experiments, larger: LargerSizes) -> Sequence[Lin
         return []
     prices = setting_of(smallest, experiments.cluster).costs
     return follow_lines(program, larger.calls_by_size(), spec.target, prices, "simulated")
+
+
+def _timing_warnings(
+    computations: Sequence[Computation], breakdown: Breakdown, target: int
+) -> Iterator[tuple[str, str]]:
+    """Warn of a growing computation that no rank has done with much data."""
+    growing = [known for known in computations if known.seconds.order.power > 0]
+    least = min(growing, key=lambda known: known.timed_sizes[-1], default=None)
+    if least is None or breakdown.is_sampled or least.timed_sizes[-1] * MAX_REACH >= target:
+        return
+    yield (
+        "timed-in-small-jobs",
+        f"The computation at {location_of(least.call.site.line)} was timed with at most "
+        f"{least.timed_sizes[-1]:,} ranks. If it copies its data again and again, it can be far "
+        f"slower at {target:,} ranks than this profile says.",
+    )
 
 
 def _warnings(

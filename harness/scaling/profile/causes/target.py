@@ -10,7 +10,11 @@ from emucoll.harness.scaling.profile.causes.allowance import Allowance, Expectat
 from emucoll.harness.scaling.profile.causes.baseline import SURPRISE_FACTOR
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, Status
-from emucoll.harness.scaling.profile.causes.sampled.process import SampledRun, memory_limit_bytes
+from emucoll.harness.scaling.profile.causes.sampled.process import (
+    START_S,
+    SampledRun,
+    memory_limit_bytes,
+)
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.scaling.profile.size_runs import describe_failure, failed_run
@@ -21,8 +25,6 @@ _MIN_BYTES_PER_RANK = 6 * 1024
 """Less than a rank of the smallest program needs, with its connection to the store."""
 _REFUSAL_S = 10.0
 """A run that is refused within this CPU time has not really begun."""
-_START_S = 2.0
-"""About how long the process of a run takes to import emucoll."""
 
 
 def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
@@ -58,7 +60,7 @@ def _was_foreseen(observation: Observation, expected: Expectation) -> bool:
         return 2 * expected.own_bytes > free_bytes
     if observation.ending == "stopped" and not expected.is_known:
         return True
-    return observation.cpu_s < SURPRISE_FACTOR * (expected.cpu_s + _START_S)
+    return observation.cpu_s < SURPRISE_FACTOR * (expected.cpu_s + START_S)
 
 
 class TargetRun(ExitStack):

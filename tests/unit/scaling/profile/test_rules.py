@@ -17,7 +17,11 @@ from emucoll.harness.scaling.profile.causes.experiments import Experiments, Give
 from emucoll.harness.scaling.profile.causes.memory import Allocation
 from emucoll.harness.scaling.profile.causes.meters import LineUse
 from emucoll.harness.scaling.profile.causes.run import follow_causes
-from emucoll.harness.scaling.profile.causes.sampled.observation import Observation, TimeOfStack
+from emucoll.harness.scaling.profile.causes.sampled.observation import (
+    BusiestRank,
+    Observation,
+    TimeOfStack,
+)
 from emucoll.harness.scaling.profile.causes.slow_lines import find_unforeseen_stack
 from emucoll.harness.scaling.profile.causes.target import TargetRun, describe_run
 from emucoll.harness.scaling.profile.schema import ProfileResult
@@ -151,9 +155,8 @@ def test_the_line_of_a_loop_that_is_slow_only_at_the_target_is_named(ending: str
     corrections = Corrections(simulate_baseline(experiments, 16), [loop], experiments.entry, TARGET)
     times = [TimeOfStack((head,), True, 0.004), TimeOfStack((body,), True, 54.0)]
     # The only sample of the head happens to be that of one rank.
-    run = Observation(
-        n=TARGET, ending=ending, times=times, reached_s=54.004, only_ranks=[(head, 1149)]
-    )
+    busiest = [BusiestRank((head,), 1149, 0.004, is_alone=True)]
+    run = Observation(n=TARGET, ending=ending, times=times, reached_s=54.004, busiest_ranks=busiest)
     breakdown = Breakdown([], 0.0)
     if run.is_finished:
         corrections.use_finished(breakdown, run)

@@ -8,6 +8,7 @@ import msgspec
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.scaling.profile.causes.key_writes import Collision
+from emucoll.harness.scaling.profile.causes.meters import LineUse
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.programs.calls import CallSite
 from emucoll.sim.causes.trail import Line
@@ -16,6 +17,21 @@ Stack: TypeAlias = tuple[Line, ...]
 """Lines of the user's code, the outermost first."""
 Ending: TypeAlias = Literal["finished", "failed", "stopped", "out-of-memory", "refused"]
 """How a run has ended. It is `refused` for another limit of emucoll than time and memory."""
+_MIN_COUNT_SHARE = 0.97
+"""A count that is no polynomial is fitted, and may be a little too high."""
+
+
+class WantedLine(NamedTuple):
+    """A line that is to be timed in one of some ranks."""
+
+    line: Line
+    executions: float
+    """How often such a rank is expected to execute it."""
+    ranks: list[int]
+
+    def is_done(self, use: LineUse | None) -> bool:
+        """Return whether a rank has executed the line as often as it will."""
+        return use is not None and use.count >= _MIN_COUNT_SHARE * self.executions
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,6 +43,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     max_bytes: int
     search_path: list[str]
     """The folders with the user's modules."""
+    wanted_lines: list[WantedLine] = []
+    """If there are any, the run only times these lines, and is not sampled."""
 
     @property
     def long_turn_s(self) -> float:
@@ -56,6 +74,16 @@ class TimeOfStack(NamedTuple):
     seconds: float
 
 
+class BusiestRank(NamedTuple):
+    """The rank that has computed longest at one line."""
+
+    stack: Stack
+    rank: int
+    seconds: float
+    is_alone: bool
+    """Whether nearly all computation at that line is this rank's."""
+
+
 class MemoryOfRank(NamedTuple):
     """The memory that one rank has allocated, and where it has allocated most."""
 
@@ -72,7 +100,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     places: str = ""
     """Where the ranks are, in words."""
     turn_s: float = 0.0
-    """For how long the running rank of a program has computed without a pause."""
+    """For how long the running rank has computed without a pause; 0 in a formation."""
     busy: Stack = ()
     """See Observation."""
     rss_bytes: int = 0
@@ -91,13 +119,18 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """These add up to `reached_s`, except for time in which no code of the user's was waiting."""
     busy: Stack = ()
     """Where the simulation has lately spent most of this machine's time."""
-    only_ranks: list[tuple[Line, int]] = []
-    """The lines at which a single rank computes, with that rank."""
+    busiest_ranks: list[BusiestRank] = []
+    lacks_allgather_computation: bool = False
+    """Whether an AllGather was computed from its messages. Its function has then run beforehand,
+    and its computation is in `busiest_ranks`, but not in `times`.
+    """
     calls: list[ProgramCall] = []
     collisions: list[Collision] = []
     memory: MemoryOfRank | None = None
     entered_blocks: list[tuple[str, int]] = []
     """The file and the first line of each block of `branches` that has run."""
+    line_uses: dict[int, list[LineUse]] = {}
+    """The lines of the ranks that were timed, if the request has wanted any."""
     cpu_s: float = 0.0
     peak_rss_bytes: int = 0
     max_bytes: int = 0

@@ -8,7 +8,7 @@ import re
 import resource
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -30,8 +30,10 @@ from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Request,
     Stack,
     Status,
+    WantedLine,
 )
 from emucoll.harness.scaling.profile.causes.sampled.simulation import ASK, STOP, SampledSimulation
+from emucoll.harness.scaling.profile.causes.sampled.timed_ranks import time_ranks
 from emucoll.harness.scaling.profile.causes.users_lines import Owner, owner_of
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.loading import look_in, own_search_path
@@ -39,6 +41,8 @@ from emucoll.sim.causes.trail import Line
 
 MAX_BYTES, _MEMORY_SHARE = 8 * 2**30, 0.4
 """The most memory that a run may use, and its share of what is free. A check makes two at once."""
+START_S = 2.0
+"""About how long the process of a run takes to import emucoll."""
 _DUMP_STACK = signal.SIGUSR2
 _POLL_S, _POLLS_PER_STATUS = 0.25, 4
 _IDLE_CPU_S = 0.02
@@ -67,7 +71,9 @@ def memory_limit_bytes() -> int:
 class SampledRun:
     """A run that goes on beside this process, until the end of the `with` block."""
 
-    def __init__(self, spec: ProfileSpec, n: int, max_cpu_s: float) -> None:
+    def __init__(
+        self, spec: ProfileSpec, n: int, max_cpu_s: float, wanted_lines: Sequence[WantedLine] = ()
+    ) -> None:
         """Start the run. Raises HarnessError and UsageError."""
         is_within_sampled_run = getattr(sys.modules["__main__"], "__file__", None) == __file__
         if is_within_sampled_run:
@@ -81,6 +87,7 @@ class SampledRun:
             max_cpu_s=max_cpu_s,
             max_bytes=memory_limit_bytes(),
             search_path=own_search_path(),
+            wanted_lines=list(wanted_lines),
         )
         self._cpu_s = 0.0
         self._status = Status()
@@ -134,7 +141,8 @@ class SampledRun:
             if poll % _POLLS_PER_STATUS == 0:
                 self._signal(ASK)
             while self._helper.has_output_within(_POLL_S):
-                answer = msgspec.convert(self._helper.receive(timeout_s=60), Status | Observation)
+                received = self._helper.receive(timeout_s=60)
+                answer = msgspec.convert(received, Status | Observation, str_keys=True)
                 if isinstance(answer, Observation):
                     self._observation = answer
                     return True
@@ -207,6 +215,8 @@ def _serve() -> NoReturn:
 
     # On a busy machine, the signal often reaches an idle thread of a library, which has no stack.
     faulthandler.register(_DUMP_STACK, all_threads=True)
+    if request.wanted_lines:
+        time_ranks(request, report)
     SampledSimulation(request, report, send).run()
 
 

@@ -89,9 +89,6 @@ class Timeline:
         self._computing_until_s: dict[int, float] = {}
         """By rank, when its latest computation ends."""
         self._resumed_stack: Stack = ()
-        self._cpu_s_by_line_and_rank: dict[Line, dict[int, float]] = defaultdict(
-            lambda: defaultdict(float)
-        )
         self._events_left_to_watch = 0
         self.knows_turns = False
         """Whether `watch` is called whenever a rank resumes. Otherwise each sample calls it."""
@@ -100,7 +97,6 @@ class Timeline:
 
     def add_computation(self, rank: int, stack: Stack, seconds: float) -> None:
         """Note that a rank computes for so much longer."""
-        self._cpu_s_by_line_and_rank[stack[-1]][rank] += seconds
         from_s = max(self._loop.now, self._computing_until_s.get(rank, 0.0))
         self._computing_until_s[rank] = from_s + seconds
         heapq.heappush(self._computations, _Computation(from_s + seconds, from_s, rank, stack))
@@ -109,7 +105,6 @@ class Timeline:
         """Leave the time so far out of the result."""
         self._sampled_until_s = self._counts_from_s = self._loop.now
         self._seconds.clear()
-        self._cpu_s_by_line_and_rank.clear()
         self._unassigned.clear()
 
     def _sample(self) -> None:
@@ -180,15 +175,6 @@ class Timeline:
                     self._seconds[activity] += computation.until_s - from_s
         times = [TimeOfStack(*key, seconds) for key, seconds in self._seconds.items() if seconds]
         return end_s - self._counts_from_s, times
-
-    def only_ranks(self) -> dict[Line, int]:
-        """Return the lines at which nearly all computation is that of one rank, with that rank."""
-        ranks = {}
-        for line, by_rank in self._cpu_s_by_line_and_rank.items():
-            busiest = max(by_rank, key=by_rank.__getitem__)
-            if by_rank[busiest] > 0.9 * sum(by_rank.values()):
-                ranks[line] = busiest
-        return ranks
 
 
 class CpuSampler:

@@ -5,13 +5,14 @@ import resource
 import signal
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from time import process_time, sleep
 from types import FrameType
 from typing import Any, NoReturn
 
+from emucoll.collectives import dry_run
 from emucoll.errors import Deadlock, EmucollError, TooManyEvents
 from emucoll.harness.exit_codes import exit_code_for_error
 from emucoll.harness.results.failures import error_from_exception
@@ -20,9 +21,11 @@ from emucoll.harness.runtime.processes.usage import peak_data_bytes, peak_rss_by
 from emucoll.harness.runtime.ranks.program import ProgramRanks, describe_site
 from emucoll.harness.runtime.simulation.progress import describe_places
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.simulation.strategy import is_vectorized
 from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.profile.causes.key_writes import CollisionLog
 from emucoll.harness.scaling.profile.causes.sampled.observation import (
+    BusiestRank,
     Ending,
     MemoryOfRank,
     Observation,
@@ -87,6 +90,7 @@ class _Run(VirtualRun):
     """A simulation that calls `on_end` before it cleans up."""
 
     timeline: Timeline
+    on_first_fault: Callable[[], None]
     on_end: Callable[[], NoReturn]
     on_lack_of_memory: Callable[[], NoReturn]
     shared: _SampledShared | None = None
@@ -104,6 +108,7 @@ class _Run(VirtualRun):
         """A profile of a recovery counts from the first fault."""
         if self.outcome.recovery is not None and not self.outcome.recovery.faults:
             self.timeline.forget()
+            self.on_first_fault()
 
     async def _run_all(self) -> None:
         await super()._run_all()
@@ -143,6 +148,11 @@ class SampledSimulation:
         self._sampler = CpuSampler(self._charge, self._note_memory)
         self._run: _Run | None = None
         self._collisions = CollisionLog()
+        self._computed_s: dict[Stack, dict[int, float]] = defaultdict(lambda: defaultdict(float))
+        """By stack and rank."""
+        self._dry_run_turn = (0, 0.0)
+        """The rank that has computed last in the dry run of an AllGather, and for how long."""
+        self._lacks_allgather_computation = False
         self._allocated_bytes: dict[int, Counter[Stack]] = defaultdict(Counter)
         """By rank and stack. Unlike the held bytes of each rank, these never fall."""
         self._held_bytes: Counter[int] = Counter()
@@ -162,8 +172,17 @@ class SampledSimulation:
             spec = profile.sampled_run_spec(self._request.n)
             resolved = resolve(spec)
             is_loaded = True
-            validate_run(resolved)
-            run = _Run(resolved, replace(setting_of(spec, cluster), limits=cluster.limits))
+            with dry_run.allow_long_turns(2 * self._request.max_cpu_s):
+                validate_run(resolved)
+            setting = replace(setting_of(spec, cluster), limits=cluster.limits)
+            self._lacks_allgather_computation = any(
+                gather.is_coroutine and is_vectorized(spec, setting, gather)
+                for gather in resolved.plan.gathers
+            )
+            if not self._lacks_allgather_computation:  # the ranks will run it again
+                self._computed_s.clear()
+            run = _Run(resolved, setting)
+            run.on_first_fault = self._computed_s.clear
             run.trace.on_store_request = self._collisions.note
             run.on_end = self._end_with_outcome
             run.on_lack_of_memory = partial(self._end, "out-of-memory")
@@ -204,10 +223,9 @@ class SampledSimulation:
             self._is_in_handler = False
 
     def _status(self) -> Status:
-        run = self._run
+        run, busy = self._run, self._sampler.busiest_stack()
         if run is None:
-            return Status()
-        busy = self._sampler.busiest_stack()
+            return Status(turn_s=self._dry_run_turn[1], busy=busy)
         places = describe_places(run)
         turn_s = 0.0 if run.shared is None else run.shared.sampled_s
         if turn_s > _NOTICEABLE_TURN_S and busy:
@@ -242,7 +260,13 @@ class SampledSimulation:
 
     def _charge(self, stack: Stack, seconds: float) -> None:
         run = self._run
-        if run is None or (rank := run.running_rank()) is None:
+        rank = dry_run.running_rank(sys._getframe()) if run is None else run.running_rank()
+        if rank is None:
+            return
+        self._computed_s[stack][rank] += seconds
+        if run is None:
+            last_rank, turn_s = self._dry_run_turn
+            self._dry_run_turn = rank, (turn_s + seconds if rank == last_rank else seconds)
             return
         run.timeline.add_computation(rank, stack, seconds)
         if run.shared is not None:
@@ -287,7 +311,6 @@ class SampledSimulation:
         sys.settrace(None)
         timeline = None if self._run is None else self._run.timeline
         reached_s, times = timeline.finish(ending == "failed") if timeline else (0.0, [])
-        only_ranks = timeline.only_ranks() if timeline else {}
         refined = self._sampler.refined
         retried = [line_of(site.code, site.line) for site in self._sites() if is_retried(site)]
         memory = None
@@ -301,7 +324,8 @@ class SampledSimulation:
             reached_s=reached_s,
             times=_by_cause(times, refined, retried),
             busy=_at_retried_call(self._sampler.busiest_stack(), retried),
-            only_ranks=[(refined((line,))[-1], rank) for line, rank in only_ranks.items()],
+            busiest_ranks=_busiest_ranks(self._computed_s, refined),
+            lacks_allgather_computation=self._lacks_allgather_computation,
             calls=list(map(describe_site, self._sites())),
             collisions=self._collisions.collisions(has_finished=ending == "finished"),
             memory=memory,
@@ -311,6 +335,24 @@ class SampledSimulation:
             **fields,
         )
         self._report(observation)
+
+
+def _busiest_ranks(
+    computed_s: Mapping[Stack, Mapping[int, float]], refined: Callable[[Stack], Stack]
+) -> list[BusiestRank]:
+    stacks: dict[Line, Stack] = {}
+    by_line: dict[Line, dict[int, float]] = defaultdict(lambda: defaultdict(float))
+    for sampled, by_rank in computed_s.items():
+        stack = refined(sampled)
+        stacks.setdefault(stack[-1], stack)
+        for rank, seconds in by_rank.items():
+            by_line[stack[-1]][rank] += seconds
+    busiest = []
+    for line, by_rank in by_line.items():
+        rank = max(by_rank, key=by_rank.__getitem__)
+        is_alone = by_rank[rank] > 0.9 * sum(by_rank.values())
+        busiest.append(BusiestRank(stacks[line], rank, by_rank[rank], is_alone))
+    return busiest
 
 
 def _at_retried_call(stack: Stack, retried: list[Line]) -> Stack:
