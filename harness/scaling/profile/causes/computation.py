@@ -23,7 +23,7 @@ from emucoll.harness.scaling.profile.causes.large_jobs import (
 from emucoll.harness.scaling.profile.causes.meters import Charge, LineUse, TimeMeter
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
 from emucoll.harness.scaling.profile.causes.users_lines import enclosing_loop
-from emucoll.harness.scaling.profile.spec import has_own_lines
+from emucoll.harness.scaling.profile.spec import ProfileSpec, has_own_lines
 from emucoll.sim.causes.network import COMPUTE
 from emucoll.sim.causes.trail import Call, Cost, Line, Scaling, Site
 
@@ -55,8 +55,10 @@ _TURN_S = 25e-6
 """Roughly what emucoll's own code adds to the CPU time of each turn."""
 _SHORT_EXECUTION_S, _MAX_SHORT_GROWTH = 300e-6, Order(1, 1)
 """A short execution and its fastest growth. One that went through all pairs would not be short."""
-_SLOPE_ROUNDING = 0.4
-"""A slope is rounded up from 0.6 on. Other load can double a time, which is a slope of 0.5."""
+_SLOPE_ROUNDING, _NOISY_SLOPE = 0.4, 0.3
+"""A slope is rounded up from 0.6 on. Other load on the machine often makes a time 1.5 times as
+long, which is a slope of 0.3, and sometimes twice as long, which is one of 0.5.
+"""
 _MAX_UNTRACED_S = 2.0
 _MAX_TIMINGS, _TIMING_SHARE = 5, 0.05
 """How often lines are timed without the meter, and the share of the budget for repeated timings."""
@@ -160,7 +162,8 @@ def find_computations(
     at_largest = {line: by_size[largest] for line, by_size in by_line.items()}
     growing = {line: counts[line] for line in by_line if _grows(counts[line], each_s[line], target)}
     large_times_s: dict[Line, dict[int, float]] = {}
-    if large_jobs and _needs_large_jobs(experiments, [by_line[line] for line in growing]):
+    in_many_ranks = [line for line in growing if not _only_ranks(by_line[line], meters)]
+    if large_jobs and (in_many_ranks or (growing and not _times_single_ranks(experiments.spec))):
         runs = large_jobs.time_lines(growing, largest)
         large_times_s = _times_in_large_jobs(runs, each_s, delay_s)
     for line, times_s in large_times_s.items():
@@ -179,7 +182,7 @@ def find_computations(
             counts={line: counts[line] for line in lines},
             each_s={line: each_s[line] for line in lines},
             is_in_c=each_s[main_line].order.power > 0,
-            only_ranks=_only_ranks(by_line[main_line]),
+            only_ranks=_only_ranks(by_line[main_line], meters),
             target=target,
             share_of_ranks=_share_of_ranks(by_line[main_line], meters),
             is_uniform=at_largest[main_line].is_uniform,
@@ -195,14 +198,11 @@ def _grows(count: Curve, each_s: Curve, target: int) -> bool:
     return count.times(each_s).order.power > 0 and count.estimate(target).is_supported
 
 
-def _needs_large_jobs(experiments: Experiments, growing: Sequence[Mapping[int, _Timing]]) -> bool:
-    """Return whether there are growing lines that the run of the target will not time. It can do
-    the work of a single rank, except in an AllGather, which it computes from its messages.
+def _times_single_ranks(spec: ProfileSpec) -> bool:
+    """Return whether a run of the target will time the work that only one rank does. It computes an
+    AllGather from its messages alone.
     """
-    spec = experiments.spec
-    if spec.runs_target and not has_own_lines(spec.allgather):
-        return not all(map(_only_ranks, growing))
-    return bool(growing)
+    return spec.runs_target and not has_own_lines(spec.allgather)
 
 
 def _times_in_large_jobs(
@@ -245,7 +245,9 @@ def _extend_each_s(
     # through more than all pairs of ranks, unless the small sizes have shown that, too.
     max_power = max(1, 2 - math.floor(count.order.power), round(fitted.order.power))
     power = min(max(0, math.floor(slope + _SLOPE_ROUNDING)), max_power)
-    return curve_through(times_s, Order(power))
+    # A copy that is only beginning to show has a low slope, so the range allows for one.
+    rise_per_rank_s = max(0.0, times_s[last] - times_s[earlier]) / (last - earlier)
+    return curve_through(times_s, Order(power), rise_per_rank_s if slope > _NOISY_SLOPE else 0.0)
 
 
 def _retime_growing_lines(
@@ -374,8 +376,12 @@ def _observe(meter: TimeMeter, quiet_delay_s: float) -> dict[Line, _Timing]:
     return observations
 
 
-def _only_ranks(sizes: Mapping[int, _Timing]) -> dict[int, int]:
+def _only_ranks(sizes: Mapping[int, _Timing], meters: Mapping[int, TimeMeter]) -> dict[int, int]:
     """Return the one rank that executes a line, if each of the two largest sizes has one."""
+    # Those sizes watch only one host's leader, so look for others where all ranks were watched.
+    all_watched = [n for n in sizes if meters[n].watched_count == n]
+    if all_watched and sizes[max(all_watched)].only_rank is None:
+        return {}
     ranks = {}
     for n in list(sizes)[-2:]:
         rank = sizes[n].only_rank

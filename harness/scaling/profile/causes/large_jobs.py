@@ -112,20 +112,22 @@ class LargeJobs:
         return ranks or sorted(watched_ranks(self._baseline, n))
 
 
-def curve_through(times_s: Mapping[int, float], order: Order) -> Curve:
+def curve_through(times_s: Mapping[int, float], order: Order, rise_per_rank_s: float) -> Curve:
     """Return the curve that passes through measured times, and goes on from the last with `order`.
-    The times have jumps where a cache ends, so no formula would fit them all.
+    The times have jumps where a cache ends, so no formula would fit them all. The range also
+    covers a further rise of `rise_per_rank_s` for each rank.
     """
     largest = max(times_s)
     log_sizes, log_times = np.log(list(times_s)), np.log(list(times_s.values()))
 
     def estimate(n: float) -> Estimate:
         value = math.exp(np.interp(math.log(n), log_sizes, log_times))
-        spread = _SPREAD
+        spread, most = _SPREAD, value
         if n > largest:
             value *= order.at(n) / order.at(largest)
             spread *= _SPREAD_PER_DOUBLING ** math.log2(n / largest)
-        return Estimate(value / spread, value, value * spread, n <= MAX_REACH * largest)
+            most = max(value, times_s[largest] + rise_per_rank_s * (n - largest))
+        return Estimate(value / spread, value, most * spread, n <= MAX_REACH * largest)
 
     # The order is a rounded slope.
     return Curve(estimate, order, Exponent(order.power, order.power - 0.4, order.power + 0.6))

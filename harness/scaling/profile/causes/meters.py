@@ -10,7 +10,7 @@ import sys
 import tracemalloc
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from time import perf_counter, thread_time
 from types import FrameType
@@ -31,9 +31,6 @@ for every line, but the wall clock also runs while another process has the core.
 
 class Meter:
     """Installs a trace function for the turns of some ranks. This base class watches none."""
-
-    first_ranks: Sequence[int] = ()
-    """The ranks that are to start before the others."""
 
     def __init__(self) -> None:
         self.was_displaced = False

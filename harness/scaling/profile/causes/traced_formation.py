@@ -4,16 +4,15 @@ Both use the network directly. A rank's turns are the steps of its tasks, and it
 from the stack whenever it uses the network or the clock.
 """
 
-import asyncio
 import sys
 from asyncio.futures import _set_result_unless_cancelled  # type: ignore[attr-defined]
-from collections.abc import Callable, Coroutine, Generator
 from types import FrameType
 from typing import Any
 
 from emucoll.collectives import Comm, CoroutineAllGather
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
+from emucoll.harness.scaling.profile.causes.task_turns import TaskTurns
 from emucoll.harness.scaling.profile.causes.traced_run import SLEEP, TracedRun
 from emucoll.harness.scaling.profile.causes.users_lines import (
     TURN,
@@ -42,8 +41,7 @@ class TracedFormation(TracedRun):
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
-        self._running: list[int] = []
-        """The ranks whose turns have begun. One that closes a channel resumes its peer at once."""
+        self._turns = TaskTurns(self.loop, self.begin_turn, self._end_turn)
         self._computing_until_s: dict[int, float] = {}
         plan = self.resolved.plan
         form = type(plan.formation).form
@@ -56,35 +54,15 @@ class TracedFormation(TracedRun):
                 self._lines |= {LOOK_UP: line, CONNECT_PEERS: line}
         self.world.locate, self.world.clock = self._locate, _Clock(self)
         self.loop.on_timer = self._trace_sleep
-        self.loop.set_task_factory(self._make_task)
-
-    def _make_task(self, loop: Any, coroutine: Any, **keywords: Any) -> "asyncio.Task[Any]":
-        if self._running:  # the task is that rank's
-            coroutine = _Turns(self, self._running[-1], coroutine)
-        return asyncio.Task(coroutine, loop=loop, **keywords)
 
     async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
-        await _Turns(self, rank.rank, super()._run_rank(rank, initialization))
+        await self._turns.of_rank(rank.rank, super()._run_rank(rank, initialization))
 
     async def _initialize(self, rank: Rank, initialization: VectorizedInitialization) -> None:
         await super()._initialize(rank, initialization)
         done_s = self._charge_so_far(rank.rank)
         if done_s > self.loop.now:
             await sleep_until(self.loop, done_s)
-
-    def take_turn(self, rank: int, resume: Callable[..., Any], *arguments: Any) -> Any:
-        """Run one step of a rank's coroutine."""
-        running = self._running
-        if running:
-            self._end_turn(running[-1])
-        running.append(rank)
-        self.begin_turn(rank)
-        try:
-            return resume(*arguments)
-        finally:
-            self._end_turn(running.pop())
-            if running:
-                self.begin_turn(running[-1])
 
     def _end_turn(self, rank: int) -> None:
         self.end_turn(rank)
@@ -104,7 +82,7 @@ class TracedFormation(TracedRun):
         return earlier_s
 
     def _locate(self, network: TracedNetwork) -> Call | None:
-        if not self._running or self._running[-1] != network.number:  # it is a server's
+        if self._turns.running_rank != network.number:  # it is a server's
             return None
         self._charge_so_far(network.number)
         return self._note_running_call(operation=None)
@@ -123,21 +101,23 @@ class TracedFormation(TracedRun):
             callee = next((name for name in functions if name in self._lines), FORM)
             callers, line = [], self._lines[callee]
         site = Site(line, operation or callee)
-        return self.note_call(Call(site, self._running[-1], tuple(callers)))
+        assert self._turns.running_rank is not None
+        return self.note_call(Call(site, self._turns.running_rank, tuple(callers)))
 
     def begin_sleep(self) -> float:
         """Note who sleeps, and return when that sleep begins."""
-        if not self._running:  # the time limits of a server are no cost of its latest client
+        rank = self._turns.running_rank
+        if rank is None:  # the time limits of a server are no cost of its latest client
             self.loop.call = None
-        elif self.ranks[self._running[-1]].phase != self.trace.phase(START_SKEW):
-            done_s = self._charge_so_far(self._running[-1])
+        elif self.ranks[rank].phase != self.trace.phase(START_SKEW):
+            done_s = self._charge_so_far(rank)
             self._note_running_call(SLEEP)
             return max(self.loop.now, done_s)
         return self.loop.now
 
     def _trace_sleep(self, callback: object) -> Call | None:
         """Return the call of `asyncio.sleep` that sets a timer with this callback, if it is one."""
-        is_sleep = self._running and callback is _set_result_unless_cancelled
+        is_sleep = self._turns.running_rank is not None and callback is _set_result_unless_cancelled
         return self._note_running_call(SLEEP) if is_sleep else None
 
 
@@ -161,27 +141,3 @@ class _Clock(VirtualClock):
 
     async def sleep(self, s: float) -> None:
         await sleep_until(self._loop, self._run.begin_sleep() + s)
-
-
-class _Turns(Coroutine[Any, Any, Any]):
-    """A coroutine whose steps are turns of one rank."""
-
-    def __init__(
-        self, run: TracedFormation, rank: int, coroutine: Coroutine[Any, Any, Any]
-    ) -> None:
-        self._run, self._rank, self._coroutine = run, rank, coroutine
-
-    def send(self, value: Any) -> Any:
-        return self._run.take_turn(self._rank, self._coroutine.send, value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._run.take_turn(self._rank, self._coroutine.throw, *error)
-
-    def close(self) -> None:
-        self._coroutine.close()
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        return self  # type: ignore[return-value]
-
-    def __next__(self) -> Any:
-        return self.send(None)

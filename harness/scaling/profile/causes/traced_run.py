@@ -132,14 +132,6 @@ class TracedRun(VirtualRun):
             return dict(self.store.batches)
         return {}
 
-    def start_order(self) -> list[int]:
-        """Begin with the meter's first ranks, and then with those that they probably wait for."""
-        first = dict.fromkeys(self.meter.first_ranks)
-        for rank in self.meter.first_ranks:
-            neighbours = ((rank + step) % self.spec.nranks for step in (1, -1))
-            first |= dict.fromkeys((*neighbours, *self.resolved.extent.host_map.beside(rank)))
-        return [*first, *(rank for rank in super().start_order() if rank not in first)]
-
     def program_calls(self) -> list[ProgramCall]:
         """Return the counts of each line of a finished run."""
         return []

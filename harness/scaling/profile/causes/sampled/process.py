@@ -41,6 +41,8 @@ from emucoll.sim.causes.trail import Line
 
 MAX_BYTES, _MEMORY_SHARE = 8 * 2**30, 0.4
 """The most memory that a run may use, and its share of what is free. A check makes two at once."""
+_TIMED_RUNS_PER_LIMIT = 4
+"""A run that times lines goes on beside that of the target, so it gets only a part of that."""
 START_S = 2.0
 """About how long the process of a run takes to import emucoll."""
 _DUMP_STACK = signal.SIGUSR2
@@ -85,7 +87,7 @@ class SampledRun:
             spec=spec,
             n=n,
             max_cpu_s=max_cpu_s,
-            max_bytes=memory_limit_bytes(),
+            max_bytes=memory_limit_bytes() // (_TIMED_RUNS_PER_LIMIT if wanted_lines else 1),
             search_path=own_search_path(),
             wanted_lines=list(wanted_lines),
         )
