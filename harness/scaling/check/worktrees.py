@@ -354,6 +354,10 @@ def _is_only_projected(profile: ProfileResult) -> bool:
     runs = [*profile.other_runs, *filter(None, [profile.target_run])]
     has_news = any(not run.is_expected for run in runs) or has_finished(profile)
     has_failed = any(not failure.is_projected for failure in profile.fails)
+    # Limiting the sizes would lose the timings of larger jobs, which outweigh any change of a fit.
+    fitted_size = largest_fitted_size(profile)
+    computations = (finding for finding in profile.findings if finding.resource == "cpu")
+    has_news |= any((finding.largest_size or 0) > fitted_size for finding in computations)
     return not has_news and not has_failed and (profile.ok or profile.verdict is None)
 
 

@@ -6,7 +6,12 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.common import describe_saving
 from emucoll.harness.report.model import Block, Missing, Notes, Report, Section, Table
 from emucoll.harness.results.storage import REPORT_FILE
-from emucoll.harness.scaling.profile.schema import TARGET_NOT_SIMULATED, PathSegment, ProfileResult
+from emucoll.harness.scaling.profile.schema import (
+    TARGET_NOT_SIMULATED,
+    TIMED_IN_SMALL_JOBS,
+    PathSegment,
+    ProfileResult,
+)
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.verdict import (
     describe_advice,
@@ -20,7 +25,7 @@ from emucoll.harness.spec.skew import format_skew
 
 PATH_TITLE = "The critical path"
 _ROUTINE_WARNINGS = ("projected", "saturated", "no-barrier", "plan-file")
-_IN_VERDICT = (TARGET_NOT_SIMULATED, "far-target")
+_IN_VERDICT = (TARGET_NOT_SIMULATED, TIMED_IN_SMALL_JOBS, "far-target")
 """The warnings that the verdict makes needless, unless the result is of an earlier release."""
 _ACTIVITY_MEANINGS = {
     "own": "the rank's own work, including its wait for a core",

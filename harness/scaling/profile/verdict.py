@@ -10,6 +10,7 @@ from emucoll.harness.scaling.profile.phases import parse_group_phase
 from emucoll.harness.scaling.profile.schema import (
     SOCKETS_ONLY,
     TARGET_NOT_SIMULATED,
+    TIMED_IN_SMALL_JOBS,
     ProfileResult,
     SizeRun,
 )
@@ -175,5 +176,6 @@ def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:
         )
         statements += [Statement("", text), Statement("", command, is_command=True)]
     texts = [describe_unfinished(run) for run in result.other_runs if run.outcome != "finished"]
+    texts += [warning.text for warning in result.warnings if warning.code == TIMED_IN_SMALL_JOBS]
     statements += [Statement("", text) for text in (*texts, *result.unseen_branches)]
     return [statements[0]._replace(label="limits"), *statements[1:]] if statements else []

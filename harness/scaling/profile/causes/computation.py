@@ -23,7 +23,6 @@ from emucoll.harness.scaling.profile.causes.large_jobs import (
 from emucoll.harness.scaling.profile.causes.meters import Charge, LineUse, TimeMeter
 from emucoll.harness.scaling.profile.causes.traced_run import Trace
 from emucoll.harness.scaling.profile.causes.users_lines import enclosing_loop
-from emucoll.harness.scaling.profile.spec import ProfileSpec, has_own_lines
 from emucoll.sim.causes.network import COMPUTE
 from emucoll.sim.causes.trail import Call, Cost, Line, Scaling, Site
 
@@ -162,8 +161,7 @@ def find_computations(
     at_largest = {line: by_size[largest] for line, by_size in by_line.items()}
     growing = {line: counts[line] for line in by_line if _grows(counts[line], each_s[line], target)}
     large_times_s: dict[Line, dict[int, float]] = {}
-    in_many_ranks = [line for line in growing if not _only_ranks(by_line[line], meters)]
-    if large_jobs and (in_many_ranks or (growing and not _times_single_ranks(experiments.spec))):
+    if large_jobs is not None and growing:
         runs = large_jobs.time_lines(growing, largest)
         large_times_s = _times_in_large_jobs(runs, each_s, delay_s)
     for line, times_s in large_times_s.items():
@@ -196,13 +194,6 @@ def find_computations(
 def _grows(count: Curve, each_s: Curve, target: int) -> bool:
     """Return whether a line does predictably more work in a larger job. Polls, for one, do not."""
     return count.times(each_s).order.power > 0 and count.estimate(target).is_supported
-
-
-def _times_single_ranks(spec: ProfileSpec) -> bool:
-    """Return whether a run of the target will time the work that only one rank does. It computes an
-    AllGather from its messages alone.
-    """
-    return spec.runs_target and not has_own_lines(spec.allgather)
 
 
 def _times_in_large_jobs(

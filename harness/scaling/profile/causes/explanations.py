@@ -165,8 +165,8 @@ def explain_computation(
     cause += "." if who is None else f", and {_others_wait(impact)}."
     if computation.is_in_c and count.order > ONE:
         remedy = (
-            "This line goes through all the data again in each iteration. Do that once outside the "
-            "loop, work only on what is new, or look items up in a set or a dictionary."
+            "This line copies or searches all the data again in each iteration. Collect the pieces "
+            "and join them once, work only on what is new, or look items up in a set."
         )
     elif impact.order.power >= 2:
         remedy = "Replace the work on all pairs of ranks by a single pass, a set or a dictionary."

@@ -22,6 +22,7 @@ from emucoll.harness.scaling.profile.causes.sampled.observation import (
     WantedLine,
 )
 from emucoll.harness.scaling.profile.causes.sampled.process import START_S, SampledRun
+from emucoll.harness.scaling.profile.spec import has_own_lines
 from emucoll.sim.causes.trail import Line
 
 STEP = 4
@@ -32,8 +33,8 @@ _MIN_SHARE_OF_SLOWEST = 0.7
 out the middle rank of a loop over `range(rank)`.
 """
 _SPREAD, _SPREAD_PER_DOUBLING = 1.3, 1.2
-"""The factor by which a timing differs between runs, and what each doubling beyond it adds. Copies
-of bytes and arrays that were extrapolated from 4,096 ranks stayed within this range.
+"""The factor by which a timing differs between runs, and what each doubling beyond it adds. A copy
+of bytes that was extrapolated from 4,096 to 98,304 ranks stayed within this range.
 """
 MAX_REACH = 24
 """The factor between a timed size and the target at which that range reaches a factor of 3."""
@@ -52,6 +53,11 @@ class LargeJobs:
     def __init__(self, experiments: Experiments, baseline: Baseline, max_cpu_s: float) -> None:
         self._experiments, self._baseline, self._max_cpu_s = experiments, baseline, max_cpu_s
         self._runs: list[TimedRun] = []
+        spec = experiments.spec
+        self._max_size = min(spec.max_np or spec.target, spec.target)
+        if spec.runs_target and not has_own_lines(spec.allgather):
+            # The run of the target samples the first ranks that reach a line, so do not repeat it.
+            self._max_size = spec.target // 2
 
     @property
     def used_s(self) -> float:
@@ -80,7 +86,7 @@ class LargeJobs:
         costs_s = [(run.observation.n, run.observation.cpu_s) for run in self._runs]
         for step in (STEP, STEP // 2):
             size = min(step * n, spec.target)
-            is_allowed = n < size <= (spec.max_np or size) and not self._experiments.was_interrupted
+            is_allowed = n < size <= self._max_size and not self._experiments.was_interrupted
             expected_s = START_S + predict_cost(costs_s, size, _MIN_PREDICTABLE_S)
             has_time = self.used_s + expected_s < self._max_cpu_s
             lines = sum(count.at(size) for count in counts.values())

@@ -156,12 +156,10 @@ class LargerSizes:
         """Put the line that has kept a run from finishing into the breakdown."""
         line = stack[-1]
         growth = None
-        # Samples cannot time the milliseconds that each rank computes in a job of medium size.
-        is_in_every_rank = any(
-            line in known.counts and known.is_uniform for known in self._computations
-        )
+        # A computation that the small sizes know has been timed in large jobs already.
+        is_known = any(line in known.counts for known in self._computations)
         try:
-            if should_fit and not is_in_every_rank:
+            if should_fit and not is_known:
                 growth = fit_above_threshold(self._baseline, self._search, line)
         finally:  # also after Ctrl-C
             runs = list(self._search.observations.values())

@@ -33,7 +33,11 @@ from emucoll.harness.scaling.profile.costs import Costs, JobCost, Quantity, sum_
 from emucoll.harness.scaling.profile.critical_path import merge_short_segments
 from emucoll.harness.scaling.profile.program_lines import Line, busiest_counts, follow_lines
 from emucoll.harness.scaling.profile.ranking import group_by_line
-from emucoll.harness.scaling.profile.schema import TARGET_NOT_SIMULATED, ProfileResult
+from emucoll.harness.scaling.profile.schema import (
+    TARGET_NOT_SIMULATED,
+    TIMED_IN_SMALL_JOBS,
+    ProfileResult,
+)
 from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.scaling.profile.spec import BUDGET_S, LONG_BUDGET_S, ProfileSpec, Progress
 from emucoll.harness.spec.profiles.clusters import Cluster
@@ -157,7 +161,7 @@ def _timing_warnings(
     if least is None or breakdown.is_sampled or least.timed_sizes[-1] * MAX_REACH >= target:
         return
     yield (
-        "timed-in-small-jobs",
+        TIMED_IN_SMALL_JOBS,
         f"The computation at {location_of(least.call.site.line)} was timed with at most "
         f"{least.timed_sizes[-1]:,} ranks. If it copies its data again and again, it can be far "
         f"slower at {target:,} ranks than this profile says.",

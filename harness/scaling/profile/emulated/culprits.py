@@ -5,6 +5,7 @@ sleeps or loads the store, is seen in one more small simulation, made only if a 
 """
 
 import inspect
+import os
 import sys
 import tracemalloc
 from collections import defaultdict
@@ -15,6 +16,9 @@ from types import FrameType
 from typing import TypeAlias
 
 from emucoll.formation import store_client
+from emucoll.harness.formatting import join_words
+from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.results.storage import FLAMES_SUFFIX
 from emucoll.harness.runtime.ranks.frames import call_stack, is_users, short_path
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.causes.users_lines import Owner, owner_of
@@ -22,11 +26,13 @@ from emucoll.harness.scaling.profile.costs import Quantity
 from emucoll.harness.scaling.profile.hot_functions import hottest_line
 from emucoll.harness.scaling.profile.program_lines import Line
 from emucoll.harness.scaling.profile.samples import RoleSamples
+from emucoll.harness.scaling.profile.schema import TIMED_IN_SMALL_JOBS
 from emucoll.harness.scaling.profile.simulate import TimeBreakdown, make_simulation
 from emucoll.harness.scaling.profile.source_lines import definition_of, users_functions
-from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.spec import ProfileSpec, has_own_lines
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import resolve
+from emucoll.loading import is_path
 from emucoll.rank import Rank
 from emucoll.sim.channel import VirtualChannel
 from emucoll.sim.network import VirtualClock, VirtualNetwork
@@ -112,6 +118,28 @@ class Culprits:
     def _formation_work(self) -> dict[str, Amounts]:
         run = self._small_simulation()
         return defaultdict(dict) if run is None else _trace_formation(run)
+
+
+def warn_of_untimed_lines(spec: ProfileSpec, sampled: Sequence[RoleSamples]) -> list[RunWarning]:
+    """Say what a profile by phases cannot see of the user's formation or AllGather function."""
+    commands = []
+    if has_own_lines(spec.allgather):
+        commands.append(f"`emucoll profile --allgather {spec.allgather}`")
+    if is_path(spec.formation or ""):
+        commands.append(f"`emucoll profile --formation {spec.formation}`")
+    if not commands or spec.follows_causes:
+        return []
+    text = (
+        f"This profile has timed your code with at most {max(spec.n):,} ranks, so it misses a line "
+        "that gets slow with more data, such as one that copies a table."
+    )
+    if (line := hottest_line(sampled, is_growing=True)) is not None:
+        graph = "Add --out DIR for a flame graph."
+        if spec.out is not None:
+            graph = f"The flame graph {os.path.join(spec.out, 'rank' + FLAMES_SUFFIX)} shows it."
+        text += f" So far, the CPU time of {line} grows most. {graph}"
+    text += f" To time your lines in a large job, run {join_words(commands)}."
+    return [RunWarning(code=TIMED_IN_SMALL_JOBS, text=text)]
 
 
 def _largest(amounts: Mapping[str | None, float]) -> str | None:

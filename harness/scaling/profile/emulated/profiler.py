@@ -26,7 +26,7 @@ from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.run import follow_causes
 from emucoll.harness.scaling.profile.costs import Costs, Quantity
 from emucoll.harness.scaling.profile.critical_path import merge_short_segments
-from emucoll.harness.scaling.profile.emulated.culprits import Culprits
+from emucoll.harness.scaling.profile.emulated.culprits import Culprits, warn_of_untimed_lines
 from emucoll.harness.scaling.profile.emulated.phase_costs import (
     CPU_OF_RUNS,
     Evidence,
@@ -211,6 +211,7 @@ def _find_costs(
     if isinstance(found, Evidence):
         evidence = replace(found, series=usable, sampled=sampled, hot_keys=runs.hot_keys)
         costs = collect_costs(result, evidence, cluster, runs.programs)
+        result.warnings += warn_of_untimed_lines(spec, sampled)
     else:
         # Retries over sockets may be due to shared cores, but no finding rests on them.
         unused = ("shared-cores", "too-few-sizes")

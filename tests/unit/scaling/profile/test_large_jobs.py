@@ -1,0 +1,187 @@
+"""A profile times a rank's lines with the data of a large job, and believes what it has seen."""
+
+import hashlib
+import subprocess
+import sys
+from functools import cache
+from time import thread_time
+
+import pytest
+
+from emucoll.harness.results.analysis.curves import LINEAR, ONE, Curve, Estimate, term
+from emucoll.harness.scaling.profile.budget import Budget
+from emucoll.harness.scaling.profile.causes.baseline import simulate_baseline
+from emucoll.harness.scaling.profile.causes.blame import Blame, cause_of
+from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Impact
+from emucoll.harness.scaling.profile.causes.computation import (
+    Computation,
+    _extend_each_s,
+    _times_in_large_jobs,
+    _Timing,
+    find_computations,
+)
+from emucoll.harness.scaling.profile.causes.corrections import Corrections
+from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.large_jobs import LargeJobs, TimedRun
+from emucoll.harness.scaling.profile.causes.meters import LineUse
+from emucoll.harness.scaling.profile.causes.sampled.observation import (
+    BusiestRank,
+    Ending,
+    Observation,
+    WantedLine,
+)
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.sim.causes.trail import Cost, Line, Site
+from tests.installed import CHECKOUT
+from tests.unit.scaling.profile.small_profiles import profile_with_target, small_profile, source_at
+from tests.unit.scaling.profile.test_target import blames, summary_of, target_run_of
+
+PLANTED = "tests.planted.copying"
+LINE = Line("mine.py", 9, "append")
+
+
+def experiments_of(target: int, **code: str) -> Experiments:
+    spec = ProfileSpec(n=(8, 16), target=target, **code)  # type: ignore[arg-type]
+    return Experiments(spec, find_cluster(spec.cluster, target), Budget(3600), lambda *_: None)
+
+
+def slowest_computation(target: int, **code: str) -> Computation:
+    experiments = experiments_of(target, **code)
+    baseline = simulate_baseline(experiments, 64)
+    found = find_computations(experiments, baseline, LargeJobs(experiments, baseline, 120))
+    return max(found, key=lambda computation: computation.seconds.at(target))
+
+
+def hashing_s(n: int) -> float:
+    """Return what the planted lines take in a rank, without emucoll."""
+    began_s = thread_time()
+    for _ in range(n):
+        hashlib.pbkdf2_hmac("sha256", b"", b"", n)
+    return thread_time() - began_s
+
+
+def is_within(factor: float, first: float | None, second: float) -> bool:
+    return first is not None and second / factor < first < second * factor
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("option", "name"),
+    [("program", "between_barriers"), ("formation", "InLeaders"), ("allgather", "in_ring")],
+)
+def test_a_line_that_small_jobs_find_cheap_is_timed_at_the_target(option: str, name: str) -> None:
+    code = {"allgather": "none"} if option == "formation" else {}
+    found = slowest_computation(1024, **code, **{option: f"{PLANTED}:{name}"})
+    line = found.call.site.line
+    assert source_at(f"{line.file}:{line.number}").endswith(f"# {name}")
+    assert list(found.timed_sizes[-2:]) == [256, 1024] and not found.only_ranks
+    assert is_within(3, found.seconds.at(1024), hashing_s(1024))
+
+
+@pytest.mark.full
+def test_a_real_copy_takes_as_long_as_without_emucoll() -> None:
+    program = (
+        f"import time; from {PLANTED} import append_records; began_s = time.thread_time(); "
+        "append_records(b'', range(3072)); print(time.thread_time() - began_s)"
+    )
+    alone_s = float(subprocess.check_output([sys.executable, "-c", program], cwd=CHECKOUT))
+    found = slowest_computation(3072, allgather=f"{PLANTED}:bruck")
+    assert found.seconds.law == "n²" and is_within(3, found.seconds.at(3072), alone_s)
+
+
+@pytest.mark.full
+def test_a_healthy_loop_stays_linear() -> None:
+    assert slowest_computation(4096, program=f"{PLANTED}:healthy").seconds.law == "n"
+
+
+@pytest.mark.ci
+def test_a_finished_run_of_an_allgather_keeps_its_computation() -> None:
+    """That run computes the AllGather from its messages, which take milliseconds."""
+    result, failure = profile_with_target(1536, allgather=f"{PLANTED}:in_root")
+    assert failure is None and target_run_of(result).outcome == "finished"
+    assert result.verdict is not None and blames(result, "in_root")
+    assert is_within(3, result.verdict.at_target, hashing_s(1536))
+    assert is_within(1.5, result.total_at_target_s, result.verdict.at_target or 0)
+    widest = max(result.stacks_at_target, key=lambda stack: stack.seconds)
+    assert widest.is_bottleneck
+
+
+def test_a_verdict_says_that_it_has_timed_only_small_jobs() -> None:
+    assert "was timed with at most 32 ranks" in summary_of(
+        small_profile(program=f"{PLANTED}:healthy")
+    )
+
+
+def extended(times_us: dict[int, float], count: Curve) -> Curve:
+    small_size, *large_sizes = times_us
+    use = LineUse(LINE, (), count=small_size)
+    small = {small_size: _Timing(small_size, times_us[small_size] / 1e6, use, None, 1.0, True)}
+    return _extend_each_s(small, {n: times_us[n] / 1e6 for n in large_sizes}, term(1e-6), count)
+
+
+@pytest.mark.parametrize("largest", [4096, 8192, 16384])
+def test_the_range_of_a_recorded_copy_has_its_time_at_the_target(largest: int) -> None:
+    """`table = table + record` with 120 bytes. Above 1,024 ranks, each copy gets new pages."""
+    times_us = {512: 2.0, 1024: 2.8, 2048: 39.0, 4096: 139.0, 8192: 368.0, 16384: 831.0}
+    each_s = extended({n: us for n, us in times_us.items() if n <= largest}, term(1.0, LINEAR))
+    low, _, high, is_supported = each_s.estimate(98304)
+    at_target_s = 831e-6 * 98304 / 16384  # the time for each byte has settled by then
+    assert each_s.order == LINEAR and is_supported and low < at_target_s < high
+    assert each_s.at(1024) == pytest.approx(2.8e-6)
+
+
+@pytest.mark.parametrize(("last_us", "allows_growth"), [(4.0, False), (6.8, True)])
+def test_a_slower_machine_is_no_growth(last_us: float, allows_growth: bool) -> None:
+    each_s = extended({1024: 3.0, 4096: 3.0, 16384: last_us}, term(1.0, LINEAR))
+    _, value, high, _ = each_s.estimate(98304)
+    assert (each_s.order, value) == (ONE, pytest.approx(last_us / 1e6))
+    assert (high > 3 * value) == allows_growth
+
+
+@pytest.mark.parametrize(
+    ("ending", "seconds", "is_used"),
+    [("stopped", 0.01, False), ("stopped", 20.0, True), ("finished", 0.01, True)],
+)
+def test_an_unfinished_line_counts_only_if_it_is_slower_than_expected(
+    ending: Ending, seconds: float, is_used: bool
+) -> None:
+    uses = {0: [LineUse(LINE, (), count=100, amount=seconds)]}
+    run = Observation(n=4096, ending=ending, line_uses=uses)
+    runs = [TimedRun([WantedLine(LINE, 4096, [0])], run)]
+    times_s = _times_in_large_jobs(runs, {LINE: term(1e-4)}, quiet_delay_s=0.0)
+    assert times_s.get(LINE) == ({4096: pytest.approx(seconds / 4096)} if is_used else None)
+
+
+@cache
+def corrections() -> Corrections:
+    experiments = experiments_of(98304, program="tests.planted.at_scale:neighbour")
+    return Corrections(simulate_baseline(experiments, 16), [], experiments.entry, 98304)
+
+
+def corrected(seen_s: float, ending: Ending = "stopped") -> tuple[Impact, Breakdown]:
+    """Return a line that is projected to take 2 s of 10 s, once a rank has taken `seen_s`."""
+    cost = Cost("computation", Site(LINE, "compute"))
+    impact = Impact(cause_of(cost), Blame.of(cost, 2.0), Estimate(1.0, 2.0, 4.0), term(2.0))
+    breakdown = Breakdown([impact], 10.0)
+    run = Observation(
+        n=98304, ending=ending, busiest_ranks=[BusiestRank((LINE,), 7, seen_s, False)]
+    )
+    corrections().use_busiest_ranks(breakdown, run)
+    [impact] = breakdown.impacts
+    return impact, breakdown
+
+
+@pytest.mark.parametrize(
+    ("seen_s", "time"), [(0.5, (1, 2, 4)), (1.5, (1.5, 2, 4)), (3.0, (3, 3, 4))]
+)
+def test_a_range_begins_at_what_a_rank_has_taken(seen_s: float, time: tuple[float, ...]) -> None:
+    impact, breakdown = corrected(seen_s)
+    assert impact.time == (*time, True) and breakdown.total_s == 8 + time[1]
+
+
+def test_a_range_that_a_rank_has_exceeded_is_dropped() -> None:
+    stopped, _ = corrected(40.0)
+    assert stopped.is_lower_bound and stopped.at_least_s == 40 and not stopped.time.is_supported
+    finished, breakdown = corrected(40.0, "finished")
+    assert finished.time == Estimate.exactly(40.0) and breakdown.total_s == 48
