@@ -291,6 +291,12 @@ def _load(kind: str, path: str) -> Any:
     return found
 
 
+def forget_loaded() -> None:
+    """Make the next lookup of each dotted path read its module again."""
+    find_program.cache_clear()
+    _load.cache_clear()
+
+
 def _check_object(kind: str, path: str, found: Any) -> None:
     """Raise UsageError if `found`, which was loaded from `path`, lacks something that its kind
     needs.

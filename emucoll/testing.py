@@ -1,7 +1,7 @@
 """emucoll's pytest plugin provides the fixture `emucoll` and the marker `scale`.
 
 `emucoll.run` and `emucoll.runs` take the options of `emucoll.api.specs`. A run that fails makes the
-test fail, with the reason. Example:
+test fail, with the reason. `emucoll.check` gates a change, as the command does. Example:
 
     import pytest
 

@@ -14,15 +14,17 @@ and whose `error` says why. Where an event loop is running already, as in a note
 
 import asyncio
 import warnings
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from emucoll.code_cache import describe_ignored_files
+from emucoll.collectives.schedule import Schedule
 from emucoll.errors import HarnessError, Undecided, UsageError
+from emucoll.formation.base import Formation
 from emucoll.harness.report.progress import Callback
 from emucoll.harness.resilience.ft.schema import FuzzResult
 from emucoll.harness.results.schema import RunFailed, RunResult
@@ -36,8 +38,8 @@ from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.spec import launch
+from emucoll.harness.spec.object_names import name_objects, search_path_inherited
 from emucoll.harness.spec.options.grids import expand_options
-from emucoll.harness.spec.program_names import name_programs
 from emucoll.harness.spec.run import Spec
 
 if TYPE_CHECKING:
@@ -71,7 +73,8 @@ __all__ = [
 ]
 
 Function = Callable[..., object]
-Option = str | Path | int | float | bool | Function | Sequence[str | Path | float | Function]
+Code = Function | Schedule | Formation
+Option = str | Path | int | float | bool | Code | Sequence[str | Path | float | Code]
 Operand = str | Path | RunResult | SweepResult
 Progress = Callable[[str, float, str], None]
 """The type of the argument `progress`. It is a function that emucoll calls at most twice a second.
@@ -81,21 +84,16 @@ It receives the name of the stage, the completed share from 0 to 1, and a descri
 
 def specs(**options: Option) -> list[Spec]:
     """Return a spec for every combination of the options. You can give several values for `np`,
-    `plan`, `formation`, `allgather`, `record_bytes`, `library`, `program` and `script`. A program
-    is either a function at the top level of a module, or a name of the form `module:function`.
+    `plan`, `formation`, `allgather`, `record_bytes`, `library`, `program` and `script`.
     `script_args` is a list of arguments, or one string that is split as by a shell.
+
+    Here and in all other functions, `program`, `allgather` and `formation` take either a name of
+    the form `module:name`, or the object itself, which must be at the top level of a module.
 
         grid = specs(np=[64, 128], allgather=["ring", "bruck"], steps=2)
         assert len(grid) == 4
     """
-    return expand_options(_with_named_programs(options))
-
-
-def _with_named_programs(options: Mapping[str, object]) -> dict[str, object]:
-    functions = ("program", "invariant")
-    return {
-        key: name_programs(value) if key in functions else value for key, value in options.items()
-    }
+    return expand_options(name_objects(options))
 
 
 def spec(out: str | Path | None = None, **options: Option) -> Spec:
@@ -215,7 +213,7 @@ def profile(
     from emucoll.harness.scaling.profile.options import parse_profile_spec
     from emucoll.harness.scaling.profile.run import profile as run_profile
 
-    profile_spec = parse_profile_spec({"np": np, "target": target, **_with_named_programs(options)})
+    profile_spec = parse_profile_spec({"np": np, "target": target, **name_objects(options)})
     profile_spec = msgspec.structs.replace(profile_spec, out=None if out is None else str(out))
     reporter, result = Callback(progress), ProfileResult(ok=False)
 
@@ -256,7 +254,7 @@ def project(
     from emucoll.harness.scaling.project.options import parse_project_spec
     from emucoll.harness.scaling.project.projection import project as run_projection
 
-    project_spec = parse_project_spec({"np": np, "cluster": cluster, **options})
+    project_spec = parse_project_spec({"np": np, "cluster": cluster, **name_objects(options)})
     project_spec = msgspec.structs.replace(project_spec, out=None if out is None else str(out))
     reporter = Callback(progress)
 
@@ -289,7 +287,7 @@ def fuzz(
     from emucoll.harness.spec.options.keywords import parse_keywords
 
     groups = {"Options": [*declared.PROGRAM_OPTIONS, *declared.SEED_OPTIONS]}
-    values = parse_keywords(groups, _with_named_programs({"program": program, "np": np, **options}))
+    values = parse_keywords(groups, name_objects({"program": program, "np": np, **options}))
     try:
         result, _exit_code = search(declared.make_search_spec(values), Callback(progress))
     except RunFailed as failure:
@@ -350,18 +348,18 @@ def check(
 
     _warn_of_untrusted_code_cache()
     keys = {"np": "nranks", **{option.key: option.key for option in CHECK_OPTIONS}}
-    named = _with_named_programs(options)
+    named = name_objects(options)
     workload = {keys[name]: value for name, value in named.items() if name in keys}
     hosts = {name: value for name, value in options.items() if name not in keys}
     if unknown := sorted(hosts.keys() - set(launch.OPTIONS)):
         raise UsageError(f"unknown option {unknown[0]!r}: expected {', '.join(launch.OPTIONS)}")
     check_subject(file is not None, workload, has_revision=base is not None)
-    if file is None:
-        with importing_from_working_tree():
+    with importing_from_working_tree():
+        if file is None:
             check_spec = default_check(workload)
-    else:
-        check_spec = file if isinstance(file, CheckSpec) else read_check(str(file))
-        check_spec = with_target(check_spec, workload)
+        else:
+            check_spec = file if isinstance(file, CheckSpec) else read_check(str(file))
+            check_spec = with_target(check_spec, workload)
     # A spec of one rank is made only to parse the options about hosts.
     check_spec = check_spec.on_hosts(specs(np=1, **hosts)[0].launch)
     baseline = load_baseline(check_spec, baseline_path(check_spec.file)) if base is None else None
@@ -370,7 +368,9 @@ def check(
     def show_progress(detail: str, share: float) -> None:
         reporter.step("check", share, detail, time_left_s=None)
 
-    result = run_check(check_spec, base, baseline, force, show_progress)
+    # The runs are new processes, which must find the module of an object as this one has.
+    with search_path_inherited() if named != options else nullcontext():
+        result = run_check(check_spec, base, baseline, force, show_progress)
     if was_interrupted(result):
         raise KeyboardInterrupt
     return result

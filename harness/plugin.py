@@ -9,17 +9,20 @@ pytest loads the plugin wherever emucoll is installed, so it imports the harness
 uses the fixture.
 """
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import pytest
 
 if TYPE_CHECKING:
-    from emucoll.harness.api import Function, FuzzResult, Law, Option, RunResult
+    from pathlib import Path
+
+    from emucoll.harness.api import CheckResult, Function, FuzzResult, Law, Option, RunResult
 
 
 class Emucoll:
     """The value of the fixture `emucoll`. A run that fails makes the test fail, with the reason.
-    If a limit of emucoll stops a script or a search, the test is skipped instead.
+    If a limit of emucoll stops a script or a search, the test is skipped instead. A check never
+    skips its test.
     """
 
     def run(self, **options: "Option") -> "RunResult":
@@ -72,6 +75,33 @@ class Emucoll:
             pytest.skip(render_failure(result))
         return result
 
+    def check(
+        self,
+        file: "str | Path | None" = None,
+        base: str | None = None,
+        force: bool = False,
+        inconclusive: Literal["pass", "fail"] | None = None,
+        **options: "Option",
+    ) -> "CheckResult":
+        """Test whether the working tree scales worse than its base; see `emucoll.api.check`. A
+        check that fails makes the test fail, with the report of `emucoll check`. So does an
+        inconclusive one, unless `inconclusive` is `pass`.
+
+            emucoll.check(allgather="examples.allgathers:hierarchical", base="main")
+        """
+        from emucoll.harness import api
+        from emucoll.harness.cli.check import conclude
+        from emucoll.harness.report.text import render_full
+        from emucoll.harness.scaling.check.report import build_report
+
+        if inconclusive not in (None, "pass", "fail"):
+            raise api.UsageError(f"inconclusive is {inconclusive!r}: expected 'pass' or 'fail'")
+        result = api.check(file, base, force, None, **options)
+        conclude(result, inconclusive)
+        if not result.ok:
+            pytest.fail(render_full(build_report(result)), pytrace=False)
+        return result
+
     def law(self, metric: str, runs: "list[RunResult]") -> "Law":
         """Return how a metric grows over runs of five sizes or more; see `emucoll.api.law`.
 
@@ -85,7 +115,7 @@ class Emucoll:
 
 @pytest.fixture(scope="session")
 def emucoll() -> Emucoll:
-    """Run emucoll from tests, with the methods `run`, `runs`, `fuzz` and `law`.
+    """Run emucoll from tests, with the methods `run`, `runs`, `fuzz`, `check` and `law`.
 
     For example:
 

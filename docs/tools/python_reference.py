@@ -31,7 +31,10 @@ SECTIONS: dict[str, dict[str, str]] = {
         "emucoll.api:check": "",
         "emucoll.api:Progress": "",
     },
-    "Testing with pytest": {"emucoll.testing": "", "emucoll.testing:Emucoll": "run runs law"},
+    "Testing with pytest": {
+        "emucoll.testing": "",
+        "emucoll.testing:Emucoll": "run runs fuzz check law",
+    },
     "Formations": {
         "emucoll.formation.base:Formation": "server windowable unformed_descriptors "
         "formed_descriptors listeners ranks_per_root form",

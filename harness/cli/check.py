@@ -143,7 +143,7 @@ def check(
     except KeyboardInterrupt:
         invocation.on_failure(interrupted_result("the check was interrupted"))
         raise
-    exit_code = _conclude(result, inconclusive, has_baseline=baseline_file.exists())
+    exit_code = conclude(result, inconclusive)
     if flame_graph is not None and result.difference_svg is None:
         result.warnings.append(NO_DIFFERENCE)
     report = build_report(result, show_passed=list_passing or is_verbose)
@@ -168,15 +168,16 @@ def _make_spec(file: str | None, options: dict[str, Any], has_revision: bool) ->
         return spec.on_hosts(pop_launch(options))
 
 
-def _conclude(
-    result: CheckResult, inconclusive: Literal["pass", "fail"] | None, has_baseline: bool
-) -> int:
+def conclude(result: CheckResult, inconclusive: Literal["pass", "fail"] | None) -> int:
     """Give the result its error unless it counts as a pass, and return the exit code."""
+    from emucoll.harness.scaling.check.loader import baseline_path
+
     verdict = result.verdict
     assert verdict is not None, "a check that was made has a verdict"
     if verdict == "inconclusive" and inconclusive is not None and not was_interrupted(result):
         verdict = inconclusive  # the user has chosen what this counts as
     if verdict != "pass":
+        has_baseline = result.spec is not None and baseline_path(result.spec.file).exists()
         result.ok, result.error = False, explain_verdict(result, has_baseline)
     return INTERRUPTED if was_interrupted(result) else _EXIT_CODE_BY_VERDICT[verdict]
 

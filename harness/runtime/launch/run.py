@@ -34,7 +34,6 @@ from emucoll.harness.runtime.state_machine import DeadlineMissed, Interruption, 
 from emucoll.harness.runtime.tcp.layout import resource_demand
 from emucoll.harness.runtime.tcp.run import TcpRun
 from emucoll.harness.runtime.validation import check_killed_workers, validate_run
-from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.launch import Launch
 from emucoll.harness.spec.options.remarks import has_remark, remark
 from emucoll.harness.spec.resolved import Resolved, resolve
@@ -154,7 +153,7 @@ async def probe_hosts(
         modules=modules,
         network=network,
         ipv6=spec.ip == "6",
-        search_path=own_search_path() if runner_of(spec).ranks else [],
+        search_path=own_search_path(),
     )
     answers = await asyncio.gather(
         *(site.ask(name, request, host_messages.HostFacts) for name in names)

@@ -26,7 +26,7 @@ from emucoll.errors import AlgorithmError, EmucollError, HarnessError, UsageErro
 from emucoll.harness.runtime.processes import skip_cleanup
 from emucoll.harness.runtime.processes.forked import ForkedProcess, can_fork
 from emucoll.harness.runtime.processes.helper import Helper, init_helper, send_to_parent
-from emucoll.loading import look_in
+from emucoll.loading import look_in, own_search_path
 
 REQUEST_TIMEOUT_S = 3600.0
 """The seconds after which a request fails. A simulation of 98,304 ranks takes one or two
@@ -64,7 +64,7 @@ class ProcessPool(ExitStack):
         function_path = f"{function.__module__}:{function.__name__}"
         while len(self._helpers) < min(self.max_processes, len(requests)):
             # Each process runs `_serve`, and ends when the pool is closed.
-            arguments = function_path, os.getcwd()
+            arguments = function_path, os.getcwd(), *own_search_path()
             fork = partial(ForkedProcess, partial(_serve, *arguments)) if can_fork() else None
             helper = Helper(__name__, *arguments, fork=fork)
             self._helpers.append(self.enter_context(helper))
@@ -117,9 +117,9 @@ def _from_json_value(value: object, target_type: type[ResultT]) -> ResultT:
     )
 
 
-def _serve(function_path: str, folder: str) -> None:
+def _serve(function_path: str, *folders: str) -> None:
     """Answer the requests on stdin with the function `module:name`, until stdin ends. The user's
-    own modules are also looked for in `folder`.
+    own modules are also looked for in `folders`.
     """
     init_helper()
     skip_cleanup.collect_garbage_rarely()
@@ -127,7 +127,7 @@ def _serve(function_path: str, folder: str) -> None:
     function = pkgutil.resolve_name(function_path)
     # The function has one parameter, whose annotation says how to decode a request.
     request_type, _result_type = get_type_hints(function).values()
-    look_in(folder)
+    look_in(*folders)
     gc.freeze()  # collections skip what is imported so far
     for line in sys.stdin:
         try:

@@ -58,7 +58,6 @@ from emucoll.harness.runtime.state_machine import (
     UsageMistake,
 )
 from emucoll.harness.runtime.tcp.stack_poll import StackPoll
-from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.faults import ServerKill, WorkerKill
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.loading import own_search_path
@@ -422,7 +421,7 @@ class Controller(Supervisor):
                 report_check_ins=self._kill_at_check_ins is not None,
                 kill_at_first_block=index in workers_to_kill,
                 folder=os.getcwd(),
-                search_path=own_search_path() if runner_of(spec).ranks else [],
+                search_path=own_search_path(),
                 keep_store=self._keep_store,
                 attempt=self._attempt,
                 charges=self._charges,
