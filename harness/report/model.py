@@ -126,7 +126,7 @@ class Folded(Struct, frozen=True):
 
 
 class Flame(Struct, frozen=True):
-    """A flame graph as `flame_svg` draws it, beside pieces of source code with their titles."""
+    """A flame graph as `flame_svg` draws it, above pieces of source code with their titles."""
 
     svg: str
     sources: Sequence[tuple[str, str]] = ()

@@ -39,3 +39,20 @@ def test_click_zooms_and_search_adds_up(tmp_path: Path, file: str) -> None:
         percent = float(page.evaluate(SEARCH).partition("%")[0])
         assert percent == pytest.approx(100 * registering_s / result.total_at_target_s, abs=0.2)
         assert (page.errors, page.requests) == ([], [])
+
+
+@pytest.mark.parametrize("file", ["report.html", "target.svg"])
+def test_the_graph_is_as_wide_as_the_window(tmp_path: Path, file: str) -> None:
+    result = small_profile(program="examples.slow_startup:main")
+    (tmp_path / "result.json").write_bytes(to_json(result))
+    write_report(str(tmp_path))
+    top_bar = "document.querySelector('.flame g rect').getBoundingClientRect()"
+    with browser.browser(tmp_path) as page:
+        page.open(tmp_path / file)
+        heights = set()
+        for window_px in (1900, 480):
+            page.resize(window_px, 900)
+            page.until(f"{top_bar}.width > {window_px - 80} && {top_bar}.right <= {window_px}")
+            heights.add(page.evaluate(f"Math.round({top_bar}.height)"))
+        assert len(heights) == 1, "the labels would be scaled, instead of getting more room"
+        assert page.errors == []

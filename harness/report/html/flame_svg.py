@@ -5,6 +5,7 @@ It is drawn here because no maintained package on PyPI draws merged stacks witho
 profiler of its own.
 """
 
+import re
 import zlib
 from collections.abc import Sequence
 from colorsys import hls_to_rgb
@@ -14,12 +15,15 @@ from importlib.resources import files
 from emucoll.harness.formatting import printable
 from emucoll.harness.results.analysis.call_tree import CallTree
 
-WIDTH_PX = 1200
+_WIDTH_PX = 1200
+"""The width without scripts. In a browser, the graph takes all the width that there is."""
 _ROW_PX, _MARGIN_PX, _HEAD_PX, _PADDING_PX = 19, 8, 34, 3
 _SEARCH_PX = 160
 _LETTER_PX = 6.7
 _MIN_WIDTH_PX = 0.3
 """The width in pixels below which a bar is left out, together with everything that it called."""
+_FOLDERS = re.compile(r"(?<=\()[^()]*/")
+"""The folders in a name such as `main (job/start.py:7)`, which a narrow bar leaves out first."""
 # Within a page these rules would apply to all of it, hence the class.
 _STYLE = """
 .flame text { font: 11px ui-monospace, monospace; fill: #1c2330; pointer-events: none }
@@ -43,7 +47,6 @@ def flame_svg(
     title: str,
     colours: Sequence[str] | None = None,
     remarks: Sequence[str] | None = None,
-    width_px: int = WIDTH_PX,
 ) -> str:
     """Return a flame graph: the root at the top, and below each function what it called. `colours`
     and `remarks` have each node's fill, and the end of its tooltip.
@@ -53,7 +56,7 @@ def flame_svg(
     bars, max_depth = [], 0
     for node, name in enumerate(tree.names):
         seconds = tree.total_s[node]
-        if seconds / whole_s * width_px < _MIN_WIDTH_PX:
+        if seconds / whole_s * _WIDTH_PX < _MIN_WIDTH_PX:
             continue
         max_depth = max(max_depth, tree.depths[node])
         tooltip = (
@@ -61,14 +64,15 @@ def flame_svg(
         )
         colour = colours[node] if colours else _colour(name)
         place = left_shares[node], seconds / whole_s, _HEAD_PX + tree.depths[node] * _ROW_PX
-        bars.append(_bar(name, tooltip, colour, place, width_px))
-    width, height = width_px + 2 * _MARGIN_PX, _HEAD_PX + (max_depth + 1) * _ROW_PX + _MARGIN_PX
-    search_x = width_px - _SEARCH_PX
+        bars.append(_bar(name, tooltip, colour, place))
+    width, height = _WIDTH_PX + 2 * _MARGIN_PX, _HEAD_PX + (max_depth + 1) * _ROW_PX + _MARGIN_PX
+    search_x = _WIDTH_PX - _SEARCH_PX
     script = files(__package__).joinpath("templates", "flame.js").read_text(encoding="utf-8")
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" class="flame" width="{width}" height="{height}" '
-        f'viewBox="{-_MARGIN_PX} 0 {width} {height}" data-width="{width_px}" '
-        f'data-letter="{_LETTER_PX}" data-padding="{_PADDING_PX}">\n<style>{_STYLE}</style>\n'
+        f'viewBox="{-_MARGIN_PX} 0 {width} {height}" data-width="{_WIDTH_PX}" '
+        f'data-letter="{_LETTER_PX}" data-padding="{_PADDING_PX}" data-margin="{_MARGIN_PX}">\n'
+        f"<style>{_STYLE}</style>\n"
         f'<rect class="page" x="{-_MARGIN_PX}" width="{width}" height="{height}"/>\n'
         f'<text class="title" x="0" y="22">{_escape_text(title)}</text>\n'
         f'<text class="matched" x="{search_x - _MARGIN_PX}" y="22" text-anchor="end"></text>\n'
@@ -93,23 +97,30 @@ def _left_edges(tree: CallTree) -> list[float]:
     return left
 
 
-def _bar(
-    name: str, tooltip: str, colour: str, place: tuple[float, float, int], whole_px: int
-) -> str:
+def _bar(name: str, tooltip: str, colour: str, place: tuple[float, float, int]) -> str:
     """Return the SVG of one function's bar, with as much of its name as there is room for. `place`
     has its left edge and its width as shares of the whole, and its top in pixels.
     """
     left, share, y = place
-    x, width = left * whole_px, share * whole_px
+    x, width = left * _WIDTH_PX, share * _WIDTH_PX
     max_letters = int((width - 2 * _PADDING_PX) / _LETTER_PX)
-    short = name if len(name) <= max_letters else f"{name[: max_letters - 1]}…"
-    label = short if max_letters >= 3 else ""  # a narrower bar has only its tooltip
+    label = _shorten(name, max_letters)
     return (
         f'<g data-name="{_escape_text(name)}" data-left="{left:.7f}" data-share="{share:.7f}">'
         f'<title>{_escape_text(tooltip)}</title><rect x="{x:.2f}" y="{y}" width="{width:.2f}" '
         f'height="{_ROW_PX - 1}" fill="{colour}"/>'
         f'<text x="{x + _PADDING_PX:.1f}" y="{y + 13}">{_escape_text(label)}</text></g>\n'
     )
+
+
+def _shorten(name: str, max_letters: int) -> str:
+    """Return the label of a bar. `shorten` in flame.js does the same after a zoom."""
+    if max_letters < 3:  # such a narrow bar has only its tooltip
+        return ""
+    for label in (name, _FOLDERS.sub("", name)):
+        if len(label) <= max_letters:
+            return label
+    return f"{label[: max_letters - 1]}…"
 
 
 def _colour(name: str) -> str:

@@ -22,7 +22,6 @@ from emucoll.harness.scaling.profile.library.stacks import KERNEL, up_to_library
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples
 from emucoll.harness.scaling.profile.schema import ProfileResult
 
-_PAGE_WIDTH_PX = 1100
 _MIN_SHARE = 0.0005
 """The least share of a flame graph's width that is drawn: narrower bars cannot be seen."""
 _ORANGE, _BLUE, _GREEN, _GREY = "#f9a36b", "#8ec5f5", "#8fd6a4", "#d3d7de"  # for dark text
@@ -127,7 +126,7 @@ def _sampled_chart(sampled: RoleSamples) -> Flame:
     colours = [_PACKAGE_COLOURS[_package(function, sampled)] for function in flame.names]
     caption = f"{sampled.role}: {sum(sampled.counts):,} samples at {sampled.n:,} ranks"
     remarks = [f"; self time {format_seconds(self_s)}" for self_s in flame.own_s]
-    return Flame(flame_svg(flame, caption, colours, remarks, _PAGE_WIDTH_PX))
+    return Flame(flame_svg(flame, caption, colours, remarks))
 
 
 def _package(function: str, sampled: RoleSamples) -> str:

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from emucoll.harness.formatting import format_duration
-from emucoll.harness.report.html.flame_svg import WIDTH_PX, flame_svg
+from emucoll.harness.report.html.flame_svg import flame_svg
 from emucoll.harness.report.model import Block, Flame, Legend, Missing, Section, Text
 from emucoll.harness.results.analysis.call_tree import CallTree, build_tree
 from emucoll.harness.results.schema import RunWarning
@@ -21,7 +21,6 @@ _MIN_PURE_SHARE = 0.9
 """The share of a bar's time that one activity must have to give the bar its colour."""
 _MIN_CHANGE = 0.2
 """The relative change of a bar's time from which on it is coloured in a comparison."""
-_PAGE_WIDTH_PX = 780
 _LINE_NUMBER = re.compile(r":\d+\)$")
 
 
@@ -46,7 +45,7 @@ def _title(result: ProfileResult) -> str:
     return f"{result.spec.target:,} ranks start in {format_duration(total_s)} ({basis})"
 
 
-def target_svg(result: ProfileResult, width_px: int = WIDTH_PX) -> str | None:
+def target_svg(result: ProfileResult) -> str | None:
     """Return the flame graph of a profile, or None if it has no call stacks."""
     if not (stacks := result.stacks_at_target):
         return None
@@ -54,7 +53,7 @@ def target_svg(result: ProfileResult, width_px: int = WIDTH_PX) -> str | None:
     # The same stacks give the same nodes, whatever their seconds are.
     computed = _tree(stacks, [each.seconds * (each.activity == "computation") for each in stacks])
     colours = list(map(_activity_colour, computed.total_s, tree.total_s))
-    return flame_svg(tree, _title(result), colours, width_px=width_px)
+    return flame_svg(tree, _title(result), colours)
 
 
 def _activity_colour(computing_s: float, total_s: float) -> str:
@@ -64,8 +63,8 @@ def _activity_colour(computing_s: float, total_s: float) -> str:
 
 
 def target_section(result: ProfileResult) -> Section | Missing | None:
-    """Return the flame graph with the blamed source beside it, if the profile followed stacks."""
-    if (svg := target_svg(result, _PAGE_WIDTH_PX)) is None:
+    """Return the flame graph with the blamed source below it, if the profile followed stacks."""
+    if (svg := target_svg(result)) is None:
         if not result.simulated_sizes:
             return None
         why = "No fit supports a figure for the job's time at the target."
@@ -79,7 +78,7 @@ def target_section(result: ProfileResult) -> Section | Missing | None:
     if _has_overlaps(result):
         explanation += " The job is faster than the sum in the top bar."
     legend = Legend([("waiting", WAITING), ("computation", COMPUTATION), ("both", BOTH)])
-    blocks: list[Block] = [Flame(svg, sources), legend, Text(explanation, "quiet")]
+    blocks: list[Block] = [Text(explanation, "quiet"), legend, Flame(svg, sources)]
     return Section("target", "Where the job's time goes", blocks)
 
 

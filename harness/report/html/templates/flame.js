@@ -1,9 +1,10 @@
-// Zooms and searches the flame graph that contains this script. It is XML in a file of its own and
-// HTML in a page, so it avoids the two characters that only one of them would need escaped.
+// Fits, zooms and searches the flame graph that contains this script. It is XML in a file of its own
+// and HTML in a page, so it avoids the two characters that only one of them would need escaped.
 "use strict";
 (() => {
   const svg = document.currentScript.closest("svg");
-  const [width, letter, padding] = ["width", "letter", "padding"].map((name) => +svg.dataset[name]);
+  const [letter, padding, margin] = ["letter", "padding", "margin"].map((key) => +svg.dataset[key]);
+  const container = svg.parentElement; // null in a file of its own
   const bars = [...svg.querySelectorAll("g")].map((group) => ({
     group,
     rect: group.querySelector("rect"),
@@ -14,8 +15,28 @@
     top: +group.querySelector("rect").getAttribute("y"),
   }));
 
-  function zoom(focus) {
-    const scale = width / (focus.right - focus.left);
+  let focus = bars[0];
+
+  // Lays the graph out for the room that it has. Scaling the picture would also scale its text.
+  function fit() {
+    const room = container ? container.clientWidth : innerWidth - 2 * margin; // beside a scroll bar
+    const titleWidth = svg.querySelector(".title").getComputedTextLength();
+    const whole = Math.max(room, Math.ceil(titleWidth) + 2 * margin);
+    svg.dataset.width = whole - 2 * margin;
+    svg.setAttribute("width", whole);
+    svg.viewBox.baseVal.width = whole;
+    svg.querySelector(".page").setAttribute("width", whole);
+    const field = svg.querySelector("foreignObject");
+    const fieldLeft = svg.dataset.width - field.getAttribute("width");
+    field.setAttribute("x", fieldLeft);
+    field.style.display = fieldLeft > titleWidth ? "" : "none";
+    svg.querySelector(".matched").setAttribute("x", fieldLeft - margin);
+    zoom(focus);
+  }
+
+  function zoom(target) {
+    focus = target;
+    const scale = svg.dataset.width / (focus.right - focus.left);
     for (const bar of bars) {
       const left = Math.max(bar.left, focus.left);
       const pixels = (Math.min(bar.right, focus.right) - left) * scale;
@@ -25,9 +46,16 @@
       bar.rect.setAttribute("x", (left - focus.left) * scale);
       bar.rect.setAttribute("width", Math.max(0, pixels));
       bar.label.setAttribute("x", (left - focus.left) * scale + padding);
-      const short = bar.name.length > letters ? `${bar.name.slice(0, letters - 1)}…` : bar.name;
-      bar.label.textContent = letters >= 3 ? short : "";
+      bar.label.textContent = shorten(bar.name, letters);
     }
+  }
+
+  function shorten(name, letters) {
+    if (3 > letters) return "";
+    if (letters >= name.length) return name;
+    const withoutFolders = name.replaceAll(/\([^()]*\//g, "(");
+    if (letters >= withoutFolders.length) return withoutFolders;
+    return `${withoutFolders.slice(0, letters - 1)}…`;
   }
 
   function search(words) {
@@ -43,6 +71,11 @@
     svg.querySelector(".matched").textContent = words ? `${(100 * share).toFixed(1)}% match` : "";
   }
 
+  if (!bars.length) return;
+  // The observer also reports the first width, and that of a closed section once it is opened.
+  if (container) new ResizeObserver(fit).observe(container);
+  else addEventListener("resize", fit);
+  fit();
   for (const bar of bars) bar.group.addEventListener("click", () => zoom(bar));
   svg.querySelector("input").addEventListener("input", (event) => search(event.target.value));
 })();

@@ -48,3 +48,10 @@ def test_names_are_escaped() -> None:
 def test_tiny_bars_are_left_out_and_an_empty_tree_has_no_bars() -> None:
     assert len(widths(drawn([["a"], ["b"]], [1e6, 1.0]))) == 2
     assert widths(drawn([], [])) == {}
+
+
+def test_a_narrow_bar_leaves_out_the_folders_before_the_line() -> None:
+    name = "main (some/long/folders/start.py:7)"
+    root = drawn([["a", name], ["b", name], ["c", name]], [1000.0, 140.0, 60.0])
+    labels = [text.text for text in root.iter(f"{SVG}text") if str(text.text).startswith("main")]
+    assert labels == [name, "main (start.py:7)", "main (s…"]
