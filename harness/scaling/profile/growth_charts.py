@@ -12,6 +12,7 @@ from emucoll.harness.formatting import format_duration
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Table, Text
 from emucoll.harness.report.phase_colours import Colours, phase_of
+from emucoll.harness.results.analysis.curves import NONE_FITS
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.scaling.profile.phases import ALL_PHASES, SERVER_PHASE
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
@@ -169,7 +170,10 @@ def _legend_entries(figures: Sequence[GrowthFigure], colours: Colours) -> list[t
     """Return each label with its growth, such as `ncclBuildRings (CPU time): n²`."""
     laws: dict[str, str] = {}
     for figure in figures:
-        laws.setdefault(figure_label(figure), " or ".join(figure.laws) or figure.law)
+        law = " or ".join(figure.laws) or figure.law
+        if law == NONE_FITS and figure.exponent is not None:
+            law = f"roughly n^{figure.exponent:z.1f}"
+        laws.setdefault(figure_label(figure), law)
     return [(f"{label}: {laws[label]}", colour) for label, colour in colours.items()]
 
 
@@ -291,19 +295,16 @@ def _traces(figure: GrowthFigure, colour: str, target: int) -> list[Json]:
 
 
 def _remedies_table(result: ProfileResult) -> Table:
-    """Return each finding's code and remedy, which would make a table too wide for a pipe."""
-    rows = [
-        (
-            finding.entity,
-            finding.phase,
-            finding.resource,
-            finding.real_code or (finding.location and short_path(finding.location)),
-            finding.known_fix if result.advice is None else finding.cause,
-        )
-        for finding in result.findings
-        if finding.known_fix or (finding.location and finding.phase and not finding.function)
-    ]
-    head = ("who", "phase", "resource", "code", "remedy")
-    if result.advice is not None:  # the verdict has the remedies that were simulated
-        return Table((*head[:-1], "cause"), rows, len(head), caption="Where to look")
-    return Table(head, rows, len(head), caption="Where to look, and what helps")
+    """Return each finding's code and remedy, which would make a table too wide for a pipe.
+    Phases that differ in nothing else share a row.
+    """
+    has_advice = result.advice is not None  # the verdict then has the remedies that were simulated
+    phases = defaultdict[tuple[str | None, ...], list[str]](list)
+    for finding in result.findings:
+        if finding.known_fix or (finding.location and finding.phase and not finding.function):
+            code = finding.real_code or (finding.location and short_path(finding.location))
+            text = finding.cause if has_advice else finding.known_fix
+            phases[finding.entity, finding.resource, code, text].append(finding.phase)
+    rows = [(entity, "\n".join(names), *rest) for (entity, *rest), names in phases.items()]
+    head = ("who", "phase", "resource", "code", "cause" if has_advice else "remedy")
+    return Table(head, rows, len(head), caption="Where to look")

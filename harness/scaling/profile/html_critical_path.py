@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
 from emucoll.errors import UsageError
-from emucoll.harness.formatting import as_sentence, format_seconds
+from emucoll.harness.formatting import as_sentence, format_duration
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Missing, Section, Table, Text
 from emucoll.harness.report.phase_colours import Colours, phase_of
@@ -63,7 +63,7 @@ def critical_path_section(
     total_s = path[-1].until_s - path[0].from_s
     by_role_and_phase = _seconds_by(path, lambda segment: (_role(segment), segment.phase))
     by_activity = _seconds_by(path, lambda segment: (segment.what,))
-    caption = f"Time on the path by phase, {format_seconds(total_s)} in total"
+    caption = f"Time on the path by phase, {format_duration(total_s)} in total"
     blocks: list[Block] = [
         Text(f"{explanation} {origin}", "quiet"),
         Legend(legend),
@@ -106,7 +106,7 @@ def _shares_table(
 ) -> Table:
     """Return a row for each of `totals_s`, whose keys are the cells under `head`."""
     rows = [
-        (*cells, format_seconds(seconds), f"{seconds / total_s:.1%}" if total_s else None)
+        (*cells, format_duration(seconds), f"{seconds / total_s:.1%}" if total_s else None)
         for cells, seconds in totals_s.items()
     ]
     return Table((*head, "time", "share"), rows, text_columns=len(head), caption=caption)
@@ -125,7 +125,7 @@ def _path_figure(path: Sequence[PathSegment], colours: Colours) -> Json:
         insidetextanchor="middle",
         textangle=0,
         constraintext="inside",
-        customdata=[f"{escape(bar.what)}, {format_seconds(_duration_s(bar))}" for bar in path],
+        customdata=[f"{escape(bar.what)}, {format_duration(_duration_s(bar))}" for bar in path],
         marker={"color": fills, "line": {"color": "var(--page)", "width": 1}},
         hovertemplate="%{text}<br>%{customdata}, from %{base:.6g} s<extra></extra>",
     )

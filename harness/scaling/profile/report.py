@@ -96,7 +96,7 @@ def critical_path_table(path: Sequence[PathSegment], where: str) -> Block:
     if not path:
         return None
     rows = [
-        (step.who, step.phase, step.what, f"{step.from_s:.4g}", f"{step.until_s:.4g}")
+        (step.who, step.phase, step.what, f"{step.from_s:.5g}", f"{step.until_s:.5g}")
         for step in path
     ]
     head = ("who", "phase", "activity", "from\n(s)", "until\n(s)")

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from emucoll.harness.scaling.profile.emulated.real_code import find_real_code
+from emucoll.harness.scaling.profile.phases import GROUPS
 from emucoll.harness.scaling.profile.schema import StackTime
 from emucoll.harness.scaling.profile.simulate import Part
 from emucoll.harness.spec.resolved import Resolved
@@ -33,7 +34,8 @@ def phase_stacks(
         elif part.phase in locations:
             line, _, function = locations[part.phase].rpartition(" in ")
             frames.append(f"{function} ({line})")
-        seconds[*frames, _CAUSES[part.activity]] += part_s
+        is_queued = part.phase.startswith(f"{GROUPS}.") and part.phase.endswith(".store")
+        seconds[*frames, "requests to the store" if is_queued else _CAUSES[part.activity]] += part_s
     return [
         StackTime(
             frames=list(path),
