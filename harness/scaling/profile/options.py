@@ -61,6 +61,7 @@ PROFILE_OPTIONS: OptionGroups = {
             "as `128..2048`. Give at least five sizes, so that emucoll can distinguish n from n². "
             "With --library, the largest size should be at least an eighth of the target. "
             "Default: `128..2048`, `32..512` for a built-in plan, or `1024..16384` for a library. "
+            "A built-in plan with --groups is by default only simulated. "
             "Your own program or formation is by default only simulated, at small sizes and at the "
             "target. A script gets the sizes that fit into --budget.",
             COUNTS,
@@ -220,6 +221,10 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
     if grouping:  # a size that the user has given to dp must be that of the target
         check_groups(make_group_kinds(grouping, target), target)
     workload = workload_type(fields)
+    defaults: dict[str, Any] = {"repeat": workload.profile_repeats}
+    # A run with a framework's groups takes many times as long as one without.
+    if grouping and workload.supports("groups"):
+        defaults = {"repeat": 1, "sample": False}
     if fields.get("n") is None:
         fields["chooses_sizes"] = True
         usual = workload.profile_sizes
@@ -231,25 +236,18 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
         is_alone = workload.supports("formation") and not fields.get("groups")
         if is_alone and (is_own_formation or has_own_lines(allgather)):
             usual = _SIZES_OF_OWN_CODE
-        if _is_only_simulated(fields) and not grouping:
-            usual = _SIZES_OF_A_RELEASE
+        if _has_only_simulated_times(fields):
+            usual, samples = _SIZES_OF_A_RELEASE, bool(fields.get("sample_controller"))
+            defaults = {"repeat": 1, "sample": samples, "steps": _STEPS_OF_A_RELEASE}
         fields["n"] = _default_sizes(usual, unit, target)
     if (max_np := fields.get("max_np")) is not None:
         fields["n"] = _limit_sizes(fields["n"], max_np, unit, fields.get("chooses_sizes", False))
-    defaults: dict[str, Any] = {"repeat": workload.profile_repeats}
-    # A run with a framework's groups takes many times as long as one without.
-    if grouping and workload.supports("groups"):
-        defaults = {"repeat": 1, "sample": False}
-    if _is_only_simulated(fields) and fields.get("chooses_sizes"):
-        defaults = {"repeat": 1, "sample": bool(fields.get("sample_controller"))}
-        if not grouping:
-            defaults["steps"] = _STEPS_OF_A_RELEASE
     return ProfileSpec(
         **defaults | {name: value for name, value in fields.items() if value is not None}
     )
 
 
-def _is_only_simulated(fields: Mapping[str, Any]) -> bool:
+def _has_only_simulated_times(fields: Mapping[str, Any]) -> bool:
     """Return whether the times gain nothing from larger runs, or from samples of emucoll's code."""
     has_own_servers = all(fields.get(name) in (None, "builtin") for name in ("root", "store"))
     return is_release(fields.get("plan")) and has_own_servers and workload_type(fields).uses_workers

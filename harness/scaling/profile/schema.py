@@ -304,7 +304,7 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     first. It is None if none were tried.
     """
     simulated_sizes: list[int] = msgspec.field(default_factory=list)
-    """For a program, the sizes that were simulated."""
+    """The sizes that were simulated, for your own code, or if no ranks ran over sockets."""
     total_at_target_s: float | None = None
     """The time until the last rank finishes at the target size, according to virtual time. For a
     program, it includes the computation. It is None if your code cannot run in virtual time, or if

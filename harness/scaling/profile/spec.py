@@ -155,6 +155,12 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         return is_release(self.plan) and self.chooses_sizes and not self.real_servers
 
     @property
+    def is_only_simulated(self) -> bool:
+        """True if nothing runs over sockets. With its groups, a release would take minutes."""
+        wants_runs = self.sample or self.launch is not None
+        return self.is_of_release and self.groups is not None and not wants_runs
+
+    @property
     def excludes_target(self) -> bool:
         """True if `--max-np` is below the target."""
         return self.max_np is not None and self.max_np < self.target

@@ -95,6 +95,7 @@ _MEASURING_SHARE, _SAMPLING_SHARE = 0.3, 0.65
 """The shares of the budget by which these stages must be over, so that the target is simulated."""
 _START_S = 1.0
 """About how long the processes of a sampled run take to start and to end."""
+_NO_REMEDIES = "no-remedies"
 _PROGRAM_WARNINGS = ("shared-cores", "uncounted-sockets", "shared-globals", "program-exited")
 """The warnings about a program's run that its profile repeats."""
 
@@ -112,8 +113,9 @@ class EmulatedProfiler(Profiler):
     def prepare(self, progress: Progress) -> None:
         """Also reject a size that does not fit this machine, before any is run."""
         check_profile(self.spec)
-        for n in self.spec.n:
-            lay_out_and_validate(resolve(self.spec.real_run_spec(n)))
+        if not self.spec.is_only_simulated:
+            for n in self.spec.n:
+                lay_out_and_validate(resolve(self.spec.real_run_spec(n)))
 
     def measure(self, progress: Progress) -> Costs:
         """Run, sample and simulate."""
@@ -121,7 +123,8 @@ class EmulatedProfiler(Profiler):
         costs = _find_costs(self.result, self.spec, cluster, progress)
         # `project` has no faults, and does not know the cost of the user's code or of real servers.
         is_plain = not (self.spec.inject or self.spec.real_servers or costs.failure)
-        if is_plain and _is_builtin(self.spec) and self.result.critical_path:
+        has_time = not has_warning(self.result, _NO_REMEDIES)
+        if is_plain and has_time and _is_builtin(self.spec) and self.result.critical_path:
             progress("trying remedies", 0.99)
             with suppress(UsageError, HarnessError):  # the verdict then says that it tried none
                 self.result.advice = try_remedies(self.spec)
@@ -175,6 +178,8 @@ def _find_costs(
     result.cluster = cluster.profile.text
     result.inputs = [*list_inputs(values), *list_inputs(user_loops, "measured")]
     cluster = with_values(cluster, values | user_loops)
+    if spec.is_only_simulated:
+        return _simulate_only(result, spec, cluster, progress, budget)
     if not _runs_users_code(spec):
         # What cannot be simulated should fail now, and not after minutes of real runs.
         smallest = msgspec.structs.replace(spec, n=(min(spec.n),), target=min(spec.n))
@@ -218,6 +223,22 @@ def _find_costs(
         result.warnings = [warning for warning in result.warnings if warning.code not in unused]
         costs = replace(found, quantities=[*found.quantities, *_background(usable, spec)])
     return replace(costs, quantities=[*costs.quantities, *functions])
+
+
+def _simulate_only(
+    result: ProfileResult, spec: ProfileSpec, cluster: Cluster, progress: Progress, budget: Budget
+) -> Costs:
+    """Return the costs that the simulation alone shows, and say what is left out."""
+    evidence = simulated_evidence(spec, cluster, progress, budget.left_s())
+    result.kind = "simulated"
+    result.simulated_sizes = [n for n, each in evidence.breakdowns.items() if each.is_simulated]
+    text = "Memory and connections were not measured. To run small jobs over sockets, give -np."
+    result.warnings = [RunWarning(code="not-measured", text=text)]
+    # The remedies simulate the target once more as it is, and then with their changes side by side.
+    if evidence.at_target.is_simulated and 2 * evidence.at_target.cost_s > budget.left_s():
+        text = "There was no time to simulate the remedies. To see what they save, raise --budget."
+        result.warnings.append(RunWarning(code=_NO_REMEDIES, text=text))
+    return collect_costs(result, evidence, cluster, real_programs={})
 
 
 def _simulate_or_estimate(
@@ -404,7 +425,7 @@ def collect_costs(
 def _as_projection(costs: Costs, evidence: Evidence) -> Costs:
     """Add what it means that the target was not simulated."""
     spec = evidence.spec
-    if spec.excludes_target or spec.budget_s is not None:
+    if spec.excludes_target or spec.budget_s is not None or spec.is_only_simulated:
         option = "--max-np" if spec.excludes_target else "--budget"
         costs = replace(costs, advice=f"Raise {option}, so that larger sizes are simulated.")
     largest = max(n for n, breakdown in evidence.breakdowns.items() if breakdown.is_simulated)
@@ -575,11 +596,15 @@ def _projection_warnings(spec: ProfileSpec, is_simulated: bool) -> list[RunWarni
     """Return the warnings about what the seconds at the target are based on."""
     text = (
         f"The times at {spec.target:,} ranks are simulated for {spec.cluster}, whose costs are "
-        "mostly assumptions. CPU times were measured on this machine. Where NCCL or PyTorch would "
-        "run C++, emucoll ran its own Python code"
+        "mostly assumptions."
     )
-    real = join_words(sorted(spec.real_servers))
-    text += f", except for the real {real}." if real else "."
+    if not spec.is_only_simulated:
+        real = join_words(sorted(spec.real_servers))
+        text += (
+            " CPU times were measured on this machine. Where NCCL or PyTorch would run C++, "
+            "emucoll ran its own Python code"
+        )
+        text += f", except for the real {real}." if real else "."
     warnings = [
         RunWarning(code="projected", text=text),
         *plan_warnings(spec.plan, content_of(spec.plan), spec.target),

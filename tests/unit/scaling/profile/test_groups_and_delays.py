@@ -1,16 +1,23 @@
 """Process groups, start skew and slow ranks in a profile. Only virtual time is run here."""
 
+import math
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from emucoll import api
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.report.model import Table
 from emucoll.harness.results.codec import decode, to_json
 from emucoll.harness.runtime.simulation.groups import GROUP_PHASES
 from emucoll.harness.scaling.profile import known_bottlenecks as known
+from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.conclusion import conclude
+from emucoll.harness.scaling.profile.emulated import profiler
 from emucoll.harness.scaling.profile.emulated.profiler import collect_costs, simulated_evidence
+from emucoll.harness.scaling.profile.growth_charts import growth_blocks
 from emucoll.harness.scaling.profile.options import parse_profile_spec
 from emucoll.harness.scaling.profile.phases import GroupPhase
 from emucoll.harness.scaling.profile.schema import ProfileResult
@@ -75,6 +82,43 @@ def test_the_verdict_names_the_largest_cost_of_the_groups() -> None:
     assert "--disable-gloo-process-groups" in " ".join(verdict.values())
     assert "(projected)" in verdict["time"]
     assert decode(to_json(result), ProfileResult).spec == result.spec
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("has_time", [True, False])
+def test_a_release_with_groups_is_only_simulated_and_says_what_is_left_out(
+    monkeypatch: pytest.MonkeyPatch, has_time: bool
+) -> None:
+    monkeypatch.setattr(profiler, "measure", lambda *_: pytest.fail("it ran over sockets"))
+    monkeypatch.setattr(profiler, "Budget", lambda _: Budget(math.inf if has_time else 0.0))
+    result = api.profile(**MEGATRON, target=32)
+    assert result.ok and {figure.kind for figure in result.figures} == {result.kind} == {
+        "simulated"
+    }
+    texts = {warning.code: warning.text for warning in result.warnings}
+    assert "not-measured" in texts and "measured" not in texts["projected"]
+    assert ("no-remedies" not in texts) == (result.advice is not None) == has_time
+    assert verdict_of(result)["ran"].startswith("emucoll simulated pytorch-2.15 at 4 sizes")
+    leaves = {
+        stack.frames[-1]
+        for stack in result.stacks_at_target
+        if stack.frames[1:] and stack.frames[1].endswith("gloo.store")
+    }
+    assert leaves == {"requests to the store"}
+
+
+@pytest.mark.parametrize("option", [{"np": "8,16"}, {"sample": True}, {"store": "torch"}])
+def test_groups_run_over_sockets_if_an_option_needs_that(option: dict[str, Any]) -> None:
+    assert parse_profile_spec(MEGATRON).is_only_simulated
+    assert not parse_profile_spec(MEGATRON | option).is_only_simulated
+
+
+def test_findings_that_differ_only_in_their_phase_share_a_row_of_the_page() -> None:
+    result = simulated_profile(plan="nccl-2.22.3")
+    assert result.verdict is not None
+    result.findings = [replace(result.verdict, phase=phase) for phase in ("one", "other")]
+    table = growth_blocks(result, target=64)[-1]
+    assert isinstance(table, Table) and [row[1] for row in table.rows] == ["one\nother"]
 
 
 def test_every_part_of_the_groups_has_a_known_cause() -> None:
