@@ -154,10 +154,15 @@ def sweep(
     resume: bool = False,
     seed: int = 1,
     progress: Progress | None = None,
+    *,
+    target: int | None = None,
+    cluster: str | None = None,
+    project: bool | None = None,
 ) -> SweepResult:
     """Run each of `specs` `repeat` times, as `emucoll sweep` does, and save every run in the
     directory `out`. With `resume`, runs that are already stored there are skipped. `seed` decides
-    the order of the runs. Raises RunFailed if the sweep was interrupted.
+    the order of the runs. `target`, `cluster` and `project` are the command's options for the
+    result's `ranking`. Raises RunFailed if the sweep was interrupted.
 
         result = sweep(specs(np="4..64", steps=1), out="out/sizes", repeat=2)
         for growth in result.laws:
@@ -168,7 +173,15 @@ def sweep(
     from emucoll.harness.scaling.sweep.run import sweep as run_sweep
     from emucoll.harness.scaling.sweep.spec import SweepSpec
 
-    sweep_spec = SweepSpec(runs=tuple(specs), repeat=repeat, seed=seed, out=str(out))
+    sweep_spec = SweepSpec(
+        runs=tuple(specs),
+        repeat=repeat,
+        seed=seed,
+        out=str(out),
+        target=target,
+        cluster=cluster,
+        project=project,
+    )
     reporter = Callback(progress)
 
     def show_progress(detail: str, share: float, _time_left_s: float | None) -> None:

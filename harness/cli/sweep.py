@@ -19,6 +19,7 @@ from emucoll.harness.spec.options.grids import GRID_OPTIONS, make_specs, read_sw
 from emucoll.harness.spec.options.option import COUNT, Option
 from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS_BY_KEY, common_groups_first
 from emucoll.harness.spec.run import Spec, on_hosts
+from emucoll.harness.spec.workloads import workload_type
 
 _OPTIONS = {
     "Sweep": [
@@ -27,6 +28,19 @@ _OPTIONS = {
             "--resume",
             "Reuse the runs that are already in the --out directory, and do only the missing runs. "
             "You can add sizes or repeats, but your code and files must not have changed.",
+        ),
+        Option(
+            "--target N",
+            "Number of ranks for which the combinations are ranked. Default: 98304, or as many as "
+            "the cluster holds.",
+            COUNT,
+            default=None,
+        ),
+        Option(
+            "--project/--no-project",
+            "Whether to rank the combinations by their projected times at the target. By default, "
+            "the sweep does so if that takes only seconds, and otherwise prints a command for it.",
+            default=None,
         ),
     ],
     **common_groups_first(GRID_OPTIONS),
@@ -37,9 +51,15 @@ _OPTIONS = {
 @command(SweepResult, _OPTIONS, spec_type=Spec, with_quiet=True)
 @click.argument("file", required=False)
 def sweep(
-    invocation: Invocation, file: str | None, repeat: int | None, resume: bool, **options: Any
+    invocation: Invocation,
+    file: str | None,
+    repeat: int | None,
+    resume: bool,
+    target: int | None,
+    project: bool | None,
+    **options: Any,
 ) -> Output:
-    """Run many sizes and algorithms, and show how their cost grows.
+    """Run many sizes and algorithms, and rank them for a large job.
 
     A sweep accepts the options of `emucoll run`. You can give comma-separated lists to -np,
     --formation, --allgather, --record-bytes, --plan, --program, --script and --library, and the
@@ -47,6 +67,9 @@ def sweep(
     100,000 runs, including repeats.
 
         emucoll sweep -np 16..256 --formation tcpstore,nccl-root
+
+    The verdict ranks all combinations by the time that `emucoll project` predicts for them at the
+    target. Where that would be slow, it ranks them by their runs, and gives the command instead.
 
     You can also describe the runs in a TOML FILE. Each `[[runs]]` table in the file has options as
     its keys, such as `np = [256, 1024]`.
@@ -66,6 +89,10 @@ def sweep(
 
     progress = invocation.progress
     seed, out = options["seed"], options["out"] or DEFAULT_FOLDER
+    cluster = None
+    if options["world"] == "loopback" and workload_type(options).uses_workers:
+        # Runs over sockets have no cluster, so the option is only about the target.
+        cluster, options["cluster"] = options["cluster"], None
     if file is None:
         specs = make_specs(options, repeat or 1)
     else:
@@ -76,7 +103,15 @@ def sweep(
         specs = [on_hosts(run_spec, hosts) for run_spec in specs]
         if file_seed is not None and not is_on_command_line("seed"):
             seed = file_seed
-    spec = SweepSpec(runs=tuple(specs), repeat=1 if repeat is None else repeat, seed=seed, out=out)
+    spec = SweepSpec(
+        runs=tuple(specs),
+        repeat=1 if repeat is None else repeat,
+        seed=seed,
+        out=out,
+        target=target,
+        cluster=cluster,
+        project=project,
+    )
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     check_writable(out)
     with allow_watching(invocation, out):
@@ -105,7 +140,7 @@ def _reject_run_options(file: str) -> None:
         )
     elif file.endswith(".py"):
         advice = f"To run a torchrun script, write `--script {file}`."
-    allowed_beside_file = ("out", "seed", *launch.OPTIONS)
+    allowed_beside_file = ("out", "seed", "cluster", *launch.OPTIONS)
     for option in RUN_OPTIONS_BY_KEY.values():
         if is_on_command_line(option.name) and option.key not in allowed_beside_file:
             raise UsageError(f"{option.flag} cannot be combined with a sweep file. {advice}")

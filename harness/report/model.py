@@ -187,6 +187,8 @@ class Statement(NamedTuple):
     """A small table that belongs to the statement. Text that has all sections leaves it out."""
     is_source: bool = False
     """Whether the text is a line of source code, which a page sets as code."""
+    keeps_table: bool = False
+    """Whether text that has all sections shows `table` too, because no section repeats it."""
 
 
 def labelled(label: str, texts: Iterable[str]) -> list[Statement]:

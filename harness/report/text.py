@@ -60,7 +60,10 @@ def _last_label(statements: Sequence[Statement]) -> str:
 
 def render_full(report: Report) -> Reflowable:
     """Return the whole report. It ends with the verdict, since logs are read from their end."""
-    statements = [statement._replace(table=None) for statement in report.verdict]
+    statements = [
+        statement if statement.keeps_table else statement._replace(table=None)
+        for statement in report.verdict
+    ]
     blocks = [
         block
         for section in report.sections

@@ -14,11 +14,10 @@ from typing import TypeAlias
 
 import numpy as np
 
+from emucoll.harness.results.metrics import MIN_RATIO
 from emucoll.harness.results.schema import MetricKind
 from emucoll.harness.scaling.compare.schema import Verdict
 
-MIN_RATIO: dict[MetricKind, float] = {"exact": 1.0, "cpu": 1.1, "memory": 1.05, "time": 1.15}
-"""The lowest ratio that counts as a difference, by kind of metric."""
 SIGNIFICANCE_LEVEL = 0.05
 """The significance level: a difference counts if chance alone would cause one as large with a lower
 probability than this.

@@ -12,8 +12,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -65,6 +66,7 @@ from emucoll.harness.scaling.project.tasks import (
     with_retries_enforced,
 )
 from emucoll.harness.scaling.project.uncertainty import (
+    Array,
     PhaseFactors,
     is_uncertain,
     phase_factors,
@@ -128,6 +130,48 @@ def start_up_failures(spec: ProjectSpec, times: Times) -> list[Failure]:
     task_of_size = partial(make_task, plan, spec=spec, cluster=cluster)
     failures = find_failures(spec, cluster, {n: times}, task_of_size, searched_ranks=0)
     return [failure for failure in failures if failure.from_n <= n]
+
+
+class Estimate(NamedTuple):
+    """The projection of one plan at one size, without the phases' growth and without advice."""
+
+    times: Times
+    sampled_s: Array
+    """The total time on each sample of the cluster."""
+    held_out_error: float
+    failures: list[Failure]
+
+
+def estimate_start_ups(
+    jobs: Sequence[ProjectSpec], progress: Callable[[float], None]
+) -> list[Estimate]:
+    """Project jobs that have one plan and one size each, and may differ in any option. Jobs on the
+    same cluster get the same samples of it, and only as few as an interval needs.
+
+    `progress` receives the share that is done. Raises UsageError, Undecided and HarnessError.
+    """
+    full_tasks, small_tasks, errors = [], [], []
+    for job in jobs:
+        (plan,), (n,) = job.names, job.n
+        cluster = find_cluster(job.cluster, n)
+        errors.append(max(part.error for part in find_evidence(job).evidence))
+        check_runs(job, cluster)
+        full_tasks.append(make_task(plan, n, job, cluster))
+        for variant in (cluster, *sample_clusters(cluster, _MIN_SAMPLES, jobs[0].seed)):
+            small_tasks.append(make_task(plan, _sampling_size(n, job.groups), job, variant))
+    tasks = [*full_tasks, *small_tasks]
+    ranks_done = np.cumsum([task.spec.nranks for task in tasks])
+    with Simulators() as simulators:
+        results = simulators.simulate_all(
+            tasks, lambda count: progress(float(ranks_done[count - 1] / ranks_done[-1]))
+        )
+    small_results = iter(results[len(jobs) :])
+    estimates = []
+    for job, times, error in zip(jobs, results[: len(jobs)], errors, strict=True):
+        unchanged, *varied = islice(small_results, 1 + _MIN_SAMPLES)
+        sampled_s = total_time_per_sample(times, phase_factors(unchanged, varied))
+        estimates.append(Estimate(times, sampled_s, error, start_up_failures(job, times)))
+    return estimates
 
 
 def project(

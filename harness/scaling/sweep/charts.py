@@ -1,15 +1,27 @@
-"""Adds a log-log chart for each metric to the report of a sweep, for its HTML page."""
+"""Adds charts to the report of a sweep: the ranking, and then how the metrics grow."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from emucoll.harness.formatting import format_bytes, format_seconds
+from msgspec.structs import replace
+
+from emucoll.harness.formatting import format_bytes, format_duration, format_seconds
 from emucoll.harness.report import charts
-from emucoll.harness.report.model import Block, Chart, Json, Legend, Report, Section
+from emucoll.harness.report.model import Block, Chart, Json, Legend, Report, Section, Text
+from emucoll.harness.results.phases import AFTER_LAST
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.sweep.choice import describe_times, format_time
+from emucoll.harness.scaling.sweep.growth import fit_metric
+from emucoll.harness.scaling.sweep.ranking import group_repeats, rank_runs
 from emucoll.harness.scaling.sweep.report import build_report
-from emucoll.harness.scaling.sweep.schema import Law, SweepResult
+from emucoll.harness.scaling.sweep.schema import Law, Standing, SweepResult
+from emucoll.harness.scaling.sweep.spec import Point, SweepSpec, list_combinations, list_points
+from emucoll.harness.scaling.sweep.verdict import SHARED_CORES
+from emucoll.harness.scaling.sweep.workloads import sweep_of
 
+_ALLGATHER_TIME = "Time in the AllGather, mean per rank"
 _SYMBOLS = ("circle", "square", "diamond", "cross", "triangle-up", "star")
 _TITLES = {
+    "rounds": "Steps of the AllGather",
     "total_s": "Total time",
     "formation_s": "Ring formation (bootstrap)",
     "rss_bytes_per_rank": "Memory per rank",
@@ -24,12 +36,93 @@ _QUANTITIES = {"cpu_s": "CPU time", "bytes": "Traffic", "syscalls": "System call
 def sweep_page(result: SweepResult) -> Report:
     """Return the report for the page that `emucoll sweep` saves beside its result."""
     report = build_report(result)
-    # A metric that is 0 at every size cannot be shown on logarithmic axes.
-    fits = [fit for fit in result.laws if any(value > 0 for value in fit.values)]
+    spec = result.spec
+    assert spec is not None, "a sweep that has run has a spec"
+    runs = dict(zip(list_points(spec), result.points, strict=True))
+    # The ranking comes before the failed runs too, which the verdict has named already.
+    ranking = _ranking_section(result.ranking or rank_runs(spec, runs))
+    report = replace(report, sections=[ranking, *report.sections])
+    fits = _worth_showing(spec, [*_allgather_fits(spec, runs), *result.laws])
     if not fits:
         return report
-    section = Section("picture", "Growth with the number of ranks", _metric_charts(fits))
+    note = "The times in these charts are simulated."
+    if any(run.kind == "measured" for run in result.points):
+        note = "These charts show the runs themselves, and no projection."
+        if any(fit.metric == "total_s" for fit in fits):
+            note += f" {SHARED_CORES}"
+    blocks = [Text(note, "quiet"), *_metric_charts(fits)]
+    section = Section("picture", "Growth with the number of ranks", blocks)
     return report.with_sections(section, before="numbers")
+
+
+def _ranking_section(ranking: Sequence[Standing]) -> Section | None:
+    """Return a bar for each combination that has a time, in the order of the verdict."""
+    timed = [standing for standing in ranking if standing.seconds is not None]
+    if len(timed) < 2:
+        return None
+    bars, colours = [], []
+    for standing in timed:
+        words, colour = format_time(standing, timed), charts.OTHER
+        if standing.allgather_s is not None:
+            words += f" (AllGather {format_duration(standing.allgather_s)})"
+        if standing.failure is not None:
+            words, colour = f"ruled out, {words}", charts.BAD
+        elif standing.is_best:
+            colour = charts.PALETTE[0]
+        bars.append((standing.of, standing.seconds or 0.0, words))
+        colours.append(colour)
+    figure = charts.ranked_bars(bars, "seconds", colours, tickformat=",~r")
+    ranges = ((each.seconds or 0.0, each.low_s, each.high_s) for each in timed)
+    figure["data"][0]["error_x"] = charts.error_bars(ranges) | {"color": charts.TEXT}
+    caption = "The times of the runs, with the range of their repeats. Nothing was projected."
+    if timed[0].kind == "projected":
+        caption = "The projected time until the last rank has finished, with its 90% interval."
+    chart = Chart("ranking", figure, charts.ranked_bars_height_px(len(bars)), caption)
+    return Section("ranking", f"Ranking by {describe_times(timed)}", [chart])
+
+
+def _allgather_fits(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> list[Law]:
+    """Return the steps and the time of each series' AllGathers. They are taken from the runs, so
+    that the sweeps of earlier releases get these charts too.
+    """
+    steps: dict[str, dict[int, list[float]]] = {}
+    seconds: dict[str, dict[int, list[float]]] = {}
+    for (series, nranks), repeats in group_repeats(spec, runs).items():
+        for run in repeats:
+            if not (run.ok and run.allgathers):
+                continue
+            count = sum(gather.steps or 0 for gather in run.allgathers)
+            steps.setdefault(series, {}).setdefault(nranks, []).append(count)
+            seconds.setdefault(series, {}).setdefault(nranks, []).append(_allgather_s(run))
+    return [
+        *(fit_metric(series, "rounds", "", steps[series], is_count=True) for series in steps),
+        *(fit_metric(series, _ALLGATHER_TIME, "s", seconds[series]) for series in seconds),
+    ]
+
+
+def _allgather_s(run: RunResult) -> float:
+    """Return a rank's mean time in the AllGathers, without its wait for the last rank to begin them
+    where that is known.
+    """
+    mean_s = {phase.name: phase.mean_s or 0.0 for phase in run.phases}
+    phases = {gather.phase for gather in run.allgathers if gather.phase is not None}
+    return sum(mean_s.get(phase + AFTER_LAST, mean_s.get(phase, 0.0)) for phase in phases)
+
+
+def _worth_showing(spec: SweepSpec, fits: Sequence[Law]) -> list[Law]:
+    """Return the fits of the metrics that get a chart: those whose values differ at all."""
+    combinations = list_combinations(spec)
+    values: dict[str, set[float]] = {}
+    shown = []
+    for fit in fits:
+        # An earlier release may have named a series differently.
+        charted = sweep_of(combinations.get(fit.of, spec.runs[0])).charted
+        is_charted = charted is None or fit.metric in (*charted, "rounds", _ALLGATHER_TIME)
+        # A line that is 0 at every size cannot be shown on logarithmic axes.
+        if is_charted and len(fit.sizes) > 1 and any(fit.values):
+            shown.append(fit)
+            values.setdefault(fit.metric, set()).update(fit.values)
+    return [fit for fit in shown if len(values[fit.metric]) > 1]
 
 
 def _metric_title(metric: str) -> str:

@@ -14,9 +14,10 @@ from emucoll.harness.results.program_lines import name_line
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import SWEEP_CHART_FILE
 from emucoll.harness.scaling.sweep.growth import format_growth
+from emucoll.harness.scaling.sweep.ranking import group_repeats
 from emucoll.harness.scaling.sweep.schema import Law, LineLaw, SweepResult
 from emucoll.harness.scaling.sweep.spec import Point, SweepSpec, list_points
-from emucoll.harness.scaling.sweep.verdict import build_verdict, group_repeats, is_undecided
+from emucoll.harness.scaling.sweep.verdict import build_verdict, is_undecided
 from emucoll.harness.scaling.sweep.workloads import SWEEPS, WorkloadSweep, sweep_of
 from emucoll.harness.spec.library import library_names
 

@@ -1,5 +1,5 @@
 """Runs a sweep: makes every run that is not stored yet, saves each before the next begins, and then
-fits how the runs' metrics grow with the number of ranks.
+fits how the runs' metrics grow with the number of ranks, and ranks the combinations.
 """
 
 import time
@@ -25,6 +25,7 @@ from emucoll.harness.scaling.sweep.growth import fit_metric
 from emucoll.harness.scaling.sweep.inputs import SweptInputs
 from emucoll.harness.scaling.sweep.libraries import SweptLibraries
 from emucoll.harness.scaling.sweep.lines import fit_lines
+from emucoll.harness.scaling.sweep.ranking import rank_runs
 from emucoll.harness.scaling.sweep.schema import Law, LineLaw, SweepResult
 from emucoll.harness.scaling.sweep.spec import (
     Point,
@@ -58,15 +59,19 @@ OnProgress = Callable[[str, float, float | None], None]
 
 
 def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None) -> SweepResult:
-    """Make all runs of a sweep, and return them with the growth of their metrics.
+    """Make all runs of a sweep, and return them with the growth of their metrics and a ranking.
 
     With `resume` the runs that are stored already are kept and only the missing ones are made.
     Raises UsageError if a run is impossible or cannot be saved, and RunFailed if the sweep was
     interrupted. A run that fails does not end the sweep: it is one of the result's points.
     """
+    # Imported only now, since those who only fit a growth do without the simulator.
+    from emucoll.harness.scaling.sweep.target import choose_target, decide
+
     check_sweep(spec)
     for run_spec in spec.runs:
         sweep_of(run_spec).check(run_spec)
+    target_nranks = choose_target(spec)
     real_libraries = SweptLibraries(spec.runs)
     library = RunLibrary(spec.out)
     inputs = SweptInputs(spec.runs, library)
@@ -88,9 +93,16 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
         try:
             with private_files() as files:
                 _run_all(missing, library, real_libraries, inputs, progress)
-        except KeyboardInterrupt:  # Ctrl-C came between two runs
+            results = {point: library.load(point.id) for point in list_points(spec)}
+            # The projection waits for the last run, so that it takes no core from a measurement.
+            ranking, target = decide(
+                spec,
+                target_nranks,
+                rank_runs(spec, results),
+                lambda share: progress(f"projecting to {target_nranks:,} ranks", share, None),
+            )
+        except KeyboardInterrupt:  # Ctrl-C came between two runs, or after them
             raise _interruption(library) from None
-        results = {point: library.load(point.id) for point in list_points(spec)}
         unrelated_ids = set(library.ids()) - {point.id for point in results}
     error = explain_failures(spec, results)
     return SweepResult(
@@ -109,6 +121,8 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
         points=list(results.values()),
         laws=_fit_all_metrics(spec, results),
         lines=_fit_all_lines(spec, results),
+        ranking=ranking,
+        target=target,
     )
 
 

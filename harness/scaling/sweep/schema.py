@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from emucoll.harness.results.schema import Document, RunResult
+from emucoll.harness.results.schema import Document, Kind, RunResult
 from emucoll.harness.scaling.sweep.spec import SweepSpec
 
 
@@ -50,6 +50,49 @@ class LineLaw(Law, frozen=True, kw_only=True):
     """The text of the line."""
 
 
+class Standing(msgspec.Struct, frozen=True, kw_only=True):
+    """The place of one combination of options in the ranking of a sweep."""
+
+    of: str
+    """The name of the combination, such as `tcpstore ring`."""
+    comparison: int
+    """Only combinations with the same number here are alternatives to each other. They have the
+    same kind of workload, world, cluster, record size, `--steps` and `--real`.
+    """
+    is_best: bool = False
+    """True for the fastest combination of a comparison, and for those that are too close to it to
+    call. It says nothing about the target unless `kind` is `projected`.
+    """
+    failure: str | None = None
+    """Why the combination is ruled out: a run has failed, or the job would fail at the target."""
+    kind: Kind | None = None
+    """How the times were obtained, which is `projected`, `measured` or `simulated`."""
+    metric: str = "total_s"
+    """The metric that `seconds` is a value of."""
+    nranks: int
+    """The number of ranks that the times are for."""
+    seconds: float | None = None
+    """The projected time, or else the median over the repeats."""
+    low_s: float | None = None
+    """The lower end of the projection's 90 % interval, or else the fastest repeat."""
+    high_s: float | None = None
+    """The upper end of that interval, or else the slowest repeat."""
+    allgather_s: float | None = None
+    """The AllGather's own projected time, from when the last rank begins it."""
+
+
+class Target(msgspec.Struct, frozen=True, kw_only=True):
+    """The large job for which a sweep chooses a combination."""
+
+    nranks: int
+    clusters: list[str] = []
+    """The clusters of the combinations that `emucoll project` takes."""
+    why_not_projected: str | None = None
+    """Why the ranking is by the times of the runs. It is None if it is by projected times."""
+    commands: list[str] = []
+    """The commands that take the working combinations to the target."""
+
+
 class SweepResult(Document, kw_only=True, tag="emucoll.sweep/1"):
     """The runs of a sweep, and how their metrics grow."""
 
@@ -65,6 +108,10 @@ class SweepResult(Document, kw_only=True, tag="emucoll.sweep/1"):
     """The growth of each metric."""
     lines: list[LineLaw] = msgspec.field(default_factory=list)
     """The busiest lines of each program or script, starting with the line that grows fastest."""
+    ranking: list[Standing] = msgspec.field(default_factory=list)
+    """All combinations, comparison by comparison, with the best first and the failing ones last."""
+    target: Target | None = None
+    """It is None in the sweeps of emucoll 0.6.0 and earlier, which have no ranking either."""
 
 
 class StoredRun(msgspec.Struct, frozen=True, kw_only=True):

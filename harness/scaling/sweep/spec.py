@@ -13,6 +13,7 @@ from emucoll.harness.spec.options.grids import check_run_count
 from emucoll.harness.spec.options.option import field_defaults
 from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.workloads import workload_of
 
 MAX_REPEATS = 1000
@@ -39,6 +40,12 @@ class SweepSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The seed of the random order in which the runs are made."""
     out: str
     """The folder in which the runs are saved."""
+    target: int | None = None
+    """The number of ranks at which the combinations are ranked. None: the default."""
+    cluster: str | None = None
+    """The cluster of the target, for runs that have none of their own. None: the default."""
+    project: bool | None = None
+    """Whether the combinations are projected to the target. None: if that is cheap."""
 
 
 class Point(NamedTuple):
@@ -62,6 +69,17 @@ def list_points(sweep: SweepSpec) -> list[Point]:
         for repeat in range(1, sweep.repeat + 1)
         for spec in sweep.runs
     ]
+
+
+def list_combinations(sweep: SweepSpec) -> dict[str, Spec]:
+    """Return the largest run of each series, by the name of the series."""
+    names = series_names(sweep.runs)
+    largest: dict[str, Spec] = {}
+    for spec in sweep.runs:
+        name = names[series_key(spec)]
+        if name not in largest or spec.nranks > largest[name].nranks:
+            largest[name] = spec
+    return largest
 
 
 def shuffle_points(sweep: SweepSpec) -> list[Point]:

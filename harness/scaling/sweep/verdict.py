@@ -1,25 +1,28 @@
-"""The verdict of a sweep: whether its runs worked, how they grow, and what the largest took."""
+"""The verdict of a sweep: whether its runs worked, what to choose, and how the runs grow."""
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from statistics import median
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.formatting import as_sentence, format_duration, join_words, pluralize
+from emucoll.harness.formatting import as_sentence, join_words, pluralize
 from emucoll.harness.report.model import Statement
 from emucoll.harness.results.analysis.curves import CONSTANT
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.failures import has_met_limit
-from emucoll.harness.results.metrics import extract_metrics
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.runtime.failure.injected_faults import REMOVE_FAULTS
+from emucoll.harness.scaling.sweep.choice import describe_choice, describe_target
 from emucoll.harness.scaling.sweep.growth import format_growth
+from emucoll.harness.scaling.sweep.ranking import rank_runs
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.scaling.sweep.spec import Point, SweepSpec
 from emucoll.harness.scaling.sweep.store import RUNS_FOLDER
-from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.workloads import workload_of
 
+SHARED_CORES = (
+    "Measured times include the ranks' waits for the cores that they share, so they do not grow "
+    "as they would on a cluster."
+)
 _MAX_SERIES_NAMED = 4
 _MIN_LEAD = 0.5
 """By how much another metric's exponent must exceed that of the time for it to be named."""
@@ -29,12 +32,13 @@ def build_verdict(
     result: SweepResult, spec: SweepSpec, runs: Mapping[Point, RunResult]
 ) -> list[Statement]:
     """Return the verdict. `runs` are the result's points."""
-    succeeded = {point: run for point, run in runs.items() if run.ok}
-    growth = []
-    if succeeded:
-        growth = [
+    findings = []
+    if any(run.ok for run in runs.values()):
+        by_runs = rank_runs(spec, runs)
+        findings = [
+            *describe_choice(result, by_runs),
+            *describe_target(result, spec, by_runs),
             Statement("growth", _describe_growth(result, spec)),
-            Statement("largest", _describe_largest(group_repeats(spec, succeeded))),
         ]
     # Not `result.error`, which an earlier release may have worded.
     if (error := explain_failures(spec, runs)) is not None:
@@ -43,13 +47,14 @@ def build_verdict(
         return [
             Statement(label, error.what, is_failure=True),
             Statement("cause", " ".join(causes)),
-            *growth,
+            *findings,
             Statement("next", error.next or "", has_path=True),
         ]
     sizes = sorted({run_spec.nranks for run_spec in spec.runs})
     span = f"{sizes[0]:,} to " if len(sizes) > 1 else ""
     count = "The run" if len(runs) == 1 else f"All {len(runs):,} runs"
-    return [Statement("OK", f"{count} of {span}{pluralize(sizes[-1], 'rank')} succeeded."), *growth]
+    success = f"{count} of {span}{pluralize(sizes[-1], 'rank')} succeeded."
+    return [Statement("OK", success), *findings]
 
 
 def is_undecided(runs: Iterable[RunResult]) -> bool:
@@ -85,17 +90,6 @@ def explain_failures(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> RunErr
     )
 
 
-def group_repeats(
-    spec: SweepSpec, runs: Mapping[Point, RunResult]
-) -> dict[tuple[str, int], list[RunResult]]:
-    """Return some of a sweep's runs by the name of their series and their number of ranks."""
-    names = series_names(spec.runs)
-    repeats: dict[tuple[str, int], list[RunResult]] = {}
-    for point, run in runs.items():
-        repeats.setdefault((names[series_key(point.spec)], point.spec.nranks), []).append(run)
-    return repeats
-
-
 def _describe_growth(result: SweepResult, spec: SweepSpec) -> str:
     """Say how each series' time grows, and what grows clearly faster than that."""
     all_metrics = {workload_of(run_spec).metrics for run_spec in spec.runs}
@@ -110,6 +104,10 @@ def _describe_growth(result: SweepResult, spec: SweepSpec) -> str:
         growth = f"{subjects[fit.metric]} {_growth_clause(fit)}"
         series_by_growth.setdefault(growth, []).append(fit.of)
     sentences = [f"{growth} for {_first_few(names)}." for growth, names in series_by_growth.items()]
+    if "total_s" in subjects and any(run_spec.world == "loopback" for run_spec in spec.runs):
+        if result.target is not None and result.target.why_not_projected is None:
+            sentences = []  # next to the projected times, they would only mislead
+        sentences.append(SHARED_CORES)
     lines = [line for line in result.lines if len(line.sizes) >= MIN_SIZES and line.laws]
     fastest = max((fit for fit in fitted if fit.laws), key=_exponent, default=main[0])
     if lines:
@@ -134,33 +132,6 @@ def _growth_clause(fit: Law) -> str:
     if fit.law == CONSTANT:
         return "is constant"
     return f"grows as {format_growth(fit)}" if fit.laws else "fits no complexity class"
-
-
-def _describe_largest(succeeded: Mapping[tuple[str, int], Sequence[RunResult]]) -> str:
-    """Say what each series took at the largest size at which it succeeded, the slowest first."""
-    largest_sizes = dict(sorted(succeeded))  # the last size of each series remains
-    largest = []
-    for series, nranks in largest_sizes.items():
-        runs = succeeded[series, nranks]
-        assert runs[0].spec is not None, "a successful run has a spec"
-        metric = workload_of(runs[0].spec).metrics.main
-        values = [found[metric].value for found in map(extract_metrics, runs) if metric in found]
-        if values:
-            largest.append((nranks, median(values), series, metric, runs[0].kind))
-    if not largest:
-        return "No run reported a time."
-    largest.sort(reverse=True)
-    top_n = largest[0][0]
-    kinds = {kind for *_, kind in largest}
-    clauses = [
-        f"{series} took {format_duration(seconds)}"
-        + (" of CPU time per rank" if metric.endswith(".cpu_s") else "")
-        + (f" at {pluralize(n, 'rank')}" if n != top_n else "")
-        + (f" ({kind})" if len(kinds) > 1 else "")
-        for n, seconds, series, metric, kind in largest
-    ]
-    kind = f" ({kinds.pop()})" if len(kinds) == 1 else ""
-    return f"At {pluralize(top_n, 'rank')}{kind}, {_first_few(clauses)}."
 
 
 def _first_few(clauses: Sequence[str]) -> str:

@@ -28,6 +28,8 @@ class WorkloadSweep(NamedTuple):
     """Whether the series are builds of the same code. Their rows then stand together by size or by
     metric, and a list of the runs names the build of each.
     """
+    charted: tuple[str, ...] | None = None
+    """The metrics that get a chart. None: all whose growth is fitted."""
 
 
 def _check_emulated(spec: Spec) -> None:
@@ -41,6 +43,8 @@ def _check_emulated(spec: Spec) -> None:
 _EMULATED = WorkloadSweep(
     ("total_s", "formation_s", "ranks.cpu_s", "store.cpu_s", "root.cpu_s", "rss_bytes_per_rank"),
     _check_emulated,
+    # The others repeat these, or describe emucoll's workers more than the algorithm.
+    charted=("total_s", "formation_s", "ranks.messages"),
 )
 SWEEPS: dict[type[Workload], WorkloadSweep] = {
     FormationWorkload: _EMULATED,

@@ -115,6 +115,10 @@ RUN_OPTIONS: OptionGroups = {
             "Cluster to simulate in virtual time. Give a name from `emucoll clusters`, or your own "
             f"cluster file. Default: `{DEFAULT_CLUSTER}`.",
             only_in="virtual",
+            in_sweep={
+                "help": "Cluster of the target, and of the runs in virtual time. Give a name from "
+                f"`emucoll clusters`, or your own cluster file. Default: `{DEFAULT_CLUSTER}`."
+            },
         ),
         Option(
             "--workers P",

@@ -1,0 +1,166 @@
+"""Puts the ranking of a sweep into words: what to choose, and what that choice rests on."""
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+
+from emucoll.harness.formatting import format_duration, join_words, pluralize
+from emucoll.harness.report.model import Row, Statement, Table, labelled
+from emucoll.harness.scaling.project.verdict import ERROR_ON_CLUSTERS
+from emucoll.harness.scaling.sweep.schema import Standing, SweepResult
+from emucoll.harness.scaling.sweep.spec import SweepSpec
+from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY
+
+_NOT_PROJECTED = ("steps", "inject", "store", "root", "hop_delay", "restarts", "plan_revision")
+"""The options that change what the ranks of a run do, and that a projection does not have."""
+
+
+def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[Statement]:
+    """Name the best combination of each comparison, and rank all. `by_runs` is the ranking by the
+    times of the runs, which also stands in for the one that an earlier release did not save.
+    """
+    ranking = result.ranking or by_runs
+    is_projected = ranking[0].kind == "projected"
+    if len(ranking) == 1 and not is_projected:
+        return [Statement("largest", _describe_only(ranking[0]))]
+    comparisons = [list(group) for _, group in groupby(ranking, lambda each: each.comparison)]
+    leads = [_describe_lead(comparison) for comparison in comparisons if len(comparison) > 1]
+    text = f"By {describe_times(ranking)}:"
+    if len(comparisons) > 1:
+        text = (
+            f"By {describe_times(ranking)}. The places count only among combinations with the same "
+            "kind of workload, world, cluster, record size, --steps and --real."
+        )
+    table = _ranking_table(comparisons, by_runs if is_projected else ())
+    failures = (f"{each.of} is ruled out: {each.failure}." for each in ranking if each.failure)
+    return [
+        *labelled("best" if is_projected else "fastest", leads),
+        Statement("ranking", text, table=table, keeps_table=True),
+        *labelled("avoid", failures),
+    ]
+
+
+def describe_target(
+    result: SweepResult, spec: SweepSpec, by_runs: Sequence[Standing]
+) -> list[Statement]:
+    """Say what a projected ranking rests on, or else how to get one."""
+    target = result.target
+    if target is None:
+        text = (
+            "Nothing was projected, because an earlier release saved this sweep. To rank it for a "
+            "large job, repeat the sweep with --resume."
+        )
+        return [Statement("target", text)]
+    if target.why_not_projected is None:
+        text = (
+            f"The projected times come from a model of {join_words(target.clusters)}. On real "
+            f"clusters, the model has missed most published times by {ERROR_ON_CLUSTERS}."
+        )
+        if flags := list(_flags_left_out(spec)):
+            text += f" Unlike the runs, the projection is without {join_words(flags)}."
+        text += " For the phases and for advice, run:"
+    elif all(each.kind == "simulated" and each.nranks == target.nranks for each in by_runs):
+        return []  # the runs themselves were simulated at the target
+    else:
+        text = f"Nothing was projected to {target.nranks:,} ranks"
+        text += ", where the order can be different. " if len(by_runs) > 1 else ". "
+        text += target.why_not_projected
+        if target.commands:
+            text += " For the times at that size, run:"
+    commands = (Statement("", command, is_command=True) for command in target.commands)
+    return [Statement("target", text), *commands]
+
+
+def describe_times(ranking: Sequence[Standing]) -> str:
+    """Return what the times of a ranking have in common, such as `the measured time at 8 ranks`."""
+    timed = [each for each in ranking if each.seconds is not None]
+    kinds, sizes = {each.kind for each in timed}, {each.nranks for each in timed}
+    text = f"the {kinds.pop()} time" if len(kinds) == 1 else "the time"
+    return f"{text} at {pluralize(sizes.pop(), 'rank')}" if len(sizes) == 1 else text
+
+
+def format_time(standing: Standing, ranking: Sequence[Standing] = ()) -> str:
+    """Return a combination's time, with what `describe_times` cannot say for the whole ranking."""
+    if standing.seconds is None:
+        return "-"
+    timed = [each for each in ranking if each.seconds is not None]
+    text = format_duration(standing.seconds)
+    if standing.metric.endswith(".cpu_s"):
+        text += " of CPU time per rank"
+    if any(each.nranks != standing.nranks for each in timed):
+        text += f" at {pluralize(standing.nranks, 'rank')}"
+    if any(each.kind != standing.kind for each in timed):
+        text += f" ({standing.kind})"
+    return text
+
+
+def _describe_only(standing: Standing) -> str:
+    if standing.seconds is None:
+        return "No run reported a time."
+    size = pluralize(standing.nranks, "rank")
+    return f"At {size} ({standing.kind}), {standing.of} took {format_time(standing)}."
+
+
+def _describe_lead(comparison: Sequence[Standing]) -> str:
+    """Say which of some alternatives is the best, or that there is no clear winner."""
+    best = [each for each in comparison if each.is_best]
+    if not best:
+        return f"None of {join_words([each.of for each in comparison])} can be recommended."
+    first, size = best[0], pluralize(best[0].nranks, "rank")
+    names = join_words([each.of for each in best])
+    if any(each.nranks != first.nranks for each in best):
+        return f"{names} cannot be compared, because they have no size in common."
+    if first.kind == "projected" and len(best) > 1:
+        return (
+            f"There is no clear winner. At {size}, {names} are within the model's uncertainty of "
+            "each other."
+        )
+    if len(best) > 1:
+        return f"In the runs of {size} ({first.kind}), {names} were too close to call."
+    text = f"In the runs of {size} ({first.kind}), {names} took {format_time(first)}."
+    if first.kind == "projected":
+        text = f"Choose {names}. At {size}, it would take {format_time(first)} (projected)."
+    second = comparison[1]
+    if second.failure is None and second.seconds and first.seconds:
+        text += f" The next, {second.of}, takes {second.seconds / first.seconds:.3g} times as long."
+    return text
+
+
+def _ranking_table(comparisons: Sequence[Sequence[Standing]], by_runs: Sequence[Standing]) -> Table:
+    """Return a row for each combination. A projected ranking has the times `by_runs` beside it."""
+    ranking = [standing for comparison in comparisons for standing in comparison]
+    head = ["combination", "time"]
+    has_allgathers = any(standing.allgather_s is not None for standing in ranking)
+    if by_runs:
+        head = ["combination", "projected\ntime", "90%\ninterval"]
+        head += ["AllGather\nalone"] if has_allgathers else []
+        head.append(describe_times(by_runs).removeprefix("the ").replace(" time at ", " at\n"))
+        head[-1] = head[-1] if "\n" in head[-1] else "time of\nthe runs"
+    of_runs = {standing.of: standing for standing in by_runs}
+    rows: list[Row] = []
+    for comparison in comparisons:
+        for index, standing in enumerate(comparison):
+            row = [f"{_place(standing, index)} {standing.of}", format_time(standing, ranking)]
+            if by_runs:
+                row.append(_format_durations(standing.low_s, standing.high_s))
+                row += [_format_durations(standing.allgather_s)] if has_allgathers else []
+                row.append(format_time(of_runs[standing.of], by_runs))
+            rows.append(row)
+    return Table(head, rows)
+
+
+def _place(standing: Standing, index: int) -> str:
+    """Return the place in a comparison. Those too close to call share the first."""
+    if standing.failure is not None or standing.seconds is None:
+        return "--"
+    return "1." if standing.is_best else f"{index + 1}."
+
+
+def _format_durations(*seconds: float | None) -> str:
+    return " to ".join(format_duration(value) for value in seconds if value is not None) or "-"
+
+
+def _flags_left_out(spec: SweepSpec) -> Iterator[str]:
+    for key in _NOT_PROJECTED:
+        option = RUN_OPTIONS_BY_KEY[key]
+        if any(getattr(run, option.name) != getattr(DEFAULTS, option.name) for run in spec.runs):
+            yield option.flag

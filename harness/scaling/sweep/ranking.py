@@ -1,0 +1,139 @@
+"""Puts the combinations of a sweep in order, and decides which of them are the best.
+
+A combination is a series of runs that differ only in their number of ranks. Nothing is simulated
+here: `target.py` replaces the times of the runs with projected ones where it can.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from statistics import median
+
+from msgspec.structs import replace
+
+from emucoll.harness.formatting import pluralize
+from emucoll.harness.results.failures import has_met_limit
+from emucoll.harness.results.metrics import MIN_RATIO, extract_metrics
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.sweep.schema import Standing
+from emucoll.harness.scaling.sweep.spec import Point, SweepSpec, list_combinations
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.series import series_key, series_names
+from emucoll.harness.spec.workloads import workload_of
+
+IsClose = Callable[[Standing, Standing], bool]
+"""A function that receives the fastest combination and a slower one, and returns whether the
+difference is too small to rely on.
+"""
+
+
+def rank(standings: Iterable[Standing], is_close: IsClose) -> list[Standing]:
+    """Return the combinations of each comparison, the fastest first and the failing ones last,
+    with `is_best` set.
+    """
+
+    def order(standing: Standing) -> tuple[int, bool, bool, int, float]:
+        fails, seconds = standing.failure is not None, standing.seconds
+        return standing.comparison, fails, seconds is None, -standing.nranks, seconds or 0.0
+
+    ranking = []
+    fastest: dict[int, Standing] = {}
+    for standing in sorted(standings, key=order):
+        is_best = False
+        if standing.failure is None and standing.seconds is not None:
+            first = fastest.setdefault(standing.comparison, standing)
+            # The times of different sizes cannot show that one combination is slower.
+            is_best = (
+                first is standing or first.nranks != standing.nranks or is_close(first, standing)
+            )
+        ranking.append(replace(standing, is_best=is_best))
+    return ranking
+
+
+def rank_runs(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> list[Standing]:
+    """Return the ranking by the times of the runs themselves. Each comparison is made at the
+    largest size that all its working combinations have.
+    """
+    combinations = list_combinations(spec)
+    by_size: dict[str, dict[int, list[RunResult]]] = {name: {} for name in combinations}
+    for (name, nranks), repeats in group_repeats(spec, runs).items():
+        by_size[name][nranks] = repeats
+    names_by_conditions: dict[object, list[str]] = {}
+    for name, run_spec in combinations.items():
+        names_by_conditions.setdefault(_conditions(run_spec), []).append(name)
+    standings = []
+    for comparison, names in enumerate(names_by_conditions.values()):
+        working = [set(by_size[name]) for name in names if not _describe_failure(by_size[name])]
+        common_size = max(set.intersection(*working), default=None) if working else None
+        for name in names:
+            metric = workload_of(combinations[name]).metrics.main
+            standings.append(_standing(name, comparison, metric, by_size[name], common_size))
+    return rank(standings, _is_within_noise)
+
+
+def group_repeats(
+    spec: SweepSpec, runs: Mapping[Point, RunResult]
+) -> dict[tuple[str, int], list[RunResult]]:
+    """Return some of a sweep's runs by the name of their series and their number of ranks."""
+    names = series_names(spec.runs)
+    repeats: dict[tuple[str, int], list[RunResult]] = {}
+    for point, run in runs.items():
+        repeats.setdefault((names[series_key(point.spec)], point.spec.nranks), []).append(run)
+    return repeats
+
+
+def _conditions(spec: Spec) -> tuple[object, ...]:
+    """Return what combinations must share to be alternatives. That smaller records are faster, for
+    example, is no reason to choose them.
+    """
+    workload = type(workload_of(spec))
+    return workload, spec.real, spec.world, spec.cluster, spec.record_bytes, spec.steps
+
+
+def _describe_failure(by_size: Mapping[int, Sequence[RunResult]]) -> str | None:
+    """Return a clause about the smallest run of a combination that has failed; None if none has."""
+    for nranks in sorted(by_size):
+        for run in by_size[nranks]:
+            if has_met_limit(run):
+                return f"emucoll could not finish its run of {pluralize(nranks, 'rank')}"
+            if not run.ok:
+                return f"its run of {pluralize(nranks, 'rank')} failed"
+    return None
+
+
+def _standing(
+    name: str,
+    comparison: int,
+    metric: str,
+    by_size: Mapping[int, Sequence[RunResult]],
+    common_size: int | None,
+) -> Standing:
+    """Return a combination's time at `common_size`, or else at the largest size that has one."""
+    standing = Standing(
+        of=name,
+        comparison=comparison,
+        metric=metric,
+        nranks=max(by_size),
+        failure=_describe_failure(by_size),
+    )
+    for nranks in sorted(by_size, key=lambda n: (n == common_size, n), reverse=True):
+        succeeded = [run for run in by_size[nranks] if run.ok]
+        times = [
+            found[metric].value for found in map(extract_metrics, succeeded) if metric in found
+        ]
+        if times:
+            return replace(
+                standing,
+                kind=succeeded[0].kind,
+                nranks=nranks,
+                seconds=median(times),
+                low_s=min(times),
+                high_s=max(times),
+            )
+    return standing
+
+
+def _is_within_noise(fastest: Standing, other: Standing) -> bool:
+    """Apply the threshold of `emucoll compare` to the closest repeats of two combinations.
+    Simulated times get it too: they have no noise, but the model has an error.
+    """
+    assert fastest.high_s is not None and other.low_s is not None, "both have a time"
+    return other.low_s <= MIN_RATIO["time"] * fastest.high_s

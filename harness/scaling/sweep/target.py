@@ -1,0 +1,253 @@
+"""Carries the combinations of a sweep to its target size, with the model of `emucoll project`.
+
+Either all working combinations are projected or none is, since a ranking cannot mix projected times
+with those of the runs. Where none is, the result has the commands that answer the question instead.
+"""
+
+import shlex
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from emucoll.errors import EmucollError, UsageError
+from emucoll.harness.formatting import as_sentence
+from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
+from emucoll.harness.scaling.project.command_lines import format_run_command, project_command
+from emucoll.harness.scaling.project.held_out_error import find_evidence
+from emucoll.harness.scaling.project.projection import Estimate, estimate_start_ups
+from emucoll.harness.scaling.project.spec import ProjectSpec, check, check_range
+from emucoll.harness.scaling.project.uncertainty import quantile_interval
+from emucoll.harness.scaling.project.verdict import describe_remedy
+from emucoll.harness.scaling.project.workloads import PROJECTIONS
+from emucoll.harness.scaling.sweep.ranking import rank
+from emucoll.harness.scaling.sweep.schema import Standing, Target
+from emucoll.harness.scaling.sweep.spec import SweepSpec, list_combinations
+from emucoll.harness.spec.layouts import Grouping, parse_grouping, scalable_layout
+from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
+from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY, complete_spec
+from emucoll.harness.spec.profiles.clusters import MAX_SIMULATED_RANKS, find_cluster
+from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
+from emucoll.hosts import host_sizes
+
+MAX_CHEAP_COMBINATIONS = 16
+"""The most combinations that are projected unasked. Each takes about a second of CPU time."""
+_PROJECTED_OPTIONS = (
+    *("record_bytes", "channels", "roots", "ranks_per_host", "nvls", "start_skew", "seed"),
+    *("uid_stagger_rate", "uid_stagger_threshold", "group_init", "group_callers", "group_barrier"),
+    *("used_groups", "script_args", "until"),
+)
+"""The options that `project` shares with a run, apart from the workload, groups and cluster."""
+_PROFILED_OPTIONS = ("allgather", "record_bytes", "roots", "ranks_per_host", "seed")
+
+
+class Decision(NamedTuple):
+    """The ranking of a sweep, and what it says about the target."""
+
+    ranking: list[Standing]
+    target: Target
+
+
+def choose_target(spec: SweepSpec) -> int:
+    """Return the number of ranks of the target. By default, that is as many of the usual number as
+    the clusters and the groups have room for. Raises UsageError if the user's own does not fit.
+    """
+    check_range("--target", spec.target, 1, MAX_SIMULATED_RANKS)
+    target = spec.target or max(DEFAULT_TARGET, *(run.nranks for run in spec.runs))
+    for run in list_combinations(spec).values():
+        if not workload_of(run).supports("cluster"):
+            continue
+        cluster = find_cluster(_cluster_of(run, spec), spec.target or 1, flag="--target")
+        layout = scalable_layout(_grouping_of(run))
+        unit = 1 if layout is None else layout.min_nranks
+        if spec.target is None:
+            per_host = _given_options(run, ["ranks_per_host"]).get("ranks_per_host")
+            most = min(cluster.gpus_per_host, *host_sizes(per_host or cluster.gpus_per_host))
+            target = max(unit, min(target, cluster.hosts * most) // unit * unit)
+        elif target % unit:
+            raise UsageError(
+                f"--target {target} does not fit --groups, which needs a multiple of {unit} ranks"
+            )
+    return target
+
+
+def decide(
+    spec: SweepSpec, nranks: int, by_runs: Sequence[Standing], progress: Callable[[float], None]
+) -> Decision:
+    """Return the ranking at `nranks` ranks, or else `by_runs` with the reason and the commands.
+    `progress` receives the share of the projection that is done.
+    """
+    combinations = list_combinations(spec)
+    working = {each.of: combinations[each.of] for each in by_runs if each.failure is None}
+    jobs = {
+        name: _job_of(run, nranks, _cluster_of(run, spec))
+        for name, run in working.items()
+        if type(workload_of(run)) in PROJECTIONS
+    }
+    commands = _project_commands(jobs.values())
+    commands += (
+        _profile_command(run, nranks, spec) for name, run in working.items() if name not in jobs
+    )
+    clusters = dict.fromkeys(job.cluster for job in jobs.values())
+    target = Target(nranks=nranks, clusters=list(clusters), commands=list(dict.fromkeys(commands)))
+    reason = _why_impossible(working, jobs) or _why_unwanted(spec, working, nranks)
+    if reason is None:
+        try:
+            estimates = estimate_start_ups(list(jobs.values()), progress)
+        except EmucollError as error:  # the runs are still worth reporting
+            reason = as_sentence(f"The projection failed: {error}")
+        else:
+            by_name = dict(zip(jobs, estimates, strict=True))
+            return Decision(_rank_estimates(by_runs, by_name, nranks), target)
+    return Decision(list(by_runs), replace(target, why_not_projected=reason))
+
+
+def _why_impossible(working: Mapping[str, Spec], jobs: Mapping[str, ProjectSpec]) -> str | None:
+    """Return why a sweep cannot project these combinations, as a sentence; None if it can."""
+    if not working:
+        return "No combination worked at all sizes."
+    for name, run in working.items():
+        workload = workload_of(run)
+        if name not in jobs or workload.user_modules or not workload.uses_workers:
+            return "A sweep does not run your own code at that size, which can take minutes."
+        if run.groups and scalable_layout(_grouping_of(run)) is None:
+            return "The groups in the file exist at only one size."
+    distinct: list[ProjectSpec] = []  # a start skew cannot be hashed
+    for job in jobs.values():
+        if job in distinct:
+            return "Some combinations differ only in options that a projection does not have."
+        distinct.append(job)
+    return None
+
+
+def _why_unwanted(spec: SweepSpec, working: Mapping[str, Spec], nranks: int) -> str | None:
+    """Return why a possible projection is skipped, as a sentence; None if it is made."""
+    if spec.project is not None:
+        return None if spec.project else "The sweep ran with --no-project."
+    # Rings are computed for all ranks at once, but messages to other peers one by one.
+    gathers = (gather for run in working.values() for gather in resolve(run).plan.gathers)
+    if len(list_combinations(spec)) == 1 and spec.target is None:
+        reason = "There is only one combination"
+    elif any(run.groups for run in working.values()):
+        reason = "Process groups are slow to project"
+    elif any(gather.has_peers(nranks) for gather in gathers):
+        reason = "An AllGather that is not a ring is slow to project"
+    elif len(working) > MAX_CHEAP_COMBINATIONS:
+        reason = f"More than {MAX_CHEAP_COMBINATIONS} combinations are slow to project"
+    else:
+        return None
+    return f"{reason}. To project anyway, repeat the sweep with --resume --project."
+
+
+def _rank_estimates(
+    by_runs: Sequence[Standing], estimates: Mapping[str, Estimate], nranks: int
+) -> list[Standing]:
+    """Return the ranking by projected times. A combination whose runs have failed has none."""
+    standings = []
+    for old in by_runs:
+        standing = Standing(of=old.of, comparison=old.comparison, kind="projected", nranks=nranks)
+        if (estimate := estimates.get(old.of)) is None:
+            standings.append(replace(standing, failure=old.failure))
+            continue
+        low_s, high_s = quantile_interval(estimate.sampled_s)
+        standing = replace(
+            standing,
+            seconds=estimate.times.total_s,
+            low_s=low_s,
+            high_s=high_s,
+            allgather_s=estimate.times.allgather_s,
+        )
+        if estimate.failures:
+            first = estimate.failures[0]
+            failure = f"at {nranks:,} ranks, {first.what}. {describe_remedy(first)}"
+            standing = replace(standing, failure=failure.removesuffix("."))
+        standings.append(standing)
+    return rank(standings, lambda first, other: is_close(estimates[first.of], estimates[other.of]))
+
+
+def is_close(fastest: Estimate, other: Estimate) -> bool:
+    """Return whether the lead of the fastest job may be less than the model's own error.
+
+    Both were simulated on the same samples of the cluster, so their times are compared sample by
+    sample. Their intervals can overlap even if one job is much faster on every such cluster.
+    """
+    error = max(fastest.held_out_error, other.held_out_error)
+    least_lead_s, _ = quantile_interval(other.sampled_s - (1 + error) * fastest.sampled_s)
+    return least_lead_s <= 0
+
+
+def _cluster_of(run: Spec, spec: SweepSpec) -> str:
+    return run.cluster or spec.cluster or DEFAULT_CLUSTER
+
+
+def _grouping_of(run: Spec) -> Grouping:
+    """Return a run's groups, as a layout that fits other sizes if there is one."""
+    grouping = parse_grouping(run.group_layout) if run.group_layout else run.groups
+    return scalable_layout(grouping) or grouping
+
+
+def _given_options(run: Spec, names: Iterable[str]) -> dict[str, Any]:
+    """Return those of a run's options that differ from their defaults. The defaults depend on the
+    size and the cluster, so the target must get its own.
+    """
+    workload = workload_of(run).kind
+    fields = (workload, "library", "real", "nranks", "world", "cluster")
+    default = complete_spec({name: getattr(run, name) for name in fields})
+    values = {name: getattr(run, name) for name in names}
+    return {name: value for name, value in values.items() if value != getattr(default, name)}
+
+
+def _job_of(run: Spec, nranks: int, cluster: str) -> ProjectSpec:
+    """Return the projection of a run's combination."""
+    options = _given_options(run, _PROJECTED_OPTIONS)
+    job = ProjectSpec(n=(nranks,), cluster=cluster, groups=_grouping_of(run), **options)
+    if run.allgather is not None:
+        return replace(job, formation=(run.formation,), allgather=(run.allgather,))
+    return replace(job, plan=(run.plan,) if run.plan else (), script=run.script)
+
+
+def _project_commands(jobs: Iterable[ProjectSpec]) -> list[str]:
+    """Return as few commands as project all jobs. What `project` refuses is simulated by `run`."""
+    merged: dict[str, ProjectSpec] = {}
+    simulations = []
+    for job in jobs:
+        if job.groups and scalable_layout(job.groups) is None:
+            continue
+        if job.names and not _is_accepted(job):
+            simulations.append(format_run_command(job, total_s=0.0))
+            continue
+        other_options = project_command(replace(job, plan=(), formation=(), allgather=()))
+        earlier = merged.get(other_options, job)
+        merged[other_options] = replace(
+            job,
+            plan=tuple(dict.fromkeys(earlier.plan + job.plan)),
+            formation=tuple(dict.fromkeys(earlier.formation + job.formation)),
+            allgather=tuple(dict.fromkeys(earlier.allgather + job.allgather)),
+        )
+    return [*map(project_command, merged.values()), *simulations]
+
+
+def _is_accepted(job: ProjectSpec) -> bool:
+    """Return whether `project` takes a job. It refuses algorithms that were never validated."""
+    try:
+        check(job)
+        find_evidence(job)
+    except EmucollError:
+        return False
+    return True
+
+
+def _profile_command(run: Spec, nranks: int, spec: SweepSpec) -> str:
+    """Return the command that carries a program or a library to the target."""
+    options = {"program": run.program, "library": run.library}
+    if run.real == "bootstrap":
+        options["real"] = run.real
+    options |= _given_options(run, _PROFILED_OPTIONS)
+    options["cluster"] = run.cluster or spec.cluster
+    words = ["emucoll", "profile", "--target", str(nranks)]
+    for name, value in options.items():
+        if isinstance(value, str | int):
+            words += [RUN_OPTIONS_BY_KEY[name].flag, str(value)]
+    return shlex.join(words)
