@@ -143,12 +143,13 @@ class Estimate(NamedTuple):
 
 
 def estimate_start_ups(
-    jobs: Sequence[ProjectSpec], progress: Callable[[float], None]
+    jobs: Sequence[ProjectSpec], progress: Callable[[float], None], time_limit_s: float | None
 ) -> list[Estimate]:
     """Project jobs that have one plan and one size each, and may differ in any option. Jobs on the
     same cluster get the same samples of it, and only as few as an interval needs.
 
-    `progress` receives the share that is done. Raises UsageError, Undecided and HarnessError.
+    `progress` receives the share that is done. Raises UsageError, Undecided, HarnessError, and
+    TimeoutError if a simulation takes longer than `time_limit_s`.
     """
     full_tasks, small_tasks, errors = [], [], []
     for job in jobs:
@@ -161,7 +162,7 @@ def estimate_start_ups(
             small_tasks.append(make_task(plan, _sampling_size(n, job.groups), job, variant))
     tasks = [*full_tasks, *small_tasks]
     ranks_done = np.cumsum([task.spec.nranks for task in tasks])
-    with Simulators() as simulators:
+    with Simulators(time_limit_s=time_limit_s) as simulators:
         results = simulators.simulate_all(
             tasks, lambda count: progress(float(ranks_done[count - 1] / ranks_done[-1]))
         )

@@ -32,7 +32,9 @@ class Simulators(ProcessPool):
         all_ranks = sum(task.spec.nranks for task in tasks)
         is_small = len(tasks) < 2 or all_ranks <= MAX_RANKS_IN_PROCESS
         # Small tasks would be over before a helper process has started, unless some run already.
-        if self.max_processes == 1 or not tasks or (is_small and not self._helpers):
+        # Only a helper can be stopped at a time limit, so a limit needs one even on a single core.
+        has_no_helper = self.max_processes == 1 and self.time_limit_s is None
+        if has_no_helper or not tasks or (is_small and not self._helpers):
             times = []
             for task in tasks:
                 times.append(simulate(task._replace(repeats=all_ranks / task.spec.nranks)))

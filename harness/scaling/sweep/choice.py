@@ -57,13 +57,15 @@ def describe_target(
         )
         if flags := list(_flags_left_out(spec)):
             text += f" Unlike the runs, the projection is without {join_words(flags)}."
-        text += " For the phases and for advice, run:"
+        text += " For the details, run:"
     elif all(each.kind == "simulated" and each.nranks == target.nranks for each in by_runs):
         return []  # the runs themselves were simulated at the target
     else:
         text = f"Nothing was projected to {target.nranks:,} ranks"
         text += ", where the order can be different. " if len(by_runs) > 1 else ". "
         text += target.why_not_projected
+        if any(run.steps for run in spec.runs):
+            text += " The runs had only the first steps of each AllGather."
         if target.commands:
             text += " For the times at that size, run:"
     commands = (Statement("", command, is_command=True) for command in target.commands)
@@ -121,7 +123,7 @@ def _describe_lead(comparison: Sequence[Standing]) -> str:
         text = f"Choose {names}. At {size}, it would take {format_time(first)} (projected)."
     second = comparison[1]
     if second.failure is None and second.seconds and first.seconds:
-        text += f" The next, {second.of}, takes {second.seconds / first.seconds:.3g} times as long."
+        text += f" The next, {second.of}, needs {second.seconds / first.seconds:.3g} times as long."
     return text
 
 
@@ -133,8 +135,8 @@ def _ranking_table(comparisons: Sequence[Sequence[Standing]], by_runs: Sequence[
     if by_runs:
         head = ["combination", "projected\ntime", "90%\ninterval"]
         head += ["AllGather\nalone"] if has_allgathers else []
-        head.append(describe_times(by_runs).removeprefix("the ").replace(" time at ", " at\n"))
-        head[-1] = head[-1] if "\n" in head[-1] else "time of\nthe runs"
+        what, _, size = describe_times(by_runs).removeprefix("the ").partition(" at ")
+        head.append(f"{what}\nat {size}" if size else f"{what}\nof the runs")
     of_runs = {standing.of: standing for standing in by_runs}
     rows: list[Row] = []
     for comparison in comparisons:

@@ -6,7 +6,7 @@ with those of the runs. Where none is, the result has the commands that answer t
 
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -25,8 +25,9 @@ from emucoll.harness.scaling.sweep.schema import Standing, Target
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_combinations
 from emucoll.harness.spec.layouts import Grouping, parse_grouping, scalable_layout
 from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
-from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY, complete_spec
+from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY, complete_spec
 from emucoll.harness.spec.profiles.clusters import MAX_SIMULATED_RANKS, find_cluster
+from emucoll.harness.spec.profiles.loader import with_change
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
@@ -34,6 +35,15 @@ from emucoll.hosts import host_sizes
 
 MAX_CHEAP_COMBINATIONS = 16
 """The most combinations that are projected unasked. Each takes about a second of CPU time."""
+MAX_CHEAP_RECORD_BYTES = 8192
+"""With much larger records, the network interface sets the pace and every step must be simulated.
+On the default cluster, 32 KiB take a hundred times as long as 8 KiB.
+"""
+TIME_LIMIT_S = 20.0
+"""The longest that one simulation may take without --project. Some sizes and clusters are slow
+for reasons that no rule foresees. A cheap one stays far below this even on a busy machine.
+"""
+_HOW_TO_FORCE = "To project anyway, repeat the sweep with --resume --project."
 _PROJECTED_OPTIONS = (
     *("record_bytes", "channels", "roots", "ranks_per_host", "nvls", "start_skew", "seed"),
     *("uid_stagger_rate", "uid_stagger_threshold", "group_init", "group_callers", "group_barrier"),
@@ -43,39 +53,39 @@ _PROJECTED_OPTIONS = (
 _PROFILED_OPTIONS = ("allgather", "record_bytes", "roots", "ranks_per_host", "seed")
 
 
-class Decision(NamedTuple):
-    """The ranking of a sweep, and what it says about the target."""
-
-    ranking: list[Standing]
-    target: Target
-
-
 def choose_target(spec: SweepSpec) -> int:
     """Return the number of ranks of the target. By default, that is as many of the usual number as
     the clusters and the groups have room for. Raises UsageError if the user's own does not fit.
     """
     check_range("--target", spec.target, 1, MAX_SIMULATED_RANKS)
     target = spec.target or max(DEFAULT_TARGET, *(run.nranks for run in spec.runs))
-    for run in list_combinations(spec).values():
-        if not workload_of(run).supports("cluster"):
-            continue
+    runs = [run for run in list_combinations(spec).values() if workload_of(run).supports("cluster")]
+    if spec.cluster is not None and all(run.cluster for run in runs):
+        raise UsageError(
+            "--cluster would have no effect, because each run has its own cluster or needs none"
+        )
+    for run in runs:
         cluster = find_cluster(_cluster_of(run, spec), spec.target or 1, flag="--target")
         layout = scalable_layout(_grouping_of(run))
         unit = 1 if layout is None else layout.min_nranks
+        given = _given_options(run, ["ranks_per_host"])
+        per_host = given.get("ranks_per_host", cluster.gpus_per_host)
         if spec.target is None:
-            per_host = _given_options(run, ["ranks_per_host"]).get("ranks_per_host")
-            most = min(cluster.gpus_per_host, *host_sizes(per_host or cluster.gpus_per_host))
-            target = max(unit, min(target, cluster.hosts * most) // unit * unit)
+            sizes = host_sizes(per_host)
+            room = cluster.hosts // len(sizes) * sum(sizes)
+            target = max(unit, min(target, room) // unit * unit)
         elif target % unit:
             raise UsageError(
                 f"--target {target} does not fit --groups, which needs a multiple of {unit} ranks"
             )
+        else:
+            cluster.check_room(target, per_host)
     return target
 
 
 def decide(
     spec: SweepSpec, nranks: int, by_runs: Sequence[Standing], progress: Callable[[float], None]
-) -> Decision:
+) -> tuple[list[Standing], Target]:
     """Return the ranking at `nranks` ranks, or else `by_runs` with the reason and the commands.
     `progress` receives the share of the projection that is done.
     """
@@ -86,22 +96,29 @@ def decide(
         for name, run in working.items()
         if type(workload_of(run)) in PROJECTIONS
     }
-    commands = _project_commands(jobs.values())
-    commands += (
-        _profile_command(run, nranks, spec) for name, run in working.items() if name not in jobs
-    )
-    clusters = dict.fromkeys(job.cluster for job in jobs.values())
-    target = Target(nranks=nranks, clusters=list(clusters), commands=list(dict.fromkeys(commands)))
+    ranking = list(by_runs)
     reason = _why_impossible(working, jobs) or _why_unwanted(spec, working, nranks)
     if reason is None:
         try:
-            estimates = estimate_start_ups(list(jobs.values()), progress)
+            limit_s = None if spec.project else TIME_LIMIT_S
+            estimates = estimate_start_ups(list(jobs.values()), progress, limit_s)
+            ranking = _rank_estimates(by_runs, dict(zip(jobs, estimates, strict=True)), nranks)
+        except TimeoutError:
+            reason = f"A simulation was stopped after {TIME_LIMIT_S:g} s. {_HOW_TO_FORCE}"
         except EmucollError as error:  # the runs are still worth reporting
             reason = as_sentence(f"The projection failed: {error}")
-        else:
-            by_name = dict(zip(jobs, estimates, strict=True))
-            return Decision(_rank_estimates(by_runs, by_name, nranks), target)
-    return Decision(list(by_runs), replace(target, why_not_projected=reason))
+    # The best comes first, because `project` gives advice for the first that it is given.
+    commands = _project_commands(jobs[each.of] for each in ranking if each.of in jobs)
+    for name, run in working.items():
+        if name not in jobs:
+            commands.append(_profile_command(run, nranks, spec))
+    target = Target(
+        nranks=nranks,
+        clusters=list(dict.fromkeys(job.cluster for job in jobs.values())),
+        why_not_projected=reason,
+        commands=list(dict.fromkeys(commands)),
+    )
+    return ranking, target
 
 
 def _why_impossible(working: Mapping[str, Spec], jobs: Mapping[str, ProjectSpec]) -> str | None:
@@ -134,11 +151,13 @@ def _why_unwanted(spec: SweepSpec, working: Mapping[str, Spec], nranks: int) -> 
         reason = "Process groups are slow to project"
     elif any(gather.has_peers(nranks) for gather in gathers):
         reason = "An AllGather that is not a ring is slow to project"
+    elif any((run.record_bytes or 0) > MAX_CHEAP_RECORD_BYTES for run in working.values()):
+        reason = "Large records are slow to project"
     elif len(working) > MAX_CHEAP_COMBINATIONS:
         reason = f"More than {MAX_CHEAP_COMBINATIONS} combinations are slow to project"
     else:
         return None
-    return f"{reason}. To project anyway, repeat the sweep with --resume --project."
+    return f"{reason}. {_HOW_TO_FORCE}"
 
 
 def _rank_estimates(
@@ -179,7 +198,13 @@ def is_close(fastest: Estimate, other: Estimate) -> bool:
 
 
 def _cluster_of(run: Spec, spec: SweepSpec) -> str:
-    return run.cluster or spec.cluster or DEFAULT_CLUSTER
+    """Return the cluster of a run's target, with hosts that are large enough for its ranks."""
+    name = run.cluster or spec.cluster or DEFAULT_CLUSTER
+    if per_host := _given_options(run, ["ranks_per_host"]).get("ranks_per_host"):
+        most = max(host_sizes(per_host))
+        if most > find_cluster(name, 1).gpus_per_host:
+            return with_change(name, "gpus_per_host", most)
+    return name
 
 
 def _grouping_of(run: Spec) -> Grouping:
@@ -194,7 +219,10 @@ def _given_options(run: Spec, names: Iterable[str]) -> dict[str, Any]:
     """
     workload = workload_of(run).kind
     fields = (workload, "library", "real", "nranks", "world", "cluster")
-    default = complete_spec({name: getattr(run, name) for name in fields})
+    try:
+        default = complete_spec({name: getattr(run, name) for name in fields})
+    except UsageError:  # a user's plan may work only with the options of this run
+        default = DEFAULTS
     values = {name: getattr(run, name) for name in names}
     return {name: value for name, value in values.items() if value != getattr(default, name)}
 

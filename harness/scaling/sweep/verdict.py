@@ -94,20 +94,22 @@ def _describe_growth(result: SweepResult, spec: SweepSpec) -> str:
     """Say how each series' time grows, and what grows clearly faster than that."""
     all_metrics = {workload_of(run_spec).metrics for run_spec in spec.runs}
     subjects = {metrics.main: metrics.main_subject for metrics in all_metrics}
+    on_sockets = any(run_spec.world == "loopback" for run_spec in spec.runs)
+    caveats = [SHARED_CORES] if on_sockets and "total_s" in subjects else []
     fitted = [fit for fit in result.laws if len(fit.sizes) >= MIN_SIZES]
     main = sorted((fit for fit in fitted if fit.metric in subjects), key=_exponent, reverse=True)
     if not main:
         most = max((len(fit.sizes) for fit in result.laws), default=1)
-        return f"Fitting the growth needs {MIN_SIZES} sizes, and this sweep has {most}."
+        too_few = f"Fitting the growth needs {MIN_SIZES} sizes, and this sweep has {most}."
+        return " ".join([too_few, *caveats])
     series_by_growth: dict[str, list[str]] = {}
     for fit in main:
         growth = f"{subjects[fit.metric]} {_growth_clause(fit)}"
         series_by_growth.setdefault(growth, []).append(fit.of)
     sentences = [f"{growth} for {_first_few(names)}." for growth, names in series_by_growth.items()]
-    if "total_s" in subjects and any(run_spec.world == "loopback" for run_spec in spec.runs):
-        if result.target is not None and result.target.why_not_projected is None:
-            sentences = []  # next to the projected times, they would only mislead
-        sentences.append(SHARED_CORES)
+    if caveats and result.target is not None and result.target.why_not_projected is None:
+        sentences = []  # next to the projected times, they would only mislead
+    sentences += caveats
     lines = [line for line in result.lines if len(line.sizes) >= MIN_SIZES and line.laws]
     fastest = max((fit for fit in fitted if fit.laws), key=_exponent, default=main[0])
     if lines:

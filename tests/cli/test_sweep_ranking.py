@@ -1,0 +1,250 @@
+"""A sweep ends in a decision: its ranking agrees with other commands, and never misleads."""
+
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from emucoll import api
+from emucoll.errors import HarnessError
+from emucoll.harness.results.schema import RunFailed
+from emucoll.harness.scaling.sweep import target
+from emucoll.harness.scaling.sweep.schema import SweepResult
+from tests.cli.command import CHECKOUT, Commands, Ended
+from tests.cli.in_process import in_process
+from tests.unit.report.html.test_page import read
+
+SMALL = "--world", "virtual", "--cluster", "ethernet-64"
+"""This cluster limits the target to 64 ranks."""
+GRID = "-np", "4,8", "--formation", "nccl-root,tcpstore", "--allgather", "ring-bidir,ring-pipelined"
+OWN = """
+from emucoll.formation.tcpstore import TcpStoreRing
+
+class Mine(TcpStoreRing):
+    pass
+
+class FailsFromEight(TcpStoreRing):
+    async def form(self, rank, job):
+        assert job.nranks < 8
+        return await super().form(rank, job)
+
+def few(store, rank, world_size):
+    store.set(str(rank), "x")
+
+def many(store, rank, world_size):
+    few(store, rank, world_size)
+    for peer in range(world_size):
+        store.get(str(peer))
+"""
+
+
+def verdict_of(ended: Ended) -> str:
+    """The verdict in a pipe, as one line."""
+    text = ended.out.decode().rpartition("\n#\n")[2]
+    return " ".join(text.replace("#", " ").split())
+
+
+def run_command(command: str, emucoll: Commands, folder: Path) -> dict[str, Any]:
+    ended = emucoll(*shlex.split(command)[1:], "--json", cwd=folder)
+    assert ended.exit_code == 0, ended.err
+    return ended.document
+
+
+def sweep_rings(folder: Path, **options: Any) -> SweepResult:
+    specs = api.specs(np=4, allgather="ring,ring-bidir", world="virtual")
+    return api.sweep(specs, folder, **options)
+
+
+def test_the_ranking_is_that_of_full_simulations_at_the_target(tmp_path: Path) -> None:
+    document = in_process("sweep", *GRID, *SMALL, "--json", cwd=tmp_path).document
+    simulated = {}
+    for standing in document["ranking"]:
+        formation, allgather = standing["of"].split()
+        flags = "--formation", formation, "--allgather", allgather, *SMALL, "--json"
+        simulated[standing["of"]] = in_process("run", "-np", 64, *flags).document["total_s"]
+        assert (standing["kind"], standing["nranks"]) == ("projected", 64)
+        assert standing["seconds"] == pytest.approx(simulated[standing["of"]], rel=0.01)
+    order = sorted(simulated, key=simulated.__getitem__)
+    assert [standing["of"] for standing in document["ranking"]] == order
+    assert len(order) == 4
+
+    verdict = verdict_of(in_process("sweep", *GRID, *SMALL, "--resume", cwd=tmp_path))
+    assert f"Choose {order[0]}. At 64 ranks" in verdict
+    assert all(f"{place}. {name} " in verdict for place, name in enumerate(order, start=1))
+    in_process("report", tmp_path / "out" / "sweep")
+    figures = read(tmp_path / "out" / "sweep").figures
+    assert next(iter(figures)) == "ranking"
+    assert figures["ranking"]["data"][0]["x"] == [each["seconds"] for each in document["ranking"]]
+    steps = {line["name"]: line["y"] for line in figures["metric-0"]["data"]}
+    assert (steps["tcpstore ring-bidir"], steps["tcpstore ring-pipelined"]) == ([2, 4], [3, 7])
+    assert len(figures) == 6
+
+
+@pytest.mark.ci
+def test_runs_over_sockets_are_ranked_as_by_the_printed_command(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    flags: tuple[object, ...] = "--cluster", "h100-roce-16k", "--target", 4096
+    flags += "--record-bytes", 512, "--ranks-per-host", 16  # the cluster has smaller hosts
+    document = emucoll("sweep", *GRID, *flags, "--json", cwd=tmp_path).document
+    (command,) = document["target"]["commands"]
+    assert "--record-bytes 512" in command and "--ranks-per-host 16" in command
+    plans = run_command(f"{command} --draws 20 --no-advice", emucoll, tmp_path)["plans"]
+    assert [
+        (each["of"], each["seconds"], each["low_s"], each["high_s"], each["allgather_s"])
+        for each in document["ranking"]
+    ] == [
+        (plan["name"], plan["total_s"], plan["low_s"], plan["high_s"], plan["allgather_s"])
+        for plan in sorted(plans, key=lambda plan: plan["total_s"])
+    ]
+    verdict = verdict_of(emucoll("sweep", *GRID, *flags, "--resume", cwd=tmp_path))
+    assert "projected 90% AllGather measured time" in verdict
+    assert "cores that they share" in verdict
+
+
+def test_a_near_tie_has_no_winner(tmp_path: Path) -> None:
+    flags = "-np", 4, "--formation", "nccl-root,nccl-multiroot", *SMALL  # both have one root
+    verdict = verdict_of(in_process("sweep", *flags, cwd=tmp_path))
+    assert "no clear winner" in verdict and "Choose" not in verdict
+    assert verdict.count(" 1. ") == 2
+
+
+def test_the_fastest_is_ruled_out_if_it_would_time_out_at_the_target(tmp_path: Path) -> None:
+    cluster = "ethernet-64+limits.store_timeout=2ms"
+    flags = "-np", 4, "--formation", "tcpstore,nccl-root", "--world", "virtual"
+    ended = in_process("sweep", *flags, "--cluster", cluster, "--json", cwd=tmp_path)
+    first, last = ended.document["ranking"]
+    assert ended.exit_code == 0
+    assert (first["of"], first["is_best"]) == ("nccl-root ring-pipelined", True)
+    assert last["seconds"] < first["seconds"] and not last["is_best"]
+    assert "store times out" in last["failure"]
+    assert in_process("run", "-np", 64, "--world", "virtual", "--cluster", cluster).exit_code != 0
+
+
+def test_a_combination_whose_run_failed_is_ruled_out(emucoll: Commands, tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text(OWN)
+    flags = "-np", "4,8", "--formation", "own:FailsFromEight,nccl-root", *SMALL
+    ended = emucoll("sweep", *flags, cwd=tmp_path)
+    assert ended.exit_code == 1
+    assert "Choose nccl-root ring-pipelined." in verdict_of(ended)
+    assert "FailsFromEight ring-pipelined is ruled out: its run of 8 ranks" in verdict_of(ended)
+
+
+@pytest.mark.ci
+def test_record_sizes_do_not_compete(tmp_path: Path) -> None:
+    flags = "-np", 4, "--formation", "nccl-root,tcpstore", "--record-bytes", "8,4096", *SMALL
+    ranking = in_process("sweep", *flags, "--json", cwd=tmp_path).document["ranking"]
+    assert [standing["of"] for standing in ranking if standing["is_best"]] == [
+        "tcpstore ring-pipelined record-bytes 8",
+        "tcpstore ring-pipelined record-bytes 4096",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("flags", "says"),
+    [
+        (("--allgather", "ring,bruck"), "not a ring"),
+        (("--allgather", "ring"), "only one combination"),
+        (("--record-bytes", "8,32KiB"), "Large records"),
+        (("--plan", "pytorch-2.13,pytorch-2.15", "--groups", "tp=2,dp=*"), "Process groups"),
+        pytest.param(
+            ("--record-bytes", ",".join(map(str, range(1, 18)))),
+            "More than 16",
+            marks=pytest.mark.ci,
+        ),
+    ],
+)
+def test_a_slow_projection_is_made_only_on_request(
+    tmp_path: Path, flags: tuple[str, ...], says: str
+) -> None:
+    command = "sweep", "-np", 4, *flags, *SMALL, "--resume"
+    verdict = verdict_of(in_process(*command, cwd=tmp_path))
+    assert says in verdict and "Nothing was projected" in verdict and "Choose" not in verdict
+    assert "run: emucoll project" in verdict
+    forced = in_process(*command, "--project", "--target", 8, "--json", cwd=tmp_path).document
+    assert {standing["kind"] for standing in forced["ranking"]} == {"projected"}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("flags", "commands"),
+    [
+        (("--formation", "own:Mine,nccl-root"), ["project", "run"]),
+        pytest.param(("--program", "own:many,own:few"), 2 * ["profile"], marks=pytest.mark.full),
+    ],
+)
+def test_own_code_gets_commands_that_work(
+    emucoll: Commands, tmp_path: Path, flags: tuple[str, ...], commands: list[str]
+) -> None:
+    (tmp_path / "own.py").write_text(OWN)
+    document = emucoll("sweep", "-np", "4,8", *flags, *SMALL, "--json", cwd=tmp_path).document
+    at_eight = sorted(run["total_s"] for run in document["points"] if run["nranks"] == 8)
+    assert [standing["seconds"] for standing in document["ranking"]] == at_eight
+    assert [command.split()[1] for command in document["target"]["commands"]] == commands
+    for command in document["target"]["commands"]:
+        run_command(command, emucoll, tmp_path)
+
+
+def test_options_that_a_projection_lacks_are_compared_by_the_runs(tmp_path: Path) -> None:
+    runs = '[[runs]]\nnp = {}\nworld = "virtual"\ncluster = "ethernet-64"\ndeadline = "{}"\n'
+    (tmp_path / "grid.toml").write_text(runs.format([4, 8], "1s") + runs.format([2, 4], "2s"))
+    verdict = verdict_of(in_process("sweep", "grid.toml", cwd=tmp_path))
+    assert "differ only in options" in verdict
+    assert "In the runs of 4 ranks (simulated)" in verdict and "too close to call" in verdict
+
+
+@pytest.mark.parametrize(
+    ("flags", "says"),
+    [
+        (("--target", 200_000), "--target 200000: h100-roce-98k has only"),
+        (("--target", 64, "--cluster", "ethernet-64", "--ranks-per-host", 4), "need 16 hosts"),
+        (("--target", 0), "--target is 0"),
+        (("--target", 99, "--plan", "pytorch-2.15", "--groups", "tp=2,dp=*"), "multiple of 2"),
+        (("--cluster", "nowhere"), "no cluster is called"),
+    ],
+)
+def test_an_impossible_target_is_refused_before_any_run(
+    emucoll: Commands, tmp_path: Path, flags: tuple[object, ...], says: str
+) -> None:
+    refused = emucoll("sweep", "-np", 4, *flags, "--json", cwd=tmp_path)
+    assert refused.exit_code == 2
+    assert says in refused.error["what"]
+    assert not list(tmp_path.glob("out/sweep/runs/*"))
+
+
+@pytest.mark.ci
+def test_a_projection_that_takes_too_long_is_given_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(target, "TIME_LIMIT_S", 0.0)
+    result = sweep_rings(tmp_path)
+    assert result.ok and result.target is not None
+    assert "was stopped" in str(result.target.why_not_projected)
+    assert {standing.kind for standing in result.ranking} == {"simulated"}
+
+
+def test_the_runs_outlive_a_failed_or_interrupted_projection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [HarnessError("memory ran out"), KeyboardInterrupt()]
+
+    def fail(*_: object) -> None:
+        raise errors.pop()
+
+    monkeypatch.setattr(target, "estimate_start_ups", fail)
+    with pytest.raises(RunFailed) as interrupted:
+        sweep_rings(tmp_path)
+    assert "saved 2 runs" in str(interrupted.value.result.error)
+    result = sweep_rings(tmp_path, resume=True)
+    assert result.ok and result.target is not None
+    assert "memory ran out" in str(result.target.why_not_projected)
+
+
+def test_a_sweep_of_an_earlier_release_gets_the_steps_and_a_way_to_rank_it(tmp_path: Path) -> None:
+    saved = CHECKOUT / "tests" / "released" / "de2dbb6" / "sweep-plan" / "result.json"
+    (tmp_path / "result.json").write_bytes(saved.read_bytes())
+    assert in_process("report", tmp_path).exit_code == 0
+    words = " ".join(read(tmp_path).words)
+    assert "Steps of the AllGather" in words and "Time in the AllGather" in words
+    assert "repeat the sweep with --resume" in words
