@@ -34,7 +34,7 @@ SUMMARIES_BY_JOB = {
     },
     "Prepare, repeat and watch runs": {
         "doctor": "Check whether a run fits this machine, without starting it.",
-        "sweep": "Run many sizes and algorithms, and show how their cost grows.",
+        "sweep": "Run many sizes and algorithms, and rank them for a large job.",
         "stacks": "Show where the ranks of a running command are waiting.",
         "attach": "Add this host to a run that is waiting for hosts.",
     },

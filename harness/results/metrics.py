@@ -17,8 +17,6 @@ from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
 from emucoll.harness.spec.workloads import workload_of
 
-MIN_RATIO: dict[MetricKind, float] = {"exact": 1.0, "cpu": 1.1, "memory": 1.05, "time": 1.15}
-"""The lowest ratio that counts as a difference, by kind of metric."""
 COUNTS = ("messages", "bytes", "connections", "requests")
 """Counts that every role (ranks, root, store) has."""
 _OTHER_COUNTS = ("transfers", "rounds", "wrong", "descriptors_per_rank")

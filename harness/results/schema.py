@@ -27,6 +27,8 @@ GLOO_WARNING = "gloo-left-out"
 NAMES_WARNING = "group-names-differ"
 """The code of the warning that the real job would hang with `--group-callers members`."""
 MetricKind: TypeAlias = Literal["exact", "cpu", "memory", "time"]
+MIN_RATIO: dict[MetricKind, float] = {"exact": 1.0, "cpu": 1.1, "memory": 1.05, "time": 1.15}
+"""The lowest ratio that counts as a difference, by kind of metric."""
 
 
 class RunWarning(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,8 +14,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from emucoll.harness.results.metrics import MIN_RATIO
-from emucoll.harness.results.schema import MetricKind
+from emucoll.harness.results.schema import MIN_RATIO, MetricKind
 from emucoll.harness.scaling.compare.schema import Verdict
 
 SIGNIFICANCE_LEVEL = 0.05

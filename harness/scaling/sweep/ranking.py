@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.failures import has_met_limit
-from emucoll.harness.results.metrics import MIN_RATIO, extract_metrics
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.metrics import extract_metrics
+from emucoll.harness.results.schema import MIN_RATIO, RunResult
 from emucoll.harness.scaling.sweep.schema import Standing
 from emucoll.harness.scaling.sweep.spec import Point, SweepSpec, list_combinations
 from emucoll.harness.spec.run import Spec
