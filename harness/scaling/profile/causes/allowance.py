@@ -82,6 +82,13 @@ def expect(
         seconds_by_line |= dict.fromkeys(computation.counts, rank_s)
     least_computing_s = min(least_computing_s, computing_s)
 
+    own_bytes = least_own_bytes = 0.0
+    for allocation in allocations:
+        size_bytes = allocation.size_bytes.at(target) * (1 if allocation.only_ranks else target)
+        own_bytes += size_bytes
+        if allocation.is_in_all_ranks:
+            least_own_bytes += size_bytes
+
     if spec.workload.forms_ring and spec.allgather != NO_ALLGATHER:
         # A large AllGather is computed without events, up to a limit on its messages. So these
         # count as free below that limit, and as impossible above it.
@@ -89,19 +96,14 @@ def expect(
         return Expectation(
             cpu_s=math.inf if share_of_limit > 1 else computing_s,
             least_cpu_s=math.inf if share_of_limit > _MAX_ERROR_FACTOR else least_computing_s,
+            own_bytes=own_bytes,
+            least_own_bytes=least_own_bytes,
             is_known=False,
             computing_s=seconds_by_line,
         )
     per_event_s = min(trace.cost_s / trace.events for trace in baseline.traces.values())
     all_events = max(events.at(target), largest.events * target / largest.n)
     all_events_s = all_events * per_event_s / _TRACING_SLOWDOWN
-
-    own_bytes = least_own_bytes = 0.0
-    for allocation in allocations:
-        size_bytes = allocation.size_bytes.at(target) * (1 if allocation.only_ranks else target)
-        own_bytes += size_bytes
-        if allocation.is_in_all_ranks:
-            least_own_bytes += size_bytes
     return Expectation(
         cpu_s=all_events_s + computing_s,
         least_cpu_s=all_events_s + least_computing_s,

@@ -29,7 +29,7 @@ _MIN_BYTES_TO_PREDICT = 30e6
 _MAX_WATCHED_ALL = 32
 """The largest size at which the lines of all ranks are counted, to find those that differ."""
 _MAX_CPU_TO_WATCH_ALL_S = 0.05
-_MAX_WATCHED = 8
+_MAX_WATCHED = 9
 _MIN_ADDED_SIZE = 16
 _SHORT_PAUSE_S = 20e-6
 SURPRISE_FACTOR = 2.0
@@ -275,9 +275,11 @@ def _is_same(first: Trace, second: Trace) -> bool:
     return has_same_calls and math.isclose(first.total_s, second.total_s, rel_tol=1e-3)
 
 
-def usual_ranks(n: int) -> tuple[int, int, int]:
-    """Return the first rank, the last, and one in the middle that leads no host."""
-    return 0, n - 1, n // 2 + 1
+def usual_ranks(n: int) -> tuple[int, ...]:
+    """Return the first rank, the last, and two in the middle. Only one of these leads a host, which
+    tells the work of all leaders from that of rank 0.
+    """
+    return 0, n - 1, n // 2 + 1, n // 2
 
 
 def watched_ranks(baseline: Baseline, n: int) -> set[int]:
@@ -304,7 +306,7 @@ def _untraced_cpu_s(trace: Trace) -> float:
 
 
 def _special_ranks(baseline: Baseline, previous: Trace) -> list[int]:
-    """Return the ranks that the usual three do not stand for. Each has executed some line clearly
+    """Return the ranks that the usual ones do not stand for. Each has executed some line clearly
     more often than these and than all lower ranks, so similar ranks are returned only once.
     """
     if previous.n not in baseline.meters:

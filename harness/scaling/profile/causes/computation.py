@@ -180,7 +180,7 @@ def find_computations(
             counts={line: counts[line] for line in lines},
             each_s={line: each_s[line] for line in lines},
             is_in_c=each_s[main_line].order.power > 0,
-            only_ranks=_only_ranks(by_line[main_line], meters),
+            only_ranks=_only_ranks(by_line[main_line]),
             target=target,
             share_of_ranks=_share_of_ranks(by_line[main_line], meters),
             is_uniform=at_largest[main_line].is_uniform,
@@ -367,12 +367,8 @@ def _observe(meter: TimeMeter, quiet_delay_s: float) -> dict[Line, _Timing]:
     return observations
 
 
-def _only_ranks(sizes: Mapping[int, _Timing], meters: Mapping[int, TimeMeter]) -> dict[int, int]:
+def _only_ranks(sizes: Mapping[int, _Timing]) -> dict[int, int]:
     """Return the one rank that executes a line, if each of the two largest sizes has one."""
-    # Those sizes watch only one host's leader, so look for others where all ranks were watched.
-    all_watched = [n for n in sizes if meters[n].watched_count == n]
-    if all_watched and sizes[max(all_watched)].only_rank is None:
-        return {}
     ranks = {}
     for n in list(sizes)[-2:]:
         rank = sizes[n].only_rank

@@ -186,6 +186,11 @@ class Corrections:
         breakdown.impacts = [impact, *others]
         breakdown.total_s = sum(impact.seconds for impact in breakdown.impacts)
 
+    def has_sampled_known_line(self, run: Observation, line: Line) -> bool:
+        """Return whether a run has sampled a computation that the small sizes know, too."""
+        is_known = any(line in computation.counts for computation in self._computations)
+        return is_known and any(busiest.stack[-1] == line for busiest in run.busiest_ranks)
+
     def begins_late(self, breakdown: Breakdown, line: Line) -> bool:
         """Return whether too few of the small sizes have run a line to project its time."""
         line = self.line_standing_for(line)

@@ -139,6 +139,13 @@ class LargerSizes:
             slow_stack = already_slow
         if observation is not None:
             corrections.use_busiest_ranks(breakdown, observation)
+            is_only_at_target = bool(slow_stack) and not already_slow
+            if is_only_at_target and corrections.has_sampled_known_line(
+                observation, slow_stack[-1]
+            ):
+                # Its ranks' own times have decided. All ranks together can keep a run from
+                # finishing at a line that takes each of them a few milliseconds.
+                return any(impact.is_lower_bound for impact in breakdown.impacts)
         if slow_stack:
             self._add_slow_line(slow_stack, should_fit=target_run.result.outcome != "failed")
         return bool(slow_stack)
@@ -156,10 +163,8 @@ class LargerSizes:
         """Put the line that has kept a run from finishing into the breakdown."""
         line = stack[-1]
         growth = None
-        # A computation that the small sizes know has been timed in large jobs already.
-        is_known = any(line in known.counts for known in self._computations)
         try:
-            if should_fit and not is_known:
+            if should_fit:
                 growth = fit_above_threshold(self._baseline, self._search, line)
         finally:  # also after Ctrl-C
             runs = list(self._search.observations.values())

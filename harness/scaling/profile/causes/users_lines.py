@@ -2,6 +2,7 @@
 
 import ast
 import asyncio
+import dis
 import inspect
 import linecache
 import os
@@ -62,11 +63,20 @@ def line_of(code: CodeType, number: int) -> Line:
 
 def running_line(frame: FrameType) -> Line:
     """Return the line that a frame executes."""
-    number = frame.f_lineno
-    if number is None:  # the jump at the end of a loop belongs to no line
-        earlier = [line for start, _, line in frame.f_code.co_lines() if start < frame.f_lasti]
-        number = next(filter(None, reversed(earlier)), frame.f_code.co_firstlineno)
+    number = frame.f_lineno or _line_after(frame.f_code, frame.f_lasti)
     return line_of(frame.f_code, number)
+
+
+@cache
+def _line_after(code: CodeType, offset: int) -> int:
+    """The jump at the end of a loop belongs to no line. Return the line that it leads to, since the
+    one before it may be in a branch that never runs.
+    """
+    instruction = next(each for each in dis.get_instructions(code) if each.offset >= offset)
+    if instruction.opcode in dis.hasjrel:
+        offset = instruction.argval
+    later = (line for _, stop, line in code.co_lines() if stop > offset)
+    return next(filter(None, later), code.co_firstlineno)
 
 
 def location_of(line: Line) -> str:

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from functools import cache
 from time import thread_time
+from types import FrameType
+from typing import Any
 
 import pytest
 
@@ -30,6 +32,7 @@ from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Observation,
     WantedLine,
 )
+from emucoll.harness.scaling.profile.causes.users_lines import running_line
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.sim.causes.trail import Cost, Line, Site
@@ -111,6 +114,24 @@ def test_a_verdict_says_that_it_has_timed_only_small_jobs() -> None:
     assert "was timed with at most 32 ranks" in summary_of(
         small_profile(program=f"{PLANTED}:healthy")
     )
+
+
+def test_a_sample_at_the_end_of_a_loop_is_not_given_to_a_branch_that_never_ran() -> None:
+    source = "for item in range(3):\n    if item is None:\n        never_runs()\n"
+    lines = set()
+
+    def note_instruction(frame: FrameType, _event: str, _value: object) -> Any:
+        frame.f_trace_opcodes = True
+        lines.add(running_line(frame).number)
+        return note_instruction
+
+    previous = sys.gettrace()
+    sys.settrace(note_instruction)
+    try:
+        exec(compile(source, "loop.py", "exec"))
+    finally:
+        sys.settrace(previous)
+    assert lines == {1, 2}
 
 
 def extended(times_us: dict[int, float], count: Curve) -> Curve:
