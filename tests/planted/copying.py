@@ -81,3 +81,10 @@ async def bruck(comm: Comm) -> None:
         got = await comm.sendrecv((comm.rank - distance) % n, mine, (comm.rank + distance) % n)
         table = append_records(table, got)
         distance *= 2
+
+
+def keeps_a_table(store: Any, rank: int, world_size: int) -> None:
+    """A rank's table is too small for its memory to be fitted, and takes a millisecond to fill."""
+    table = [str(peer) for peer in range(world_size if world_size > 8 * LARGE else world_size // 8)]
+    barrier(store, "done", world_size)
+    assert table

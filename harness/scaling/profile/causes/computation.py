@@ -218,7 +218,9 @@ def _times_in_large_jobs(
             # An unfinished line has only shown its least time, which matters if it is surprising.
             earlier_s = [size_s * run.n / size for size, size_s in times_s.get(line, {}).items()]
             is_surprising = seconds > max(_HEAVY_S, each_s[line].at(run.n), *earlier_s[-1:])
-            if run.is_finished or wanted.is_done(slowest) or is_surprising:
+            # A rank that has returned with far fewer executions is not the one that does the work.
+            has_returned = run.is_finished and 2 * slowest.count > wanted.executions
+            if has_returned or wanted.is_done(slowest) or is_surprising:
                 times_s[line][run.n] = seconds
     return times_s
 

@@ -76,32 +76,37 @@ class Corrections:
 
     def use_busiest_ranks(self, breakdown: Breakdown, run: Observation) -> None:
         """The job takes at least as long as any of its ranks has computed. Raise the projected
-        times to that, where the run's own total does not include them.
+        times to that, unless the run has finished and its total includes them.
         """
-        for stack, _, seconds, _ in run.busiest_ranks:
-            is_in_total = run.is_finished and run.times_at(stack[-1])
-            if is_in_total or seconds < MIN_FINDING_SHARE * breakdown.total_s or seconds < _CLEAR_S:
-                continue
+        for busiest in run.busiest_ranks:
+            line = busiest.stack[-1]
+            is_in_total = not run.lacks_allgather_computation or bool(run.times_at(line))
+            is_notable = busiest.seconds > max(_CLEAR_S, MIN_FINDING_SHARE * breakdown.total_s)
+            if is_notable and not (run.is_finished and is_in_total):
+                self._raise_to(breakdown, run, busiest.stack, busiest.seconds)
+
+    def _raise_to(
+        self, breakdown: Breakdown, run: Observation, stack: Stack, seconds: float
+    ) -> None:
+        impact = _largest_impact_at(breakdown.impacts, stack[-1], is_computation=True)
+        if impact is None:
             known_as = self.line_standing_for(stack[-1])
             impact = _largest_impact_at(breakdown.impacts, known_as, is_computation=True)
-            if impact is not None and seconds <= impact.time.high:
-                low, value, high, is_supported = impact.time
-                raised = _with_time(impact, max(value, seconds))
-                raised.time = Estimate(max(low, seconds), raised.seconds, high, is_supported)
-            elif impact is None and seconds < SURPRISING_SHARE * breakdown.total_s:
-                continue  # it may overlap with a longer cost, as the scale model has found
-            else:
-                growth = as_guess(term(seconds / self._target, LINEAR))
-                raised = self._unforeseen_impact(
-                    run, stack, True, Estimate.exactly(seconds), growth
-                )
-                if not run.is_finished:
-                    raised.time = growth.estimate(self._target)
-                    raised.at_least_s = seconds
-                    raised.is_lower_bound = seconds > SURPRISING_SHARE * breakdown.total_s
-            others = [other for other in breakdown.impacts if other is not impact]
-            breakdown.impacts = [raised, *others]
-            breakdown.total_s += raised.seconds - (impact.seconds if impact else 0.0)
+        is_large = seconds > SURPRISING_SHARE * breakdown.total_s
+        if impact is None and not is_large:
+            return  # the scale model may rightly have found it hidden behind a longer cost
+        if impact is not None and seconds <= impact.time.high:
+            raised = _with_time(impact, max(impact.seconds, seconds))
+            low = max(impact.time.low, seconds)
+            raised.time = impact.time._replace(low=low, value=raised.seconds)
+        else:
+            growth = as_guess(term(seconds / self._target, LINEAR))
+            time = Estimate(seconds, seconds, seconds, is_supported=run.is_finished)
+            raised = self._unforeseen_impact(run, stack, True, time, growth)
+            raised.at_least_s = seconds
+            raised.is_lower_bound = is_large and not run.is_finished
+        breakdown.impacts = [raised, *(other for other in breakdown.impacts if other is not impact)]
+        breakdown.total_s += raised.seconds - (impact.seconds if impact else 0.0)
 
     def _reconcile_waits(
         self, breakdown: Breakdown, run: Observation, waiting_s: float

@@ -137,18 +137,11 @@ class LargerSizes:
             slow_stack = observation.busy  # a smaller size may know only the line with most calls
         else:
             slow_stack = already_slow
-        if observation is not None:
-            corrections.use_busiest_ranks(breakdown, observation)
-            is_only_at_target = bool(slow_stack) and not already_slow
-            if is_only_at_target and corrections.has_sampled_known_line(
-                observation, slow_stack[-1]
-            ):
-                # Its ranks' own times have decided. All ranks together can keep a run from
-                # finishing at a line that takes each of them a few milliseconds.
-                return any(impact.is_lower_bound for impact in breakdown.impacts)
         if slow_stack:
             self._add_slow_line(slow_stack, should_fit=target_run.result.outcome != "failed")
-        return bool(slow_stack)
+        if observation is not None:
+            corrections.use_busiest_ranks(breakdown, observation)
+        return any(impact.is_unforeseen for impact in breakdown.impacts)
 
     def _slow_stack_below_target(self) -> tuple[Line, ...]:
         """Return a race, or else the lines that have made a small size surprisingly slow."""

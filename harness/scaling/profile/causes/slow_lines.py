@@ -68,8 +68,12 @@ def find_unforeseen_stack(
     overloading = {impact.cause.site.line for impact in breakdown.impacts if impact.saturates}
     if stopped_in and stopped_in[-1] in overloading:
         return ()
+    # All ranks together can stop a run at a computation that is cheap in each of them. A known one
+    # is judged by its busiest rank instead.
+    if stopped_in and corrections.has_sampled_known_line(observation, stopped_in[-1]):
+        stopped_in = ()
     # The strongest evidence is that the run needed more of this machine than was predicted.
-    if run.outcome == "too-slow" and not run.is_expected:
+    if stopped_in and run.outcome == "too-slow" and not run.is_expected:
         return stopped_in
     # Next, the job may have outlasted its projected total before the run ended.
     total = add_up(impact.time for impact in breakdown.impacts)

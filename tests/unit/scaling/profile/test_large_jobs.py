@@ -1,15 +1,18 @@
 """A profile times a rank's lines with the data of a large job, and believes what it has seen."""
 
 import hashlib
+import re
 import subprocess
 import sys
 from functools import cache
+from pathlib import Path
 from time import thread_time
 from types import FrameType
 from typing import Any
 
 import pytest
 
+from emucoll.harness import api
 from emucoll.harness.results.analysis.curves import LINEAR, ONE, Curve, Estimate, term
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.baseline import simulate_baseline
@@ -26,6 +29,7 @@ from emucoll.harness.scaling.profile.causes.corrections import Corrections
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.large_jobs import LargeJobs, TimedRun
 from emucoll.harness.scaling.profile.causes.meters import LineUse
+from emucoll.harness.scaling.profile.causes.sampled import process
 from emucoll.harness.scaling.profile.causes.sampled.observation import (
     BusiestRank,
     Ending,
@@ -161,13 +165,18 @@ def test_a_slower_machine_is_no_growth(last_us: float, allows_growth: bool) -> N
 
 
 @pytest.mark.parametrize(
-    ("ending", "seconds", "is_used"),
-    [("stopped", 0.01, False), ("stopped", 20.0, True), ("finished", 0.01, True)],
+    ("ending", "count", "seconds", "is_used"),
+    [
+        ("stopped", 3000, 0.01, False),
+        ("stopped", 3000, 20.0, True),
+        ("finished", 3000, 0.01, True),
+        ("finished", 100, 0.01, False),
+    ],
 )
 def test_an_unfinished_line_counts_only_if_it_is_slower_than_expected(
-    ending: Ending, seconds: float, is_used: bool
+    ending: Ending, count: int, seconds: float, is_used: bool
 ) -> None:
-    uses = {0: [LineUse(LINE, (), count=100, amount=seconds)]}
+    uses = {0: [LineUse(LINE, (), count=count, amount=seconds)]}
     run = Observation(n=4096, ending=ending, line_uses=uses)
     runs = [TimedRun([WantedLine(LINE, 4096, [0])], run)]
     times_s = _times_in_large_jobs(runs, {LINE: term(1e-4)}, quiet_delay_s=0.0)
@@ -185,8 +194,9 @@ def corrected(seen_s: float, ending: Ending = "stopped") -> tuple[Impact, Breakd
     cost = Cost("computation", Site(LINE, "compute"))
     impact = Impact(cause_of(cost), Blame.of(cost, 2.0), Estimate(1.0, 2.0, 4.0), term(2.0))
     breakdown = Breakdown([impact], 10.0)
+    busiest = [BusiestRank((LINE,), 7, seen_s, is_alone=False)]
     run = Observation(
-        n=98304, ending=ending, busiest_ranks=[BusiestRank((LINE,), 7, seen_s, False)]
+        n=98304, ending=ending, busiest_ranks=busiest, lacks_allgather_computation=True
     )
     corrections().use_busiest_ranks(breakdown, run)
     [impact] = breakdown.impacts
@@ -206,3 +216,23 @@ def test_a_range_that_a_rank_has_exceeded_is_dropped() -> None:
     assert stopped.is_lower_bound and stopped.at_least_s == 40 and not stopped.time.is_supported
     finished, breakdown = corrected(40.0, "finished")
     assert finished.time == Estimate.exactly(40.0) and breakdown.total_s == 48
+
+
+@pytest.mark.ci
+def test_a_line_at_which_all_ranks_together_fill_the_memory_is_not_blamed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(process, "MAX_BYTES", 2**29)
+    result, _ = profile_with_target.__wrapped__(8192, program=f"{PLANTED}:keeps_a_table")
+    assert target_run_of(result).outcome == "too-slow" and "of memory" in summary_of(result)
+    assert result.ok and result.total_at_target_s is not None
+
+
+@pytest.mark.full
+def test_a_profile_by_phases_names_the_sampled_line_and_its_limit(tmp_path: Path) -> None:
+    allgather = f"{PLANTED}:in_ring"
+    result = api.profile("16,32,136", 136, tmp_path, allgather=allgather, repeat=1)
+    [line] = re.findall(r"the CPU time of (\S+) grows most", summary_of(result))
+    assert source_at(line).endswith("# in_ring")
+    assert f"`emucoll profile --allgather {allgather}`" in summary_of(result)
+    assert "rank.svg" in summary_of(result)

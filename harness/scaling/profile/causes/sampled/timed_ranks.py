@@ -42,18 +42,22 @@ _HEAD_START_S = 0.01
 
 
 class _WantedLinesMeter(TimeMeter):
-    """Calls `on_done` once each wanted line has been executed often enough by one of its ranks."""
+    """Ends the run once each wanted line has been executed often enough by one of its ranks."""
 
-    def __init__(self, wanted: list[WantedLine], ranks: set[int], on_done: Callable[[], NoReturn]):
+    def __init__(
+        self, wanted: list[WantedLine], ranks: set[int], end_run: Callable[[Ending], NoReturn]
+    ) -> None:
         super().__init__(ranks)
-        self._wanted, self._on_done = wanted, on_done
+        self._wanted, self._end_run = wanted, end_run
 
     def end_turn(self) -> None:
         """See Meter."""
         was_watching = self._trace is not None
         super().end_turn()
         if was_watching and all(map(self._has_seen, self._wanted)):
-            self._on_done()
+            self._end_run("finished")
+        if self.unfinished:  # a rank has executed more lines than the meter counts
+            self._end_run("stopped")
 
     def _has_seen(self, wanted: WantedLine) -> bool:
         return any(wanted.is_done(self.use_of(rank, wanted.line)) for rank in wanted.ranks)
@@ -112,7 +116,7 @@ def time_ranks(request: Request, report: Callable[[Observation], NoReturn]) -> N
         cpu_s = process_time() - began_s
         report(Observation(n=request.n, ending=ending, line_uses=meter.uses(), cpu_s=cpu_s))
 
-    meter = _WantedLinesMeter(request.wanted_lines, ranks, partial(end, "finished"))
+    meter = _WantedLinesMeter(request.wanted_lines, ranks, end)
     signal.signal(STOP, lambda *_: end("stopped"))
     try:
         _MeteredRun(spec, min(spec.n), Meter(), set()).run()  # this pays for imports and caches
