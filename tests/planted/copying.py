@@ -88,3 +88,12 @@ def keeps_a_table(store: Any, rank: int, world_size: int) -> None:
     table = [str(peer) for peer in range(world_size if world_size > 8 * LARGE else world_size // 8)]
     barrier(store, "done", world_size)
     assert table
+
+
+class BeforeForming(TcpStoreRing):
+    """The ranks compute at the same time, and each a little longer than the one before it."""
+
+    async def form(self, rank: Any, job: Any) -> Any:
+        for _ in range(rank.rank):
+            hashlib.pbkdf2_hmac("sha256", b"", b"", 300)  # BeforeForming
+        return await super().form(rank, job)

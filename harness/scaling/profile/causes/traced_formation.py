@@ -66,7 +66,10 @@ class TracedFormation(TracedRun):
 
     def _end_turn(self, rank: int) -> None:
         self.end_turn(rank)
+        earlier_waits = len(self.loop.device_waits)
         self._charge_so_far(rank)
+        # The next event may be another rank's, which must not wait for this one's CPU.
+        del self.loop.device_waits[earlier_waits:]
 
     def _charge_so_far(self, rank: int) -> float:
         """Give the rank's CPU what it has computed, and return when the CPU is done with all such

@@ -23,12 +23,13 @@ from emucoll.harness.scaling.profile.causes.computation import (
     _extend_each_s,
     _times_in_large_jobs,
     _Timing,
+    charges_at,
     find_computations,
 )
 from emucoll.harness.scaling.profile.causes.corrections import Corrections
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.large_jobs import LargeJobs, TimedRun
-from emucoll.harness.scaling.profile.causes.meters import LineUse
+from emucoll.harness.scaling.profile.causes.meters import ChargingMeter, LineUse
 from emucoll.harness.scaling.profile.causes.sampled import process
 from emucoll.harness.scaling.profile.causes.sampled.observation import (
     BusiestRank,
@@ -36,6 +37,7 @@ from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Observation,
     WantedLine,
 )
+from emucoll.harness.scaling.profile.causes.scale_model import seconds_on_path
 from emucoll.harness.scaling.profile.causes.users_lines import running_line
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -236,3 +238,13 @@ def test_a_profile_by_phases_names_the_sampled_line_and_its_limit(tmp_path: Path
     assert source_at(line).endswith("# in_ring")
     assert f"`emucoll profile --allgather {allgather}`" in summary_of(result)
     assert "rank.svg" in summary_of(result)
+
+
+def test_ranks_that_compute_at_the_same_time_do_not_share_the_slowest_ones_time() -> None:
+    experiments = experiments_of(98304, formation=f"{PLANTED}:BeforeForming", allgather="none")
+    baseline = simulate_baseline(experiments, 32)
+    found = find_computations(experiments, baseline)
+    slowest = max(found, key=lambda computation: computation.seconds.at(98304))
+    trace = experiments.run(16, meter=ChargingMeter(charges_at([slowest], 16)))
+    assert trace.loads[slowest.cost].most_s == pytest.approx(slowest.seconds.at(16))
+    assert seconds_on_path(trace, slowest.cost) == pytest.approx(slowest.seconds.at(16))
