@@ -23,6 +23,7 @@ from emucoll.harness.scaling.project.workloads import PROJECTIONS
 from emucoll.harness.scaling.sweep.ranking import rank
 from emucoll.harness.scaling.sweep.schema import Standing, Target
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_combinations
+from emucoll.harness.scaling.sweep.workloads import sweep_of
 from emucoll.harness.spec.layouts import Grouping, parse_grouping, scalable_layout
 from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY, complete_spec
@@ -270,12 +271,10 @@ def _is_accepted(job: ProjectSpec) -> bool:
 def _profile_command(run: Spec, nranks: int, spec: SweepSpec) -> str:
     """Return the command that carries a program or a library to the target."""
     options = {"program": run.program, "library": run.library}
-    if run.real == "bootstrap":
-        options["real"] = run.real
     options |= _given_options(run, _PROFILED_OPTIONS)
     options["cluster"] = run.cluster or spec.cluster
     words = ["emucoll", "profile", "--target", str(nranks)]
     for name, value in options.items():
         if isinstance(value, str | int):
             words += [RUN_OPTIONS_BY_KEY[name].flag, str(value)]
-    return shlex.join(words)
+    return shlex.join([*words, *sweep_of(run).profile_flags])

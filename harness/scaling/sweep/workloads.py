@@ -30,6 +30,8 @@ class WorkloadSweep(NamedTuple):
     """
     charted: tuple[str, ...] | None = None
     """The metrics that get a chart. None: all whose growth is fitted."""
+    profile_flags: tuple[str, ...] = ()
+    """What `emucoll profile` needs besides the workload's name, to measure the same."""
 
 
 def _check_emulated(spec: Spec) -> None:
@@ -80,6 +82,7 @@ SWEEPS: dict[type[Workload], WorkloadSweep] = {
         ),
         input_files=lambda _: users_files(),
         compares_builds=True,
+        profile_flags=("--real", "bootstrap"),
     ),
 }
 """Workloads with the same entry share a table of results. These are printed in this order."""

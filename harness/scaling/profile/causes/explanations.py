@@ -153,6 +153,8 @@ def explain_computation(
         return serial
     count = computation.counts[computation.call.site.line]
     subject = "Each rank" if who is None else f"Only {who}"
+    if who is None and not computation.is_uniform:
+        subject = "The busiest rank"
     if computation.is_in_c:
         cause = f"{subject} executes this line, which does more work each time in a larger job"
     elif count.order > ONE and count.estimate(target).is_supported:
