@@ -22,7 +22,7 @@ from emucoll.hosts import HostMap
 
 
 class TurnObserver(Protocol):
-    """Is told when the code of a rank runs."""
+    """Receives a call whenever the code of a rank starts or stops running."""
 
     def begin_turn(self, rank: int) -> None:
         """Note that a rank is about to run."""

@@ -72,7 +72,7 @@ def _ranking_section(ranking: Sequence[Standing]) -> Section | None:
         bars.append((standing.of, standing.seconds or 0.0, words))
         colours.append(colour)
     figure = charts.ranked_bars(bars, "seconds", colours, tickformat=",~r")
-    ranges = ((each.seconds or 0.0, each.low_s, each.high_s) for each in timed)
+    ranges = ((standing.seconds or 0.0, standing.low_s, standing.high_s) for standing in timed)
     figure["data"][0]["error_x"] = charts.error_bars(ranges) | {"color": charts.TEXT}
     caption = "The times of the runs, with the range of their repeats. Nothing was projected."
     if timed[0].kind == "projected":

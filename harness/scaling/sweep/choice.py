@@ -22,7 +22,9 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
     is_projected = ranking[0].kind == "projected"
     if len(ranking) == 1 and not is_projected:
         return [Statement("largest", _describe_only(ranking[0]))]
-    comparisons = [list(group) for _, group in groupby(ranking, lambda each: each.comparison)]
+    comparisons = [
+        list(group) for _, group in groupby(ranking, lambda standing: standing.comparison)
+    ]
     leads = [_describe_lead(comparison) for comparison in comparisons if len(comparison) > 1]
     text = f"By {describe_times(ranking)}:"
     if len(comparisons) > 1:
@@ -31,7 +33,11 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
             "kind of workload, world, cluster, record size, --steps and --real."
         )
     table = _ranking_table(comparisons, by_runs if is_projected else ())
-    failures = (f"{each.of} is ruled out: {each.failure}." for each in ranking if each.failure)
+    failures = (
+        f"{standing.of} is ruled out: {standing.failure}."
+        for standing in ranking
+        if standing.failure
+    )
     return [
         *labelled("best" if is_projected else "fastest", leads),
         Statement("ranking", text, table=table, keeps_table=True),
@@ -58,7 +64,9 @@ def describe_target(
         if flags := list(_flags_left_out(spec)):
             text += f" Unlike the runs, the projection is without {join_words(flags)}."
         text += " For the details, run:"
-    elif all(each.kind == "simulated" and each.nranks == target.nranks for each in by_runs):
+    elif all(
+        standing.kind == "simulated" and standing.nranks == target.nranks for standing in by_runs
+    ):
         return []  # the runs themselves were simulated at the target
     else:
         text = f"Nothing was projected to {target.nranks:,} ranks"
@@ -74,8 +82,8 @@ def describe_target(
 
 def describe_times(ranking: Sequence[Standing]) -> str:
     """Return what the times of a ranking have in common, such as `the measured time at 8 ranks`."""
-    timed = [each for each in ranking if each.seconds is not None]
-    kinds, sizes = {each.kind for each in timed}, {each.nranks for each in timed}
+    timed = [standing for standing in ranking if standing.seconds is not None]
+    kinds, sizes = {standing.kind for standing in timed}, {standing.nranks for standing in timed}
     text = f"the {kinds.pop()} time" if len(kinds) == 1 else "the time"
     return f"{text} at {pluralize(sizes.pop(), 'rank')}" if len(sizes) == 1 else text
 
@@ -84,13 +92,13 @@ def format_time(standing: Standing, ranking: Sequence[Standing] = ()) -> str:
     """Return a combination's time, with what `describe_times` cannot say for the whole ranking."""
     if standing.seconds is None:
         return "-"
-    timed = [each for each in ranking if each.seconds is not None]
+    timed = [standing for standing in ranking if standing.seconds is not None]
     text = format_duration(standing.seconds)
     if standing.metric.endswith(".cpu_s"):
         text += " of CPU time per rank"
-    if any(each.nranks != standing.nranks for each in timed):
+    if any(other.nranks != standing.nranks for other in timed):
         text += f" at {pluralize(standing.nranks, 'rank')}"
-    if any(each.kind != standing.kind for each in timed):
+    if any(other.kind != standing.kind for other in timed):
         text += f" ({standing.kind})"
     return text
 
@@ -104,12 +112,12 @@ def _describe_only(standing: Standing) -> str:
 
 def _describe_lead(comparison: Sequence[Standing]) -> str:
     """Say which of some alternatives is the best, or that there is no clear winner."""
-    best = [each for each in comparison if each.is_best]
+    best = [standing for standing in comparison if standing.is_best]
     if not best:
-        return f"None of {join_words([each.of for each in comparison])} can be recommended."
+        return f"None of {join_words([standing.of for standing in comparison])} can be recommended."
     first, size = best[0], pluralize(best[0].nranks, "rank")
-    names = join_words([each.of for each in best])
-    if any(each.nranks != first.nranks for each in best):
+    names = join_words([standing.of for standing in best])
+    if any(standing.nranks != first.nranks for standing in best):
         return f"{names} cannot be compared, because they have no size in common."
     if first.kind == "projected" and len(best) > 1:
         return (

@@ -91,7 +91,9 @@ def decide(
     `progress` receives the share of the projection that is done.
     """
     combinations = list_combinations(spec)
-    working = {each.of: combinations[each.of] for each in by_runs if each.failure is None}
+    working = {
+        standing.of: combinations[standing.of] for standing in by_runs if standing.failure is None
+    }
     jobs = {
         name: _job_of(run, nranks, _cluster_of(run, spec))
         for name, run in working.items()
@@ -109,7 +111,7 @@ def decide(
         except EmucollError as error:  # the runs are still worth reporting
             reason = as_sentence(f"The projection failed: {error}")
     # The best comes first, because `project` gives advice for the first that it is given.
-    commands = _project_commands(jobs[each.of] for each in ranking if each.of in jobs)
+    commands = _project_commands(jobs[standing.of] for standing in ranking if standing.of in jobs)
     for name, run in working.items():
         if name not in jobs:
             commands.append(_profile_command(run, nranks, spec))

@@ -11,13 +11,8 @@ from emucoll.collectives.script import unpack_operations
 from emucoll.collectives.single_rank import run_single_rank
 from emucoll.errors import LocalProtocolError
 from examples.allgathers import hierarchical, recursive_doubling
-
-
-async def ring(comm: Comm) -> None:
-    after, before = (comm.rank + 1) % comm.nranks, (comm.rank - 1) % comm.nranks
-    newest = comm.have
-    for _ in range(comm.nranks - 1):
-        newest = await comm.sendrecv(after, newest, source=before)
+from tests.planted.allgathers import ring
+from tests.planted.slow_allgathers import one_root
 
 
 async def ring_with_even_ranks_first(comm: Comm) -> None:
@@ -44,16 +39,6 @@ async def ring_of_leaders(comm: Comm) -> None:
     for _ in comm.hosts[1:]:
         newest = await comm.sendrecv(after, newest, source=before)
     for rank in others:
-        await comm.send(rank, comm.have)
-
-
-async def star(comm: Comm) -> None:
-    if comm.rank:
-        await comm.sendrecv(0, comm.rank)
-        return
-    for rank in range(1, comm.nranks):
-        await comm.recv(rank)
-    for rank in range(1, comm.nranks):
         await comm.send(rank, comm.have)
 
 
@@ -99,7 +84,7 @@ def run_alone(
 
 @pytest.mark.parametrize(("n", "per_host"), [(32, 8), (16, 1), (30, 8), (36, (8, 4))])
 @pytest.mark.parametrize(
-    "function", [ring, ring_with_even_ranks_first, ring_of_leaders, star, hierarchical]
+    "function", [ring, ring_with_even_ranks_first, ring_of_leaders, one_root, hierarchical]
 )
 def test_each_rank_receives_the_messages_of_the_dry_run(
     function: AllGatherFunction, n: int, per_host: int | tuple[int, ...]
@@ -119,7 +104,7 @@ def test_each_rank_receives_the_messages_of_the_dry_run(
         (ring_with_even_ranks_first, 17),
         (ring_of_leaders, 1),
         (recursive_doubling, 2),
-        (star, 3),
+        (one_root, 3),
     ],
 )
 def test_the_work_is_linear_in_the_ranks(function: AllGatherFunction, calls_per_rank: int) -> None:

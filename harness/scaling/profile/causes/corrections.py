@@ -278,8 +278,10 @@ class Corrections:
         )
 
     def _only_rank(self, observation: Observation | None, line: Line) -> int | None:
-        ranks = observation.busiest_ranks if observation else []
-        return next((each.rank for each in ranks if each.stack[-1] == line and each.is_alone), None)
+        for busiest in observation.busiest_ranks if observation else []:
+            if busiest.stack[-1] == line and busiest.is_alone:
+                return busiest.rank
+        return None
 
     def _operation_at(self, observation: Observation | None, line: Line) -> str:
         calls = observation.calls if observation else []

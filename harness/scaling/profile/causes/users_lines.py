@@ -72,7 +72,8 @@ def _line_after(code: CodeType, offset: int) -> int:
     """The jump at the end of a loop belongs to no line. Return the line that it leads to, since the
     one before it may be in a branch that never runs.
     """
-    instruction = next(each for each in dis.get_instructions(code) if each.offset >= offset)
+    instructions = dis.get_instructions(code)
+    instruction = next(candidate for candidate in instructions if candidate.offset >= offset)
     if instruction.opcode in dis.hasjrel:
         offset = instruction.argval
     later = (line for _, stop, line in code.co_lines() if stop > offset)
