@@ -18,10 +18,10 @@ from emucoll.harness.exit_codes import INTERRUPT_SIGNALS
 if TYPE_CHECKING:
     import socket
 
-_RETRY_S, _MAX_RETRIES = 0.01, 500
-"""After a Ctrl-C during an import, the seconds between two checks whether the import is over, and
-the most checks.
-"""
+_RETRY_S = 0.01
+"""After a Ctrl-C during an import, the seconds between two checks whether the import is over."""
+_retries_left = 500
+"""An import that outlasts this many checks is interrupted after all."""
 
 
 def main() -> None:
@@ -71,48 +71,44 @@ def _run_command() -> "socket.socket":
     gc.freeze()  # later collections skip all that was imported
     skip_cleanup.collect_garbage_rarely()
     gc.enable()
+    stdout = sys.stdout
     try:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPT_SIGNALS)
         return commands.run_command()
     except KeyboardInterrupt:
+        sys.stdout = stdout  # the interrupt may have come just as a redirection was to be undone
         commands.fail(interrupted_result("interrupted before there was a result"))
 
 
 def _handle_first_interrupt(signum: int, frame: FrameType | None) -> None:
     """Turn the first Ctrl-C, SIGTERM or SIGHUP outside a run into KeyboardInterrupt, and ignore
     those that follow.
+
+    During an import, the signal is sent again a little later instead. A module whose import was
+    interrupted cannot be imported again, and the report about the interrupt may need it.
     """
+    global _retries_left
+    if _retries_left and _is_importing(frame):
+        _retries_left -= 1
+        # This handler stays installed, since code that postpones the signal hands it back here.
+        _send_soon(signum)
+        return
     for interrupt in INTERRUPT_SIGNALS:
         if signal.getsignal(interrupt) is _handle_first_interrupt:
             signal.signal(interrupt, _ignore_signal)
-    # The signal is SIGALRM if _repeat_lost_interrupt has scheduled this call.
-    signum = signum if signum in INTERRUPT_SIGNALS else signal.SIGINT
-    _raise_after_import(signum, frame, _MAX_RETRIES)
+    raise KeyboardInterrupt
 
 
 def _ignore_signal(_number: int, _frame: FrameType | None) -> None:
     """Handle the signals that follow the first one, by doing nothing."""
 
 
-def _raise_after_import(signum: int, frame: FrameType | None, retries_left: int) -> None:
-    """Raise KeyboardInterrupt, but not during an import.
-
-    A module whose import was interrupted cannot be imported again, and the report about the
-    interrupt may need it. During an import this function calls itself again a little later, at
-    most `retries_left` times.
+def _send_soon(signum: int) -> None:
+    """Send a signal to this process in a moment. A run that begins meanwhile installs its own
+    handler, which then gets the signal.
     """
-    if retries_left and _is_importing(frame):
-        signal.signal(
-            signal.SIGALRM,
-            lambda _, later_frame: _raise_after_import(signum, later_frame, retries_left - 1),
-        )
-        signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
-        return
-    # A run that has begun meanwhile has installed its own handler, and gets the signal instead.
-    run_has_own_handler = signal.getsignal(signum) not in (_ignore_signal, signal.SIG_IGN)
-    if not run_has_own_handler:
-        raise KeyboardInterrupt
-    signal.raise_signal(signum)
+    signal.signal(signal.SIGALRM, lambda *_: signal.raise_signal(signum))
+    signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
 
 
 def _is_importing(frame: FrameType | None) -> bool:
@@ -133,8 +129,12 @@ def _repeat_lost_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
     if unraisable.exc_type is not KeyboardInterrupt:
         sys.__unraisablehook__(unraisable)
         return
-    signal.signal(signal.SIGALRM, _handle_first_interrupt)
-    signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
+    handled = [each for each in INTERRUPT_SIGNALS if signal.getsignal(each) is not signal.SIG_IGN]
+    for signum in handled:
+        if signal.getsignal(signum) is _ignore_signal:
+            signal.signal(signum, _handle_first_interrupt)
+    if handled:
+        _send_soon(handled[0])
 
 
 def _open_standard_streams() -> None:

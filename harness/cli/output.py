@@ -125,7 +125,7 @@ def _emit_interruptibly(document: bytes) -> bool:
 
     try:
         signal.signal(signal.SIGALRM, give_up)
-        signal.setitimer(signal.ITIMER_REAL, 0)  # cancels a retry of main._raise_after_import
+        signal.setitimer(signal.ITIMER_REAL, 0)  # cancels a retry of main._send_soon
         for signum in interrupts:
             signal.signal(signum, start_grace_period)
         try:

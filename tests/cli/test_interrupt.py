@@ -13,7 +13,7 @@ import pytest
 
 from emucoll.harness import api
 from emucoll.harness.runtime.tcp.controller import Controller
-from tests.cli.command import Commands, Running, send
+from tests.cli.command import Commands, Ended, Running, send
 from tests.cli.test_faults import GATHERING, LONG_ALLGATHER, LONG_FORMATION, forming, gathering
 from tests.repositories import write
 
@@ -113,6 +113,56 @@ def test_one_that_comes_during_an_import_waits_for_its_end(
     assert (tmp_path / "imported").exists()
     assert (ended.exit_code, ended.document["schema"]) == (130, "emucoll.run/1")
     assert "Traceback" not in ended.err
+
+
+AWKWARD_MOMENTS = {
+    "deferred by an import, and then postponed": """
+def run_command():
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGALRM])
+    import interrupting
+    with postpone_signals():
+        signal.sigwait([signal.SIGALRM])
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
+        signal.raise_signal(signal.SIGALRM)
+    sys.exit(0)
+""",
+    "as a redirection ends": """
+def run_command():
+    with contextlib.redirect_stdout(sys.stderr):
+        interrupt_at(contextlib.redirect_stdout.__exit__)
+""",
+    "before the controller's first step": """
+def run_command():
+    interrupt_at(asyncio.Handle._run)
+    run_controller(lambda: asyncio.sleep(0))
+""",
+}
+INTERRUPTED_COMMAND = """
+import asyncio, contextlib, signal, sys
+from emucoll.harness.cli import commands, main
+from emucoll.harness.runtime.processes.signals import postpone_signals
+from emucoll.harness.runtime.processes.supervisor import run_controller
+
+def interrupt_at(function):
+    def on_event(frame, event, argument):
+        if frame.f_code is function.__code__:
+            sys.setprofile(None)
+            signal.raise_signal(signal.SIGINT)
+    sys.setprofile(on_event)
+
+commands.run_command = run_command
+main.main()
+"""
+
+
+@pytest.mark.parametrize("moment", AWKWARD_MOMENTS)
+def test_a_signal_at_an_awkward_moment_gives_a_document(moment: str, tmp_path: Path) -> None:
+    (tmp_path / "interrupting.py").write_text("import signal; signal.raise_signal(signal.SIGINT)")
+    command = sys.executable, "-c", AWKWARD_MOMENTS[moment] + INTERRUPTED_COMMAND, "run", "--json"
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=60)
+    ended = Ended(done.returncode, done.stdout, done.stderr.decode())
+    assert (ended.exit_code, ended.err) == (130, "")
+    assert ended.error["what"].startswith("interrupted")
 
 
 @pytest.mark.ci

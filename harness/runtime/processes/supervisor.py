@@ -7,7 +7,7 @@ events of its own state machine.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any, TypeVar
 
 from emucoll.harness.runtime.processes.children import Process
@@ -19,14 +19,20 @@ _T = TypeVar("_T")
 
 
 def run_controller(main: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-    """Like `asyncio.run(main())`, but a signal waits while the event loop is opened or closed. A
-    loop that is interrupted halfway prints a traceback when it is collected.
+    """Like `asyncio.run(main())`, but a signal waits until the task has started, and while the
+    event loop is closed. A loop that is interrupted halfway prints a traceback when it is
+    collected, or waits forever for a task whose first step it has lost.
     """
-    runner = asyncio.Runner()
+    runner, starting = asyncio.Runner(), ExitStack()
+
+    async def start() -> _T:
+        starting.close()
+        return await main()
+
     try:
-        with postpone_signals():
-            runner.get_loop()
-        return runner.run(main())
+        with starting:
+            starting.enter_context(postpone_signals())
+            return runner.run(start())
     finally:
         with postpone_signals():
             runner.close()
