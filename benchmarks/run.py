@@ -117,6 +117,22 @@ def main_job(*figures: Figure) -> None:
         figure.pairs.append(pair)
 
 
+def two_way_ring(*figures: Figure) -> None:
+    """The pipelined two-way ring of 98,304 ranks, against the one-way ring and the C program."""
+    two_way, one_way = (
+        emucoll(98304, "--allgather", name) for name in ("ring-bidir-pipelined", "ring-pipelined")
+    )
+    gather_s = two_way["allgathers"][0]["seconds"]
+    pairs = (
+        (two_way["wall_s"], one_way["wall_s"]),
+        (gather_s, one_way["allgathers"][0]["seconds"]),
+        (gather_s, c_program("allgather_limit", 98304)["seconds"]),
+        (two_way["memory"]["rss_bytes_per_rank"], 14 * 1024),
+    )
+    for figure, pair in zip(figures, pairs, strict=True):
+        figure.pairs.append(pair)
+
+
 def noisy_ring(by_rate: Figure, by_base: Figure) -> None:
     """Transfers (a size and a block) a second of one core, of a ring in virtual time with noise of
     its own for every message.
@@ -157,6 +173,12 @@ LARGE: Benchmarks = {
     **LONG_COMMANDS,
     **LARGE_FORMATIONS,
     **LARGE_PROGRAMS,
+    two_way_ring: [
+        Figure("two-way ring, the run: wall ÷ ring-pipelined", "<= 1.1", "s"),
+        Figure("two-way ring, the AllGather: wall ÷ ring-pipelined", "<= 1.1", "s"),
+        Figure("two-way ring, the AllGather: wall ÷ C", "<= 1.25", "s"),
+        Figure("two-way ring: memory per rank ÷ 14 KiB", "<= 1", "bytes"),
+    ],
     main_job: [
         Figure(f"the demo's run: wall ÷ {BASE}", NO_WORSE, "s"),
         Figure(f"the demo's formation: wall ÷ {BASE}", NO_WORSE, "s"),

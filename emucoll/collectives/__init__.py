@@ -9,7 +9,13 @@ from emucoll.collectives.bruck import BRUCK
 from emucoll.collectives.comm import Comm
 from emucoll.collectives.coroutine import CoroutineAllGather
 from emucoll.collectives.doubling import HIERARCHICAL, RECURSIVE_DOUBLING
-from emucoll.collectives.rings import RING, RING_BIDIR, RING_BIDIR_HEADERLESS, RING_PIPELINED
+from emucoll.collectives.rings import (
+    RING,
+    RING_BIDIR,
+    RING_BIDIR_HEADERLESS,
+    RING_BIDIR_PIPELINED,
+    RING_PIPELINED,
+)
 from emucoll.collectives.schedule import Schedule
 
 __all__ = [
@@ -22,6 +28,7 @@ __all__ = [
     "RING",
     "RING_BIDIR",
     "RING_BIDIR_HEADERLESS",
+    "RING_BIDIR_PIPELINED",
     "RING_PIPELINED",
     "AnyAllGather",
     "Blocks",
@@ -33,7 +40,14 @@ AnyAllGather: TypeAlias = Schedule | CoroutineAllGather
 
 ALLGATHERS: dict[str, Schedule] = {
     schedule.name: schedule
-    for schedule in (RING, RING_BIDIR, RING_BIDIR_HEADERLESS, RING_PIPELINED, BRUCK)
+    for schedule in (
+        RING,
+        RING_BIDIR,
+        RING_BIDIR_HEADERLESS,
+        RING_PIPELINED,
+        RING_BIDIR_PIPELINED,
+        BRUCK,
+    )
 }
 COROUTINE_ALLGATHERS = {
     allgather.name: allgather for allgather in (RECURSIVE_DOUBLING, HIERARCHICAL)

@@ -24,6 +24,7 @@ from emucoll.collectives.schedule import (
     Transfer,
     both_ways,
     keeps_connections,
+    stream_lengths,
 )
 from emucoll.collectives.table import RecordTable, Rows, WrongBlocks
 from emucoll.errors import ConnectionClosed
@@ -129,16 +130,10 @@ def run_from(
     rank: Rank, lines: dict[Line, Channel], collective: Collective, places: list[Place]
 ) -> Awaitable[object]:
     """Run a ring's lanes from these places on."""
-    if collective.schedule.flow == "cut-through":
-        return _drive(
-            rank, _run_cut_through(rank.rank, lines[PREV], lines[NEXT], collective, places[0])
-        )
+    run_lane = _run_cut_through if collective.schedule.flow == "cut-through" else _run_lockstep
     return _drive(
         rank,
-        *(
-            _run_lockstep(rank.rank, lines, collective, lane, place)
-            for lane, place in enumerate(places)
-        ),
+        *(run_lane(rank.rank, lines, collective, lane, place) for lane, place in enumerate(places)),
     )
 
 
@@ -223,36 +218,46 @@ def _first_difference(arrived: bytes, expected: bytes) -> str:
 
 
 async def _run_cut_through(
-    rank: int, source: Channel, to: Channel, collective: Collective, place: Place
+    rank: int, lines: dict[Line, Channel], collective: Collective, lane: int, place: Place
 ) -> None:
-    """Run a pipelined ring: receive one stream of blocks from `source`, the previous rank, and
-    forward it to the next rank as it arrives, from `place` on.
+    """Run one direction of a pipelined ring: receive a stream of blocks from one neighbour, and
+    forward it to the other as it arrives, from `place` on. Lane 1 goes backward.
     """
-    n, table = collective.n, collective.table
-    size = table.record_bytes
-    if not size:
+    n, size = collective.n, collective.table.record_bytes
+    lengths = stream_lengths(collective.schedule, n, collective.rounds)
+    if not size or lane >= len(lengths):
         return
-    total, (sent, got) = collective.rounds * size, place
+    if lane == 0:
+        line, table, own_block = NEXT, collective.table, rank
+    else:
+        line, table, own_block = PREV, collective.table.mirrored(), n - 1 - rank
+    to, source, peer = lines[line], lines[-line], (rank - line) % n
+    total, (sent, got) = lengths[lane] * size, place
     while sent < (has := min(total, size + got)):  # at first, the rank's own block
-        piece = table.piece(table.stream(rank) + sent, has - sent)
+        piece = table.piece(table.stream(own_block) + sent, has - sent)
         to.send(piece, messages=(sent + len(piece)) // size - sent // size)
         sent += len(piece)
     # The rank's own block went first, so the last block that it receives is not forwarded.
     forward = total - size
-    at = table.stream((rank - 1) % n)
+    at = table.stream(own_block - 1)
     last_wrong = -1
     while got < total:
-        data = await recv_piece(source, (rank - 1) % n, got, total)
+        data = await recv_piece(source, peer, got, total)
+        if collective.table.unknown and (missing := -(got + len(data)) % size):
+            data = bytes(data) + await source.recv(missing)  # a record is learned only as a whole
         count = len(data)
         if not table.matches(at + got, data):
-            for block in table.differences(at + got, data):
-                # A block can span several reads, but is reported only once.
-                if block != last_wrong:
-                    step = (rank - 1 - block) % n
-                    collective.wrong.add(
-                        BlockMismatch(rank, block, "data differs", (rank - 1) % n, step)
-                    )
-                last_wrong = block
+            for differing in table.differences(at + got, data):
+                step = (own_block - 1 - differing) % n
+                block = (peer - line * step) % n
+                if block in collective.table.unknown:
+                    # The engine may have received its first bytes, which then equal the table's.
+                    patch = {got: bytearray(data)}
+                    record = with_patches(table.record(differing), step * size, patch)
+                    collective.table.learn(block, record)
+                elif block != last_wrong:  # a block can span several reads, but is reported once
+                    collective.wrong.add(BlockMismatch(rank, block, "data differs", peer, step))
+                    last_wrong = block
         if got < forward:
             # Count completed blocks, so that the messages do not depend on how reads cut the
             # stream.

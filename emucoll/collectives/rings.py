@@ -9,14 +9,15 @@ last step goes forward only.
 
 NCCL announces each block by its size, and waits for its neighbour's announcement before it sends
 the data. So a step has two dependent exchanges one way, and three both ways. Without sizes, the two
-directions are independent loops (Meta's proposal, nccl #1791).
+directions are independent loops (Meta's proposal, nccl #1791). In NCCLX's ncclxBidirRingAllGather,
+both loops take floor(n / 2) steps, also if n is even.
 
-The pipelined ring is emucoll's own: it sends the blocks of the one-way ring in the same order
-without sizes, and forwards each byte as soon as it arrives. That moves the data of a whole cluster
-through one machine, but does not exercise the cost of each step.
+The pipelined rings are emucoll's own: they send the same blocks in the same order without sizes,
+and forward each byte as soon as it arrives. That moves the data of a whole cluster through one
+machine, but does not exercise the cost of each step.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Literal
 
@@ -36,6 +37,10 @@ class Ring:
     flow: Literal["lockstep", "cut-through"]
     both_ways: bool = False
     """Whether blocks travel in both directions."""
+    is_symmetric: bool = False
+    """Whether the last step of a two-way ring also goes backward if n is even. The block of the
+    opposite rank then arrives twice.
+    """
 
     @property
     def lanes(self) -> int:
@@ -76,7 +81,9 @@ class Ring:
 
     def _count_backward_steps(self, n: int, rounds: int) -> int:
         """Return how many of the first `rounds` steps also go backward."""
-        return min(rounds, (n - 1) // 2) if self.both_ways else 0
+        if not self.both_ways:
+            return 0
+        return min(rounds, n // 2 if self.is_symmetric else (n - 1) // 2)
 
 
 @lru_cache(maxsize=1024)  # all ranks of a worker ask for the same few steps at about the same time
@@ -120,4 +127,12 @@ RING_BIDIR_HEADERLESS = Ring(
     "bare",
     "lockstep",
     both_ways=True,
+    is_symmetric=True,
+)
+RING_BIDIR_PIPELINED = replace(
+    RING_BIDIR_HEADERLESS,
+    name="ring-bidir-pipelined",
+    text="Meta's bidirectional ring for large runs. Each connection carries the same bytes as in "
+    "ring-bidir-headerless, but a rank forwards each byte as it arrives.",
+    flow="cut-through",
 )

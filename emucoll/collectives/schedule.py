@@ -180,6 +180,17 @@ def both_ways(schedule: Schedule, n: int, rounds: int) -> bool:
     return not schedule.peers(n) and min(schedule.reach(n, rounds)) > 0
 
 
+def stream_lengths(schedule: Schedule, n: int, rounds: int) -> tuple[int, ...]:
+    """Return how many blocks a cut-through schedule sends forward in its first `rounds` rounds,
+    and then, if it has a second lane, how many backward. A schedule in lockstep has no streams.
+    """
+    if schedule.flow != "cut-through":
+        return ()
+    if schedule.lanes == 1:
+        return (rounds,)
+    return rounds, schedule.traffic(n, rounds, 1).blocks - rounds
+
+
 def keeps_connections(schedule: Schedule) -> bool:
     """Return whether a rank sends all its messages to a peer over one connection."""
     return bool(getattr(schedule, "keeps_connections", False))

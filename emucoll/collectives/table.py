@@ -7,7 +7,8 @@ that are run. All ranks of the process compare what they receive with this table
 grows with n, not with n squared. This module is pure: it uses no clock and no socket.
 
 The table is sorted by descending rank. That is the order in which a ring delivers blocks, so that
-consecutive blocks are one slice.
+consecutive blocks are one slice. Blocks that travel backward have the same order in the table's
+mirror image.
 """
 
 from collections.abc import Callable, Iterator
@@ -82,9 +83,16 @@ class Rows(Protocol):
 class RecordTable:
     """The expected record of every rank, by descending rank."""
 
-    def __init__(self, n: int, record_bytes: int, rows: Rows, first: int | None = None) -> None:
+    def __init__(
+        self,
+        n: int,
+        record_bytes: int,
+        rows: Rows,
+        first: int | None = None,
+        allocate: Callable[[int], Rows] = bytearray,
+    ) -> None:
         """`rows` has the records of the ranks `first`, `first` - 1, ... (mod n), one after another;
-        `first` is n - 1 unless given.
+        `first` is n - 1 unless given. `allocate` returns the memory for the mirror image.
         """
         self.n = n
         self.record_bytes = record_bytes
@@ -99,6 +107,8 @@ class RecordTable:
         """
         self.learned: dict[int, bytes] = {}
         """Records of initially unknown content, by rank, as they were first received."""
+        self._allocate = allocate
+        self._mirror: RecordTable | None = None
 
     @classmethod
     def derived(
@@ -124,7 +134,22 @@ class RecordTable:
             stop = min(count, start + step)
             ranks_here = (first - np.arange(start, stop, dtype=np.int64)) % n
             table[start:stop] = derived_records(ranks_here, seed, call, record_bytes)
-        return cls(n, record_bytes, rows, first)
+        return cls(n, record_bytes, rows, first, allocate)
+
+    def mirrored(self) -> "RecordTable":
+        """Return the table of the ring's mirror image, in which rank r has the number n - 1 - r.
+        What travels backward in the ring travels forward there.
+
+        It is copied at the first call, and follows `put` and `learn` from then on.
+        """
+        if self._mirror is None:
+            count = len(self._rows) // max(1, self.record_bytes)
+            shape, rows = (count, self.record_bytes), self._allocate(len(self._rows))
+            records = np.frombuffer(self._rows, np.uint8).reshape(shape)
+            np.frombuffer(memoryview(rows), np.uint8).reshape(shape)[:] = records[::-1]
+            last = (self.first - count + 1) % self.n
+            self._mirror = RecordTable(self.n, self.record_bytes, rows, self.n - 1 - last)
+        return self._mirror
 
     def lay_over(self, columns: npt.NDArray[np.uint8], at: int, first_rank: int = 0) -> None:
         """Overwrite bytes of every record, from byte `at` on. The rows of `columns` are those of
@@ -138,6 +163,8 @@ class RecordTable:
         """Overwrite some bytes of one rank's record, from its byte `at` on."""
         start = ((self.first - rank) % self.n) * self.record_bytes + at
         self._rows[start : start + len(data)] = data
+        if self._mirror is not None:
+            self._mirror.put(self.n - 1 - rank, at, data)
 
     def record(self, block: int) -> bytes:
         """Return the record of rank `block`."""
@@ -158,8 +185,7 @@ class RecordTable:
             return False
         self.unknown.remove(block)
         self.learned[block] = bytes(data)
-        start = self.stream(block)
-        self._rows[start : start + self.record_bytes] = data
+        self.put(block, 0, self.learned[block])
         return True
 
     def stream(self, block: int) -> int:

@@ -39,11 +39,14 @@ def mistakes(
             yield f"exchanges({n}, {step}) is {exchanges!r}: expected a tuple of tuples of Transfer"
             return
         if schedule.flow == "cut-through":
-            one = (Transfer(NEXT, -step, -step - 1),)
-            if exchanges != (one,):
+            forward = Transfer(NEXT, -step, -step - 1)
+            backward = Transfer(PREV, step, step + 1, lane=1)
+            allowed = (forward,), (forward, backward), (backward, forward)
+            if len(exchanges) != 1 or exchanges[0] not in allowed:
                 yield (
-                    f"step {step} differs from the one-way ring. A cut-through schedule may only "
-                    "send block rank - step to rank + 1, without its size"
+                    f"step {step} differs from a ring without sizes. A cut-through schedule must "
+                    "send block rank - step to rank + 1. In lane 1 of the same exchange, it may "
+                    "also send block rank + step to rank - 1"
                 )
                 return
         for exchange in exchanges:

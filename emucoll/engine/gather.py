@@ -14,7 +14,7 @@ import numpy as np
 
 from emucoll.collectives.driver import Collective, Place, run_from
 from emucoll.collectives.rings import HEADER_BYTES
-from emucoll.collectives.schedule import NEXT, PREV, Line
+from emucoll.collectives.schedule import NEXT, PREV, Line, stream_lengths
 from emucoll.collectives.table import Rows
 from emucoll.engine import gather_loop as loop
 from emucoll.engine import table_file
@@ -45,10 +45,10 @@ def allocate(count: int) -> Memory:
         ranks=np.zeros(count, loop.RANK),
         ends=np.zeros((count, 2), loop.END),
         lanes=np.zeros((count, loop.MAX_LANES), loop.LANE),
-        is_marked=np.zeros(count, np.bool_),
+        is_marked=np.zeros(2 * count, np.bool_),
         left=np.zeros(count, np.int32),
         end_of_fd=np.zeros(0, np.int32),
-        collectives=np.zeros(0, loop.COLLECTIVE),
+        collectives=np.zeros((0, 2), loop.COLLECTIVE),
         programs=np.zeros((0, loop.MAX_LANES), loop.PROGRAM),
         transfers=np.zeros(0, loop.TRANSFER),
         spent_ns=np.zeros(0, np.int64),
@@ -178,11 +178,12 @@ class Engine:
         number = self._numbers[collective]
         if number is None or not (to_next.is_idle() and to_prev.is_idle()):
             return None
-        if self._piece_ranks(collective) > 1:
-            to_prev.delay_acknowledgements()
-        if isinstance(collective.table.memory, TableFile):
-            # The loop may use sendfile, which has no MSG_DONTWAIT flag.
-            to_next.never_block()
+        for source, to in ((to_prev, to_next), (to_next, to_prev))[: collective.schedule.lanes]:
+            if self._piece_ranks(collective) > 1:
+                source.delay_acknowledgements()
+            if isinstance(collective.table.memory, TableFile):
+                # The loop may use sendfile, which has no MSG_DONTWAIT flag.
+                to.never_block()
         if not self.can_go_on or not self._guest_count:
             self.can_go_on = True
             self._network.dispatcher.lend(self)
@@ -217,23 +218,27 @@ class Engine:
 
     def _add_collective(self, collective: Collective) -> int | None:
         """Describe a collective to the loop, and return its index; None if it cannot be run."""
-        table, number = collective.table, len(self._numbers)
-        is_stream = collective.schedule.flow == "cut-through"
-        programs = [] if is_stream else self._programs_of(collective)
-        if programs is None or table.unknown:
+        number = len(self._numbers)
+        streams = stream_lengths(collective.schedule, collective.n, collective.rounds)
+        programs = [] if streams else self._programs_of(collective)
+        if programs is None:
             return None
-        rows = np.frombuffer(table.rows, np.uint8)
-        self._with_room("collectives", number + 1)[number] = (
-            collective.n,
-            table.record_bytes,
-            rows.ctypes.data,
-            len(rows),
-            table.memory.descriptor if isinstance(table.memory, TableFile) else loop.NO_FILE,
-            table.first,
-            collective.rounds * table.record_bytes if is_stream else 0,
-            len(programs),
-            self._piece_ranks(collective),
-        )
+        # The record of an external rank stops the first rank that receives it. The Python driver
+        # then enters it into the table, so that the other ranks can stay in the loop.
+        for direction, blocks in enumerate(streams or [0]):
+            table = collective.table if direction == loop.TO_NEXT else collective.table.mirrored()
+            rows = np.frombuffer(table.rows, np.uint8)
+            self._with_room("collectives", number + 1)[number, direction] = (
+                collective.n,
+                table.record_bytes,
+                rows.ctypes.data,
+                len(rows),
+                table.memory.descriptor if isinstance(table.memory, TableFile) else loop.NO_FILE,
+                table.first,
+                blocks * table.record_bytes,
+                len(programs),
+                self._piece_ranks(collective),
+            )
         self._with_room("programs", number + 1)[number, : len(programs)] = programs
         return number
 
@@ -244,7 +249,8 @@ class Engine:
         pieces cost less than many small ones.
         """
         n, size = collective.n, collective.table.record_bytes
-        is_whole_stream = collective.schedule.flow == "cut-through" and collective.rounds == n - 1
+        schedule = collective.schedule
+        is_whole_stream = schedule.flow == "cut-through" and collective.rounds == schedule.rounds(n)
         if self._fewest_pieces is None or not is_whole_stream:
             return 1
         pieces = max(self._fewest_pieces, math.ceil(n * size / loop.PIECE_BYTES))
@@ -290,7 +296,14 @@ class Engine:
         _as_integers(memory.ranks)[slots, :3] = columns[:, 0, 1:]
         _as_integers(memory.ends)[slots, :, :4] = ends
         memory.end_of_fd[ends[..., 0]] = 2 * slots[:, None] + (loop.TO_NEXT, loop.TO_PREV)
+        self._mark(slots)
+
+    def _mark(self, slots: Array) -> None:
+        """Let the loop visit these ranks, and their backward streams if they have any."""
+        memory = self._memory
         memory.is_marked[slots] = True
+        backward = memory.collectives[memory.ranks["collective"][slots], loop.TO_PREV]
+        memory.is_marked[::-1][slots] = backward["stream_bytes"] > 0
 
     # -- the dispatcher's side
 
@@ -347,7 +360,8 @@ class Engine:
                 return
             end["is_readable"] |= is_readable
             end["is_gone"] |= is_gone
-        self.can_go_on = self._memory.is_marked[guest.rank.slot] = True
+        self._mark(np.array([guest.rank.slot]))
+        self.can_go_on = True
 
     # -- ranks leave
 
@@ -359,7 +373,7 @@ class Engine:
         self._guest_count -= len(guests)
         ends = _as_integers(memory.ends)[slots]
         memory.end_of_fd[ends[..., 0]] = NO_END
-        memory.is_marked[slots] = False
+        memory.is_marked[slots] = memory.is_marked[::-1][slots] = False
         for guest, (to_next, to_prev) in zip(guests, ends[..., 1:4].tolist(), strict=True):
             self._guests[guest.rank.slot] = None
             guest.next.take_back(*to_next)
@@ -380,8 +394,7 @@ class Engine:
         channels[connection].put_back(unread)
         lanes = memory.lanes[guest.rank.slot, : collective.schedule.lanes].tolist()
         if collective.schedule.flow == "cut-through":
-            _, sent_bytes, _, received_bytes = lanes[0]
-            return [Place(sent_bytes, received_bytes)]
+            return [Place(sent_bytes, received_bytes) for _, sent_bytes, _, received_bytes in lanes]
         number, rank, *_ = memory.ranks[guest.rank.slot].item()
         header, places = table.record_bytes.to_bytes(HEADER_BYTES, "little"), []
         for lane, (sent, sent_bytes, received, received_bytes) in enumerate(lanes):

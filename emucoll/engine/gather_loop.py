@@ -5,6 +5,9 @@ blocks from the table of records instead of keeping what it received. This is co
 received byte is compared with the table. At the first mismatch the rank leaves the loop, with that
 read still in the buffer.
 
+The backward stream of a pipelined ring is run as the forward stream of the ring's mirror image. It
+has a table of its own, and visits of its own in the opposite order.
+
 The sockets stay in their network's epoll instance, edge-triggered, and are read as `TcpChannel`
 reads them. Events of other sockets are kept for Python.
 """
@@ -38,7 +41,7 @@ from emucoll.libc import (
 )
 
 TO_NEXT, TO_PREV = 0, 1
-"""The indices of a rank's two connections."""
+"""The indices of a rank's two connections, and of the streams that it sends on them."""
 MAX_LANES = 2
 NO_BYTE = NO_END = NO_FILE = -1
 EVENTS_PER_POLL = 1024
@@ -95,7 +98,7 @@ COUNTS = integers("reads", "writes", "other", "messages", "bytes_sent", "left")
 CONTROL = integers(
     "epoll",
     "in_ring_order",
-    "next_slot",  # where the round of visits continues
+    "next_mark",  # where the round of visits continues
     "foreign",  # how many of the first events are those of other sockets
     "unread_on",  # of the rank that has stopped: the connection whose bytes are in the buffer,
     "unread_bytes",  # their number,
@@ -109,15 +112,17 @@ class Memory(NamedTuple):
     control: Array
     counts: Array
     ranks: Array
-    """By slot, as are the next three."""
+    """By slot, as are the next two."""
     ends: Array
     lanes: Array
     is_marked: Array
+    """One mark for each slot, and then one for each slot's backward stream, the last slot first."""
     left: Array
     """The slots of the ranks that have left in this call."""
     end_of_fd: Array
     """2 × slot + connection for each descriptor, or NO_END."""
     collectives: Array
+    """By collective and direction. Only a backward stream fills the second direction."""
     programs: Array
     """By collective and lane."""
     transfers: Array
@@ -170,14 +175,17 @@ def serve(
     began = now = now_ns(scratch)
     _poll(memory)
     while now - began < budget_ns:
-        slot = _next_marked(memory, control[0].next_slot)
-        if slot < 0:
+        mark = _next_marked(memory, control[0].next_mark)
+        if mark < 0:
             _poll(memory)
-            slot = _next_marked(memory, 0)
-            if slot < 0:
+            mark = _next_marked(memory, 0)
+            if mark < 0:
                 return 0
-        is_marked[slot], control[0].next_slot = False, slot + 1
-        _visit(memory, slot)
+        is_marked[mark], control[0].next_mark = False, mark + 1
+        slot, direction = mark, TO_NEXT
+        if mark >= len(ranks):
+            slot, direction = len(is_marked) - 1 - mark, TO_PREV
+        _visit(memory, slot, direction)
         before, now = now, now_ns(scratch)
         spent_ns[ranks[slot].phase] += now - before
         # `buffer` and `control` hold the state of one stopped rank, and a visit would overwrite it.
@@ -187,7 +195,7 @@ def serve(
 
 
 def _next_marked(memory: Memory, start: int) -> int:
-    """Return the first marked slot from `start` on, or -1."""
+    """Return the first mark that is set from `start` on, or -1."""
     marks = address_of(memory.is_marked)
     found = memchr(marks + start, 1, len(memory.is_marked) - start)
     return found - marks if found else -1
@@ -212,23 +220,31 @@ def _poll(memory: Memory) -> None:
             end.is_readable |= event != EPOLLOUT
             # A hangup or an error also clears `is_full`, so that the next write reports it.
             end.is_full &= event == EPOLLIN
-            memory.is_marked[slot] = memory.ranks[slot].state == RUNNING
+            rank = memory.ranks[slot]
+            if rank.state == RUNNING:
+                memory.is_marked[slot] = True
+                if memory.collectives[rank.collective, TO_PREV].stream_bytes:
+                    memory.is_marked[-1 - slot] = True
 
 
-def _visit(memory: Memory, slot: int) -> None:
-    """Advance one rank."""
+def _visit(memory: Memory, slot: int, direction: int) -> None:
+    """Advance one rank: its stream in this direction, or all its lanes in lockstep."""
     rank = memory.ranks[slot]
-    collective = memory.collectives[rank.collective]
+    collective = memory.collectives[rank.collective, direction]
     is_finished = True
     if collective.stream_bytes:
-        is_finished = _step_stream(memory, slot, collective)
+        _step_stream(memory, slot, collective, direction)
+        for each in range(MAX_LANES):
+            stream = memory.lanes[slot, each]
+            total = memory.collectives[rank.collective, each].stream_bytes
+            is_finished &= stream.sent_bytes == stream.received_bytes == total
     for lane in range(collective.lanes):
         if rank.state == RUNNING:
             is_finished &= _step_lane(memory, slot, collective, lane)
     if rank.state == RUNNING and is_finished:
         rank.state = FINISHED
     if rank.state != RUNNING:
-        memory.is_marked[slot] = False
+        memory.is_marked[slot] = memory.is_marked[-1 - slot] = False
         memory.left[memory.counts[0].left] = slot
         memory.counts[0].left += 1
     if collective.stream_bytes or memory.control[0].in_ring_order:
@@ -244,28 +260,29 @@ def _stop(memory: Memory, slot: int, unread_on: int, unread_bytes: int, errno: i
 # -- cut-through
 
 
-def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
-    """Read one piece of a pipelined ring, and forward everything that is ready. Return whether the
-    rank has finished.
-    """
-    rank, lane = memory.ranks[slot], memory.lanes[slot, 0]
+def _step_stream(memory: Memory, slot: int, collective: Record, direction: int) -> None:
+    """Read one piece of a pipelined ring's stream, and forward everything that is ready."""
+    rank, lane, source = memory.ranks[slot], memory.lanes[slot, direction], 1 - direction
+    number, mark = rank.number, slot
+    if direction == TO_PREV:
+        number, mark = collective.n - 1 - rank.number, -1 - slot
     size, total = collective.record_bytes, collective.stream_bytes
     # The table is sorted in the order in which a ring delivers blocks. The rank sends the slice
     # that starts at its own block, and receives the one that starts a block later.
-    own_at = (collective.first_block - rank.number) % collective.n * size
-    end, piece_end = memory.ends[slot, TO_PREV], min(total, lane.received_bytes + PIECE_BYTES)
+    own_at = (collective.first_block - number) % collective.n * size
+    end, piece_end = memory.ends[slot, source], min(total, lane.received_bytes + PIECE_BYTES)
     piece_start, has_fixed_pieces = lane.received_bytes, collective.piece_ranks > 1
     if has_fixed_pieces:
-        piece_start, piece_end = _piece_around(collective, rank.number, lane.received_bytes)
+        piece_start, piece_end = _piece_around(collective, number, lane.received_bytes)
     while lane.received_bytes < piece_end and _has_input(end) and rank.state == RUNNING:
-        count = _read(memory, slot, TO_PREV, piece_end - lane.received_bytes)
+        count = _read(memory, slot, source, piece_end - lane.received_bytes)
         if not _equals_table(memory, collective, own_at + size + lane.received_bytes, count):
-            _stop(memory, slot, TO_PREV, count, 0)
-            return False
+            _stop(memory, slot, source, count, 0)
+            return
         lane.received_bytes += count
         is_whole = has_fixed_pieces and lane.received_bytes == piece_end
         end.is_readable |= count >= WINDOW_BYTES and not is_whole
-    memory.is_marked[slot] = lane.received_bytes < total and _has_input(end)
+    memory.is_marked[mark] = lane.received_bytes < total and _has_input(end)
     has = min(total, size + lane.received_bytes)
     if has_fixed_pieces and lane.received_bytes < piece_end:
         # Hold back an incomplete piece: if a part were forwarded now, it would stay separate from
@@ -275,14 +292,13 @@ def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
         at = (own_at + lane.sent_bytes) % collective.table_bytes
         count = min(has - lane.sent_bytes, collective.table_bytes - at)
         if collective.table_file != NO_FILE and count >= SENDFILE_BYTES:
-            count = _write(memory, slot, TO_NEXT, collective.table_file, at, count)
+            count = _write(memory, slot, direction, collective.table_file, at, count)
         else:
-            count = _write(memory, slot, TO_NEXT, NO_FILE, collective.table + at, count)
+            count = _write(memory, slot, direction, NO_FILE, collective.table + at, count)
         if not count:
             break
         memory.counts[0].messages += (lane.sent_bytes + count) // size - lane.sent_bytes // size
         lane.sent_bytes += count
-    return bool(lane.sent_bytes == lane.received_bytes == total)
 
 
 def _piece_around(collective: Record, rank: int, received_bytes: int) -> tuple[int, int]:

@@ -203,6 +203,8 @@ class TcpNetwork:
         """The receive buffer of accepted connections; None lets the kernel tune it, as
         NCCL does.
         """
+        self.receives_both_ways = False
+        """Whether the connections that this network opens get that receive buffer too."""
         self.notes_lines = False
         """Whether connections get `opened_at`. Reading the stack costs each rank 400 bytes."""
         self._family = socket.AF_INET6 if ":" in source else socket.AF_INET
@@ -281,6 +283,8 @@ class TcpNetwork:
             ) from None
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if self.receives_both_ways and self.receive_buffer_bytes is not None:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, self.receive_buffer_bytes)
             target: tuple[object, ...] = address
             if self._family == socket.AF_INET:
                 sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)

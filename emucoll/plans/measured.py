@@ -60,3 +60,5 @@ NCCL_2_29_7 = Measured(
     table_entry_s=2.04e-6,
     channels_by_host_size=(4, 8, 12, 16, 20, 24, 28, 16),
 )
+NCCLX_2025 = NCCL_2_22_3._replace(topology_bytes=10_248_200)
+"""Its topo.h allows 1,024 nodes in a topology, where NCCL and the NCCLX of 2026 allow 256."""

@@ -24,7 +24,7 @@ from emucoll.plans.local import (
     duplicate_gpu,
     same_process,
 )
-from emucoll.plans.measured import NCCL_2_22_3, NCCL_2_29_7, Measured
+from emucoll.plans.measured import NCCL_2_22_3, NCCL_2_29_7, NCCLX_2025, Measured
 from emucoll.plans.steps import RING, Barrier, Gather, Local, Plan, Published, Step
 from emucoll.wire.nccl import CHECK_IN_2_23, CHECK_IN_2_29
 
@@ -224,6 +224,7 @@ def _ncclx(
     return replace(
         bootstrapped,
         name=f"ncclx-{year}",
+        has_ncclx_timeout=True,
         steps=(
             *bootstrapped.steps,
             *(
@@ -240,8 +241,8 @@ _NCCLX_2025 = _ncclx(
     "TCPStore, bidirectional AllGathers without sizes, no loop over pairs of ranks",
     ALLGATHERS["ring-bidir-headerless"],
     (120, 248, 2288),
-    (264, 36, 128),
-    measured=NCCL_2_22_3,
+    (328, 36, 128),
+    measured=NCCLX_2025,
     shared_processes=False,
 )
 _NCCLX_2026 = _ncclx(

@@ -272,6 +272,10 @@ class Plan:
     """What a framework does before the formation; None for nothing."""
     channels: Callable[[HostMap], int] = two_channels
     """A function that returns the number of NCCL channels. `--channels` overrides it."""
+    has_ncclx_timeout: bool = False
+    """Whether a simulated rank gives up on the store after NCCLX's default timeout, even if the
+    cluster states no timeout.
+    """
 
     @property
     def servers(self) -> tuple[str, ...]:

@@ -39,7 +39,9 @@ class Limits:
     nofile: int | None = None
     """The most connections and listeners of one process."""
     store_timeout_s: float | None = None
-    """The longest that a rank waits for one call of its store."""
+    """The longest that a rank waits for one call of its store. With None, a plan of NCCLX still
+    has its own timeout.
+    """
     connect_retries: int = RETRY_COUNT
     """NCCL_SOCKET_RETRY_CNT."""
     connect_retry_sleep_s: float = RETRY_SLEEP_S

@@ -168,19 +168,18 @@ def _check_external_servers(resolved: Resolved) -> None:
 
 def _check_external_ranks(resolved: Resolved) -> None:
     """Raise UsageError if the run has external ranks, which other programs run, and an AllGather
-    that does not deliver their records one by one. The content of these records is not known
-    beforehand, so it must be possible to tell them apart on arrival.
+    that is not a ring. The content of their records is not known beforehand, and only the drivers
+    of rings can learn it on arrival.
     """
     spec = resolved.spec
     if not spec.external_ranks:
         return
     for gather in reversed(resolved.plan.gathers):
-        schedule = gather.schedule
-        if schedule.flow != "lockstep" or gather.has_peers(spec.nranks):
+        if gather.has_peers(spec.nranks):
             raise UsageError(
-                "--external-ranks needs an AllGather that delivers records one by one, because an "
-                f"external rank's record is not known before it arrives. {schedule.name} does not "
-                "do that. Use --allgather ring, or another AllGather that runs in lockstep."
+                "--external-ranks needs an AllGather in which ranks talk only to their neighbours "
+                f"in the ring. {gather.schedule.name} connects to other ranks too. Use "
+                "--allgather ring, or whichever ring the external ranks run."
             )
 
 

@@ -3,13 +3,14 @@
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from emucoll.collectives.rings import RING_BIDIR_HEADERLESS
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.plan_file import build_plan, content_of, load_plan
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 from emucoll.harness.spec.workload import Metrics, Workload
 from emucoll.loading import find_allgather, find_formation
-from emucoll.plans.revisions import CURRENT_REVISION, FIRST_REVISION, first_revision
+from emucoll.plans.revisions import NCCL_REVISION, NCCLX_REVISION, at_revision
 from emucoll.plans.steps import Plan, one_allgather, without_nvls
 
 _ALGORITHM_FIELDS = ("formation", "allgather", "record_bytes")
@@ -50,7 +51,12 @@ class FormationWorkload(Workload):
             formation = find_formation(spec.formation)
             return Plan(name=spec.label, text=spec.label, formation=formation, steps=())
         schedule, formation = find_allgather(spec.allgather), find_formation(spec.formation)
-        return one_allgather(formation, schedule, spec.record_bytes, spec.nranks)
+        plan = one_allgather(formation, schedule, spec.record_bytes, spec.nranks)
+        return at_revision(plan, spec.plan_revision)
+
+    @property
+    def revised_in(self) -> tuple[int, ...]:
+        return (NCCLX_REVISION,) if self.spec.allgather == RING_BIDIR_HEADERLESS.name else ()
 
     def describe(self) -> str:
         if self.spec.allgather == NO_ALLGATHER:
@@ -74,13 +80,7 @@ class PlanWorkload(Workload):
     def load_plan(self) -> Plan:
         spec, content = self.spec, self.spec.plan_file
         plan = load_plan(spec.label) if content is None else build_plan(content, spec.label)
-        if spec.plan_revision == FIRST_REVISION:
-            plan = first_revision(plan)
-        elif spec.plan_revision not in (None, CURRENT_REVISION):
-            raise UsageError(
-                f"--plan-revision is {spec.plan_revision}: this emucoll has the revisions "
-                f"{FIRST_REVISION} to {CURRENT_REVISION}"
-            )
+        plan = at_revision(plan, spec.plan_revision)
         # NVLink multicast (NVLS) needs several ranks on a host.
         return plan if spec.nvls and spec.host_map.most > 1 else without_nvls(plan)
 
@@ -104,5 +104,10 @@ class PlanWorkload(Workload):
         return f"{spec.label} (content {spec.plan_file.fingerprint})"
 
     @property
-    def has_revised_plan(self) -> bool:
-        return self.spec.plan_file is None  # a user's `Plan` may be made of emucoll's parts
+    def revised_in(self) -> tuple[int, ...]:
+        if self.spec.plan_file is not None:
+            return ()
+        # A user's `Plan`, whose name has a colon, may be made of any of emucoll's parts.
+        if self.spec.label.startswith("ncclx-") or ":" in self.spec.label:
+            return NCCL_REVISION, NCCLX_REVISION
+        return (NCCL_REVISION,)

@@ -35,7 +35,7 @@ class StoreTimeout(NamedTuple):
     default_s: float
 
 
-_NCCLX_TIMEOUT = StoreTimeout("NCCL_TCPSTORE_IO_TIMEOUT", 300.0)
+NCCLX_TIMEOUT = StoreTimeout("NCCL_TCPSTORE_IO_TIMEOUT", 300.0)
 """From `formRingViaTcpStore` and nccl_cvars.yaml in torchcomms."""
 _PYTORCH_TIMEOUT = StoreTimeout("the timeout of init_process_group", 600.0)
 """PyTorch's kProcessGroupNCCLDefaultTimeout, which `init_process_group` gives to its store."""
@@ -59,7 +59,7 @@ def store_timeout_of(run: Resolved, phase: str) -> StoreTimeout:
     is_pytorch = is_gloo or phase.startswith("pytorch.") or phase.endswith(".store_barrier")
     # NCCLX has a client of its own for the store.
     if isinstance(formation, TcpStoreRing) and not is_pytorch:
-        return _NCCLX_TIMEOUT
+        return NCCLX_TIMEOUT
     return _FRAMEWORK_TIMEOUTS.get(framework_of(run.spec) or "", _PYTORCH_TIMEOUT)
 
 

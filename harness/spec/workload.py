@@ -23,7 +23,7 @@ RING_METRICS = ("formation_s", "transfers", "rounds", "wrong")
 """The metrics of ring formation and of AllGathers."""
 _ONLY_FOR = {
     "channels": "--plan",
-    "plan_revision": "--plan",
+    "plan_revision": "--plan or --formation",
     "charge_cpu": "--program",
     "invariant": "--program",
     "private_files": "--program",
@@ -182,4 +182,9 @@ class Workload(ABC):
     @property
     def has_revised_plan(self) -> bool:
         """Whether what runs depends on the revision of emucoll's plans."""
-        return False
+        return bool(self.revised_in)
+
+    @property
+    def revised_in(self) -> tuple[int, ...]:
+        """The revisions of emucoll's plans that have changed what runs."""
+        return ()

@@ -133,13 +133,15 @@ _FORMULAS = {
 
 
 def _allgather(name: str, n: int, record_bytes: int) -> Sent:
-    """Every rank sends n - 1 blocks, whatever the ring; NCCL's rings send the 4-byte size of each
-    first. Nothing is sent for a block of 0 bytes.
+    """Every rank sends n - 1 blocks, or in NCCLX's ring n / 2 in each direction. NCCL's rings send
+    the 4-byte size of each first. Nothing is sent for a block of 0 bytes.
 
     Bruck's AllGather sends as many blocks in ceil(log2 n) messages, each on a new connection, which
     a hello and a framed pair of i32 open. A ring has brought the 28-byte addresses before.
     """
     blocks = n * (n - 1)
+    if name in ("ring-bidir-headerless", "ring-bidir-pipelined"):
+        blocks = n * (n // 2) * 2
     if name == "bruck":
         connections = n * (n - 1).bit_length() if record_bytes else 0
         opening = HELLO_BYTES + LENGTH_BYTES + 8

@@ -160,6 +160,16 @@ def test_limits_that_are_not_reached_change_no_event() -> None:
     assert limited.trace_hash == free.trace_hash
 
 
+@pytest.mark.parametrize("plan", ["ncclx-2025", "ncclx-2026"])
+def test_ncclx_waits_300_s_for_a_key_unless_the_cluster_says_otherwise(plan: str) -> None:
+    command = f"emucoll run -np 8 --plan {plan} --world virtual --cluster {CLUSTER}"
+    assert run_command(f"{command} --start-skew ranks:5=290s").ok
+    error = run_command(f"{command} --start-skew ranks:5=310s").error
+    assert (error.code, error.rank, error.phase) == ("limit-reached", 4, "bootstrap.get_key")
+    assert "NCCL_TCPSTORE_IO_TIMEOUT" in error.next
+    assert run_command(f"{command}+store_timeout=400s --start-skew ranks:5=310s").ok
+
+
 def test_default_syn_retries_give_the_measured_times() -> None:
     assert syn_schedule(6, is_old_kernel=False) == (SYN_RETRIES_S, SYN_GIVE_UP_S)
     assert syn_schedule(6, is_old_kernel=True) == ((1, 3, 7, 15, 31, 63), 127)

@@ -69,7 +69,8 @@ def test_a_run_gathers_all_records_with_the_expected_counts(
     assert (gathered.steps, gathered.of_steps) == (steps, schedule.rounds(n))
     assert gathered.transfers == n * schedule.traffic(n, steps, record_bytes).blocks
     if not limit:
-        assert all(each.transfers == n * (n - 1) for each in result.allgathers)
+        blocks = n // 2 * 2 if schedule.lanes == 2 else n - 1  # NCCLX takes n / 2 steps each way
+        assert all(each.transfers == n * blocks for each in result.allgathers)
     assert result.descriptors.held_per_rank == 3
     assert result.work.ranks is not None
     assert result.formation is not None

@@ -65,3 +65,25 @@ def test_the_first_revision_has_the_loop_costs_of_its_time() -> None:
     phases = {phase.name: phase.mean_s for phase in result.phases}
     assert phases["allgathers.ring_check"] == pytest.approx(2 * (16 * 17 / 2 + 16) * 2.7e-9)
     assert phases["rest.same_process"] == pytest.approx((16 * 15 / 2 + 16) * 1e-9)
+
+
+@pytest.mark.parametrize(
+    ("workload", "trace_hash"),
+    [
+        ({"plan": "ncclx-2025"}, "ba75cd8bea2885ef7ce41376d0e24915"),
+        ({"allgather": "ring-bidir-headerless"}, "cad5804419aec773b87630f9d6bb4e37"),
+    ],
+)
+def test_the_second_revision_has_ncclx_as_it_was(workload: dict[str, str], trace_hash: str) -> None:
+    """The hashes come from the code before the third revision."""
+    old, new = (
+        api.run(api.spec(np=16, world="virtual", plan_revision=revision, **workload))
+        for revision in (2, 3)
+    )
+    assert old.trace_hash == trace_hash != new.trace_hash
+    assert "corrected-plan" in [warning.code for warning in old.warnings]
+
+
+def test_a_plan_that_no_later_revision_has_changed_gets_no_warning() -> None:
+    result = api.run(api.spec(np=4, world="virtual", plan="nccl-2.22.3", plan_revision=2))
+    assert "corrected-plan" not in [warning.code for warning in result.warnings]

@@ -21,6 +21,7 @@ from tests.cli.in_process import in_process
         ("ring-bidir", 9, 3, "first", 4, (4, 3)),
         ("ring-bidir", 8, 3, "forwarded", 3, (4, 2)),
         pytest.param("ring-bidir", 9, 3, "last", 1, (4, 0), marks=pytest.mark.full),
+        ("ring-bidir-pipelined", 8, 3, "forwarded", 3, (4, 2)),
         ("ring-bidir-headerless", 8, 3, "first", 4, (4, 3)),
         ("ring-bidir-headerless", 9, 3, "forwarded", 3, (4, 2)),
         pytest.param("ring-bidir-headerless", 9, 3, "last", 1, (4, 0), marks=pytest.mark.full),

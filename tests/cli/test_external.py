@@ -170,7 +170,7 @@ def test_a_rank_taken_twice(emucoll: Commands, tmp_path: Path) -> None:
         ("--external-ranks 3,2-4", "rank 3 is named twice"),
         ("--external-ranks 8", "there is no rank 8, expected 0 to 7"),
         ("--external-ranks 0-7", "all 8 ranks are external"),
-        ("--external-ranks 3 --allgather ring-pipelined", "delivers records one by one"),
+        ("--external-ranks 3 --allgather bruck", "bruck connects to other ranks too"),
         (
             "--store 127.0.0.1:1 --formation nccl-root",
             "formation nccl-root uses a root, and has no store",

@@ -19,6 +19,7 @@ HOP_S = 0.02
         ("ring-bidir", 9, 3 * 4),
         ("ring-bidir-headerless", 8, 4),
         ("ring-pipelined", 8, 7),
+        ("ring-bidir-pipelined", 8, 4),
         ("bruck", 8, 3),
     ],
 )

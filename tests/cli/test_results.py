@@ -124,6 +124,7 @@ def test_algorithms_are_listed_by_name(command: str) -> None:
             "formations": {"tcpstore", "nccl-root", "nccl-root-2.22", "nccl-multiroot"},
             "allgathers": {
                 *("ring", "ring-bidir", "ring-bidir-headerless", "ring-pipelined"),
+                "ring-bidir-pipelined",
                 *("bruck", "recursive-doubling", "hierarchical"),
             },
         }[command]

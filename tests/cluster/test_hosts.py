@@ -56,6 +56,7 @@ def test_hosts_do_the_same_work_on_one_clock_despite_unexpected_clients(
         "--plan nccl-2.27.7 --groups tp=8,dp=6 --group-init split",
         "--plan pytorch --restarts 2 --workers 4",
         "--allgather bruck --formation examples.tree:Tree",
+        "--allgather ring-bidir-pipelined",
         "-np 2 --hop-delay 5ms",
         "--ip 6 --network fd77::/64",
         "-np 900 --network 10.77.0.0/16",

@@ -99,6 +99,15 @@ def test_all_ranks_gather_all_records(formation: str, record_bytes: int, nranks:
 
 @pytest.mark.full
 @pytest.mark.alone
+def test_98304_ranks_run_both_algorithms_of_ncclx() -> None:
+    result = run("-np", FULL, "--formation", "tcpstore", "--allgather", "ring-bidir-pipelined")
+    (gathered,) = result.allgathers
+    assert (gathered.transfers, gathered.compiled_ranks) == (9_663_676_416, FULL)
+    assert result.memory.rss_bytes_per_rank <= 14 * 1024
+
+
+@pytest.mark.full
+@pytest.mark.alone
 def test_262144_ranks_form_their_ring() -> None:
     nranks = 262_144
     result = run("-np", nranks, "--steps", 1)  # in this step each rank hears from the one before

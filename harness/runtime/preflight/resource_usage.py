@@ -35,6 +35,8 @@ class GatherDemand:
     lockstep.
     """
     messages_per_block: float = 2.0
+    tables: int = 1
+    """The copies of the records in each worker. Each direction of a pipelined ring has one."""
 
     @property
     def held_bytes(self) -> int:
@@ -405,6 +407,7 @@ class ResourceUsage:
         return sum(
             min(self.all_ranks, self.max_ranks_per_worker + self.blocks(gather))
             * gather.record_bytes
+            * gather.tables
             for gather in self.demand.gathers
         )
 

@@ -6,6 +6,7 @@ from itertools import chain
 
 from emucoll.formation import FORMATIONS
 from emucoll.harness.formatting import as_sentence, join_words, pluralize, printable
+from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.results.schema import GLOO_WARNING, NAMES_WARNING, RunWarning
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.rpc.messages import Finished, ServerReport
@@ -17,7 +18,6 @@ from emucoll.harness.spec.library_plan import MAX_REACH, LibraryPlan
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.plans.releases import substitution_text
-from emucoll.plans.revisions import CORRECTIONS, FIRST_REVISION
 from emucoll.wire.nccl import layout_of_size
 
 MAX_BUSY_SHARE = 0.5
@@ -93,8 +93,8 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
             "--driver compiled."
         )
         yield "not-compiled", text
-    if spec.plan_revision == FIRST_REVISION:
-        text = f"The plan ran as it was before a correction. {as_sentence(CORRECTIONS)}"
+    if spec.plan_revision and (corrections := corrections_since(spec.plan_revision, [spec])):
+        text = f"The plan ran as it was before a correction. {as_sentence(corrections)}"
         yield "corrected-plan", text
     if gathers and spec.serve == "in-ring-order":
         text = (

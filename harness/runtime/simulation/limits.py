@@ -4,6 +4,7 @@ long they have waited.
 """
 
 import errno
+import math
 import os
 
 import msgspec
@@ -12,7 +13,7 @@ from emucoll.errors import ErrorCode
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.runtime.state_machine import LimitReached
-from emucoll.harness.spec.job_settings import open_files_setting, store_timeout_of
+from emucoll.harness.spec.job_settings import NCCLX_TIMEOUT, open_files_setting, store_timeout_of
 from emucoll.sim.limits import is_store_call
 from emucoll.sim.network import VirtualNetwork
 
@@ -27,8 +28,10 @@ class LimitWatch:
             cluster.world.max_descriptors = self._limits.nofile
             cluster.world.on_too_many_descriptors = self._fail_for_descriptors
         has_own_timeouts = cluster.resolved.workload.makes_own_calls
-        if self._limits.store_timeout_s is not None and not has_own_timeouts:
-            cluster.loop.end_at(self._limits.store_timeout_s, self._check_store_calls)
+        default_s = NCCLX_TIMEOUT.default_s if cluster.plan.has_ncclx_timeout else math.inf
+        self._store_timeout_s = self._limits.store_timeout_s or default_s
+        if self._store_timeout_s < math.inf and not has_own_timeouts:
+            cluster.loop.end_at(self._store_timeout_s, self._check_store_calls)
 
     def _fail(self, error: RunError) -> None:
         if self._cluster.outcome.trouble is None:
@@ -55,14 +58,22 @@ class LimitWatch:
             )
         )
 
+    def _has_timeout(self, phase: str) -> bool:
+        """Return whether the timeout limits this phase. That of a cluster holds for all clients of
+        the store, and that of NCCLX only for its own.
+        """
+        if not is_store_call(phase):
+            return False
+        is_ncclx = store_timeout_of(self._cluster.resolved, phase) is NCCLX_TIMEOUT
+        return is_ncclx or self._limits.store_timeout_s is not None
+
     def _check_store_calls(self) -> None:
         """End the run if a rank's call of the store has timed out. Otherwise check again when the
         oldest call would.
         """
-        cluster, timeout_s = self._cluster, self._limits.store_timeout_s
-        assert timeout_s is not None
+        cluster, timeout_s = self._cluster, self._store_timeout_s
         names, now = cluster.trace.names, cluster.loop.time()
-        phases = {index for index, name in enumerate(names) if is_store_call(name)}
+        phases = {index for index, name in enumerate(names) if self._has_timeout(name)}
         calls = [
             (rank.youngest.since, rank.slot)
             for rank in cluster.ranks

@@ -1,5 +1,6 @@
 """A simulation of which only the times are wanted, and its result."""
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -71,7 +72,7 @@ def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
     vectorized, whatever their size, and nothing but times is recorded. Descriptors and the store's
     timeout do not limit the simulation.
     """
-    limits = replace(cluster.limits, nofile=None, store_timeout_s=None)
+    limits = replace(cluster.limits, nofile=None, store_timeout_s=math.inf)
     return replace(cluster.setting(hosts), vectorize_above=0, times_only=True, limits=limits)
 
 

@@ -172,6 +172,7 @@ def _gather_demand(gather: Gather, nranks: int, steps: int | None) -> GatherDema
         piece_bytes=PEER_CHUNK_BYTES if has_peers_outside_ring else None,
         cut_through=schedule.flow == "cut-through",
         messages_per_block=traffic.messages / traffic.blocks if traffic.blocks else 1.0,
+        tables=schedule.lanes if schedule.flow == "cut-through" else 1,
     )
 
 

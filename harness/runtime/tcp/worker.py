@@ -181,6 +181,12 @@ class Worker:
             for slot, number in enumerate(range(setup.first, setup.first + setup.count))
         ]
 
+    @property
+    def _has_backward_stream(self) -> bool:
+        """Whether one of the plan's AllGathers is a pipelined ring that goes both ways."""
+        schedules = (gather.schedule for gather in self._plan.gathers)
+        return any(each.flow == "cut-through" and each.lanes > 1 for each in schedules)
+
     def _make_engine(self) -> Engine | None:
         """Return the compiled engine, which runs ring AllGathers in machine code. Return None if
         the spec or this machine rules it out; Python runs them then.
@@ -195,6 +201,7 @@ class Worker:
             # All AllGathers are pipelined rings, which send many blocks in one piece. A new
             # connection's window is only 64 KiB, and the sender cuts its segments to half of it.
             self._network.receive_buffer_bytes = PIECE_BYTES
+            self._network.receives_both_ways = self._has_backward_stream
         # On one host, pieces are merged until just enough are in flight to keep its cores busy.
         is_one_host = self._spec.launch is None
         min_pieces = PIECES_PER_CORE * len(os.sched_getaffinity(0)) if is_one_host else None
@@ -414,6 +421,11 @@ class Worker:
         )
         if first := next(filter(None, rings), None):  # it reads from the previous worker
             self._network.dispatch_in_order([(first.prev, math.inf)])
+        if self._has_backward_stream:
+            # It passes through the ranks in the opposite order, after the forward stream.
+            backward = [ring.next for ring in reversed(rings) if ring is not None]
+            orders = [math.inf, *range(len(rings), 2 * len(rings))]
+            self._network.dispatch_in_order(zip(backward, orders, strict=False))
 
     # -- reports to the controller
 

@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 import msgspec
 
 from emucoll.errors import UsageError
+from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.script_lines import LineCost
 from emucoll.harness.scaling.check.records import RunRecord
@@ -15,7 +16,6 @@ from emucoll.harness.scaling.check.schema import (
     BaselineRun,
 )
 from emucoll.harness.scaling.check.spec import CheckSpec, Run
-from emucoll.plans.revisions import CURRENT_REVISION
 
 
 def to_baseline_run(record: RunRecord, patterns: Sequence[str]) -> BaselineRun:
@@ -73,7 +73,7 @@ def load_as_base(
         stored = stored_run.metrics
         record.calls.base.extend(stored_run.calls)
         record.script_lines.base.extend(stored_run.script_lines)
-        if has_corrected_plan(baseline, record.run):
+        if corrections_since(baseline.plan_revision, [record.run.spec]):
             words = (*record.run.words, "--plan-revision", str(baseline.plan_revision))
             record.run = msgspec.structs.replace(record.run, words=words)
         if not force and not record.run.is_simulated:
@@ -85,9 +85,3 @@ def load_as_base(
         for name, values in stored.items():
             for repeat, value in zip(record.base, values, strict=False):
                 repeat[name] = value
-
-
-def has_corrected_plan(baseline: Baseline | None, run: Run) -> bool:
-    """Return whether the run's plan has been corrected since the baseline was made."""
-    is_older = baseline is not None and baseline.plan_revision < CURRENT_REVISION
-    return is_older and run.workload.has_revised_plan

@@ -2,10 +2,10 @@
 
 from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
+from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.results.environment import environment_differences, read_environment
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
-from emucoll.harness.scaling.check.baselines import has_corrected_plan
 from emucoll.harness.scaling.check.failures import files_missing_in_base
 from emucoll.harness.scaling.check.judging import Judge, select_runs
 from emucoll.harness.scaling.check.run_maker import RunMaker
@@ -14,7 +14,6 @@ from emucoll.harness.scaling.check.script_sources import have_same_files
 from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.check.worktrees import count_changed_files
 from emucoll.harness.spec.series import explain_real_switch
-from emucoll.plans.revisions import CORRECTIONS
 
 
 def loaded_files(runs: RunMaker) -> LoadedFiles:
@@ -54,10 +53,11 @@ def collect_warnings(
             f"The baseline was made on a different machine ({', '.join(differences)}). Its "
             "measured values are compared anyway, because of --force."
         )
-    if any(has_corrected_plan(baseline, run) for run in spec.runs):
+    run_specs = [run.spec for run in spec.runs]
+    if baseline and (corrections := corrections_since(baseline.plan_revision, run_specs)):
         texts["corrected-plan"] = (
             "The plan ran as it was when the baseline was made. It has been corrected since: "
-            f"{CORRECTIONS}. To use the corrected plan, run "
+            f"{corrections}. To use the corrected plan, run "
             f"`emucoll check {spec.file} --update`."
         )
     if judge.unpaired_metrics:

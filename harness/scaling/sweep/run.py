@@ -11,6 +11,7 @@ from emucoll.errors import ErrorCode, HarnessError, PreflightRefused, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.progress import Silent
+from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.failures import failure_from_exception, interrupted_result
 from emucoll.harness.results.metrics import Metric, extract_metrics, is_common_metric
@@ -40,7 +41,6 @@ from emucoll.harness.scaling.sweep.workloads import sweep_of
 from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.workloads import workload_of
-from emucoll.plans.revisions import CORRECTIONS, CURRENT_REVISION
 
 _CODE_WARNINGS = (
     "uncounted-sockets",
@@ -136,7 +136,8 @@ def _with_stored_revision(
     stored = library.plan_revision() if has_plans else None
     if stored is None:
         return spec, []
-    revision = None if stored == CURRENT_REVISION else stored
+    corrections = corrections_since(stored, spec.runs)
+    revision = stored if corrections else None
     runs = tuple(
         msgspec.structs.replace(run_spec, plan_revision=revision)
         if workload_of(run_spec).has_revised_plan
@@ -145,9 +146,9 @@ def _with_stored_revision(
     )
     text = (
         f"The sweep continues with the plan as it was when {spec.out} was started. The plan has "
-        f"been corrected since: {CORRECTIONS}. To use the corrected plan, choose another --out."
+        f"been corrected since: {corrections}. To use the corrected plan, choose another --out."
     )
-    notices = [RunWarning(code="corrected-plan", text=text)] if stored < CURRENT_REVISION else []
+    notices = [RunWarning(code="corrected-plan", text=text)] if corrections else []
     return msgspec.structs.replace(spec, runs=runs), notices
 
 

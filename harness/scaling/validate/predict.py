@@ -190,9 +190,9 @@ def predict_allgather(spec: Spec, costs: Mapping[str, float], cores: int) -> dic
         cpu_s += sent.sent_bytes * costs["cpu.cut_through_byte"]
     elif gather.schedule.flow == "cut-through":
         # Most blocks reach a rank together, in one read. Only those that come from another worker
-        # arrive one by one: one per worker and round.
-        blocks_into_workers = lay_out(resolved).workers * rounds
-        cpu_s = spec.nranks * costs["cpu.cut_through"]
+        # arrive one by one: one per worker, round and direction.
+        blocks_into_workers = lay_out(resolved).workers * rounds * gather.schedule.lanes
+        cpu_s = spec.nranks * gather.schedule.lanes * costs["cpu.cut_through"]
         cpu_s += blocks_into_workers * costs["cpu.cut_through_block"]
         cpu_s += sent.sent_bytes * costs["cpu.cut_through_byte"]
     else:  # a ring in lockstep

@@ -227,8 +227,8 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--plan-revision R",
-            "Use an earlier revision of emucoll's built-in plans, to reproduce an old result. "
-            f"Default: {CURRENT_REVISION}, the current revision.",
+            "Use an earlier revision of emucoll's built-in plans or of `ring-bidir-headerless`, to "
+            f"reproduce an old result. Default: {CURRENT_REVISION}, the current revision.",
             COUNT,
             in_sweep={"hidden": True},  # a resumed sweep takes that of its stored runs
             in_sweep_id=False,

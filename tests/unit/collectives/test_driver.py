@@ -16,6 +16,7 @@ from emucoll.collectives.rings import (
     RING,
     RING_BIDIR,
     RING_BIDIR_HEADERLESS,
+    RING_BIDIR_PIPELINED,
     RING_PIPELINED,
     Ring,
 )
@@ -163,12 +164,14 @@ WAYS = [
 ]
 
 
-@pytest.mark.parametrize("schedule", [RING_BIDIR, RING_BIDIR_HEADERLESS], ids=lambda r: r.name)
+@pytest.mark.parametrize(
+    "schedule", [RING_BIDIR, RING_BIDIR_HEADERLESS, RING_BIDIR_PIPELINED], ids=lambda r: r.name
+)
 @pytest.mark.parametrize(("n", "step", "back"), WAYS)
 def test_both_ways_a_wrong_block_travels_on_in_its_direction(
     schedule: Ring, n: int, step: int, back: bool
 ) -> None:
-    steps = (n - 1) // 2 if back else n // 2
+    steps = (n - 1) // 2 if back and schedule is RING_BIDIR else n // 2
     culprit, size = 2, 10
     flip = position(schedule, size, step, 3)
     spoilt = [Pipe((7, 3, 100), flip if r == culprit else None) for r in range(n)]
@@ -180,6 +183,31 @@ def test_both_ways_a_wrong_block_travels_on_in_its_direction(
     receivers = {(culprit + way * hop) % n for hop in range(1, steps - step + 1)}
     assert wrong.count == len(receivers)
     assert {(rank, named) for rank, named, *_ in wrong.named} == {(r, block) for r in receivers}
+
+
+class RecordingPipe(Pipe):
+    """A pipe that keeps all that was sent through it."""
+
+    stream = b""
+
+    def send(self, data: Buffer, messages: int = 1) -> Awaitable[None]:
+        self.stream += bytes(data)
+        return super().send(data, messages)
+
+
+@pytest.mark.parametrize(
+    "schedule", [RING_BIDIR_HEADERLESS, RING_BIDIR_PIPELINED], ids=lambda r: r.name
+)
+def test_each_connection_carries_the_bytes_of_ncclx(schedule: Ring) -> None:
+    """In step i of n / 2, NCCLX 2025 sends block rank - i forward, and block rank + i backward."""
+    size = 5
+    for n in range(2, 65):
+        forward, backward = ([RecordingPipe((7, 100)) for _ in range(n)] for _ in range(2))
+        assert gathered(schedule, forward, size, None, backward) == WrongBlocks()
+        record = full_table(n, size).record
+        for rank in range(n):
+            assert forward[rank].stream == b"".join(record(rank - i) for i in range(n // 2))
+            assert backward[rank].stream == b"".join(record(rank + i) for i in range(n // 2))
 
 
 FLIPS = [

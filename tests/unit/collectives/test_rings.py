@@ -39,7 +39,9 @@ def test_everybody_gets_every_block_once_and_forwards_only_what_it_has(
                     sent = under_way.pop((rank, transfer.to, transfer.part))
                     assert sent == blocks, "it expects other blocks than it is sent"
                     if transfer.part is Part.DATA:
-                        assert not blocks & has[rank], "it got it before"
+                        # In NCCLX, the block of the opposite rank comes from both sides.
+                        is_opposite = transfer.lane == 1 and 2 * (step + 1) == n
+                        assert blocks & has[rank] == (blocks if is_opposite else set())
                         has[rank] |= blocks
             assert not under_way
     assert has == [set(range(n))] * n
@@ -102,7 +104,7 @@ def test_both_ways_every_step_has_three_dependent_exchanges_with_sizes_and_one_w
             transfers = [len(exchange) for exchange in exchanges]
             assert transfers == ([1, 1] if forward_only else [1, 1, 2])
             (exchange,) = RING_BIDIR_HEADERLESS.exchanges(n, step)
-            assert [each.lane for each in exchange] == ([0] if forward_only else [0, 1])
+            assert [each.lane for each in exchange] == [0, 1]
     assert (RING_BIDIR.lanes, RING_BIDIR_HEADERLESS.lanes) == (1, 2)
 
 
@@ -121,6 +123,7 @@ def test_the_ring_announces_sizes_before_data_and_the_pipelined_one_does_not() -
         "ring-bidir": 49_152,
         "ring-bidir-headerless": 49_152,
         "ring-pipelined": 98_303,
+        "ring-bidir-pipelined": 49_152,
         "bruck": 17,
     }
     assert BRUCK.peers(5) == (-1, -2, -4)

@@ -104,8 +104,9 @@ def test_what_is_wrong_is_named(kind: type[_Bare], why: str) -> None:
     assert why in found[0]
 
 
-def test_what_is_cut_through_runs_one_way() -> None:
-    both = replace(RING_BIDIR_HEADERLESS, flow="cut-through")
-    assert "differs from the one-way ring" in next(mistakes(both, 8, 28))
-    sized = replace(RING, flow="cut-through")
-    assert "differs from the one-way ring" in next(mistakes(sized, 8, 28))
+def test_only_a_ring_without_sizes_can_be_cut_through() -> None:
+    both = replace(RING_BIDIR_HEADERLESS, flow="cut-through", is_symmetric=False)
+    assert not list(mistakes(both, 8, 28))
+    for both_ways in (False, True):
+        sized = replace(RING, flow="cut-through", both_ways=both_ways)
+        assert "differs from a ring without sizes" in next(mistakes(sized, 8, 28))

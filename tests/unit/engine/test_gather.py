@@ -29,7 +29,8 @@ from emucoll.rank import Rank
 from emucoll.trace import Trace
 from tests.unit.engine.loops import compiled_loop
 
-RINGS = ["ring", "ring-bidir", "ring-bidir-headerless", "ring-pipelined"]
+PIPELINED = ["ring-pipelined", "ring-bidir-pipelined"]
+RINGS = ["ring", "ring-bidir", "ring-bidir-headerless", *PIPELINED]
 MODES = ["message-a-visit", "in-ring-order"]
 
 
@@ -69,7 +70,7 @@ async def ring_of(n: int, mode: str = MODES[0]) -> AsyncIterator[Ring]:
             for rank in range(n):
                 lines[rank][NEXT] = await network.connect(listener.address, 10)
                 lines[(rank + 1) % n][PREV] = await listener.accept()
-                lines[rank][NEXT].bound = 1 << 23
+                lines[rank][NEXT].bound = lines[(rank + 1) % n][PREV].bound = 1 << 23
             engine = Engine(compiled, network, trace, mode == "in-ring-order")
             yield Ring(network, trace, lines, None if mode == "python" else engine)
     finally:
@@ -205,13 +206,13 @@ def test_cpu_goes_to_the_phase_that_has_used_it() -> None:
 
 
 async def in_processes_of_one(
-    n: int, pieces: int | None, flip_at: int | None, size: int = 28
+    n: int, pieces: int | None, flip_at: int | None, size: int = 28, name: str = "ring-pipelined"
 ) -> tuple[int, object]:
     """Run a pipelined ring with a network and an engine for each rank. Return its writes, and what
     must not depend on them. Rank 1 flips the byte `flip_at`.
     """
     networks = [TcpNetwork("127.0.0.1") for _ in range(n)]
-    collective = collective_of("ring-pipelined", n, size)
+    collective = collective_of(name, n, size)
     try:
         listeners = [network.listen() for network in networks]
         to_next = [await networks[r].connect(listeners[(r + 1) % n].address, 10) for r in range(n)]
@@ -254,7 +255,54 @@ def test_a_piece_is_forwarded_only_when_it_is_whole(n: int, pieces: int) -> None
     assert writes <= n * (pieces + 1)
 
 
-async def from_a_file(mode: str, flip_at: int | None) -> tuple[int, int, list[str]]:
+@pytest.mark.parametrize(("n", "pieces"), [(7, 2), (16, 4), (9, 1)])
+def test_pieces_are_merged_in_both_directions(n: int, pieces: int) -> None:
+    size, blocks = 70_000, n // 2 * 2
+    run_ring = in_processes_of_one(n, pieces, None, size, "ring-bidir-pipelined")
+    writes, (sent, wrong) = asyncio.run(run_ring)
+    assert sent == [(blocks, blocks * size)] * n
+    assert not wrong
+    assert writes <= n * (pieces + 2)
+
+
+@pytest.mark.parametrize("mode", ["python", MODES[0]])
+@pytest.mark.parametrize("name", ["ring-bidir-headerless", "ring-bidir-pipelined"])
+@pytest.mark.parametrize("is_consistent", [True, False])
+def test_the_record_of_an_external_rank_is_learned_once(
+    name: str, mode: str, is_consistent: bool
+) -> None:
+    """Rank 0 runs the two loops of NCCLX, byte by byte. Its record begins as the table's does."""
+    n = 8
+    collective = collective_of(name, n, 6)
+    collective.table.unknown.add(0)
+    records = [collective.table.record(rank) for rank in range(n)]
+    own = records[0][:2] + b"mine"
+
+    async def one_direction(lines: dict[Line, Channel], to: Line, block: bytes) -> None:
+        for step in range(n // 2):
+            for byte in block:
+                await lines[to].send(bytes([byte]))
+                await asyncio.sleep(0)
+            block = await lines[-to].recv(len(block))
+            assert block == records[-to * (step + 1)]
+
+    async def main() -> None:
+        async with ring_of(n, mode) as ring:
+            await asyncio.gather(
+                *(ring.start(rank, collective) for rank in range(1, n)),
+                one_direction(ring.lines[0], NEXT, own),
+                one_direction(ring.lines[0], PREV, own if is_consistent else own[:-1] + b"?"),
+            )
+
+    asyncio.run(main())
+    if is_consistent:
+        assert (collective.table.learned, collective.wrong.count) == ({0: own}, 0)
+        assert mode == "python" or collective.compiled_ranks >= n - 3  # all but its neighbours
+    else:
+        assert [wrong.block for wrong in collective.wrong.named] == [0] * (n // 2)
+
+
+async def from_a_file(name: str, mode: str, flip_at: int | None) -> tuple[int, int, list[str]]:
     """Run a pipelined ring whose records exceed the sockets' buffers, with accepted connections as
     those to the next rank. Return its compiled ranks, its bytes and the wrong blocks.
     """
@@ -268,16 +316,17 @@ async def from_a_file(mode: str, flip_at: int | None) -> tuple[int, int, list[st
         allocate = bytearray if ring.engine is None else ring.engine.allocate_stream_table
         table = RecordTable.derived(n, size, 1, 0, range(n), (n, n), allocate)
         assert isinstance(table.memory, TableFile) == (mode != "python")
-        collective = Collective(ALLGATHERS["ring-pipelined"], n, n - 1, table)
+        collective = Collective(ALLGATHERS[name], n, ALLGATHERS[name].rounds(n), table)
         await ring.start_all(collective)
         wrong = sorted(map(repr, collective.wrong.named))
         return collective.compiled_ranks, ring.network.counters.bytes_sent, wrong
 
 
-def test_a_table_in_a_file_is_sent_and_compared_as_any_other() -> None:
-    assert asyncio.run(from_a_file(MODES[0], None)) == (3, 6 * (6 << 20), [])
+@pytest.mark.parametrize("name", PIPELINED)
+def test_a_table_in_a_file_is_sent_and_compared_as_any_other(name: str) -> None:
+    assert asyncio.run(from_a_file(name, MODES[0], None)) == (3, 6 * (6 << 20), [])
     (_, *expected), (_, *found) = (
-        asyncio.run(from_a_file(mode, 300_000)) for mode in ("python", MODES[0])
+        asyncio.run(from_a_file(name, mode, 300_000)) for mode in ("python", MODES[0])
     )
     assert found == expected
     assert found[1]

@@ -145,7 +145,7 @@ def test_worlds_agree_with_what_is_refused(workload: type[Workload]) -> None:
     ("kind", "flags", "advice"),
     [
         ("formation", "--channels 2", "It needs --plan."),
-        ("formation", "--plan-revision 1", "It needs --plan."),
+        ("formation", "--channels 4", "It needs --plan."),
         ("plan", "--real all", "It needs --library or --script."),
         ("plan", "--charge-cpu", "It needs --program."),
         ("plan", "--record-bytes 28", "A plan has its own formation"),
