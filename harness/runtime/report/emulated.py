@@ -198,7 +198,7 @@ class RunReporter:
         # Earlier AllGathers may only prepare the last one, as that of the addresses does for bruck.
         last = result.allgathers[-1:]
         if spec.nranks > 2 and any(gather.flow == "cut-through" for gather in last):
-            is_two_way = last[0].of_steps < spec.nranks - 1
+            is_two_way = last[0].of_steps == spec.nranks // 2
             yield (
                 "Unlike NCCL, this AllGather merges blocks. To send them one by one, use "
                 f"--allgather {'ring-bidir-headerless' if is_two_way else 'ring'}."
