@@ -222,7 +222,7 @@ ROW = np.dtype(
         for name in (
             *("messages", "bytes", "connections", "chain", "peak_descriptors", "dropped_syns"),
             *("cpu", "in_socket_calls", "first_connect_at", "formed_at", "bootstrapped_at"),
-            *("finished_at", "now", "state", "wait", "awaited", "neighbour"),
+            *("finished_at", "now", "state", "wait", "awaited", "neighbour", "requests"),
         )
     ]
 )

@@ -87,7 +87,9 @@ struct process {
   int32_t descriptors, peak_descriptors;
   int64_t connections, dropped_syns;
   nanos first_connect_at, formed_at, bootstrapped_at, finished_at;
-  nanos cpu, in_socket_calls; /* counted only for roots */
+  nanos cpu;             /* counted only for roots */
+  nanos in_socket_calls; /* counted only for roots and the store */
+  int64_t requests;      /* that the store has served */
   bool has_met_rank;
   struct process *neighbour; /* the first rank that it has connected to */
   struct fiber *fiber; /* its newest thread for a root, and its first for a rank */

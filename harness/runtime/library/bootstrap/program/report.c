@@ -124,6 +124,7 @@ static void write_rows(void) {
         fiber ? fiber->wait : FOR_NOTHING,
         fiber && fiber->awaited ? number_of(fiber->awaited) : -1,
         process->neighbour ? number_of(process->neighbour) : -1,
+        process->requests,
     };
     fwrite(row, sizeof row, 1, rows);
   }

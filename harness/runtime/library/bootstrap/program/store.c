@@ -1,7 +1,8 @@
 /* A TCPStore at MASTER_ADDR, for libraries that form their ring through one, as NCCLX does.
  *
  * emucoll.wire.tcpstore describes the protocol. The store is a process with one CPU, which handles
- * connections and requests in the order of their arrival. It has no queues and no barriers. */
+ * connections and requests in the order of their arrival, by the rules of
+ * emucoll.sim.client_events. It has no queues and no barriers. */
 #include "program.h"
 
 #include <inttypes.h>
@@ -52,7 +53,7 @@ static void append(struct text *text, const void *bytes, size_t size) {
 struct client {
   struct socket *socket;
   struct text input;
-  bool is_validated, is_closed;
+  bool is_validated, is_being_read, is_closed;
   int64_t missing_keys, wait_number;
 };
 
@@ -91,7 +92,9 @@ static struct item *item_of(struct text key) {
 }
 
 static void reply(struct client *client, const void *bytes, size_t size) {
-  if (!client->is_closed) transmit(client->socket, bytes, size);
+  if (client->is_closed) return;
+  transmit(client->socket, bytes, size);
+  server.process->in_socket_calls += settings.send;
 }
 
 static void reply_byte(struct client *client, char byte) { reply(client, &byte, 1); }
@@ -224,32 +227,60 @@ static bool serve_request(struct client *client, struct text *input) {
   return true;
 }
 
-void store_accepts(void *listening) {
-  server.process = store_process();
+/* ---- The store's CPU. An accept or a read waits for it, and takes effect in a later event. ---- */
+
+static bool is_accepting;
+
+static void finish_accept(void *argument) {
+  struct socket *socket = argument;
+  struct client *client = socket->store_client = __real_calloc(1, sizeof *client);
+  client->socket = socket;
   self = &server;
-  struct client *client = __real_calloc(1, sizeof *client);
-  client->socket = take_connection(listening);
-  client->socket->store_client = client;
   /* libuv closes the connections for which it has no descriptor. */
   if (++server.process->descriptors > settings.nofile) disconnect(client);
   server.process->peak_descriptors =
       later(server.process->peak_descriptors, server.process->descriptors);
-  store_reads(client->socket);
+  store_reads(socket);
+  is_accepting = false;
+  store_accepts(listener_at(server.process->host, STORE_PORT));
+}
+
+void store_accepts(void *listening) {
+  if (is_accepting || connection_time(listening) > event_time) return;
+  is_accepting = true;
+  server.process = store_process();
+  self = &server;
+  struct socket *socket = take_connection(listening);
+  server.process->in_socket_calls += settings.accept;
+  schedule(server.now, finish_accept, socket);
+}
+
+static void finish_read(void *argument) {
+  struct client *client = argument;
+  struct socket *socket = client->socket;
+  self = &server;
+  /* A busy store finds several pieces at once, and reads them with one call. */
+  for (char bytes[4096]; data_time(socket) <= event_time;)
+    append(&client->input, bytes, take_bytes(socket, bytes, sizeof bytes));
+  struct text rest = client->input;
+  while (!client->is_closed && serve_request(client, &rest)) server.process->requests++;
+  if (rest.size) memmove(client->input.bytes, rest.bytes, rest.size);
+  client->input.size = rest.size;
+  client->is_being_read = false;
+  store_reads(socket); /* the stream may have ended meanwhile */
 }
 
 void store_reads(void *argument) {
   struct socket *socket = argument;
   struct client *client = socket->store_client;
   self = &server;
-  if (!client || client->is_closed) return;
-  if (data_time(socket) <= event_time) spend(event_time, settings.store_read);
-  /* A busy store finds several pieces at once, and reads them with one call. */
-  for (char bytes[4096]; data_time(socket) <= self->now;)
-    append(&client->input, bytes, take_bytes(socket, bytes, sizeof bytes));
-  struct text rest = client->input;
-  while (!client->is_closed && serve_request(client, &rest)) continue;
-  if (rest.size) memmove(client->input.bytes, rest.bytes, rest.size);
-  client->input.size = rest.size;
-  bool has_ended = socket->closed_at && socket->closed_at <= event_time && !socket->first_chunk;
-  if (has_ended && !client->is_closed) disconnect(client);
+  if (!client || client->is_closed || client->is_being_read) return;
+  if (data_time(socket) <= event_time) {
+    client->is_being_read = true;
+    spend(event_time, settings.store_read);
+    server.process->in_socket_calls += settings.store_read;
+    schedule(server.now, finish_read, client);
+  } else if (socket->closed_at && socket->closed_at <= event_time && !socket->first_chunk) {
+    disconnect(client);
+  }
 }
