@@ -34,9 +34,10 @@ enum { STACK_BYTES = 8 << 20, GUARD_BYTES = 256 << 10, GUARDED_STACKS = 16384 };
 enum { INSTALL_GUARD = 102 }; /* MADV_GUARD_INSTALL */
 /* With this offset, a stack's top and the guard above it need only one page table. */
 enum { PAGE_TABLE_SPAN = 2 << 20, STACKS_OFFSET = PAGE_TABLE_SPAN / 2 };
-enum { THREADS_PER_RANK = 3, SPARE_FIBERS = 4096, SAVED_REGISTERS = 6 };
+/* The stacks of MAX_THREADS take a fifth of the address space. */
+enum { THREADS_PER_RANK = 8, MAX_THREADS = 3 << 20, SPARE_FIBERS = 4096, SAVED_REGISTERS = 6 };
 
-static struct fiber *fibers;
+static struct fiber *fibers, *unused_fibers;
 static int64_t fiber_count, fiber_capacity;
 static char *stacks;
 static void *scheduler_stack;
@@ -98,7 +99,8 @@ static int64_t block_count;
 static struct fiber *first_thread, *last_thread;
 
 void set_up_fibers(void) {
-  fiber_capacity = settings.nranks * THREADS_PER_RANK + 2 * settings.roots + SPARE_FIBERS;
+  fiber_capacity =
+      smaller(settings.nranks * THREADS_PER_RANK, MAX_THREADS) + 2 * settings.roots + SPARE_FIBERS;
   fibers = reserve(fiber_capacity * sizeof *fibers, PROT_READ | PROT_WRITE);
   stacks = reserve((size_t)(fiber_capacity + 1) * STACK_BYTES, PROT_READ | PROT_WRITE);
   stacks += PAGE_TABLE_SPAN - (uintptr_t)stacks % PAGE_TABLE_SPAN + STACKS_OFFSET;
@@ -114,13 +116,31 @@ static void enter_fiber(void) {
   self->argument = self->function(self->argument);
   progress++;
   wake(self->joiner);
+  if (self->is_detached) release_fiber(self);
   suspend(FINISHED);
 }
 
+void release_fiber(struct fiber *fiber) {
+  if (fiber == fiber->process->fiber) return; /* the report needs it */
+  fiber->next = unused_fibers;
+  unused_fibers = fiber;
+}
+
+static struct fiber *allocate_fiber(void) {
+  struct fiber *fiber = unused_fibers;
+  if (fiber) {
+    unused_fibers = fiber->next;
+    __real_free(fiber->thread_locals);
+    return fiber;
+  }
+  if (fiber_count == fiber_capacity)
+    end_unsupported("more than 8 threads at once in each rank, or 3 million in all");
+  return &fibers[fiber_count++];
+}
+
 struct fiber *new_fiber(struct process *process, void *(*function)(void *), void *argument) {
-  if (fiber_count == fiber_capacity) end_unsupported("more than two further threads in each rank");
-  struct fiber *fiber = &fibers[fiber_count];
-  *fiber = (struct fiber){.number = fiber_count++, .process = process, .state = NOT_STARTED};
+  struct fiber *fiber = allocate_fiber();
+  *fiber = (struct fiber){.number = fiber - fibers, .process = process, .state = NOT_STARTED};
   fiber->wakes_at = NEVER;
   fiber->function = function;
   fiber->argument = argument;
@@ -143,8 +163,8 @@ void make_ready(struct fiber *fiber) {
     ready_blocks[number / 2048] |= 1ull << number / 32 % 64;
     return;
   }
-  fiber->next_ready = NULL;
-  *(first_thread ? &last_thread->next_ready : &first_thread) = fiber;
+  fiber->next = NULL;
+  *(first_thread ? &last_thread->next : &first_thread) = fiber;
   last_thread = fiber;
 }
 
@@ -311,7 +331,7 @@ bool wait_until(nanos deadline) {
   return false;
 }
 
-enum { LAST_TRIES = 256, FRUITLESS_EVENTS_PER_FIBER = 100 };
+enum { LAST_TRIES = 256, FRUITLESS_EVENTS_PER_FIBER = 300 };
 
 /* ---- The scheduler ---- */
 
@@ -354,8 +374,9 @@ static bool run_ready_fibers(void) {
   bool has_run = first_thread;
   while (first_thread) {
     struct fiber *thread = first_thread;
-    first_thread = thread->next_ready;
-    resume(thread);
+    first_thread = thread->next;
+    /* If its process has ended, its sockets are gone. */
+    if (thread->process->crashes_at >= 0) resume(thread);
   }
   return run_ready_ranks() || has_run;
 }
@@ -377,7 +398,8 @@ void run_fibers(void) {
     /* Fibers that sleep in a loop, and achieve nothing, would make events for ever. */
     fruitless_events = progress == progress_at_event ? fruitless_events + 1 : 0;
     progress_at_event = progress;
-    if (event_count && fruitless_events < FRUITLESS_EVENTS_PER_FIBER * fiber_capacity) {
+    int64_t most_fruitless = FRUITLESS_EVENTS_PER_FIBER * (fiber_count + SPARE_FIBERS);
+    if (event_count && fruitless_events < most_fruitless) {
       run_next_event();
     } else if (progress != progress_at_last_tries) {
       progress_at_last_tries = progress;

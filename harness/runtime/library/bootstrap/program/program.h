@@ -79,10 +79,10 @@ enum wait { FOR_NOTHING, FOR_CONNECTION, FOR_DATA, FOR_ROOM, FOR_THREAD };
 
 /* A rank, a root or the store: what would be a process on a cluster. */
 struct process {
-  nanos wire_free_at, crashes_at;
+  nanos crashes_at;
   int64_t messages, bytes;
   struct holding *holdings; /* one for each table */
-  int32_t chain;            /* the longest chain of dependent messages that has led here */
+  int32_t chain;            /* the longest of its threads' chains */
   int32_t host;
   int32_t descriptors, peak_descriptors;
   int64_t connections, dropped_syns;
@@ -121,6 +121,9 @@ struct fiber {
   nanos now;
   struct process *process;
   char *thread_locals;
+  /* One thread may run far ahead of another, so they cannot share these with their process. */
+  nanos wire_free_at, time_on_wire;
+  int32_t chain; /* the longest chain of dependent messages that has led here */
   /* A round of tries begins with `first_idle`, and ends when that is tried in vain again. `due` is
    * the earliest known time at which one of the tries would succeed. */
   const void *first_idle;
@@ -134,7 +137,11 @@ struct fiber {
   struct process *awaited;
   uint64_t timer; /* tells its current timer from those that are out of date */
   nanos timer_at, wakes_at;
-  struct fiber *next_ready, *joiner;
+  nanos started_at;
+  nanos joined_sent_at; /* when one interface can have sent the bytes of all threads it has joined */
+  bool is_detached;
+  struct fiber *next; /* among the ready threads, or among the unused */
+  struct fiber *joiner, *awaited_thread;
   void *(*function)(void *);
   void *argument;
 };
@@ -149,6 +156,8 @@ extern nanos event_time;
 void set_up_fibers(void);
 /* Makes a fiber, which runs once it is made ready. The first ones must be the ranks, in order. */
 struct fiber *new_fiber(struct process *process, void *(*function)(void *), void *argument);
+/* Lets a later thread use the stack of a finished one. */
+void release_fiber(struct fiber *fiber);
 void make_ready(struct fiber *fiber);
 /* Lets `function(argument)` run once nothing earlier than `time` can happen any more. */
 void schedule(nanos time, void (*function)(void *), void *argument);

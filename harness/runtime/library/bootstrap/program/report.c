@@ -85,6 +85,13 @@ static void write_stack(struct fiber *fiber, bool is_first) {
   fprintf(events, "}");
 }
 
+/* A rank that joins a thread waits for whatever that thread waits for. */
+static struct fiber *reported_fiber(const struct process *process) {
+  struct fiber *fiber = process->fiber;
+  bool is_joining = fiber && fiber->state == WAITING && fiber->awaited_thread;
+  return is_joining ? fiber->awaited_thread : fiber;
+}
+
 /* Writes the stack of the running fiber, or else those of one rank and one root for each reason to
  * wait. */
 static void write_stacks(bool has_running_fiber) {
@@ -93,7 +100,7 @@ static void write_stacks(bool has_running_fiber) {
   if (has_running_fiber) write_stack(self, true);
   for (struct process *process = processes; !has_running_fiber && process < store_process();
        process++) {
-    struct fiber *fiber = process->fiber;
+    struct fiber *fiber = reported_fiber(process);
     if (!fiber || (fiber->state != WAITING && fiber->state != SLEEPING)) continue;
     if (is_written[is_rank(process)][fiber->wait]) continue;
     is_written[is_rank(process)][fiber->wait] = true;
@@ -105,7 +112,7 @@ static void write_stacks(bool has_running_fiber) {
 
 static void write_rows(void) {
   for (struct process *process = processes; process <= store_process(); process++) {
-    struct fiber *fiber = process->fiber;
+    struct fiber *fiber = reported_fiber(process);
     int64_t row[] = {
         process->messages,
         process->bytes,

@@ -408,7 +408,7 @@ void reset_socket(struct socket *socket, nanos time, int error) {
 
 /* When the peer learns of what the caller does to a socket now. */
 static nanos time_at_peer(const struct socket *socket) {
-  return later(self->now, self->process->wire_free_at) + socket->latency + 1;
+  return later(self->now, self->wire_free_at) + socket->latency + 1;
 }
 
 /* Lets the peer read what is under way, and then the end of the stream. */

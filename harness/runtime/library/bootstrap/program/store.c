@@ -66,6 +66,7 @@ struct key_waiter {
 struct item {
   struct text key, value;
   bool exists;
+  int32_t chain; /* of the request that has written it */
   struct key_waiter *waiters;
 };
 
@@ -84,7 +85,10 @@ static int compare_keys(const void *a, const void *b) {
 
 static struct item *item_of(struct text key) {
   struct item **found = tfind(&key, &items, compare_keys);
-  if (found) return *found;
+  if (found) {
+    server.chain = later(server.chain, (*found)->chain);
+    return *found;
+  }
   struct item *item = __real_calloc(1, sizeof *item);
   append(&item->key, key.bytes, key.size);
   tsearch(item, &items, compare_keys);
@@ -113,6 +117,7 @@ static void write_value(struct item *item, struct text value, bool keeps_old_val
   append(&item->value, value.bytes, value.size);
   key_count += !item->exists;
   item->exists = true;
+  item->chain = server.chain;
   for (struct key_waiter *waiter; (waiter = item->waiters); __real_free(waiter)) {
     item->waiters = waiter->next;
     struct client *client = waiter->client;
@@ -259,6 +264,8 @@ static void finish_read(void *argument) {
   struct client *client = argument;
   struct socket *socket = client->socket;
   self = &server;
+  /* A reply depends on its request and its keys, but not on what other clients have asked. */
+  server.chain = 0;
   /* A busy store finds several pieces at once, and reads them with one call. */
   for (char bytes[4096]; data_time(socket) <= event_time;)
     append(&client->input, bytes, take_bytes(socket, bytes, sizeof bytes));

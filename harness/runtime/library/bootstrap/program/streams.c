@@ -94,12 +94,13 @@ void transmit(struct socket *socket, const char *data, size_t size) {
   struct process *process = self->process;
   spend(socket->room_at, settings.send);
   nanos on_wire = size * settings.byte_femtos / 1000000;
-  process->wire_free_at = later(process->wire_free_at, self->now) + on_wire;
+  self->wire_free_at = later(self->wire_free_at, self->now) + on_wire;
+  self->time_on_wire += on_wire;
   self->has_just_sent = true;
   process->messages++;
   process->bytes += size;
   struct socket *to = socket->peer;
-  nanos arrival = process->wire_free_at + socket->latency;
+  nanos arrival = self->wire_free_at + socket->latency;
   if (RARELY(!to)) return answer_with_reset(socket, arrival);
   /* Linux still delivers data after SHUT_RD alone. */
   if (RARELY(to->write_shut_at < arrival && to->read_shut_at < arrival)) {
@@ -108,7 +109,7 @@ void transmit(struct socket *socket, const char *data, size_t size) {
   }
 
   struct piece *piece = append_piece(to, footprint(size, storage));
-  *piece = (struct piece){arrival, size, storage, process->chain};
+  *piece = (struct piece){arrival, size, storage, self->chain};
   if (storage == INLINE)
     copy((char *)(piece + 1), data, size);
   else
@@ -127,7 +128,8 @@ size_t take_bytes(struct socket *socket, char *data, size_t size) {
     receive_into_table(data, from, size, socket->peer_process);
   else
     copy(data, from, size);
-  if (piece->chain >= self->process->chain) self->process->chain = piece->chain + 1;
+  self->chain = later(self->chain, piece->chain + 1);
+  self->process->chain = later(self->process->chain, self->chain);
   if (RARELY(socket->unread >= settings.window_bytes) && socket->peer) {
     socket->peer->room_at = self->now;
     wake(socket->peer->writer);

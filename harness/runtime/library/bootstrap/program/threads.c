@@ -72,11 +72,16 @@ nanos __wrap__ZNSt6chrono3_V212system_clock3nowEv(void) { return self ? read_clo
 
 /* ---- Threads ---- */
 
-int pthread_create(pthread_t *thread, UNUSED const pthread_attr_t *attributes,
+int pthread_create(pthread_t *thread, const pthread_attr_t *attributes,
                    void *(*function)(void *), void *argument) {
   if (!self) end_unsupported("a thread that starts while the library is loaded");
   struct fiber *fiber = new_fiber(self->process, function, argument);
-  fiber->last_success_at = fiber->now = self->now;
+  fiber->started_at = fiber->last_success_at = fiber->now = self->now;
+  fiber->wire_free_at = self->wire_free_at;
+  fiber->chain = self->chain;
+  int detach_state = PTHREAD_CREATE_JOINABLE;
+  if (attributes) pthread_attr_getdetachstate(attributes, &detach_state);
+  fiber->is_detached = detach_state == PTHREAD_CREATE_DETACHED;
   if (!is_rank(self->process)) {
     fiber->is_measured = true;
     self->process->fiber = fiber;
@@ -86,7 +91,13 @@ int pthread_create(pthread_t *thread, UNUSED const pthread_attr_t *attributes,
   return 0;
 }
 
-int pthread_detach(UNUSED pthread_t thread) { return 0; }
+int pthread_detach(pthread_t thread) {
+  /* pthread_self knows only the one real thread. */
+  struct fiber *fiber = thread == pthread_self() ? self : (struct fiber *)thread;
+  fiber->is_detached = true;
+  if (fiber->state == FINISHED) release_fiber(fiber);
+  return 0;
+}
 
 int pthread_setname_np(UNUSED pthread_t thread, UNUSED const char *name) { return 0; }
 
@@ -99,9 +110,17 @@ static bool wait_for_thread(nanos deadline) {
 int pthread_join(pthread_t thread, void **result) {
   struct fiber *fiber = (struct fiber *)thread;
   fiber->joiner = self;
+  self->awaited_thread = fiber;
   while (fiber->state != FINISHED) wait_for_thread(NEVER);
-  spend(fiber->now, 0);
+  self->awaited_thread = NULL;
+  /* Each thread has sent as if the interface were its own. Without this bound, more threads would
+   * seem to give a rank more bandwidth. */
+  self->joined_sent_at = later(self->joined_sent_at, fiber->started_at) + fiber->time_on_wire;
+  spend(later(fiber->now, self->joined_sent_at), 0);
+  self->wire_free_at = later(self->wire_free_at, fiber->wire_free_at);
+  self->chain = later(self->chain, fiber->chain);
   if (result) *result = fiber->argument;
+  release_fiber(fiber);
   return 0;
 }
 
@@ -129,6 +148,7 @@ static int wake_all(const void *object) {
   for (struct waiter *waiter = waiters; waiter && self; waiter = waiter->next)
     if (waiter->object == object) {
       waiter->fiber->now = later(waiter->fiber->now, self->now);
+      waiter->fiber->chain = later(waiter->fiber->chain, self->chain);
       wake(waiter->fiber);
     }
   return 0;
