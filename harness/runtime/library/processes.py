@@ -4,6 +4,7 @@ Logs and the topology are files in memory without a name, so that nothing can be
 """
 
 import asyncio
+import io
 import os
 import signal
 import socket
@@ -152,13 +153,21 @@ def _create_turns() -> list[int]:
     return [taking.detach(), giving.detach()]
 
 
-def read_log(log: int) -> str:
-    """Return the text in a descriptor of a log, without its middle if it is too long."""
+def read_log(log: int, *, keeps_warnings: bool = False) -> str:
+    """Return the text in a descriptor of a log, without its middle if it is too long. With
+    `keeps_warnings`, the warnings in the middle remain, and the log must have a bounded size.
+    """
     # The process shares the file's offset, so reading must not move it.
     size, half = os.fstat(log).st_size, MAX_LOG_BYTES // 2
     if size <= MAX_LOG_BYTES:
         return os.pread(log, size, 0).decode(errors="replace")
-    gap = f"\nemucoll: {size - MAX_LOG_BYTES} {LOG_GAP}\n".encode()
-    return (os.pread(log, half, 0) + gap + os.pread(log, half, size - half)).decode(
-        errors="replace"
-    )
+    # Both parts are cut between lines, or half a warning would count as another one.
+    head = os.pread(log, half, 0).rpartition(b"\n")[0]
+    tail = os.pread(log, half, size - half).partition(b"\n")[2]
+    middle_bytes = size - len(head) - len(tail)
+    warnings = []
+    if keeps_warnings:
+        middle = os.pread(log, middle_bytes, len(head))
+        warnings = [line for line in io.BytesIO(middle) if b" NCCL WARN " in line]
+    gap = f"\nemucoll: {middle_bytes - sum(map(len, warnings))} {LOG_GAP}\n".encode()
+    return b"".join([head, gap, *warnings, tail]).decode(errors="replace")

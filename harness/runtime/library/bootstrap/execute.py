@@ -129,7 +129,7 @@ class Runner:
             rows.seek(0)
             with suppress(ValueError):  # it was killed while it wrote them
                 execution.rows = np.frombuffer(rows.read(), protocol.ROW)
-            execution.logs = _split_log(read_log(log.fileno()), execution)
+            execution.logs = _split_log(read_log(log.fileno(), keeps_warnings=True), execution)
         return execution
 
     def _arguments(self, job: Job) -> list[str]:

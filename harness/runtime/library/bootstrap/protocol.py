@@ -185,6 +185,7 @@ class Ended(_Event, frozen=True, kw_only=True, tag="ended"):
     cpu_s: float = 0.0
     has_unfollowed_loop: bool = False
     """Whether some loop may have had a deadline that could not expire. See `program/spinning.c`."""
+    is_log_full: bool = False
     tables: list[Copies] = []
     stacks: list[Stack] = []
     places: list[Place] = []

@@ -29,6 +29,7 @@ from emucoll.wire.nccl import version_text
 
 WITNESSES = 4
 """The ranks that keep their own copy of a shared table which is not received directly."""
+_LOG_FULL = "The ranks have logged more than 256 MiB, so their later warnings were not counted."
 _NO_RING = (
     "The connections between the ranks were not verified, because even in small jobs the first "
     "connection of each rank does not form one ring. Only the AllGathers can verify them."
@@ -55,6 +56,8 @@ def finished_result(
     result.warnings = [*logged_warnings(execution.logs), *_verification_warnings(execution, tables)]
     if not is_ring_verified and not tables:
         result.warnings.append(RunWarning(code="ring-not-verified", text=_NO_RING))
+    if execution.ended.is_log_full:
+        result.warnings.append(RunWarning(code="log-full", text=_LOG_FULL))
     result.warnings += _timing_warnings(runner, execution)
     store = execution.rows[-1:]
     result.work = schema.WorkByRole(

@@ -76,15 +76,29 @@ static void begin_attempt(struct socket *socket, const struct sockaddr_in *addre
   schedule(self->now + attempt->one_way, request_arrives, attempt);
 }
 
-int __wrap_connect(int fd, const struct sockaddr_in *address) {
+/* The clients of a TCPStore prefer an IPv6 socket, and reach an IPv4 host as ::ffff:a.b.c.d. */
+static bool read_ipv4_address(const struct sockaddr *given, struct sockaddr_in *address) {
+  if (given->sa_family == AF_INET) {
+    memcpy(address, given, sizeof *address);
+    return true;
+  }
+  const struct sockaddr_in6 *ipv6 = (const void *)given;
+  if (given->sa_family != AF_INET6 || !IN6_IS_ADDR_V4MAPPED(&ipv6->sin6_addr)) return false;
+  *address = (struct sockaddr_in){.sin_family = AF_INET, .sin_port = ipv6->sin6_port};
+  address->sin_addr.s_addr = ipv6->sin6_addr.s6_addr32[3];
+  return true;
+}
+
+int __wrap_connect(int fd, const struct sockaddr *given) {
   struct socket *socket = socket_of(fd);
   if (!socket) return -1;
   if (socket->kind == LOCAL) end_unsupported("a connection that is not TCP over IPv4");
   bool is_new = socket->kind == UNCONNECTED;
   if (!is_new && !socket->is_connecting) return fail(EISCONN);
-  if (address->sin_family != AF_INET) return fail(EAFNOSUPPORT);
+  struct sockaddr_in address;
+  if (!read_ipv4_address(given, &address)) return fail(EAFNOSUPPORT);
   if (is_new && socket->read_shut_at != NEVER) end_unsupported("connect after shutdown");
-  if (is_new) begin_attempt(socket, address);
+  if (is_new) begin_attempt(socket, &address);
   if (is_new && socket->is_nonblocking) return fail(EINPROGRESS);
   if (!await_writable(socket, !socket->is_nonblocking))
     return fail(is_new ? EINPROGRESS : EALREADY);

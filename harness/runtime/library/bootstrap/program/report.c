@@ -24,6 +24,7 @@ enum { MAX_LOG_BYTES = 256 << 20, OUTPUT_BUFFER_BYTES = 1 << 16 };
 
 static FILE *events, *rows;
 static int memory_status;
+static size_t logged;
 /* A crash or a spin interrupts a fiber. This is where. */
 static void *interrupted_at;
 
@@ -31,14 +32,13 @@ static void *interrupted_at;
 
 static ssize_t write_log(UNUSED void *cookie, const char *text, size_t size) {
   static bool is_within_line;
-  static size_t written;
-  for (const char *line = text, *end; line < text + size && written < MAX_LOG_BYTES; line = end) {
+  for (const char *line = text, *end; line < text + size && logged < MAX_LOG_BYTES; line = end) {
     const char *newline = memchr(line, '\n', text + size - line);
     end = newline ? newline + 1 : text + size;
     if (line == newline && !is_within_line) continue;
     if (!is_within_line)
       dprintf(STDERR_FILENO, "%" PRId64 " ", self ? number_of(self->process) : -1);
-    written += __real_write(STDERR_FILENO, line, end - line);
+    logged += __real_write(STDERR_FILENO, line, end - line);
     is_within_line = !newline;
   }
   return size;
@@ -152,6 +152,7 @@ void end_run(const char *outcome, const char *format, ...) {
   fprintf(events, ",\"rss_bytes\":%" PRId64, rss_bytes());
   fprintf(events, ",\"cpu_s\":%.6f", (double)clock() / CLOCKS_PER_SEC);
   fprintf(events, ",\"has_unfollowed_loop\":%s", has_unfollowed_loop ? "true" : "false");
+  fprintf(events, ",\"is_log_full\":%s", logged >= MAX_LOG_BYTES ? "true" : "false");
   write_samples(events);
   if (processes) write_rows();
   if (strcmp(outcome, "finished") == 0)

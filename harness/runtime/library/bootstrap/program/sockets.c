@@ -70,10 +70,10 @@ static struct socket *new_socket(struct process *process, enum socket_kind kind)
 
 int __wrap_socket(int family, int type, UNUSED int protocol) {
   if (!self) end_unsupported("a socket that is opened while the library is loaded");
-  if (family == AF_INET6) return fail(EAFNOSUPPORT);
   if (!has_free_descriptor()) return fail(EMFILE);
   /* Others, such as the proxy's Unix socket, may be opened but not used. */
-  bool is_tcp = family == AF_INET && (type & ~(SOCK_NONBLOCK | SOCK_CLOEXEC)) == SOCK_STREAM;
+  bool is_ip = family == AF_INET || family == AF_INET6;
+  bool is_tcp = is_ip && (type & ~(SOCK_NONBLOCK | SOCK_CLOEXEC)) == SOCK_STREAM;
   struct socket *socket = new_socket(self->process, is_tcp ? UNCONNECTED : LOCAL);
   socket->is_nonblocking = type & SOCK_NONBLOCK;
   return new_descriptor(socket);
@@ -267,6 +267,7 @@ static void unbind(struct socket *socket) {
 }
 
 int __wrap_bind(int fd, const struct sockaddr_in *address) {
+  if (address->sin_family == AF_INET6) return fail(EAFNOSUPPORT);
   struct socket *socket = socket_of(fd);
   return !socket ? -1 : socket->kind == LOCAL ? 0 : bind_port(socket, ntohs(address->sin_port));
 }
