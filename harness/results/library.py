@@ -87,7 +87,7 @@ class Library(msgspec.Struct, frozen=True, kw_only=True):
     gpu_calls: dict[str, int]
     """How often the first real rank called each function of CUDA and NVML."""
     variables: dict[str, str]
-    """The values of your `NCCL_*` variables and of `LD_PRELOAD`."""
+    """The values of your `NCCL_*` variables, of `LD_PRELOAD` and of `EMUCOLL_LINK`."""
     left_out: list[str]
     """The parts of a real job that this run cannot observe. The possible entries are `network`,
     `root` and `GPU`, and with `--real bootstrap` also `RAS` and `after bootstrap`.

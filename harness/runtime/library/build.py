@@ -7,6 +7,7 @@ the digest of its archive. Files appear whole or not at all, so commands may bui
 import hashlib
 import os
 import platform
+import re
 import shlex
 import shutil
 import subprocess
@@ -21,7 +22,7 @@ import msgspec
 
 from emucoll import code_cache
 from emucoll.errors import UsageError
-from emucoll.harness.formatting import printable_lines
+from emucoll.harness.formatting import name_some, printable, printable_lines
 from emucoll.harness.runtime.library import placeholders, symbols
 from emucoll.harness.runtime.processes.helper import defer_signals
 
@@ -40,6 +41,9 @@ _API = (
 )
 """The functions that rank.c calls. The linker takes from an archive what they need."""
 SYSTEM_LIBRARIES = ("-l:libstdc++.so.6", "-lm", "-lpthread", "-ldl", "-lrt")
+LINK_VARIABLE = "EMUCOLL_LINK"
+"""It has the linker's arguments for further libraries that an archive needs."""
+_UNDEFINED = re.compile(r"undefined (?:reference to (?:symbol )?[`']|symbol: )([^('\n]+)")
 _KEPT_LIBRARIES, _KEPT_S = 4, 900.0
 """A linked library has about 240 MB. Those that were used last, or recently, stay in the cache."""
 _SHORT_DIGEST = "[0-9a-f]" * 16
@@ -68,7 +72,7 @@ def prepare(path: str, note: Callable[[str], None] = lambda _: None) -> Build:
     library, digest = Path(path).absolute(), file_digest(path)
     folder = compile_standin(note)
     if is_archive:
-        library = _link(path, folder / f"libnccl-{digest[:16]}.so", note)
+        library = _link(path, folder / f"libnccl-{link_digest(path)[:16]}.so", note)
     else:
         symbols.check_is_nccl(path, *symbols.read_symbols(path, dynamic=True))
     _, needed = symbols.read_symbols(library, dynamic=True)
@@ -116,6 +120,46 @@ def _digest(path: str, _size: int, _changed_ns: int) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
+def further_libraries() -> list[str]:
+    """Return the linker's arguments for the libraries of LINK_VARIABLE. Raises UsageError."""
+    words, files = _read_link_variable()
+    # The ranks must find a shared library where the linker has found it.
+    folders = dict.fromkeys(file.absolute().parent for file in files)
+    return [*words, *(f"-Wl,-rpath,{folder}" for folder in folders)]
+
+
+def link_digest(archive: str) -> str:
+    """Return a digest that changes with an archive and with its further libraries."""
+    _, files = _read_link_variable()
+    digests = [file_digest(str(file)) for file in (archive, *files)]
+    return hashlib.sha256(repr((digests, further_libraries())).encode()).hexdigest()
+
+
+def _read_link_variable() -> tuple[list[str], list[Path]]:
+    """Return its words, and the files that it names by their paths or with -L and -l."""
+    try:
+        words = shlex.split(os.environ.get(LINK_VARIABLE, ""))
+    except ValueError as error:
+        raise UsageError(f"{LINK_VARIABLE} cannot be split into words: {error}") from None
+    paths = [Path(word) for word in words]
+    folders = [word.removeprefix("-L") for word in words if os.path.isdir(word.removeprefix("-L"))]
+    for name in (word.removeprefix("-l") for word in words if word.startswith("-l")):
+        file_names = [name[1:]] if name.startswith(":") else [f"lib{name}.so", f"lib{name}.a"]
+        paths += [Path(folder, file_name) for folder in folders for file_name in file_names]
+    return words, [path for path in paths if os.path.isfile(path)]
+
+
+def _describe_undefined(output: str) -> str | None:
+    """Return which symbols the linker has missed, and the remedy."""
+    names = list(dict.fromkeys(_UNDEFINED.findall(output)))
+    if not names:
+        return None
+    return (
+        f"Nothing defines {printable(name_some(names, 3))}. Add the missing objects to the "
+        f"archive, or name further libraries as in {LINK_VARIABLE}='-L/opt/lib -lfmt'."
+    )
+
+
 def compile_standin(note: Callable[[str], None]) -> Path:
     """Return the folder with the compiled stand-in and the rank's program."""
     sources = sorted(SOURCES.glob("*.[ch]"))
@@ -156,12 +200,21 @@ def _link(archive: str, library: Path, note: Callable[[str], None]) -> Path:
     # The stand-in comes first. Otherwise the linker would take the archive's weak stubs, which
     # are meant for an old CUDA runtime, in place of the stand-in's functions.
     inputs = ["-Wl,--no-as-needed", str(library.with_name(STANDIN)), os.path.abspath(archive)]
+    inputs += further_libraries()
     wanted = [f"-Wl,--undefined={function}" for function in _API]
-    failure = f"--library {archive}: it cannot be linked. Was it compiled with -fPIC, for this CPU?"
+    failure = link_failure(archive, "Was it compiled with -fPIC, for this CPU?")
     with new_file(library) as output:
         run_compiler([*compiler, "-shared", *wanted, *inputs, *SYSTEM_LIBRARIES], output, failure)
     remove_old_libraries(library.parents[1])
     return library
+
+
+def link_failure(archive: str, question: str) -> str:
+    """Return the first line of the error for an archive that cannot be linked."""
+    further = os.environ.get(LINK_VARIABLE)
+    if further:
+        return f"--library {archive}: it cannot be linked with {LINK_VARIABLE}={further!r}."
+    return f"--library {archive}: it cannot be linked. {question}"
 
 
 def _cache_folder(name: str) -> Path:
@@ -211,6 +264,8 @@ def run_compiler(command: list[str], output: Path, failure: str) -> None:
         )
     if ended.returncode:
         lines = ended.stderr.strip().splitlines()[-_MAX_ERROR_LINES:]
+        if undefined := _describe_undefined(ended.stderr):
+            lines = [undefined]
         raise UsageError(printable_lines("\n".join([failure, *lines])))
 
 

@@ -6,7 +6,7 @@ import os
 import re
 
 from emucoll.harness.results.schema import RunWarning
-from emucoll.harness.runtime.library.build import NET_PLUGIN
+from emucoll.harness.runtime.library.build import LINK_VARIABLE, NET_PLUGIN
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.topology import VARIABLE, Topology
 
@@ -27,7 +27,8 @@ _REPLACED = {
 
 def users_variables() -> dict[str, str]:
     """Return the variables by which the user configures or changes the library."""
-    names = sorted(name for name in os.environ if name.startswith("NCCL_") or name == "LD_PRELOAD")
+    others = ("LD_PRELOAD", LINK_VARIABLE)
+    names = sorted(name for name in os.environ if name.startswith("NCCL_") or name in others)
     # The round trip replaces bytes that are no UTF-8, which a result could not store.
     return {
         name: os.fsencode(os.environ[name]).decode(errors="replace")

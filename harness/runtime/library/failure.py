@@ -50,8 +50,8 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
             code, exit_code = ErrorCode.LIBRARY_NOT_LOADED, USAGE
             what = f"--library {printable(spec.label)} cannot be loaded"
             advice = (
-                "An archive needs the objects of all host files. If it needs other libraries, add "
-                "their folders to LD_LIBRARY_PATH."
+                "An archive needs the objects of all host files. Name further libraries that it "
+                "needs in EMUCOLL_LINK. For a shared library, add their folders to LD_LIBRARY_PATH."
             )
         case "missing-function":
             code, exit_code = ErrorCode.CANNOT_EMULATE, USAGE

@@ -215,11 +215,13 @@ def _explain_limit(
     ended, job, advance = execution.ended, execution.job, execution.advance
     code, exit_code, advice = ErrorCode.CANNOT_EMULATE, USAGE, _OTHER_MODES
     cause = "a limit of emucoll, which says nothing about the library"
+    rank = None
     match ended.outcome:
         case "unsupported":
             what = f"the library uses {ended.what}, which --real bootstrap cannot emulate"
         case "missing-function":
             what, advice = describe_missing(ended.what)
+            rank = ended.process if 0 <= ended.process < job.nranks else None
         case "not-stopped":
             what = "the ranks cannot be stopped, because they finish without calling bootstrapInit"
             advice = f"Keep bootstrapInit in another source file than its caller. {advice}"
@@ -260,7 +262,7 @@ def _explain_limit(
             cause = printable("\n".join(logs.last_lines(execution.logs.get("", "")))) or cause
         case _:
             return None
-    return RunError(code=code, what=what, cause=cause, next=advice), exit_code
+    return RunError(code=code, what=what, cause=cause, next=advice, rank=rank), exit_code
 
 
 def _roots_warning(execution: Execution) -> str | None:

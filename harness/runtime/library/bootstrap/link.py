@@ -66,7 +66,7 @@ def link(archive: str, roots: int, note: Callable[[str], None] = lambda _: None)
         )
     digest, folder = build.file_digest(archive), build.compile_standin(note)
     sources = sorted(SOURCES.glob("*.[ch]"))
-    version = hashlib.sha256(f"{digest} {_C_FLAGS}".encode())
+    version = hashlib.sha256(f"{build.link_digest(archive)} {_C_FLAGS}".encode())
     for source in sources:
         version.update(source.read_bytes())
     path = folder / f"bootstrap-{version.hexdigest()[:16]}"
@@ -104,12 +104,12 @@ def _link(archive: str, sources: list[Path], path: Path) -> None:
         *[f"-Wl,--undefined={symbols.SCALABLE_INIT}"] * (symbols.SCALABLE_INIT in defined),
         *(str(source) for source in sources if source.suffix == ".c"),
         # As for a shared library, the stand-in comes before the archive's weak stubs.
-        *("-Wl,--no-as-needed", str(standin), os.path.abspath(archive), *build.SYSTEM_LIBRARIES),
+        *("-Wl,--no-as-needed", str(standin), os.path.abspath(archive)),
+        *build.further_libraries(),
+        *build.SYSTEM_LIBRARIES,
         str(build.compile_placeholders(needed, path.parent, is_archive=True)),
     ]
-    failure = (
-        f"--library {archive}: it cannot be linked. Does it have all host files, for this CPU?"
-    )
+    failure = build.link_failure(archive, "Does it have all host files, for this CPU?")
     with build.new_file(path) as output:
         build.run_compiler(command, output, failure)
     build.remove_old_libraries(path.parents[1])
