@@ -72,7 +72,7 @@ def describe_environment(environment: Environment) -> str:
 
 def describe_build(library: Library) -> str:
     """Return what identifies a real library, such as `NCCL 2.22.3, SHA-256 7f2e69d5`."""
-    return f"NCCL {library.version}, SHA-256 {library.digest[:8]}"
+    return f"{library.name} {library.version}, SHA-256 {library.digest[:8]}"
 
 
 def work_table(work_by_role: Mapping[str, Work | None], caption: str = "") -> Table:

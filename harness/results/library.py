@@ -44,6 +44,12 @@ class LibraryBootstrap(msgspec.Struct, frozen=True, kw_only=True):
     """The gathered arrays, in the order of their allocation. That of `--record-bytes` is last."""
     is_ring_verified: bool = False
     """Whether the ranks formed one closed ring, in the same order as in small jobs."""
+    servers: tuple[str, ...] = ("root",)
+    """Which of `root` and `store` the ranks have used."""
+    store_busy_s: float = 0.0
+    """The simulated time that the store spent accepting, reading and replying."""
+    store_descriptors: int = 0
+    """The most connections that the store had open at a time."""
 
 
 class Library(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,8 +60,10 @@ class Library(msgspec.Struct, frozen=True, kw_only=True):
     NCCL's RAS subsystem.
     """
 
+    name: str = "NCCL"
+    """`NCCL`, or `NCCLX` for Meta's fork."""
     version: str
-    """The release of NCCL."""
+    """The release of NCCL, or the one that the fork is based on."""
     digest: str
     """The SHA-256 of the library file."""
     real_ranks: int

@@ -24,12 +24,16 @@ from emucoll.harness.runtime.launch.run import (
 from emucoll.harness.runtime.library import events
 from emucoll.harness.runtime.library.build import file_digest
 from emucoll.harness.runtime.library.controller import LibraryController
-from emucoll.harness.runtime.library.environment import environment_warnings, rank_variables
+from emucoll.harness.runtime.library.environment import (
+    environment_warnings,
+    rank_variables,
+    refuse_missing_store,
+)
 from emucoll.harness.runtime.library.limits import require_room
 from emucoll.harness.runtime.library.observation import Observation, Trouble
 from emucoll.harness.runtime.library.result import build_result, save_result
 from emucoll.harness.runtime.library.run import explain_missing_stacks
-from emucoll.harness.runtime.library.symbols import is_archive
+from emucoll.harness.runtime.library.symbols import library_name
 from emucoll.harness.runtime.rpc import host_messages
 from emucoll.harness.runtime.rpc.join_token import HOST_PREFIX
 from emucoll.harness.spec.run import Spec
@@ -46,7 +50,7 @@ def run(spec: Spec, progress: Progress) -> RunResult:
         spread = _SpreadRun(spec, progress)
         seen = with_hosts(spec, spread.run)
         warnings = environment_warnings(spec, spread.topology)
-        result, times = build_result(spec, spread.digest, seen, warnings)
+        result, times = build_result(spec, spread.name, spread.digest, seen, warnings)
         result.hosts = spread.hosts
         if (error := result.error) is not None and error.rank is not None:
             host = spread.places[events.rank_name(error.rank)]
@@ -62,7 +66,8 @@ class _SpreadRun:
         assert spec.library is not None and spec.launch is not None
         self._spec, self._launch, self._progress = spec, spec.launch, progress
         self._path = spec.library
-        is_archive(self._path)  # rejects other files before any host is started
+        self.name = library_name(self._path)  # rejects other files before any host is started
+        refuse_missing_store(spec, self.name)
         self.digest, self.topology = file_digest(self._path), host_topology(spec.host_map.most)
         self.places: dict[str, str] = {}
         """The host of each process."""

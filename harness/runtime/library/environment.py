@@ -5,6 +5,8 @@ description of the host for the stand-in (`standin/host.c`).
 import os
 import re
 
+from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.library.build import LINK_VARIABLE, NET_PLUGIN
 from emucoll.harness.spec.run import Spec
@@ -45,6 +47,20 @@ def users_files() -> list[str]:
     paths = [path for value in inputs for path in (value, *re.split("[: ]", value)) if path]
     paths += [os.path.expanduser("~/.nccl.conf"), "/etc/nccl.conf"]
     return list(dict.fromkeys(filter(os.path.isfile, paths)))
+
+
+def refuse_missing_store(spec: Spec, library_name: str) -> None:
+    """Raise UsageError if ranks that are processes would wait for a store that nobody runs."""
+    mode = os.environ.get("NCCL_FASTINIT_MODE") or "none"
+    # Only ranks on real hosts can reach a store of the user's. The others have a private network.
+    has_own_store = spec.launch is not None and "MASTER_ADDR" in os.environ
+    if library_name == "NCCLX" and mode != "none" and not has_own_store:
+        raise UsageError(
+            f"with NCCL_FASTINIT_MODE={printable(mode)}, NCCLX needs a store, which --real "
+            f"{spec.real} lacks. Use --real bootstrap, or unset the variable to form the ring "
+            "through the root.",
+            error_code=ErrorCode.UNSUPPORTED_OPTION,
+        )
 
 
 def rank_variables(spec: Spec, topology: Topology) -> dict[str, str]:

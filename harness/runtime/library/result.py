@@ -49,7 +49,7 @@ def new_result(spec: Spec) -> RunResult:
 
 
 def build_result(
-    spec: Spec, digest: str, seen: Observation, warnings: list[RunWarning]
+    spec: Spec, library_name: str, digest: str, seen: Observation, warnings: list[RunWarning]
 ) -> tuple[RunResult, RankTimes]:
     """Return the result, and each real rank's seconds by timer. A failed run has no figures."""
     result = new_result(spec)
@@ -62,7 +62,7 @@ def build_result(
     timers = [logs.read_timers(_timings_text(seen, name)) for name in names]
     times = _rank_times(spec.nranks, measured, timers)
     result.ok = True
-    result.library = library = _describe_library(spec, digest, seen, names, times)
+    result.library = library = _describe_library(spec, library_name, digest, seen, names, times)
     result.warnings += _library_warnings(library, seen, spec)
     _add_times(result, library, seen, times)
     _add_counts(result, spec, library, seen, names)
@@ -119,7 +119,12 @@ def _rank_times(nranks: int, measured: list[int], timers: list[dict[str, float]]
 
 
 def _describe_library(
-    spec: Spec, digest: str, seen: Observation, names: list[str], times: RankTimes
+    spec: Spec,
+    library_name: str,
+    digest: str,
+    seen: Observation,
+    names: list[str],
+    times: RankTimes,
 ) -> Library:
     assert seen.version is not None
     usage, first = seen.stages[0].usage, names[0]
@@ -127,6 +132,7 @@ def _describe_library(
     calls = Counter(usage[first].calls) - Counter(seen.idle_usage[first].calls)
     is_cpu = seen.timers[first].is_cpu if first in seen.timers else spec.real == "one"
     return Library(
+        name=library_name,
         version=version_text(seen.version),
         digest=digest,
         real_ranks=len(names),

@@ -24,7 +24,11 @@ from emucoll.harness.runtime.library.culprit import (
     has_usual_trees,
     may_be_impersonation,
 )
-from emucoll.harness.runtime.library.environment import environment_warnings, rank_variables
+from emucoll.harness.runtime.library.environment import (
+    environment_warnings,
+    rank_variables,
+    refuse_missing_store,
+)
 from emucoll.harness.runtime.library.events import ROOT, rank_name
 from emucoll.harness.runtime.library.layout import lay_out
 from emucoll.harness.runtime.library.limits import require_room
@@ -49,6 +53,8 @@ def run(spec: Spec, progress: Progress, watch: Watch = nullcontext) -> RunResult
     Raises UsageError if the run is impossible; every other failure is described in the result.
     """
     assert spec.library is not None
+    name = symbols.library_name(spec.library)
+    refuse_missing_store(spec, name)
     require_room(spec, read_machine(), spec.nranks, "this machine")
     topology = host_topology(spec.host_map.most)
     with lock_directory(spec.out), explain_missing_stacks():
@@ -62,7 +68,8 @@ def run(spec: Spec, progress: Progress, watch: Watch = nullcontext) -> RunResult
         variables = rank_variables(spec, topology)
         job = supervisor.Job(spec=spec, build=build, topology_xml=topology.xml, variables=variables)
         seen, finding = _observe(job, topology, progress, watch)
-        result, times = build_result(spec, build.digest, seen, environment_warnings(spec, topology))
+        warnings = environment_warnings(spec, topology)
+        result, times = build_result(spec, name, build.digest, seen, warnings)
         if finding is not None and result.error is not None:
             advice = [finding.text, result.error.next or ""]
             if finding.culprit == "unknown" and not seen.has_gathered:

@@ -1,5 +1,6 @@
 """Finds out from its symbols whether a file is a NCCL that can run on the stand-in."""
 
+import mmap
 import subprocess
 from pathlib import Path
 
@@ -12,6 +13,8 @@ USE_INSTEAD = (
     "the command `emucoll-fetch-nccl` downloads."
 )
 SCALABLE_INIT = "ncclCommInitRankScalable"
+_NCCLX_NAMESPACE = b"_ZN5ncclx"
+"""How the linker's names in the C++ namespace `ncclx` begin."""
 _ARCHIVE_MAGIC, _THIN_ARCHIVE_MAGIC, _ELF_MAGIC = b"!<arch>\n", b"!<thin>\n", b"\x7fELF"
 
 
@@ -41,6 +44,16 @@ def is_archive(path: str) -> bool:
     if not start.startswith((_ARCHIVE_MAGIC, _ELF_MAGIC)):
         raise rejection(path, f"it is neither a static archive nor a shared library. {USE_INSTEAD}")
     return start.startswith(_ARCHIVE_MAGIC)
+
+
+def library_name(path: str) -> str:
+    """Return `NCCLX` for Meta's fork, which reports the version of the NCCL that it is based on,
+    and otherwise `NCCL`. Raises UsageError.
+    """
+    is_archive(path)  # rejects what is no library
+    # With --launcher, this machine need not have `nm`.
+    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as content:
+        return "NCCLX" if content.find(_NCCLX_NAMESPACE) >= 0 else "NCCL"
 
 
 def rejection(path: str, reason: str) -> UsageError:

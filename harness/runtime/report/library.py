@@ -29,7 +29,7 @@ class LibraryReporter(RunReporter):
     def describe_success(self) -> str:
         library = self._library
         channels = f" with {pluralize(library.channels, 'channel')}" if library.channels else ""
-        text = f"NCCL {library.version} initialized{channels}."
+        text = f"{library.name} {library.version} initialized{channels}."
         if self.verified_blocks:
             text += " Every byte that it passed around the ring was correct."
         if self.spec.exercise:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from emucoll.harness.formatting import format_bytes, format_duration, pluralize
+from emucoll.harness.formatting import format_bytes, format_duration, join_words, pluralize
 from emucoll.harness.report.model import Block, Line, Section, Statement, Table
 from emucoll.harness.results.library import LibraryBootstrap
 from emucoll.harness.runtime.report.emulated import RunReporter
@@ -24,7 +24,7 @@ class BootstrapReporter(RunReporter):
 
     def describe_success(self) -> str:
         assert self.result.library is not None
-        ranks = f"{self.all_ranks} of NCCL {self.result.library.version}"
+        ranks = f"{self.all_ranks} of {self.result.library.name} {self.result.library.version}"
         if self.spec.allgather == NO_ALLGATHER and self._bootstrap.is_ring_verified:
             return f"{ranks} formed one ring, and each has the right neighbours. No AllGather ran."
         if self.spec.allgather == NO_ALLGATHER:
@@ -35,9 +35,11 @@ class BootstrapReporter(RunReporter):
         return f"{ranks} finished the bootstrap.{verified}"
 
     def describe_work(self, where: str) -> str:
-        roots = pluralize(self.spec.roots or 1, "root")
-        ranks = pluralize(self.spec.nranks, "rank")
-        return f"emucoll ran {self.spec.label} as {ranks} and {roots} in one process, {where}."
+        parts = [pluralize(self.spec.nranks, "rank")]
+        if self.result.library is not None:
+            names = {"root": pluralize(self.spec.roots or 1, "root"), "store": "a store"}
+            parts += [names[server] for server in self._bootstrap.servers]
+        return f"emucoll ran {self.spec.label} as {join_words(parts)} in one process, {where}."
 
     def describe_simulation(self) -> str | None:
         if (cost := self.result.simulation) is None:
@@ -48,18 +50,38 @@ class BootstrapReporter(RunReporter):
         )
 
     def highlights(self) -> list[Statement]:
+        describe = {"root": self._describe_roots, "store": self._describe_store}
+        servers = [Statement(server, describe[server]()) for server in self._bootstrap.servers]
+        chain = f"The longest chain had {pluralize(self._bootstrap.chain, 'dependent message')}."
+        return [*servers, Statement("chain", chain)]
+
+    def _describe_store(self) -> str:
+        store, bootstrap = self.result.work.store, self._bootstrap
+        assert store is not None
+        return (
+            f"emucoll's model of a TCPStore served {pluralize(store.requests or 0, 'request')}, "
+            f"which kept it busy for {format_duration(bootstrap.store_busy_s)} (simulated). It had "
+            f"up to {pluralize(bootstrap.store_descriptors, 'connection')} open at once."
+        )
+
+    def _describe_roots(self) -> str:
         root, bootstrap = self.result.work.root, self._bootstrap
         assert root is not None
         roots = "The roots together" if (self.spec.roots or 1) > 1 else "The root"
-        chain = f"The longest chain had {pluralize(bootstrap.chain, 'dependent message')}."
-        text = (
+        return (
             f"{roots} used {format_duration(root.cpu_s or 0.0)} of CPU time (measured). At most "
             f"{pluralize(bootstrap.root_descriptors, 'descriptor')} of a root were open at once."
         )
-        return [Statement("root", text), Statement("chain", chain)]
 
     def notes(self) -> Iterator[str]:
-        if self.result.total_s is not None:
+        if self.result.total_s is None:
+            return
+        if "root" not in self._bootstrap.servers:
+            yield (
+                "The ranks stop after the bootstrap, and RAS is off. Their computation does not "
+                "count as time."
+            )
+        else:
             yield (
                 "The ranks stop after the bootstrap, and RAS is off. The root's computation counts "
                 "as time, but that of the ranks does not. --real one measures a rank's."

@@ -67,6 +67,22 @@ class Execution:
         """The rows of the roots."""
         return self.rows[self.job.nranks : -1]
 
+    @property
+    def store(self) -> np.void:
+        """The row of the store."""
+        row: np.void = self.rows[-1]
+        return row
+
+    @property
+    def servers(self) -> tuple[str, ...]:
+        """The kinds of servers that the ranks have used. NCCLX starts a root even if it forms its
+        ring through the store.
+        """
+        if not self.store["peak_descriptors"]:
+            return (ROOT,)
+        has_root_received = self.roots["chain"].any()
+        return (ROOT, STORE) if has_root_received else (STORE,)
+
     def name_of(self, process: int) -> str:
         """Return the name of a process, such as `rank 7` or `root`."""
         root = process - self.job.nranks

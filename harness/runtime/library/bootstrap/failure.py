@@ -1,5 +1,6 @@
 """Explains why the bootstrap of all ranks has not finished."""
 
+import re
 import signal
 
 from msgspec.structs import replace
@@ -30,6 +31,8 @@ _SMALL_RUN = (
     "If --real all with -np 16 fails too, you can debug the ranks there as processes. Note that "
     "here they share the library's global variables."
 )
+_UNCAUGHT_EXCEPTION = re.compile(r"^terminate called after throwing .*\n +what\(\): +(.+)", re.M)
+"""What libstdc++ writes before it aborts."""
 _OTHER_MODES = "Use --real all or --real one for this library."
 
 
@@ -205,6 +208,9 @@ def _explain_stop(execution: Execution) -> RunError:
             advice = "Look at its stack."
         case _:
             what = f"{name} crashed ({signal.strsignal(ended.code)})"
+            if exception := _UNCAUGHT_EXCEPTION.search(execution.logs.get(name, "")):
+                cause = f"nothing caught the exception: {printable(exception[1])}"
+                advice = "Look at its stack."
     return RunError(code=code, what=what, cause=cause, next=advice)
 
 

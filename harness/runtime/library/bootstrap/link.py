@@ -34,6 +34,8 @@ class Program(NamedTuple):
     """The user's library, linked so that all its ranks can run in one process."""
 
     path: Path
+    name: str
+    """`NCCL` or `NCCLX`."""
     digest: str
     """The SHA-256 of the user's archive."""
     cuda_version: int
@@ -81,6 +83,7 @@ def link(archive: str, roots: int, note: Callable[[str], None] = lambda _: None)
         symbols.check_roots(archive, defined)
     return Program(
         path=path,
+        name=symbols.library_name(archive),
         digest=digest,
         cuda_version=symbols.cuda_version(needed),
         has_all_gather=any(map(_ALL_GATHER.fullmatch, defined)),

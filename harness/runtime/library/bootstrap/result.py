@@ -4,13 +4,14 @@ from collections.abc import Iterator
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from emucoll.harness.formatting import format_duration
 from emucoll.harness.results import schema
 from emucoll.harness.results.library import Library, LibraryBootstrap, LibraryTable
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.work import Work
-from emucoll.harness.runtime.library.bootstrap.execute import Execution, Runner
+from emucoll.harness.runtime.library.bootstrap.execute import STORE, Execution, Runner
 from emucoll.harness.runtime.library.bootstrap.failure import explain
 from emucoll.harness.runtime.library.bootstrap.late_ranks import (
     UNFOLLOWED_LOOP,
@@ -59,11 +60,11 @@ def finished_result(
     if execution.ended.is_log_full:
         result.warnings.append(RunWarning(code="log-full", text=_LOG_FULL))
     result.warnings += _timing_warnings(runner, execution)
-    store = execution.rows[-1:]
+    store = replace(_work(execution.rows[-1:]), requests=int(execution.store["requests"]))
     result.work = schema.WorkByRole(
         ranks=_work(ranks),
         root=_work(roots, cpu_s=float(roots["cpu"].sum() / NANOS_PER_S)),
-        store=_work(store) if store["peak_descriptors"][0] else None,
+        store=store if STORE in execution.servers else None,
     )
     result.full_queues = [
         schema.FullQueue(
@@ -127,6 +128,7 @@ def _describe_library(
 ) -> Library:
     nranks = execution.job.nranks
     return Library(
+        name=runner.program.name,
         version=version_text(execution.ended.version),
         digest=runner.program.digest,
         real_ranks=nranks,
@@ -149,6 +151,9 @@ def _describe_library(
             rank_descriptors=int(execution.ranks["peak_descriptors"].max()),
             tables=tables,
             is_ring_verified=is_ring_verified,
+            servers=execution.servers,
+            store_busy_s=float(execution.store["in_socket_calls"] / NANOS_PER_S),
+            store_descriptors=int(execution.store["peak_descriptors"]),
         ),
     )
 

@@ -46,12 +46,16 @@ from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 _ALLGATHER_SIZES = (128, 256, 512, 1024, 2048)
 COMPUTATION, SLEEP, SOCKETS, DESCRIPTORS = "computation", "sleep", "sockets", "descriptors"
 ALLGATHERS, CHAIN, MESSAGES, CONNECTIONS = "allgathers", "chain", "messages", "connections"
+REQUESTS = "requests"
 """The phases of the figures and findings."""
 _NAMES = {
     ("root", COMPUTATION): "the root's CPU time",
     ("root", SLEEP): "the root's sleep",
     ("root", SOCKETS): "the root's time in socket calls",
     ("root", DESCRIPTORS): "the root's peak of open descriptors",
+    ("store", SOCKETS): "the time for which the store is busy",
+    ("store", REQUESTS): "the requests to the store",
+    ("store", DESCRIPTORS): "the store's peak of open connections",
     ("rank", SLEEP): "the longest sleep of a rank",
     ("rank", ALLGATHERS): "the time of the AllGathers",
     ("rank", CHAIN): "the longest chain of dependent messages",
@@ -133,15 +137,14 @@ class BootstrapProfiler(Profiler):
         result, spec = self.result, self.spec
         if result.library is None:  # a run has failed
             return []
-        version = result.library.version
-        ran = f"All ranks of NCCL {version} formed the ring at {describe_sizes(spec)}."
+        release = f"{result.library.name} {result.library.version}"
+        ran = f"All ranks of {release} formed the ring at {describe_sizes(spec)}."
         if any(figure.phase == ALLGATHERS for figure in result.figures):
             smallest, *_, largest = _ALLGATHER_SIZES
             ran += f" The AllGathers ran with {smallest:,} to {largest:,} ranks."
-        note = (
-            "These times overlap, so they do not add up. They leave out the ranks' computation, "
-            "which a profile without --real bootstrap measures."
-        )
+        note = "These times overlap, so they do not add up. They leave out the ranks' computation"
+        has_store = any(figure.entity == "store" for figure in result.figures)
+        note += "." if has_store else ", which a profile without --real bootstrap measures."
         library = f"--library {shlex.quote(spec.label)} --real bootstrap --allgather none"
         return [
             Statement("ran", ran),
@@ -219,6 +222,9 @@ def _formation_parts(
             yield _Part(entity, SLEEP, "wait", function), nanos / count / NANOS_PER_S
     yield _Part("root", SOCKETS, "wait"), roots["in_socket_calls"].mean() / NANOS_PER_S
     yield _Part("root", DESCRIPTORS, "connections"), roots["peak_descriptors"].max()
+    yield _Part("store", SOCKETS, "wait"), run.store["in_socket_calls"] / NANOS_PER_S
+    yield _Part("store", REQUESTS, "requests"), run.store["requests"]
+    yield _Part("store", DESCRIPTORS, "connections"), run.store["peak_descriptors"]
 
 
 def _formation_values(runner: Runner, rings: dict[int, list[Execution]]) -> _Values:
@@ -229,7 +235,8 @@ def _formation_values(runner: Runner, rings: dict[int, list[Execution]]) -> _Val
     for n, runs in rings.items():
         for repeat, run in enumerate(runs):
             for part, value in _formation_parts(runner, run, hot):
-                values[part][n][repeat] = float(value)
+                if part.entity in ("rank", *run.servers):
+                    values[part][n][repeat] = float(value)
     return dict(values)
 
 
@@ -259,7 +266,7 @@ def _fit(part: _Part, by_size: dict[int, list[float]], target: int) -> Quantity:
 
 
 def _costs(quantities: Sequence[Quantity]) -> Iterator[JobCost]:
-    """Yield the times, and descriptors that the root does not close. A time that grows faster than
+    """Yield the times, and descriptors that a server keeps open. A time that grows faster than
     the ranks comes first, since a linear one, such as NCCL's stagger, is usually there by design.
     """
     by_phase = {quantity.phase: quantity for quantity in quantities}

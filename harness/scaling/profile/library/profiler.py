@@ -95,7 +95,8 @@ class LibraryProfiler(Profiler):
         if library is None or prediction is None:  # a run has failed
             return []
         channels = f" with {pluralize(library.channels, 'channel')}" if library.channels else ""
-        ran = f"One real rank ran NCCL {library.version}{channels}, at {describe_sizes(spec)}."
+        release = f"{library.name} {library.version}"
+        ran = f"One real rank ran {release}{channels}, at {describe_sizes(spec)}."
         note = (
             "The times are a rank's CPU time. They leave out the network, the root and the GPU. A "
             "loop can also be slower once its data has left the cache."
