@@ -186,5 +186,5 @@ def test_the_default_gates_skip_what_cannot_be_impersonated(tmp_path: Path) -> N
         ended = running.end(550)
     assert ended.exit_code == 0, ended.error
     skipped = " ".join(ended.document["not_checked"])
-    assert all(f"'{name}' were skipped" in skipped for name in ("at scale", "several roots"))
+    assert all(f"'{name}'" in skipped for name in ("at scale", "several roots"))
     assert {"bootstrap", "root"} <= {gate["of"] for gate in ended.document["gates"]}

@@ -96,10 +96,25 @@ class Judge:
         return list(filter(None, results))
 
     def has_certain_failure(self, gates: Sequence[Gate], records: Sequence[RunRecord]) -> bool:
-        """Return whether a script has failed a default gate so clearly that neither a repeat nor a
-        larger size could change the verdict.
+        """Return whether a script or a library's bootstrap has failed a default gate so clearly
+        that neither a repeat nor a larger size could change the verdict.
         """
-        compared = [record for record in records if record.script_lines.base]
+        # A bootstrap whose traffic grows too fast would use up the deadline of each larger run.
+        bootstraps = (record for record in records if record.run.spec.real == "bootstrap")
+        for group in by_series(bootstraps).values():
+            on_counts = [
+                gate for gate in gates if gate.kind == "exact" and select_runs(gate, group)
+            ]
+            is_complete = all(record.base and record.candidate for record in group)
+            if is_complete and self._fails_for_certain(on_counts, group, group):
+                return True
+        scripts = [record for record in records if record.script_lines.base]
+        return self._fails_for_certain(gates, records, scripts)
+
+    def _fails_for_certain(
+        self, gates: Sequence[Gate], records: Sequence[RunRecord], compared: Sequence[RunRecord]
+    ) -> bool:
+        """`compared` are those of the records that both sides have finished so far."""
         # It takes two sizes to tell growth from a constant, which the target may excuse.
         if not self._spec.has_default_gates or len(compared) < min(2, len(records)) or not compared:
             return False

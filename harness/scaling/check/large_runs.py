@@ -67,6 +67,8 @@ class LargeRuns:
             if series in self._runs.unavailable_series:
                 if (run.spec.roots or 1) > 1:
                     continue  # an older library has only one root, and has run the target with it
+                if all(spec.real == "bootstrap" for spec in self._observed.finished):
+                    continue  # nothing else has run at any size, and the verdict says so
                 reason = f"It cannot make the runs '{series}' with this code."
                 skipped = SizeRun(n=run.spec.nranks, outcome="not-tried", reason=reason)
                 self._observed.note_target(skipped, None, run.command())

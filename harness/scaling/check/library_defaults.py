@@ -158,6 +158,8 @@ def verified(specs: Sequence[Spec]) -> Iterator[str]:
         odd = max((nranks for nranks in gathering if nranks % 2), default=None)
         sizes = [f"{nranks:,}" for nranks in sorted({max(gathering), odd or max(gathering)})]
         yield f"{join_words(sizes)} real ranks ran the bootstrap's AllGathers."
+    if bootstraps and len(bootstraps) == len(specs):
+        yield "Nothing after the bootstrap was checked."
     if alone := [spec for spec in specs if spec.real == "one"]:
         nranks = max(spec.nranks for spec in alone)
         ranks = {rank for spec in alone if spec.nranks == nranks for rank in spec.real_ranks}

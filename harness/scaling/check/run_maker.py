@@ -45,6 +45,7 @@ class RunMaker:
             RunRecord(run, name) for run, name in zip(spec.runs, name_runs(spec.runs), strict=True)
         ]
         self.unavailable_series: set[str] = set()
+        self._skipped_by_reason: dict[str, list[str]] = {}
         self.warnings_about_files: dict[str, RunWarning] = {}
         self.has_refused_size = False
         self.runs_made = 0
@@ -150,6 +151,8 @@ class RunMaker:
                 self.run_once(*batch)
                 self._skip_if_not_available(batch[0])
                 self._skip_larger_if_stopped(batch[0])
+        for reason, runs in self._skipped_by_reason.items():
+            self._observed.limits.append(f"The runs {join_words(runs)} were skipped, {reason}")
         if too_late:
             self.note_too_late(too_late)
         self._skip_refused_sizes()
@@ -198,13 +201,14 @@ class RunMaker:
         self._drop([other for other in later if other.series == record.series])
         self.unavailable_series.add(record.series)
         side = "candidate" if record.failure else "base"
-        sentence = (
-            f"The runs '{record.series}' were skipped from {record.run.spec.nranks:,} ranks on, "
-            f"because emucoll cannot make them with the {side}. "
-            f"{record.explain(failure)}"
-        )
-        is_lost = record.failure is not None and record.has_base_worked
-        (self._observed.lost if is_lost else self._observed.limits).append(sentence)
+        reason = f"because emucoll cannot make them with the {side}. {record.explain(failure)}"
+        runs = f"'{record.series}'"
+        if any(other.series == record.series for other in self.records):
+            runs += f" from {record.run.spec.nranks:,} ranks on"
+        if record.failure is not None and record.has_base_worked:
+            self._observed.lost.append(f"The runs {runs} were skipped, {reason}")
+        else:
+            self._skipped_by_reason.setdefault(reason, []).append(runs)
 
     def _skip_larger_if_stopped(self, record: RunRecord) -> None:
         """Drop the larger sizes of a run that has not finished, if each may take long to fail."""
