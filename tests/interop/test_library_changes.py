@@ -47,8 +47,8 @@ def test_a_formation_through_the_store_and_logarithmic_steps(run: Runs, nranks: 
     assert (result["wrong"], ended.warnings) == (0, {})
     assert result["work"]["ranks"]["connections"] == nranks * (2 + steps)
     assert result["work"]["root"]["connections"] == 0
-    # For each rank, the end of its wait and the value with its length.
-    assert result["work"]["store"]["bytes"] == nranks * (1 + 8 + ADDRESS_BYTES)
+    # For each rank, its ping, the end of its wait and the value with its length.
+    assert result["work"]["store"]["bytes"] == nranks * (4 + 1 + 8 + ADDRESS_BYTES)
     bootstrap = result["library"]["bootstrap"]
     assert [table["verified_ranks"] for table in bootstrap["tables"]] == [nranks, nranks]
     assert 2 * steps < bootstrap["chain"] < 8 * steps

@@ -36,6 +36,12 @@ struct state {
 static __thread int own_rank;
 static __thread bool has_deadline, has_rare_clock;
 
+#ifdef AS_NCCLX
+/* Like NCCLX, this build has a function in the namespace ncclx, and needs a further library. */
+int furtherFunction(void);
+int _ZN5ncclx7furtherEv(void) { return furtherFunction(); }
+#endif
+
 void probeSockets(void);
 /* Nobody defines these, as with a new function of CUDA, or an archive without the device files. */
 int cudaOfTomorrow(void), ncclKernelOfTomorrow(void);
@@ -177,21 +183,38 @@ static char *add_string(char *end, const void *bytes, uint64_t size) {
   return mempcpy(mempcpy(end, &size, sizeof size), bytes, size);
 }
 
-/* The requests of PyTorch's TCPStore: VALIDATE, SET, WAIT and GET. */
-static int ask_store(const struct state *state, address own, address *next) {
-  address store = {.sin_family = AF_INET, .sin_port = htons(atoi(getenv("MASTER_PORT")))};
-  inet_pton(AF_INET, getenv("MASTER_ADDR"), &store.sin_addr);
-  char request[256], key[32], *end = mempcpy(request, "\0\xce\xf7\x85\x3c\1", 6), reply;
-  int fd = connect_to(&store);
-  end = add_string(end, key,
-                   sprintf(key, "/%d", state->rank + is_faulty(state, "wrong-key") * 1000000));
-  end = add_string(end, &own, sizeof own);
-  uint64_t size = sprintf(key, "/%d", (state->rank + 1) % state->nranks);
-  end = add_string(mempcpy(end, "\6\1\0\0\0\0\0\0\0", 9), key, size);
+/* As the clients of PyTorch and NCCLX do, this reaches the store through an IPv6 socket. */
+static int connect_to_store(void) {
+  struct sockaddr_in6 store = {AF_INET6, htons(atoi(getenv("MASTER_PORT")))};
+  store.sin6_addr.s6_addr16[5] = 0xffff;
+  inet_pton(AF_INET, getenv("MASTER_ADDR"), &store.sin6_addr.s6_addr32[3]);
+  int fd = socket(AF_INET6, SOCK_STREAM, 0);
+  return connect(fd, (void *)&store, sizeof store) ? -1 : fd;
+}
+
+/* The requests WAIT and GET of PyTorch's TCPStore. */
+static int read_address(int fd, int rank, address *value) {
+  char request[256], key[32], reply;
+  uint64_t size = sprintf(key, "/%d", rank);
+  char *end = add_string(mempcpy(request, "\6\1\0\0\0\0\0\0\0", 9), key, size);
   TRY(put(fd, request, end - request) && get(fd, &reply, 1) && reply == 0);
   end = add_string(mempcpy(request, "\3", 1), key, size);
-  TRY(put(fd, request, end - request) && get(fd, &size, sizeof size) && size == sizeof *next);
-  TRY(get(fd, next, sizeof *next));
+  TRY(put(fd, request, end - request) && get(fd, &size, sizeof size) && size == sizeof *value);
+  TRY(get(fd, value, sizeof *value));
+  return 0;
+}
+
+/* The requests VALIDATE, PING and SET come first. */
+static int ask_store(const struct state *state, address own, address *next) {
+  char request[256], key[32], nonce[4];
+  int fd = connect_to_store();
+  TRY(put(fd, "\0\xce\xf7\x85\x3c\15ping", 10) && get(fd, nonce, sizeof nonce));
+  int size = sprintf(key, "/%d", state->rank + is_faulty(state, "wrong-key") * 1000000);
+  char *end = add_string(add_string(mempcpy(request, "\1", 1), key, size), &own, sizeof own);
+  TRY(put(fd, request, end - request));
+  for (int rank = 0; has("all-keys") && rank < state->nranks; rank++)
+    TRY(!read_address(fd, rank, next));
+  TRY(!read_address(fd, (state->rank + 1) % state->nranks, next));
   return close(fd);
 }
 
@@ -210,6 +233,34 @@ static int around_ring(struct state *state, char *records, int size) {
     if (step < backwards) TRY(get(state->next, slot(state, records, size, step + 1), size));
   }
   return 0;
+}
+
+struct direction {
+  struct state *state;
+  char *records;
+  int size, to, from, stride;
+};
+
+/* Returns NULL unless it fails. */
+static void *pass_on(void *argument) {
+  struct direction *way = argument;
+  for (int step = 0; step < way->state->nranks / 2; step++) {
+    char *sent = slot(way->state, way->records, way->size, step * way->stride);
+    char *received = slot(way->state, way->records, way->size, (step + 1) * way->stride);
+    if (!put(way->to, sent, way->size) || !get(way->from, received, way->size)) return way;
+  }
+  return NULL;
+}
+
+/* Each direction of the ring gets a thread. */
+static int in_two_threads(struct state *state, char *records, int size) {
+  struct direction ways[] = {{state, records, size, state->next, state->previous, -1},
+                             {state, records, size, state->previous, state->next, 1}};
+  pthread_t threads[2];
+  void *failures[2];
+  for (int way = 0; way < 2; way++) TRY(!pthread_create(&threads[way], NULL, pass_on, &ways[way]));
+  for (int way = 0; way < 2; way++) TRY(!pthread_join(threads[way], &failures[way]));
+  return failures[0] || failures[1] ? SYSTEM_ERROR : 0;
 }
 
 /* Sends or receives `count` records from `offset` on, which may wrap around the array's end. */
@@ -270,6 +321,7 @@ static int through_scratch(struct state *state, char *records, int size) {
 
 int bootstrapAllGather(struct state *state, char *records, int size) {
   if (state->nranks == 1) return 0;
+  if (has("two-threads")) return in_two_threads(state, records, size);
   if (has("scratch")) return through_scratch(state, records, size);
   if (has("powers-of-two") && state->nranks & (state->nranks - 1)) return 0;
   return has("log-steps") ? in_log_steps(state, records, size) : around_ring(state, records, size);
@@ -283,6 +335,23 @@ __attribute__((noinline)) int recurse(int depth) {
   return depth ? recurse(depth - 1) + frame[0] : 0;
 }
 
+static void *echo(void *argument) { return argument; }
+
+/* Starts many threads, one after the other. They are joined, or detached before or after they end,
+ * unless they are to be leaked. */
+static void start_brief_threads(void) {
+  for (int count = 0; count < 600; count++) {
+    pthread_t thread;
+    void *result;
+    pthread_create(&thread, NULL, echo, &count);
+    if (has("leaked")) continue;
+    if (count % 3 == 0) pthread_detach(thread);
+    usleep(1);
+    if (count % 3 == 1) pthread_detach(thread);
+    if (count % 3 == 2 && (pthread_join(thread, &result) || result != &count)) abort();
+  }
+}
+
 __attribute__((noinline)) void misbehave(struct state *state) {
   char byte;
   if (is_faulty(state, "crash")) *(volatile int *)(intptr_t)state->rank = 0;
@@ -294,6 +363,9 @@ __attribute__((noinline)) void misbehave(struct state *state) {
   if (has("socket-probes") && state->rank == 0) probeSockets();
   if (has("new-cuda")) cudaOfTomorrow();
   if (has("calls-kernel") || (has("reads-table") && ncclDevKernelCount)) ncclKernelOfTomorrow();
+  if (has("brief-threads")) start_brief_threads();
+  if (has("long-log")) printf("%40000s\n", "a long line"), warn("every rank says this");
+  if (is_faulty(state, "stalls")) accept_from(state->listener);
   if (has("deadlock")) get(state->next, &byte, 1);
 }
 
