@@ -138,7 +138,7 @@ struct fiber {
   uint64_t timer; /* tells its current timer from those that are out of date */
   nanos timer_at, wakes_at;
   nanos started_at;
-  nanos joined_sent_at; /* when one interface can have sent the bytes of all threads it has joined */
+  nanos joined_sent_at; /* when one interface can have sent the bytes of the joined threads */
   bool is_detached;
   struct fiber *next; /* among the ready threads, or among the unused */
   struct fiber *joiner, *awaited_thread;

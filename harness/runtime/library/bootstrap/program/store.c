@@ -232,7 +232,7 @@ static bool serve_request(struct client *client, struct text *input) {
   return true;
 }
 
-/* ---- The store's CPU. An accept or a read waits for it, and takes effect in a later event. ---- */
+/* ---- The store's CPU. An accept or a read waits for it, and ends in a later event. ---- */
 
 static bool is_accepting;
 
