@@ -189,6 +189,13 @@ def test_a_file_that_is_wrong(tmp_path: Path, old: str, new: str, says: str) -> 
 # -- faults of hosts and links
 
 
+@pytest.mark.parametrize("ring", ["ring-bidir-headerless", "ring-bidir-pipelined"])
+def test_a_crash_is_named_also_if_the_previous_rank_notices_it(ring: str) -> None:
+    flags = ("-np", 16, "--allgather", ring, "--inject", "rank=7:crash@2ms")
+    error = in_process("run", *flags, "--world", "virtual", "--json").error
+    assert error["what"].startswith("rank 7 crashed, so rank 6") and error["rank"] == 7
+
+
 def test_a_process_that_crashes_is_noticed() -> None:
     flags = ("-np", 16, "--allgather", "ring", "--record-bytes", 120)
     failed = in_process("run", *flags, "--inject", "rank=5:crash@1ms", *VIRTUAL)

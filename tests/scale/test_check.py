@@ -92,8 +92,8 @@ REGRESSIONS = {
     "one way only": (
         Edit(
             "emucoll/collectives/__init__.py",
-            "    for schedule in (RING, RING_BIDIR,",
-            '    for schedule in (RING, type(RING)("ring-bidir", "", "sized", "lockstep"),',
+            "        RING_BIDIR,",
+            '        type(RING)("ring-bidir", "", "sized", "lockstep"),',
         ),
         "rounds",
     ),

@@ -258,8 +258,11 @@ def _explain_failed_rank(spec: Spec, failure: RankFailure) -> RunError:
     # Trouble with a connection may come from an injected fault. A slow host or link can explain
     # only a timeout.
     if failed.kind in ("closed", "network", "silent"):
-        wait, timed_out = (failed.rank, failed.peer), failed.kind == "silent"
-        if faults := find_blamed_faults(spec, [wait], failure.at_s, include_slowdowns=timed_out):
+        waits, timed_out = [(failed.rank, failed.peer)], failed.kind == "silent"
+        if failed.kind == "closed" and failed.peer == (failed.rank - 1) % spec.nranks:
+            # A ring's phase names only the previous rank, but uses the next one's connection too.
+            waits.append((failed.rank, (failed.rank + 1) % spec.nranks))
+        if faults := find_blamed_faults(spec, waits, failure.at_s, include_slowdowns=timed_out):
             return _explain_injected_fault(spec, failure, faults)
     peer = PEER_NAMES.get(failed.peer, failed.peer)  # a name such as "root", or a rank
     code, cause, remedy = _FAILURE_KINDS[failed.kind]

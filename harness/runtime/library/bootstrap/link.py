@@ -112,7 +112,7 @@ def _link(archive: str, sources: list[Path], path: Path) -> None:
         *build.SYSTEM_LIBRARIES,
         str(build.compile_placeholders(needed, path.parent, is_archive=True)),
     ]
-    failure = build.link_failure(archive, "Does it have all host files, for this CPU?")
+    failure = build.link_failure(archive, "Does it lack a host file or a library for this CPU?")
     with build.new_file(path) as output:
         build.run_compiler(command, output, failure)
     build.remove_old_libraries(path.parents[1])
