@@ -43,6 +43,7 @@ nav:
       - topics/real-nccl.md
       - topics/profiling.md
       - topics/check-files.md
+      - topics/check-base.md
       - topics/projections.md
       - topics/clusters.md
       - topics/process-groups.md
@@ -54,6 +55,8 @@ nav:
       - reference/output.md
       - reference/json.md
       - reference/workloads.md
+      - reference/gates.md
+      - reference/metrics.md
       - reference/python.md
   - Background:
       - fidelity.md

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from emucoll import api
 from emucoll.harness.report.text import render_full
-from emucoll.harness.scaling.check.git import raise_if_refused
-from emucoll.harness.scaling.check.report import build_report
+from emucoll.harness.scaling.check.checkouts.git import raise_if_refused
+from emucoll.harness.scaling.check.explain.report import build_report
 from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
 
 TRAILER = "Accept-Regression"

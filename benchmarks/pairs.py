@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from emucoll.compiling import ALWAYS_VARIABLE
-from emucoll.harness.scaling.check.core_swapping import rotate_cores
+from emucoll.harness.scaling.check.checkouts.core_swapping import rotate_cores
 
 BUILD = Path("build/bench")
 BASE = "0a02cfc7"

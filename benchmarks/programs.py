@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 from benchmarks.pairs import Benchmarks, Figure, environment_of
-from emucoll.harness.scaling.check.core_swapping import LONG_INTERVAL_S, rotate_cores
+from emucoll.harness.scaling.check.checkouts.core_swapping import LONG_INTERVAL_S, rotate_cores
 
 _RUN = "run --world virtual --cluster h100-roce-98k --charge-cpu --json --quiet"
 _BARE_REPEATS = 4

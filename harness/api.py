@@ -343,6 +343,7 @@ def check(
     base: str | None = None,
     force: bool = False,
     progress: Progress | None = None,
+    exact_base: bool = False,
     **options: Option,
 ) -> CheckResult:
     """Run a check file, as `emucoll check` does. The result's `verdict` is `pass`, `fail` or
@@ -351,13 +352,14 @@ def check(
     pass `launcher` and its related options. In place of a file, you can name a workload, such as
     `script="train.py"` with `script_args`, `until`, `real_ranks` and `np`. It gets the default
     gates, and needs `base`. You can also give `target`, `budget`, `max_np` and `start_skew`.
+    Unless you set `exact_base`, a branch that is behind is compared with its merge base.
 
         result = check("checks/mine.toml", base="main")
         failed = [gate.name for gate in result.gates if gate.verdict == "fail"]
     """
+    from emucoll.harness.scaling.check.checkouts.worktrees import importing_from_working_tree
+    from emucoll.harness.scaling.check.explain.verdict import was_interrupted
     from emucoll.harness.scaling.check.run import check as run_check
-    from emucoll.harness.scaling.check.verdict import was_interrupted
-    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
 
     _warn_of_untrusted_code_cache()
     keys = {"np": "nranks", **{option.key: option.key for option in CHECK_OPTIONS}}
@@ -383,7 +385,7 @@ def check(
 
     # The runs are new processes, which must find the module of an object as this one has.
     with search_path_inherited() if named != options else nullcontext():
-        result = run_check(check_spec, base, baseline, force, show_progress)
+        result = run_check(check_spec, base, baseline, force, show_progress, exact_base)
     if was_interrupted(result):
         raise KeyboardInterrupt
     return result

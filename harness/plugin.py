@@ -81,6 +81,7 @@ class Emucoll:
         base: str | None = None,
         force: bool = False,
         inconclusive: Literal["pass", "fail"] | None = None,
+        exact_base: bool = False,
         **options: "Option",
     ) -> "CheckResult":
         """Test whether the working tree scales worse than its base; see `emucoll.api.check`. A
@@ -92,11 +93,11 @@ class Emucoll:
         from emucoll.harness import api
         from emucoll.harness.cli.check import conclude
         from emucoll.harness.report.text import render_full
-        from emucoll.harness.scaling.check.report import build_report
+        from emucoll.harness.scaling.check.explain.report import build_report
 
         if inconclusive not in (None, "pass", "fail"):
             raise api.UsageError(f"inconclusive is {inconclusive!r}: expected 'pass' or 'fail'")
-        result = api.check(file, base, force, None, **options)
+        result = api.check(file, base, force, None, exact_base, **options)
         conclude(result, inconclusive)
         if not result.ok:
             pytest.fail(render_full(build_report(result)), pytrace=False)

@@ -8,7 +8,7 @@ from functools import cache
 from pathlib import Path
 
 from emucoll import harness
-from emucoll.harness.scaling.check.forkserver_client import ForkServer
+from emucoll.harness.scaling.check.checkouts.forkserver_client import ForkServer
 
 CHECKOUT = Path(__file__).resolve().parents[1]
 IMPORTED_ON_DEMAND = (

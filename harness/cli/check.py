@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal
 
@@ -15,7 +16,6 @@ from emucoll.harness.report.model import Report
 from emucoll.harness.results.failures import interrupted_result
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import check_file_writable, save_file
-from emucoll.harness.scaling.check.ci_formats import render_annotations, render_junit
 from emucoll.harness.scaling.check.defaults import (
     OPTIONS,
     TARGET_OPTIONS,
@@ -24,11 +24,11 @@ from emucoll.harness.scaling.check.defaults import (
     default_check,
     with_target,
 )
-from emucoll.harness.scaling.check.progress import Progress
-from emucoll.harness.scaling.check.report import build_report
+from emucoll.harness.scaling.check.explain.ci_formats import render_annotations, render_junit
+from emucoll.harness.scaling.check.explain.report import build_report
+from emucoll.harness.scaling.check.explain.verdict import explain_verdict, was_interrupted
 from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.scaling.check.spec import CheckSpec
-from emucoll.harness.scaling.check.verdict import explain_verdict, was_interrupted
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.options.option import Option
 from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, SEVERAL_HOSTS
@@ -40,9 +40,10 @@ _OPTIONS = {
     "What to compare with": [
         Option(
             "--base REF",
-            "Git revision to compare with, such as `origin/main`. By default, the check compares "
-            "with the stored baseline.",
+            "Git revision to compare with, such as `origin/main`. A branch that is behind it is "
+            "compared with the commit at which it left. Default: the stored baseline.",
         ),
+        Option("--exact-base", "Compare with REF itself, even if the branch is behind.", rare=True),
         Option(
             "--update",
             "Run the working tree and store its results as the new baseline. The baseline of "
@@ -81,6 +82,7 @@ def check(
     invocation: Invocation,
     file: str | None,
     base: str | None,
+    exact_base: bool,
     update: bool,
     inconclusive: Literal["pass", "fail"] | None,
     force: bool,
@@ -114,6 +116,7 @@ def check(
 
     For a guide, see docs/guides/gate-pull-requests.md.
     """
+    from emucoll.harness.scaling.check.checkouts.worktrees import working_tree
     from emucoll.harness.scaling.check.loader import baseline_path, load_baseline
     from emucoll.harness.scaling.check.run import check as run_check
     from emucoll.harness.scaling.profile.target_flame_graph import NO_DIFFERENCE
@@ -123,6 +126,7 @@ def check(
 
     invocation.on_failure = partial(_report_failure, invocation, junit, markdown)
     progress = invocation.progress
+    progress.spaces_out_lines = True  # they end up in the log of CI
     spec = _make_spec(file, options, has_revision=base is not None and not update)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     outputs = {"--junit": junit, "--markdown": markdown, "--flame-graph": flame_graph}
@@ -130,6 +134,8 @@ def check(
         if path is not None:
             check_file_writable(path, flag)
 
+    if exact_base and base is None:
+        raise UsageError("--exact-base needs --base")
     baseline_file = baseline_path(spec.file)
     if update:
         if base is not None or force:
@@ -139,7 +145,7 @@ def check(
 
     baseline = None if base is not None else load_baseline(spec, baseline_file)
     try:
-        result = run_check(spec, base, baseline, force, show_progress)
+        result = run_check(spec, base, baseline, force, show_progress, exact_base)
     except KeyboardInterrupt:
         invocation.on_failure(interrupted_result("the check was interrupted"))
         raise
@@ -151,14 +157,14 @@ def check(
     if flame_graph is not None and result.difference_svg is not None:
         save_file(result.difference_svg.encode(errors="backslashreplace"), flame_graph)
     is_in_github_actions = os.environ.get("GITHUB_ACTIONS") == "true"
-    annotations = render_annotations(result) if is_in_github_actions else ""
+    annotations = render_annotations(result, working_tree().top) if is_in_github_actions else ""
     return Output(result, report, exit_code, stderr=annotations)
 
 
 def _make_spec(file: str | None, options: dict[str, Any], has_revision: bool) -> CheckSpec:
     """Return the check of a file, or else the default one of the workload that `options` name."""
+    from emucoll.harness.scaling.check.checkouts.worktrees import importing_from_working_tree
     from emucoll.harness.scaling.check.loader import read_check
-    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
 
     workload = {option.key: options.pop(option.key) for option in OPTIONS}
     check_subject(file is not None, workload, has_revision=has_revision)
@@ -192,7 +198,7 @@ def _report_failure(
     return Output(result, text="", exit_code=failed.exit_code)
 
 
-def _update_baseline(spec: CheckSpec, progress: Progress) -> Output:
+def _update_baseline(spec: CheckSpec, progress: Callable[[str, float], None]) -> Output:
     from emucoll.harness.results.codec import to_diffable_json
     from emucoll.harness.scaling.check.loader import baseline_path
     from emucoll.harness.scaling.check.run import make_baseline

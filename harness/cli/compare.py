@@ -128,9 +128,9 @@ def _run_revisions(
 ) -> "Pair":
     """Make the runs of the file `runs` with both revisions, and save their flame graph."""
     from emucoll.harness.results.storage import save_file
+    from emucoll.harness.scaling.check.checkouts.worktrees import importing_from_working_tree
     from emucoll.harness.scaling.check.compare_revisions import run_revisions
     from emucoll.harness.scaling.check.loader import read_runs
-    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
 
     progress = invocation.progress
     base, candidate = revisions
@@ -153,8 +153,11 @@ def _explain_missing_revisions(operands: tuple[str, ...]) -> UsageError:
     """Return the error for `--runs` with operands that are not two revisions. Raises UsageError if
     git refuses the repository.
     """
-    from emucoll.harness.scaling.check.git import raise_if_refused
-    from emucoll.harness.scaling.check.worktrees import advise_on_missing_revision, is_revision
+    from emucoll.harness.scaling.check.checkouts.git import raise_if_refused
+    from emucoll.harness.scaling.check.checkouts.worktrees import (
+        advise_on_missing_revision,
+        is_revision,
+    )
 
     raise_if_refused(Path.cwd())
     for name in operands:

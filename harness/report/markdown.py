@@ -33,6 +33,10 @@ word does not.
 """
 _COMMAND = re.compile(rf"(?<!`)( ?`{COMMAND_PATTERN}`(?!`) ?)")
 """A command with its backticks, and the spaces around it."""
+_LOCATION = re.compile(r"(?<![^\s(])((?:[\w.-]+/)*[\w.-]+\.\w+:\d+)(?=[.,:)]*(?:\s|$))")
+"""A `file:line` that stands as a word of its own."""
+_SOURCE = re.compile(r"(?:The line is|The largest (?:rise is at|share comes from) .*?): (.+)$")
+"""A line of source code at the end of a statement."""
 _MENTION = re.compile(r"@(?=\w)")
 """An `@` that would notify the user whose name follows."""
 
@@ -56,7 +60,7 @@ def render_markdown(report: Report) -> str:
     mark, label = _MARKS.get(headline.label, ""), escape_markdown(headline.label)
     paragraphs = [
         *map(_list_item, urgent_statements(report.result)),
-        f"{mark}**{label}**: {escape_markdown(headline.text)}",
+        f"{mark}**{label}**: {_with_code(headline.text)}",
         _code_block(error.evidence) if error is not None and error.evidence else "",
         "\n".join(_list_item(statement) for statement in statements if statement.text),
         *_paragraphs(
@@ -76,10 +80,26 @@ def _error_statements(heading: str, error: RunError | None) -> list[Statement]:
 
 def _list_item(statement: Statement) -> str:
     label = f"**{escape_markdown(statement.label)}**: " if statement.label else ""
-    # Splitting leaves the commands at the odd positions.
-    pieces = _COMMAND.split(one_line(statement.text))
-    escaped = [piece if at % 2 else escape_markdown(piece) for at, piece in enumerate(pieces)]
-    return f"- {label}{''.join(escaped)}"
+    if statement.is_command or statement.is_source:
+        return f"- {label}{_code_span(statement.text)}"
+    text = one_line(statement.text)
+    if source := _SOURCE.search(text):
+        return f"- {label}{_with_code(text[: source.start(1)])} {_code_span(source[1])}"
+    return f"- {label}{_with_code(text)}"
+
+
+def _with_code(text: str) -> str:
+    """Return escaped text, in which commands and locations are shown as code."""
+    pieces = _COMMAND.split(one_line(text))
+    for at in range(0, len(pieces), 2):  # splitting leaves the commands at the odd positions
+        pieces[at] = _LOCATION.sub(r"`\1`", escape_markdown(pieces[at]))
+    return "".join(pieces)
+
+
+def _code_span(text: str) -> str:
+    fence = "`" * max([1, *(len(run) + 1 for run in re.findall("`+", text))])
+    padding = " " if "`" in text else ""
+    return f"{fence}{padding}{one_line(text)}{padding}{fence}"
 
 
 def _paragraphs(block: Block) -> list[str]:

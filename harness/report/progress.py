@@ -70,6 +70,8 @@ class Progress:
         """True if the command starts more runs after this one. A Ctrl-C that comes too late to end
         this run must then still stop the command.
         """
+        self.spaces_out_lines = False
+        """True if plain lines become rarer as time passes, down to one in a minute."""
         self._bar = _Bar(self._out) if enabled and self._out.can_redraw() else None
 
     @property
@@ -126,7 +128,11 @@ class Progress:
         """Return whether progress is shown at all and enough time has passed since the last
         drawing.
         """
-        interval = PLAIN_INTERVAL_S if self._bar is None else DRAW_INTERVAL_S
+        interval = DRAW_INTERVAL_S
+        if self._bar is None:
+            interval = PLAIN_INTERVAL_S
+            if self.spaces_out_lines:
+                interval = min(60.0, max(interval, (self._last_shown - self._started) / 4))
         return self._enabled and self._clock() - self._last_shown >= interval
 
     def _show(self, stage: str, fraction: float | None, time_left: str, detail: str) -> None:

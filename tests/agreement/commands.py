@@ -8,7 +8,7 @@ from pathlib import Path
 
 from emucoll.harness.results.codec import from_json
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.check.forkserver_client import ForkedCommand
+from emucoll.harness.scaling.check.checkouts.forkserver_client import ForkedCommand
 from tests.forked import forks
 
 CHECKOUT = Path(__file__).resolve().parents[2]

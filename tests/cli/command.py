@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from emucoll.harness.scaling.check.forkserver_client import ForkedCommand
+from emucoll.harness.scaling.check.checkouts.forkserver_client import ForkedCommand
 from tests.forked import forks
 
 CHECKOUT = Path(__file__).resolve().parents[2]

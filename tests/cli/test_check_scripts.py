@@ -23,8 +23,9 @@ from emucoll.harness.results.script import (
     ScriptStorage,
     ScriptStoreCall,
 )
-from emucoll.harness.scaling.check.run_maker import RunMaker
-from emucoll.harness.scaling.check.worktrees import SideBySide, Tree
+from emucoll.harness.scaling.check.checkouts.worktrees import SideBySide, Tree
+from emucoll.harness.scaling.check.collect.collector import Collector
+from emucoll.harness.scaling.check.evidence import Request
 from tests.cli.command import Ended
 from tests.cli.in_process import in_process
 from tests.repositories import commit, write
@@ -77,10 +78,15 @@ def gathers(n: int) -> RunResult:
 
 
 @pytest.fixture
-def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Check:
+def check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+) -> Check:
     commit(tmp_path, {"train.py": "first()\nsecond()\n"})
 
-    def run_check(base: Side, candidate: Side, *arguments: str) -> Ended:
+    def run_check(base: Side, candidate: Side, *arguments: str, cache: Path | None = None) -> Ended:
+        # The bases of different calls have the same commit, although they do different things.
+        monkeypatch.setenv("XDG_CACHE_HOME", str(cache or tmp_path_factory.mktemp("cache")))
+
         def run(
             trees: SideBySide, runs: Sequence[tuple[Tree, Sequence[str]]], *_: object
         ) -> list[RunResult]:
@@ -144,7 +150,7 @@ def test_noise_in_short_times_passes(check: Check) -> None:
 
 
 def test_same_script_in_two_commits_is_noticed(check: Check, tmp_path: Path) -> None:
-    commit(tmp_path, {"README": "another file"})
+    commit(tmp_path, {"settings.yaml": "another file"})
     arguments = ("--script", "train.py", "--base", "HEAD~")
     assert "same-code" in check(broadcasts, broadcasts, *arguments).warnings
     write(tmp_path, {"train.py": "other()\n"})
@@ -329,16 +335,86 @@ def test_time_needs_repeats_only_near_its_bound(check: Check, cpu_s: float, repe
 
 
 def test_small_runs_are_not_timed_after_the_target_has_failed(check: Check) -> None:
-    ended = check(lambda _: ran(10.0), lambda n: ran(10.0 if n <= 4096 else 900.0))
+    ended = check(lambda _: ran(10.0), lambda n: ran(12.5 if n <= 4096 else 900.0))
     assert ended.exit_code == 1
     assert "script.cpu_s of train.py" not in [gate["name"] for gate in ended.document["gates"]]
 
 
-def test_base_runs_the_target_only_if_the_verdict_needs_it(check: Check) -> None:
-    assert check(RAISES, broadcasts).document["base_target_run"]["outcome"] == "not-tried"
-    slow = above(4096, lambda _: ran(20.0))
-    ended = check(slow, slow)
-    assert (ended.exit_code, ended.document["base_target_run"]["outcome"]) == (0, "finished")
+def noting(sizes: list[int], side: Side = broadcasts) -> Side:
+    return lambda n: sizes.append(n) or side(n)
+
+
+@pytest.mark.parametrize(
+    ("file", "options", "shortcut", "of_base", "of_candidate"),
+    [
+        ("README.md", (), "job-unchanged", None, 512),
+        ("README.md", ("--target", "98304"), "not-executed", 4096, 98304),
+        ("unused.py", (), "not-executed", 4096, 98304),
+        ("settings.yaml", (), None, 98304, 98304),
+    ],
+)
+def test_a_check_costs_what_the_change_deserves(
+    check: Check,
+    tmp_path: Path,
+    file: str,
+    options: tuple[str, ...],
+    shortcut: str | None,
+    of_base: int | None,
+    of_candidate: int,
+) -> None:
+    commit(tmp_path, {file: "one"})
+    write(tmp_path, {file: "two"})
+    base, candidate = [], []
+    ended = check(noting(base), noting(candidate), *DEFAULT, *options)
+    assert (ended.exit_code, ended.document["evidence"]["shortcut"]) == (0, shortcut)
+    assert (max(base, default=None), max(candidate)) == (of_base, of_candidate)
+    assert check(broadcasts, failed(1, ErrorCode.RANK_RAISED)).exit_code == 1
+
+
+def test_a_kept_base_confirms_only_a_clear_pass(
+    check: Check,
+    tmp_path: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cache = tmp_path_factory.mktemp("shared")
+    write(cache, {"site.conf": "one"})
+    commit(tmp_path, {"train.py": f"open('{cache}/site.conf')\n"})
+
+    def with_times(base_s: float, candidate_s: float) -> tuple[int, bool, bool]:
+        """Return the exit code, whether the base ran the target, and whether the cache is bad."""
+        sizes: list[int] = []
+        base = noting(sizes, above(4096, lambda _: ran(base_s)))
+        ended = check(base, above(4096, lambda _: ran(candidate_s)), cache=cache)
+        return ended.exit_code, 98304 in sizes, "unusable-cache" in ended.warnings
+
+    assert with_times(20.0, 20.0) == (0, True, False)
+    monkeypatch.setenv("GITHUB_RUN_ID", "2")
+    assert with_times(20.0, 21.0) == (0, False, False)
+    assert with_times(40.0, 40.0) == (0, True, False)  # the machine has become slower
+    assert with_times(20.0, 55.0) == (1, True, False)  # and faster, which hides no regression
+    [kept] = cache.rglob("*.result")
+    kept.write_bytes(kept.read_bytes()[:-1])
+    assert with_times(20.0, 20.0) == (0, True, True)
+    kept.chmod(0o666)
+    assert with_times(20.0, 20.0) == (0, True, True)
+    assert with_times(20.0, 20.0) == (0, False, False)
+    write(cache, {"site.conf": "two"})
+    assert with_times(20.0, 20.0) == (0, True, False)
+    monkeypatch.setenv("MODEL_SIZE", "large")
+    assert with_times(20.0, 20.0) == (0, True, False)
+
+
+def test_a_pull_request_gets_its_figures_and_its_line(
+    check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(tmp_path, {"train.py": "first()\nthird()\n"})
+    monkeypatch.setenv("GITHUB_ACTIONS", "true")
+    assert "::error file=train.py,line=2,title=" in check(broadcasts, gathers).err
+    check(gathers, broadcasts, *DEFAULT, "--markdown", "comment.md")
+    comment = (tmp_path / "comment.md").read_text()
+    assert "0 of 1 changed line of Python ran" in comment and "`train.py:2`" in comment
+    assert "script.collective_bytes went from" in comment
 
 
 def test_line_of_until_must_be_the_same_code(check: Check, tmp_path: Path) -> None:
@@ -477,5 +553,11 @@ def test_narrow_failure_without_time_for_its_repeats_is_inconclusive(
     sides = above(4096, base), above(4096, lambda _: ran(cpu_s=65.0))
     assert check(*sides).exit_code == 1
     runs_of_base.clear()
-    monkeypatch.setattr(RunMaker, "is_out_of_time", lambda _: bool(runs_of_base))
+    collect = Collector.collect
+
+    def run_out_of_time(collector: Collector, request: Request) -> None:
+        collect(collector, request)
+        collector.evidence.is_out_of_time = bool(runs_of_base)
+
+    monkeypatch.setattr(Collector, "collect", run_out_of_time)
     assert not_passed(check(*sides))["script.cpu_s"]["verdict"] == "inconclusive"

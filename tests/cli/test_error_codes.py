@@ -12,7 +12,7 @@ from emucoll import api
 from emucoll.errors import ErrorCode
 from emucoll.harness.results.codec import from_json, to_json
 from emucoll.harness.results.failures import failure_result
-from emucoll.harness.scaling.check.failures import lacks_feature
+from emucoll.harness.scaling.check.decide.small_runs import lacks_feature
 from tests.cli.command import Commands
 from tests.cli.in_process import in_process
 from tests.installed import CHECKOUT

@@ -43,16 +43,14 @@ def not_passed(ended: Ended) -> list[dict[str, Any]]:
 
 
 @pytest.mark.full
-def test_harmless_change_passes_without_the_base_at_the_target(
-    check: Check, tmp_path: Path
-) -> None:
+def test_harmless_change_passes_and_says_what_has_run(check: Check, tmp_path: Path) -> None:
     alone = "    if world_size == 1:\n        store.set('alone', '1')\n"
     logging = "    if time.timezone > 10**6:\n        print(rank)\n"
     ended = check(BASE.replace("a/", "address/") + alone + logging, *TARGET)
     assert ended.exit_code == 0, ended.error
     evidence = ended.document["evidence"]
     assert (evidence["largest_n"], evidence["changed_lines_not_run"]) == (2048, ["mine.py:11"])
-    assert ended.document["base_target_run"]["outcome"] == "not-tried"
+    assert ended.document["base_target_run"]["outcome"] == "finished"
     headline = (tmp_path / "comment.md").read_text().splitlines()[0]
     assert headline.startswith("✅") and "2,048 ranks" in headline
     assert evidence["verified"] and all(text in headline for text in evidence["verified"])
@@ -174,3 +172,20 @@ def test_the_fix_of_a_quadratic_base_passes_without_simulating_that_base(check: 
     ended = check(BASE, "--target", 16384, "--budget", "8s", base=quadratic)
     assert ended.exit_code == 0, ended.error
     assert any("Only the candidate ran" in limit for limit in ended.document["not_checked"])
+
+
+@pytest.mark.full
+def test_a_change_that_no_rank_executes_needs_no_base_at_the_target(check: Check) -> None:
+    base = BASE + "    if time.timezone > 10**6:\n        print(rank)\n"
+    document = check(base.replace("print", "time.sleep"), *TARGET, base=base).document
+    assert (document["verdict"], document["evidence"]["shortcut"]) == ("pass", "not-executed")
+    assert document["base_target_run"]["outcome"] == "not-tried"
+
+
+@pytest.mark.full
+def test_a_removal_that_only_the_target_meets_is_compared(check: Check) -> None:
+    cap = "        delay = min(delay, 0.1)\n"
+    large = (
+        f"    if world_size > 2000:\n        delay = rank / 500\n{cap}        time.sleep(delay)\n"
+    )
+    assert check(BASE + large.replace(cap, ""), *TARGET, base=BASE + large).exit_code == 1

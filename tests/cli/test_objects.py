@@ -19,7 +19,7 @@ from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.plugin import Emucoll
 from emucoll.harness.scaling.check import run as check_run
-from emucoll.harness.scaling.check.schema import TARGET_GATE, CheckResult, GateResult
+from emucoll.harness.scaling.check.schema import GATE_BY_RULE, CheckResult, GateResult
 from examples.allgathers import hierarchical
 from examples.backward import Backward
 from tests.repositories import commit, write
@@ -169,7 +169,11 @@ def judged(monkeypatch: pytest.MonkeyPatch) -> Callable[..., CheckResult]:
 
     def check(verdict: Any, **options: Any) -> CheckResult:
         gate = GateResult(
-            name=TARGET_GATE, metric="total_s", of="all", kind="exact", verdict=verdict
+            name=GATE_BY_RULE["unfinished-target"],
+            metric="total_s",
+            of="all",
+            kind="exact",
+            verdict=verdict,
         )
         result = CheckResult(ok=True, verdict=verdict, gates=[gate], base="main")
         monkeypatch.setattr(check_run, "check", lambda *_: result)

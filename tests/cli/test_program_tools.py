@@ -13,7 +13,7 @@ from emucoll.harness.report.progress import Silent
 from emucoll.harness.report.text import render_full
 from emucoll.harness.runtime.repeat import run_repeatedly
 from emucoll.harness.runtime.report.build import build_report as run_report
-from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
+from emucoll.harness.scaling.check.decide.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.loader import read_check
 from emucoll.harness.scaling.check.spec import Gate
 from emucoll.harness.scaling.compare.report import build_report as comparison_report

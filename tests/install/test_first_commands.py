@@ -153,7 +153,7 @@ def test_the_readme_works_after_installing_from_git(tmp_path: Path) -> None:
 def test_the_commands_of_the_page_on_ci(tmp_path: Path) -> None:
     page = (CHECKOUT / "docs/guides/gate-pull-requests.md").read_text()
     (build,) = re.findall(r"^pip wheel .*", page, re.MULTILINE)
-    (install,) = set(re.findall(r"- (?:run: )?(pip install .*)", page))
+    (install,) = set(re.findall(r"- (?:run: )?(pip install vendor.*)", page))
     installed = new_environment(tmp_path, borrow_packages=True)
     script = f'pip() {{ python -m pip "$@"; }}; {build}; {install}'
     subprocess.run(

@@ -10,7 +10,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.script_lines import LineCost
-from emucoll.harness.scaling.check.records import RunRecord
+from emucoll.harness.scaling.check.decide.records import RunRecord
 from emucoll.harness.scaling.check.schema import (
     Baseline,
     BaselineRun,

@@ -7,16 +7,16 @@ from collections.abc import Callable, Sequence
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.check.at_target import profile_arguments
-from emucoll.harness.scaling.check.libraries import Libraries
-from emucoll.harness.scaling.check.spec import CheckSpec, Run
-from emucoll.harness.scaling.check.worktrees import (
+from emucoll.harness.scaling.check.checkouts.libraries import Libraries
+from emucoll.harness.scaling.check.checkouts.worktrees import (
     SideBySide,
     Tree,
     is_revision,
     temporary_worktree,
     working_tree,
 )
+from emucoll.harness.scaling.check.decide.profile_gates import profile_arguments
+from emucoll.harness.scaling.check.spec import CheckSpec, Run
 from emucoll.harness.scaling.compare.operands import Pair, Runs
 from emucoll.harness.scaling.profile.target_flame_graph import NO_DIFFERENCE, difference_svg
 
@@ -76,7 +76,8 @@ def run_revisions(
                 progress(f"profiling {tree.name}: {stage}", (1 + min(0.98, share)) / 2)
 
             check = CheckSpec(file="", runs=(), gates=(), profile="all")
-            arguments = profile_arguments(profiled[0], check, runs_target=False)
+            options = profiled[0].profile_options(check.target)
+            arguments = profile_arguments(options, check, runs_target=False)
             svg = difference_svg(*side_by_side.profile_in_all_trees(arguments, report))
     warnings = [*libraries.warnings(), *([NO_DIFFERENCE] if profiled and svg is None else [])]
     # Each side is a set of several runs, like the result of a sweep.

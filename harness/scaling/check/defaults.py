@@ -114,11 +114,13 @@ def check_subject(has_file: bool, workload: Mapping[str, object], has_revision: 
 
 def with_target(spec: CheckSpec, options: Mapping[str, object]) -> CheckSpec:
     """Return a check with the values of TARGET_OPTIONS. Raises UsageError."""
-    from emucoll.harness.scaling.check.at_target import MIN_SIZE  # too slow for `check --help`
+    # This import is too slow for `check --help`.
+    from emucoll.harness.scaling.check.decide.profile_gates import MIN_SIZE
 
     given = _given_options(options)
     if "target" in given:
-        spec = replace(spec, target=COUNT.parse(str(given["target"])), demands_target=True)
+        target = COUNT.parse(str(given["target"]))
+        spec = replace(spec, target=target, demands_target=True, has_given_target=True)
         check_range("--target", spec.target, 2 * MIN_SIZE, MAX_RANKS)
     if "max_np" in given:
         if "target" in given:

@@ -1,16 +1,8 @@
-"""The default runs and gates of a library, and what they verify.
+"""The default runs of a library, and what they verify.
 
-`small_check` and `check_at_target` return the content of a check file. The small runs are made in
-the order of the list, by both revisions at the same time, until one fails. Their gates are judged
-in order, too. A time gate that seems to pass gets its repeats only after the target. A rise of a
-count that is the same for each rank at two or more sizes of a series is decided by the times at the
-target (see `constant_rises`).
-
-The candidate then makes the runs of the target, one after the other. Their time gates compare the
-lowest of up to three values, without a confidence interval. If such a run has the name of a small
-series with two sizes or more, the base is first projected from that series, and runs the target
-only if a gate does not pass against the projection (see `large_runs`). `defaults` adds the
-deadlines and `--start-skew`, and drops the small runs above `--target` or `--max-np`.
+`small_check` and `check_at_target` return the content of a check file. The runs are made in the
+order of their lists, until one fails. `defaults` adds the deadlines and `--start-skew`, and drops
+the small runs above `--target` or `--max-np`.
 """
 
 import math
@@ -21,6 +13,7 @@ from typing import Any
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import join_words
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.check.default_gates import gates_for
 from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.options.option import TIME
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
@@ -38,38 +31,12 @@ _ODD_HOSTS, _INNER_HOST = 12301, 10240
 """The first and the last host are a root or a leaf of NCCL's trees. This one has a parent and two
 children, among a prime number of hosts that is just above the target's.
 """
-_TRAFFIC = ["ranks.messages", "ranks.connections"]
-_TEN_PERCENT = {"above-base": "10%"}
-"""That allows a new field in a record, but not another AllGather, which adds a quarter or so."""
-_COUNT_GATES: list[dict[str, Any]] = [
-    {"exact": ["library.warnings*", "library.allgathers", "library.channels"]},
-    {"exact": "library.chain", **_TEN_PERCENT, "slack": 16},
-    # A quarter of Linux's usual limit. One descriptor that leaks for every 256 ranks exceeds it.
-    {"exact": "library.root_descriptors", "slack": 256},
-]
-"""The gates on all runs."""
-
-
-def _gates_on_one_rank(series: str) -> list[dict[str, Any]]:
-    work = [*_TRAFFIC, "ranks.bytes", "library.record_bytes", "library.gpu_calls"]
-    return [
-        {"exact": work, "of": series, **_TEN_PERCENT, "slack": 16},
-        {"exact": "library.device_bytes", "of": series, **_TEN_PERCENT, "slack": "16MiB"},
-    ]
 
 
 def _one_rank(rank: int, nranks: int, gpus: int) -> dict[str, Any]:
     """Return a run in which a rank initializes among impersonated ones, and splits off its host."""
     run = {"real": "one", "np": nranks, "real-ranks": rank, "ranks-per-host": gpus}
     return {**run, "groups": f"host={gpus},rail={nranks // gpus}"}
-
-
-def _gates_on_one_rank_at_target(series: str) -> list[dict[str, Any]]:
-    return [
-        *_gates_on_one_rank(series),
-        {"time": "library.cpu_s", "of": series, "above-base": "50%", "slack": "1s"},
-        {"time": "library.peak_rss_bytes", "of": series, "slack": "16MiB"},
-    ]
 
 
 def small_check(given: Mapping[str, str]) -> dict[str, Any]:
@@ -97,24 +64,9 @@ def small_check(given: Mapping[str, str]) -> dict[str, Any]:
         {"name": "at scale", **one, "np": "1024..16384"},
         {"name": "inner rank", **_one_rank(2 * _INNER_HOST, 2 * _ODD_HOSTS, gpus=2)},
     ]
-    root_traffic = ["root.messages", "root.connections"]
     return {
         "runs": [{**given, **run} for run in runs],
-        "gates": [
-            *_COUNT_GATES,
-            *(
-                {"exact": _TRAFFIC, "of": name, **_TEN_PERCENT}
-                for name in ("odd size", "bootstrap")
-            ),
-            # The bootstrap's records are small, so a new field is a large share of them.
-            {"exact": "ranks.bytes", "of": "bootstrap", "above-base": "100%"},
-            {"exact": root_traffic, "of": "root", **_TEN_PERCENT},
-            *_gates_on_one_rank("at scale"),
-            {"law": ["library.gpu_calls", "ranks.bytes"], "of": "at scale", "at-most": "base"},
-            {"time": "root.cpu_s", "of": "root", "above-base": "100%", "slack": "100ms"},
-            {"time": "library.cpu_s", "of": "at scale"},
-            {"time": "library.peak_rss_bytes", "of": "at scale", "above-base": "5%"},
-        ],
+        "gates": gates_for("library", "small", runs),
     }
 
 
@@ -135,14 +87,7 @@ def check_at_target(given: Mapping[str, str], target: int) -> dict[str, Any]:
     ]
     return {
         "runs": [{**given, **run} for run in runs],
-        "gates": [
-            *_COUNT_GATES,
-            *({"time": "formation_s", "of": name} for name in ("root", "several roots")),
-            # The stagger hides much of the root's work from the time of the formation.
-            {"time": "root.cpu_s", "of": "root", "above-base": "100%", "slack": "500ms"},
-            *_gates_on_one_rank_at_target("last rank"),
-            *_gates_on_one_rank_at_target("first rank"),
-        ],
+        "gates": gates_for("library", "target", runs),
     }
 
 

@@ -1,39 +1,46 @@
 """Runs a check from its start to its result, or makes its baseline."""
 
+import os
 import time
 from contextlib import ExitStack
+from pathlib import Path
+
+import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.runtime.layer.opens import watching_opens
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.baselines import compared_metrics, to_baseline_run
-from emucoll.harness.scaling.check.borrowed_files import BorrowedFiles
-from emucoll.harness.scaling.check.change import Change
-from emucoll.harness.scaling.check.check_warnings import collect_warnings, loaded_files
-from emucoll.harness.scaling.check.checker import Checker
-from emucoll.harness.scaling.check.diff import read_diff
-from emucoll.harness.scaling.check.evidence import summarize_evidence
-from emucoll.harness.scaling.check.judging import TIMING_REPEATS
-from emucoll.harness.scaling.check.progress import Progress
-from emucoll.harness.scaling.check.schema import (
-    Baseline,
-    CheckResult,
-    CheckVerdict,
-)
-from emucoll.harness.scaling.check.script_sources import share_job_files
-from emucoll.harness.scaling.check.spec import CheckSpec
-from emucoll.harness.scaling.check.worktrees import (
+from emucoll.harness.scaling.check.checkouts.borrowed_files import BorrowedFiles
+from emucoll.harness.scaling.check.checkouts.builds import BuildFailed
+from emucoll.harness.scaling.check.checkouts.diff import read_diff
+from emucoll.harness.scaling.check.checkouts.merge_base import choose_base
+from emucoll.harness.scaling.check.checkouts.script_sources import share_job_files
+from emucoll.harness.scaling.check.checkouts.worktrees import (
     SideBySide,
     temporary_worktree,
     working_tree,
 )
+from emucoll.harness.scaling.check.collect.change_watch import ChangeWatch
+from emucoll.harness.scaling.check.collect.collector import Collector, Progress
+from emucoll.harness.scaling.check.decide.comparisons import TIMING_REPEATS, select_runs
+from emucoll.harness.scaling.check.decide.decision import decide, next_runs
+from emucoll.harness.scaling.check.decide.findings import Findings
+from emucoll.harness.scaling.check.decide.records import RunRecord, name_runs
+from emucoll.harness.scaling.check.evidence import CheckEvidence, Request
+from emucoll.harness.scaling.check.explain.check_warnings import collect_warnings
+from emucoll.harness.scaling.check.explain.result import build_result, failed_build
+from emucoll.harness.scaling.check.schema import Baseline, CheckResult
+from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.plans.revisions import CURRENT_REVISION
 
 BASELINE_REPEATS = 6
 """How often a baseline repeats a run for its measured values."""
-_VERDICT_ORDER: dict[CheckVerdict, int] = {"fail": 0, "inconclusive": 1, "pass": 2}
-"""The order in which results are listed."""
+RECORD_VARIABLE = "_EMUCOLL_RECORD_EVIDENCE"
+"""Names a folder in which each check leaves its evidence, for the tests of the decisions."""
 
 
 def check(
@@ -42,99 +49,107 @@ def check(
     baseline: Baseline | None = None,
     force: bool = False,
     progress: Progress = lambda *_: None,
+    is_exact_base: bool = False,
 ) -> CheckResult:
-    """Run the working tree against a base, and judge the gates of `spec`. The base is `revision` if
-    given, else `baseline`; without either, nothing is compared. With `force`, measured values are
-    compared with a baseline's, even if it was made on another machine. After Ctrl-C during the
+    """Run the working tree against a base, and judge the gates of `spec`. The base is the commit at
+    which the branch has left `revision`, or with `is_exact_base` that revision itself. Otherwise it
+    is `baseline`, whose measured values are compared only with `force`. After Ctrl-C during the
     target, the result has the other gates, and `was_interrupted` is true for it.
 
     Raises UsageError for a base that cannot be checked out or built, for runs that neither tree can
     make, and if a tree cannot run its own code.
     """
-    began = time.monotonic()
-    here = working_tree()  # the candidate
+    began, here, evidence = time.monotonic(), working_tree(), _no_evidence(spec)
+    trees, borrowed, watch = [here], None, None
+    warnings: list[RunWarning] = []
     with ExitStack() as stack:
-        trees, base_name, change, borrowed = [here], None, None, None
         if revision is not None:
-            base = stack.enter_context(temporary_worktree(here, revision))
+            if not is_exact_base:
+                revision, evidence.base_name, warnings = choose_base(here, revision)
+            base = stack.enter_context(temporary_worktree(here, revision, evidence.base_name))
             assert base.revision is not None
             borrowed = BorrowedFiles(spec, here, base, read_diff(base.top, base.revision, here.top))
-            change = Change(borrowed.changes(), here)
             if any(run.rules.has_private_files for run in spec.runs):
                 share_job_files(here.top, base.top)
-            trees, base_name = [base, here], base.name
-            baseline = None  # a revision takes precedence
+            trees, evidence.base_name = [base, here], base.name
         elif baseline is not None:
-            base_name = "the baseline"
+            evidence.baseline, evidence.force, evidence.base_name = baseline, force, "the baseline"
             if baseline.revision is not None:
-                base_name += f" of {baseline.revision[:10]}"
+                evidence.base_name += f" of {baseline.revision[:10]}"
         side_by_side = stack.enter_context(SideBySide(here, trees, spec.runs, spec.measures))
-        if change is not None:
-            change.coverage.base_marks.write(side_by_side.hook_folder(trees[0]))
-            change.coverage.marks.write(side_by_side.hook_folder(here))
-        checker = Checker(spec, side_by_side, progress, baseline, force, change, borrowed)
-        # This makes the runs. Failed gates are sorted first, then inconclusive ones.
-        gates = sorted(checker.evaluate_gates(), key=lambda gate: _VERDICT_ORDER[gate.verdict])
-        # Some of these need the base's files.
-        warnings = collect_warnings(spec, checker.runs, checker.judge, baseline, force)
-    evidence = summarize_evidence(checker.observed, change)
-    return CheckResult(
-        kind="measured",
-        spec=spec,
-        environment=read_environment(LOOP),
-        ok=True,  # the check could be made, whatever its verdict
-        warnings=warnings,
-        verdict=gates[0].verdict,  # the worst
-        gates=gates,
-        target_run=checker.observed.target_run,
-        base_target_run=checker.observed.base_target_run,
-        evidence=evidence,
-        left_out=checker.judge.left_out,
-        not_checked=list(checker.describe_unchecked(gates, evidence)),
-        difference_svg=checker.difference_svg,
-        base=base_name,
-        candidate=here.name,
-        loaded=loaded_files(checker.runs),
-        seconds=time.monotonic() - began,
-    )
+        if borrowed is not None:
+            watch = ChangeWatch(spec, side_by_side, borrowed, stack.enter_context(watching_opens()))
+            evidence.change = watch.facts()
+        collector = Collector(evidence, side_by_side, progress)
+        try:
+            # The candidate comes first: its author should not wait for the base to learn of a typo.
+            collector.libraries.prepare(here, progress)
+        except BuildFailed as failure:
+            found = Findings(evidence, gates=[failed_build(failure)])
+        else:
+            _collect_evidence(collector, watch)
+            found = decide(evidence)
+        result = build_result(found, collector, watch)  # this needs the base's files
+    result.warnings += warnings
+    result.seconds = time.monotonic() - began
+    return result
+
+
+def _no_evidence(spec: CheckSpec) -> CheckEvidence:
+    options = [run.profile_options(spec.target) if spec.profile else () for run in spec.runs]
+    return CheckEvidence(spec=spec, profile_options=options, cores=read_environment(LOOP).cores)
+
+
+def _collect_evidence(collector: Collector, watch: ChangeWatch | None) -> None:
+    """Make runs until the verdict needs no more."""
+    evidence = collector.evidence
+    try:
+        while (request := next_runs(evidence)) is not None:
+            collector.collect(request)
+            if watch is not None:
+                evidence.change = watch.facts()
+    except KeyboardInterrupt:
+        # The target takes most of the time, so the gates on the small runs are worth showing.
+        if next_runs(evidence) is None or not any(gate.nranks for gate in decide(evidence).gates):
+            raise
+    if folder := os.environ.get(RECORD_VARIABLE):
+        Path(folder, f"{time.time_ns()}.json").write_bytes(msgspec.json.encode(evidence))
 
 
 def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Baseline:
     """Make the runs in the working tree, and return the metrics that the gates compare, as the base
     of later checks. Raises UsageError if a build or a run fails.
     """
-    here = working_tree()
+    here, evidence = working_tree(), _no_evidence(spec)
     patterns = compared_metrics(spec)  # names of metrics, which may have wildcards
-    runs = []
+    records = list(map(RunRecord, spec.runs, name_runs(spec.runs)))
+    # Only the runs of time gates have noise, and need several samples.
+    timed = {
+        run for gate in spec.gates if gate.kind == "time" for run in select_runs(gate, records)
+    }
     with SideBySide(here, [here], spec.runs, spec.measures) as side_by_side:
-        checker = Checker(spec, side_by_side, progress)
-        checker.runs.libraries.prepare(here, progress)
-        repeats = (BASELINE_REPEATS - 1) * len(checker.timed_records)
-        checker.runs.expect(len(spec.runs) + repeats, 1.0)
-        for record in checker.runs.records:
-            # Only the runs of time gates have noise, and need several samples.
-            for _ in range(BASELINE_REPEATS if record in checker.timed_records else 1):
-                if not record.has_stopped:
-                    checker.runs.run_once(record)
-            while (
-                record.has_retries
-                and not record.has_stopped
-                and len(record.candidate) < TIMING_REPEATS
-            ):
-                checker.runs.run_once(record)
-            if (failure := record.failure or record.undecided) is not None:
-                reason = record.explain(failure)
-                raise UsageError(f"cannot save a baseline, because a run failed\n{reason}")
-            runs.append(to_baseline_run(record, patterns))
+        collector = Collector(evidence, side_by_side, progress)
+        collector.libraries.prepare(here, progress)
+        for index, record in enumerate(records):
+            repeats = BASELINE_REPEATS if record in timed else 1
+            while len(record.candidate) < repeats:
+                done = (index + (len(record.candidate) + 1) / repeats) / len(records)
+                collector.collect(Request(record.series, (record.run,), evidence.sides, done))
+                record.add(None, evidence.results("candidate", record.run)[-1])
+                if (failure := record.failure or record.undecided) is not None:
+                    reason = record.explain(failure)
+                    raise UsageError(f"cannot save a baseline, because a run failed\n{reason}")
+                if record.has_retries:
+                    repeats = max(repeats, TIMING_REPEATS)
     return Baseline(
         kind="measured",
         environment=read_environment(LOOP),
         ok=True,
-        warnings=collect_warnings(spec, checker.runs, checker.judge, None, force=False),
+        warnings=collect_warnings(Findings(evidence, records=records), collector),
         revision=here.revision,
         plan_revision=CURRENT_REVISION,
         compared=patterns,
-        runs=runs,
-        libraries=checker.runs.libraries.digests[here],
-        variables=users_variables() if checker.runs.libraries.digests[here] else {},
+        runs=[to_baseline_run(record, patterns) for record in records],
+        libraries=collector.libraries.digests[here],
+        variables=users_variables() if collector.libraries.digests[here] else {},
     )

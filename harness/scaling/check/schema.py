@@ -18,17 +18,51 @@ CheckVerdict: TypeAlias = Literal["pass", "fail", "inconclusive"]
 """A gate is inconclusive if noise hides whether it holds, or if there is nothing to compare."""
 ALL_RUNS_GATE = "every run ends well"
 """The name of the gate that every check has beside those in its file."""
-COMPARISON_GATE = "something is compared with the base"
-"""The name of the inconclusive gate that a check gets if it has left out all its comparisons."""
-EMULATION_GATE = "emucoll can finish every run"
-"""The name of the inconclusive gate that a check gets if a limit of emucoll has ended a script."""
-INTERRUPTION_GATE = "the check runs to its end"
-"""The name of the inconclusive gate that stands for the gates at the target after Ctrl-C."""
-TARGET_GATE = "the candidate finishes the target"
-LOSS_GATE = "the candidate has the runs and gates of the base"
-CHANGE_GATE = "the changed code has run"
-SAME_EFFECT_GATE = "the change has the same effect in large jobs"
-"""The names of the inconclusive gates for other evidence that a pass lacks."""
+Rule: TypeAlias = str
+RULES: dict[Rule, str] = {
+    "job-unchanged": "A check passes after one small run if only prose or tests have changed, and "
+    "the job neither uses nor names them.",
+    "not-executed": "The candidate has to finish the target, but is not compared with the base "
+    "there if no changed statement has run.",
+    "works": "The candidate fails if it does not build or fails a small run. At the target and at "
+    "uneven sizes, it fails if it breaks and the base does not, or if it has not finished after "
+    "twice the base's time.",
+    "bound": "A value fails if it is above its bound. If runs were repeated, their lowest counts.",
+    "growth": "A value fails if it grows faster with the number of ranks than its gate allows.",
+    "measured": "A measured value is decided once its confidence interval is on one side of its "
+    "bound, and is inconclusive until then.",
+    "clear-value": "For a default gate with a slack, one measurement passes if it uses at most "
+    "half of the allowed rise, and fails at three times the bound.",
+    "constant-rise": "Work that is above its bound by the same amount for each rank at every size "
+    "gets the verdict of the times at the target. Without these it fails.",
+    "unseen-work": "More child processes than allowed are inconclusive, since their work is not "
+    "seen.",
+    "no-projection": "A time at the target is inconclusive if neither a run nor a fit supports it, "
+    "unless it is three times its bound.",
+    "interrupted": "An interrupted check is inconclusive.",
+    "unfinished-run": "A check is inconclusive if a limit of emucoll has ended or prevented a run "
+    "below the target.",
+    "nothing-compared": "A check is inconclusive if nothing could be compared with the base.",
+    "unfinished-target": "A check is inconclusive unless the candidate finishes the target. "
+    "Without --target, a script or a library is excused if its base cannot finish it either.",
+    "less-checked": "A check is inconclusive if the candidate lacks a run or a gate that the base "
+    "has, or if a part of the change could not be compared.",
+    "differs-when-large": "A check is inconclusive if the candidate leaves the base's keys and "
+    "values in the store in small jobs, but others in a large one.",
+    "unreached-code": "A check is inconclusive if changed code is left that only another size or "
+    "rank would reach.",
+}
+"""The rules that can give a gate its verdict."""
+GATE_BY_RULE: dict[Rule, str] = {
+    "interrupted": "the check runs to its end",
+    "unfinished-run": "emucoll can finish every run",
+    "nothing-compared": "something is compared with the base",
+    "unfinished-target": "the candidate finishes the target",
+    "less-checked": "the candidate has the runs and gates of the base",
+    "differs-when-large": "the change has the same effect in large jobs",
+    "unreached-code": "the changed code has run",
+}
+"""The names of the inconclusive gates for evidence that a pass lacks."""
 UNSEEN_WORK = "script.processes"
 """A count whose rise may be harmless or ruinous, so that it neither passes nor fails by default."""
 
@@ -46,6 +80,8 @@ class GateResult(msgspec.Struct, frozen=True, kw_only=True):
     metric: str
     of: str
     """The name of the runs."""
+    rule: Rule | None = None
+    """The name of the rule that gave the verdict, such as `bound`."""
     nranks: int | None = None
     """The number of ranks at which the verdict was decided."""
     base: float | None = None
@@ -99,6 +135,10 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     """What was verified in the runs that finished, in sentences."""
     changed_lines_not_run: list[str]
     """The changed statements of Python that no rank has executed, as `file:line`."""
+    changed_lines_run: int = 0
+    """The number of those that have run. Neither key counts tests that the job does not load."""
+    shortcut: Rule | None = None
+    """`job-unchanged` or `not-executed`, if one of these rules has spared the check some runs."""
 
 
 class LoadedFiles(msgspec.Struct, frozen=True, kw_only=True):

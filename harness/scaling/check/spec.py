@@ -8,8 +8,10 @@ import msgspec
 from emucoll.harness.results.metrics import is_count
 from emucoll.harness.scaling.check.workloads import WorkloadCheck, rules_of
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
+from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER
 from emucoll.harness.spec.launch import Launch, reject_attach
 from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY
+from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.run import Spec, on_hosts
 from emucoll.harness.spec.workload import Workload
 from emucoll.harness.spec.workloads import workload_of
@@ -73,6 +75,17 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     def is_simulated(self) -> bool:
         """True if all of the run's time is simulated, so that its values have no noise."""
         return self.workload.replays_exactly
+
+    def profile_options(self, target: int) -> tuple[str, ...]:
+        """Return the options of `profile` for the user's code and cluster, if it has code."""
+        spec, options = self.spec, self.rules.profile_options(self.spec)
+        # Runs with and without the default cluster then share one profile.
+        if options and spec.cluster not in (None, DEFAULT_CLUSTER):
+            cluster = find_cluster(spec.cluster, spec.nranks)
+            capacity = int(cluster.profile.values["hosts"].value) * cluster.gpus_per_host
+            if capacity >= target:  # a smaller cluster cannot show the target
+                options += ["--cluster", spec.cluster]
+        return tuple(options)
 
     def with_size(self, nranks: int) -> "Run":
         """Return the same run with another number of ranks."""
@@ -155,10 +168,10 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The number of ranks of the job that the check is about."""
     demands_target: bool = False
     """True if the check is inconclusive unless the candidate finishes that size."""
+    has_given_target: bool = False
+    """True if `--target` was given, so that it runs whatever has changed."""
     target_runs: tuple[Run, ...] = ()
-    """The runs of the target, for code that is not profiled. The base makes them only if the
-    verdict needs it.
-    """
+    """The runs of the target, for code that is not profiled."""
     target_gates: tuple[Gate, ...] = ()
     """The gates on those runs."""
     budget_s: float | None = None

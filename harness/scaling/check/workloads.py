@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from emucoll.harness.formatting import as_sentence, join_words, name_some, pluralize
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.scaling.check import library_defaults
+from emucoll.harness.scaling.check.default_gates import gates_for
 from emucoll.harness.scaling.profile.size_runs import failure_location, uneven_sizes
 from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, has_own_lines
 from emucoll.harness.spec.emulated import FormationWorkload, PlanWorkload
@@ -19,42 +20,12 @@ from emucoll.harness.spec.workloads import workload_of
 from emucoll.loading import is_path
 
 _SIMULATED = {"world": "virtual", "cluster": DEFAULT_CLUSTER}
-_COUNTS = ["ranks.requests", "ranks.connections"]
 _UNEVEN = {"name": "uneven sizes", "np": uneven_sizes(ranks_per_host=8)}
 """These runs are a series of their own, since their remainders would spoil a fit."""
 _SCRIPT_SIZES = (300, 512, 4096)
 """Each run costs seconds of imports, so there are too few sizes for a law. A smaller one can still
 judge a change if a larger one does not fit.
 """
-_ABOVE_BASE = {"above-base": "10%"}
-_SCRIPT_COUNT_GATES = [
-    {"exact": "script.collectives", **_ABOVE_BASE, "slack": 8},
-    {"exact": "script.groups", **_ABOVE_BASE, "slack": 8},
-    {"exact": "script.collective_bytes", **_ABOVE_BASE, "slack": "1MiB"},
-    {"exact": "script.overflows", "above-base": "0%"},
-    {"exact": "script.gpu_bytes", **_ABOVE_BASE, "slack": "64MiB"},
-    {"exact": "store.requests", **_ABOVE_BASE, "slack": 2, "per-rank": True},
-    {"exact": "storage.moved_bytes", **_ABOVE_BASE, "slack": "1MiB", "per-rank": True},
-    {"exact": "storage.calls", **_ABOVE_BASE, "slack": 32, "per-rank": True},
-    # What a rank receives takes its memory, so it has the same slack.
-    {"exact": "job.received_bytes", **_ABOVE_BASE, "slack": "64MiB", "per-rank": True},
-    # A file system changes one path for one client at a time. On the default cluster, 2,000 such
-    # calls take the second by which the time at the target may rise.
-    {"exact": "job.same_path_changes", "above-base": "0%", "slack": 2000},
-    # This allows each rank of the target a key or a few small files. It does not allow one rank a
-    # call for each of the others, which the slacks above cannot tell from that.
-    {"exact": ["job.store_s", "job.storage_s"], **_ABOVE_BASE, "slack": "5s"},
-    # What a program costs is not seen, so one on each host may be added, but none on each rank.
-    {"exact": "script.processes", **_ABOVE_BASE, "slack": 0.5, "per-rank": True},
-]
-"""The slack lets a small script add a barrier, a few groups or a buffer, but nothing that it does
-for each rank.
-"""
-_SCRIPT_MEMORY_GATE = {
-    "time": ["script.peak_rss_bytes", "job.typical_rss_bytes"],
-    **_ABOVE_BASE,
-    "slack": "64MiB",
-}
 
 
 def _with_detail(what: str, detail: str | None) -> str:
@@ -83,7 +54,7 @@ class WorkloadCheck(NamedTuple):
     locate: Callable[[RunResult], str | None] = _failed_line
     """Returns the line or the function at which a run has failed."""
     runs_beside_base: Callable[[Spec], bool] = lambda _: False
-    """Whether a run of the target always needs the base's, and leaves a core and memory for it."""
+    """Whether a run of the target leaves a core and memory for that of the base."""
     promises_target: bool = False
     """Whether a default check is inconclusive if neither revision can finish the target."""
     preloaded: tuple[str, ...] = ()
@@ -107,42 +78,21 @@ class WorkloadCheck(NamedTuple):
 
 
 def _for_program(given: Mapping[str, str]) -> dict[str, Any]:
-    return {
-        "profile": True,
-        "runs": [{**given, **_SIMULATED, "np": "8..128"}, {**given, **_SIMULATED, **_UNEVEN}],
-        "gates": [
-            {"exact": _COUNTS, "above-base": "10%"},
-            # What the store sends is what the ranks receive.
-            {"law": [*_COUNTS, "ranks.bytes", "store.bytes"], "at-most": "base"},
-            # A small job takes milliseconds. Whether a short wait grows, the target will show.
-            {"projection": "total_s", "above-base": "10%", "slack": "100ms"},
-        ],
-    }
+    runs: list[dict[str, Any]] = [
+        {**given, **_SIMULATED, "np": "8..128"},
+        {**given, **_SIMULATED, **_UNEVEN},
+    ]
+    return {"profile": True, "runs": runs, "gates": gates_for("program", "small", runs)}
 
 
 def _for_script(given: Mapping[str, object]) -> dict[str, Any]:
-    return {
-        "repeat": 8,
-        "runs": [{"nranks": list(_SCRIPT_SIZES), **given}],
-        "gates": [
-            *_SCRIPT_COUNT_GATES,
-            _SCRIPT_MEMORY_GATE,
-            {"time": ["script.cpu_s", "total_s"], "above-base": "30%"},
-            {"time": "job.typical_cpu_s", "above-base": "50%", "slack": "1s"},
-        ],
-    }
+    runs = [{"nranks": list(_SCRIPT_SIZES), **given}]
+    return {"repeat": 8, "runs": runs, "gates": gates_for("script", "small", runs)}
 
 
 def _script_at_target(given: Mapping[str, object], target: int) -> dict[str, Any]:
-    return {
-        "runs": [{**given, "np": target}],
-        "gates": [
-            *_SCRIPT_COUNT_GATES,
-            {"time": ["script.cpu_s", "job.typical_cpu_s"], "above-base": "50%", "slack": "1s"},
-            {"time": "total_s", **_ABOVE_BASE, "slack": "1s"},
-            _SCRIPT_MEMORY_GATE,
-        ],
-    }
+    runs = [{**given, "np": target}]
+    return {"runs": runs, "gates": gates_for("script", "target", runs)}
 
 
 def _is_profiled(given: Mapping[str, str]) -> bool:
@@ -158,31 +108,22 @@ def _has_unprofiled_part(given: Mapping[str, str]) -> bool:
 def _for_algorithms(given: Mapping[str, str]) -> dict[str, Any]:
     # A ring's AllGather would take most of the time, and hide what the formation does.
     workload = {"allgather": "none", **given}
-    counts = ["messages", "bytes", "connections", "requests"]
-    # The computation and the memory of code without a profile show only over sockets.
-    time_gate = {"time": ["ranks.cpu_s", "rss_bytes_per_rank"], "above-base": "30%"}
-    runs = [
+    runs: list[dict[str, Any]] = [
         {**workload, **_SIMULATED, "name": "simulated", "np": "16..256"},
         {**workload, **_SIMULATED, **_UNEVEN},
         {**workload, "name": "over sockets", "np": 256},
     ]
-    return {
-        "profile": _is_profiled(given),
-        "runs": runs,
-        "gates": [
-            {"exact": counts, "of": "simulated", "above-base": "10%"},
-            {"law": counts, "of": "simulated", "at-most": "base"},
-            {"projection": "total_s", "above-base": "10%"},
-            *([time_gate] if _has_unprofiled_part(given) else []),
-        ],
-    }
+    gates = gates_for("algorithm", "small", runs)
+    if not _has_unprofiled_part(given):
+        gates = [gate for gate in gates if "time" not in gate]
+    return {"profile": _is_profiled(given), "runs": runs, "gates": gates}
 
 
 def _algorithms_at_target(given: Mapping[str, str], target: int) -> dict[str, Any] | None:
     if not _has_unprofiled_part(given):
         return None
     run = {"allgather": "none", **given, **_SIMULATED, "name": "simulated", "np": target}
-    return {"runs": [run], "gates": [{"projection": "total_s", **_ABOVE_BASE}]}
+    return {"runs": [run], "gates": gates_for("algorithm", "target", [run])}
 
 
 def _program_options(spec: Spec) -> list[str]:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from emucoll.harness.scaling.check.at_target import (
+from emucoll.harness.scaling.check.decide.endings import FAILURES
+from emucoll.harness.scaling.check.decide.profile_gates import (
     COMPUTATION,
     MEMORY,
     MIN_SIZE,
@@ -12,7 +13,6 @@ from emucoll.harness.scaling.check.at_target import (
     judge_profiles,
 )
 from emucoll.harness.scaling.check.schema import GateResult
-from emucoll.harness.scaling.check.target_runs import FAILURES
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.target_flame_graph import difference_svg
 from tests.unit.scaling.profile.small_profiles import profile_with_target, small_profile, source_at

@@ -10,9 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.scaling.check.change import Change
-from emucoll.harness.scaling.check.diff import read_diff
-from emucoll.harness.scaling.check.worktrees import SideBySide, temporary_worktree, working_tree
+from emucoll.harness.scaling.check.checkouts.diff import read_diff
+from emucoll.harness.scaling.check.checkouts.worktrees import (
+    SideBySide,
+    temporary_worktree,
+    working_tree,
+)
+from emucoll.harness.scaling.check.collect.change import Change
+from emucoll.harness.scaling.check.decide.missing_evidence import _judge_unreached_code
+from emucoll.harness.scaling.check.evidence import ChangeFacts
 from tests.repositories import commit, write
 
 MAIN = "import sys\nimport mine\nmine.main(*map(int, sys.argv[1:]))\n"
@@ -74,9 +80,8 @@ def test_only_a_size_or_a_rank_makes_code_unreached(added: str, blocked_by: str 
     source = f"{BASE}    {added}\n"
     with changed({"mine.py": BASE}, {"mine.py": source}, "main.py", 0, 8) as change:
         assert change.lines_not_run()[-1] == f"mine.py:{source.count(chr(10))}"
-        reasons = [change.describe(each) for each in change.unreached(has_run_target=True)]
-    assert len(reasons) == (blocked_by is not None)
-    assert all(f"`{blocked_by}`" in reason for reason in reasons)
+        reasons = [each.condition for each in change.unreached() if not each.only_reports_error]
+    assert reasons == ([] if blocked_by is None else [blocked_by])
 
 
 def test_function_is_unreached_if_only_a_large_job_calls_it() -> None:
@@ -84,17 +89,27 @@ def test_function_is_unreached_if_only_a_large_job_calls_it() -> None:
     base["far.py"] = "def far(rank):\n    return rank\n"
     candidate = {"far.py": "def far(rank):\n    return rank + 1\n"}
     with changed(base, candidate, "main.py", 0, 8) as change:
-        [unreached] = change.unreached(has_run_target=False)
-        assert "far.py:2 did not run" in change.describe(unreached)
-        assert {4095, 4096, 4097} <= set(change.suggested_sizes())
+        [unreached] = change.unreached()
+        assert unreached.location == "far.py:2"
+        assert {4095, 4096, 4097} <= set(unreached.nearby_sizes)
     with changed({}, {}, "main.py", 0, 5000) as change:
-        assert (change.lines_not_run(), change.unreached(has_run_target=False)) == ([], [])
+        assert (change.lines_not_run(), list(change.unreached())) == ([], [])
 
 
 def test_guard_counts_only_below_the_target() -> None:
     source = f"{BASE}    if world_size > LARGE:\n        raise ValueError\n"
     with changed({"mine.py": BASE}, {"mine.py": source}, "main.py", 0, 8) as change:
-        assert change.unreached(has_run_target=False) and not change.unreached(has_run_target=True)
+        unreached = list(change.unreached())
+    facts = ChangeFacts(
+        reach="executed",
+        lines=frozenset(),
+        removes_code=False,
+        unreached=unreached,
+        loop_not_run=None,
+        boundary_sizes=[],
+    )
+    assert list(_judge_unreached_code(facts, has_run_target=False))
+    assert not list(_judge_unreached_code(facts, has_run_target=True))
 
 
 @pytest.mark.parametrize(
@@ -165,7 +180,7 @@ def test_nearest_changed_line_is_the_one_that_the_failing_function_uses() -> Non
     with changed(base, candidate, "main.py", 0, 8) as change:
         assert change.nearest_line("mine.py:7", is_native=False) == ("pods.py:6", None)
         assert change.nearest_line("mine.py:3", is_native=False) == ("pods.py:2", None)
-        assert change.has_line("pods.py:6") and not change.has_line("mine.py:7")
+        assert "pods.py:6" in change.lines and "mine.py:7" not in change.lines
 
 
 def test_changed_line_of_a_library_has_its_function() -> None:
@@ -177,17 +192,3 @@ def test_changed_line_of_a_library_has_its_function() -> None:
     candidate = source.replace("void* root", "void show(int n) {\n  log(n);\n}\n\nvoid* root")
     with changed({}, {"boot.cc": candidate}, "-c", "") as change:
         assert change.nearest_line(None, is_native=True) == ("boot.cc:5", "show")
-
-
-@pytest.mark.parametrize(
-    ("line", "may_lift_limit"),
-    [
-        ("delay = min(rank, cap)", True),
-        ("CAP_S = 5", True),
-        ("put(f'{key}', '10.0.0.2')", False),
-        ("key = f'a/{rank}'  # > 99", False),
-    ],
-)
-def test_removed_line_may_have_been_a_limit(line: str, may_lift_limit: bool) -> None:
-    with changed({"mine.py": f"{line}\n"}, {"mine.py": "pass\n"}, "-c", "") as change:
-        assert change.may_lift_limit == may_lift_limit

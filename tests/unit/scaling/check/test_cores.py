@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from emucoll.harness.scaling.check.core_swapping import rotate_cores
+from emucoll.harness.scaling.check.checkouts.core_swapping import rotate_cores
 
 SEES = """
 import json, os, subprocess, sys, time

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 import pytest
 
-from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
+from emucoll.harness.scaling.check.decide.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import Gate, GateKind
 

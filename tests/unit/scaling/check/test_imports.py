@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.check.loaded_files import ImportAudit
-from emucoll.harness.scaling.check.sources import Repository
-from emucoll.harness.scaling.check.worktrees import temporary_worktree, working_tree
+from emucoll.harness.scaling.check.checkouts.loaded_files import ImportAudit
+from emucoll.harness.scaling.check.checkouts.sources import Repository
+from emucoll.harness.scaling.check.checkouts.worktrees import temporary_worktree, working_tree
 from tests.repositories import commit, git, pip_install, project_file, write
 
 PROBE = """

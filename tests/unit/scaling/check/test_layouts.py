@@ -4,9 +4,9 @@ notices if one of the current layout is renamed.
 
 from importlib import import_module
 
-from emucoll.harness.scaling.check.forkserver import _FORKSERVER_MODULES
-from emucoll.harness.scaling.check.import_hook import _HOST_MODULES
-from emucoll.harness.scaling.check.worktrees import _PRELOADED
+from emucoll.harness.scaling.check.checkouts.forkserver import _FORKSERVER_MODULES
+from emucoll.harness.scaling.check.checkouts.import_hook import _HOST_MODULES
+from emucoll.harness.scaling.check.checkouts.worktrees import _PRELOADED
 
 
 def test_the_modules_of_the_current_layout_exist() -> None:

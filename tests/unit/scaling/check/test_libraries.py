@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.check.builds import BuildFailed
-from emucoll.harness.scaling.check.libraries import Libraries
+from emucoll.harness.scaling.check.checkouts.builds import BuildFailed
+from emucoll.harness.scaling.check.checkouts.libraries import Libraries
+from emucoll.harness.scaling.check.checkouts.worktrees import working_tree
 from emucoll.harness.scaling.check.loader import read_check
-from emucoll.harness.scaling.check.worktrees import working_tree
 from tests.repositories import commit
 
 RUNS = '[[runs]]\nnp = "16..256"\nlibrary = "lib.so"\n'

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from emucoll.harness.scaling.check.decide.records import name_runs
 from emucoll.harness.scaling.check.loader import read_check
-from emucoll.harness.scaling.check.records import name_runs
 
 
 def test_runs_share_a_name_only_if_just_their_ranks_differ(tmp_path: Path) -> None:

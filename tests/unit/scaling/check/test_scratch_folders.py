@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.check import scratch_folders
-from emucoll.harness.scaling.check.scratch_folders import scratch_folder
+from emucoll.harness.scaling.check.checkouts import scratch_folders
+from emucoll.harness.scaling.check.checkouts.scratch_folders import scratch_folder
 from tests.repositories import write
 
 PREFIX = "emucoll-test-"

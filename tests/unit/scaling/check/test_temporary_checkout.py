@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.check.diff import read_diff
-from emucoll.harness.scaling.check.worktrees import (
+from emucoll.harness.scaling.check.checkouts.diff import read_diff
+from emucoll.harness.scaling.check.checkouts.worktrees import (
     count_changed_files,
     temporary_worktree,
     working_tree,

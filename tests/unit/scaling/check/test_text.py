@@ -13,11 +13,11 @@ from emucoll.harness.formatting import printable
 from emucoll.harness.report.markdown import render_markdown
 from emucoll.harness.report.text import render_full
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.scaling.check.ci_formats import render_annotations, render_junit
-from emucoll.harness.scaling.check.report import build_report
+from emucoll.harness.scaling.check.explain.ci_formats import render_annotations, render_junit
+from emucoll.harness.scaling.check.explain.report import build_report
+from emucoll.harness.scaling.check.explain.verdict import explain_verdict
 from emucoll.harness.scaling.check.schema import CheckResult, CheckVerdict, GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec, GateKind
-from emucoll.harness.scaling.check.verdict import explain_verdict
 
 VERDICTS: list[CheckVerdict] = ["pass", "fail", "inconclusive"]
 
@@ -161,6 +161,7 @@ def test_a_line_that_fails_several_gates_is_explained_once() -> None:
     report, annotations = build_report(result), render_annotations(result)
     for text in (render_full(report), render_markdown(report), annotations):
         words = " ".join(text.replace("# ", "").split())
+        words = words.replace("`", "")  # Markdown shows the location as code
         assert "job.py:7 fails 3 gates, on ranks.messages and target.waiting_s. Use add" in words
         assert (words.count("wait(key)"), words.count("connect()")) == (1, 1)
         assert "61.8 h" in words and "e+0" not in words

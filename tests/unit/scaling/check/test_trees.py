@@ -10,7 +10,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.processes.signals import postpone_signals
-from emucoll.harness.scaling.check.worktrees import (
+from emucoll.harness.scaling.check.checkouts.worktrees import (
     SideBySide,
     count_changed_files,
     temporary_worktree,
@@ -110,7 +110,7 @@ def test_what_cannot_be_checked_out(
     (repository.top / "later").mkdir()
     monkeypatch.chdir(repository.top / "later")
     with (
-        pytest.raises(UsageError, match="HEAD has no folder later"),
+        pytest.raises(UsageError, match=r"HEAD \(\w+\) has no folder later"),
         temporary_worktree(working_tree(), "HEAD"),
     ):
         pass

@@ -1,0 +1,83 @@
+"""Runs git for checks and comparisons of revisions."""
+
+import shutil
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from emucoll.errors import UsageError
+from emucoll.harness.formatting import printable_lines
+from emucoll.harness.scaling.check.checkouts.scratch_folders import scratch_folder
+from emucoll.harness.scaling.git_environment import git_environment
+
+_LINES_SHOWN = 20
+"""How many of git's last lines an error shows. A full disk gives a line for each file."""
+
+
+def git(
+    folder: Path,
+    command: str,
+    *arguments: str,
+    settings: Sequence[str] = (),
+    variables: Mapping[str, str | Path] | None = None,
+) -> str:
+    """Return the output of a git command, with these `settings` for `-c` and these `variables` in
+    its environment. Raises UsageError with git's own error message, including its hints.
+    """
+    options = [word for setting in settings for word in ("-c", setting)]
+    try:
+        completed = subprocess.run(
+            ["git", *options, command, *arguments],
+            cwd=folder,
+            env={**git_environment(folder), **(variables or {})},
+            capture_output=True,
+            check=False,
+            stdin=subprocess.DEVNULL,
+        )
+    except FileNotFoundError:
+        raise UsageError("git is not installed, but a check against a base needs it") from None
+    if completed.returncode:
+        lines = completed.stderr.decode(errors="replace").expandtabs(4).splitlines()
+        reason = "\n".join([line for line in lines if line.strip()][-_LINES_SHOWN:])
+        raise UsageError(f"git {command}: {printable_lines(reason)}")
+    return completed.stdout.decode(errors="replace").strip()
+
+
+def raise_if_refused(folder: Path) -> None:
+    """Raise UsageError with git's reason if `folder` is in a repository that git does not work in,
+    such as one of another user. Do nothing if it is in none.
+    """
+    try:
+        git(folder, "rev-parse", "--show-toplevel", variables={"LC_ALL": "C"})
+    except UsageError as error:
+        # Only the words tell a search that found nothing from a refusal. Both exit with 128.
+        if "not a git repository (or any" not in str(error):
+            raise
+
+
+def diff_working_tree(top: Path, *arguments: str) -> str:
+    """Return the output of a `git diff` that compares the files in `top` with a commit."""
+    # This command saves the files' new times in the index, even without optional locks.
+    index = top / git(top, "rev-parse", "--git-path", "index")
+    with scratch_folder("emucoll-index-") as folder:
+        try:
+            # The copy keeps the index's own time, by which git knows which entries to distrust.
+            shutil.copy2(index, folder / "index")
+        except FileNotFoundError:
+            pass  # git takes a missing index for an empty one
+        except OSError as error:
+            raise UsageError(f"cannot copy {index} to {folder}: {error.strerror}") from None
+        return git(top, "diff", *arguments, variables={"GIT_INDEX_FILE": folder / "index"})
+
+
+def list_files(top: Path, *options: str) -> list[str]:
+    """Return the entries that `git ls-files` prints with these options in the checkout whose top
+    folder is `top`.
+    """
+    return [entry for entry in git(top, "ls-files", "-z", *options).split("\0") if entry]
+
+
+def last_line(text: bytes) -> str:
+    """Return the last line of a program's output that is not blank."""
+    lines = [line for line in text.decode(errors="replace").splitlines() if line.strip()]
+    return lines[-1].strip() if lines else ""

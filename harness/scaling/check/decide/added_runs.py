@@ -1,0 +1,240 @@
+"""The runs that a default check adds to those of its gates, in order to meet what these cannot.
+
+Most of them only have to work. The base makes such a run only if the candidate has failed it.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from itertools import count
+
+from emucoll.harness.formatting import pluralize
+from emucoll.harness.results.failures import has_met_limit
+from emucoll.harness.results.program import ProgramCall
+from emucoll.harness.results.schema import RunResult, StoreContent
+from emucoll.harness.scaling.check.decide.comparisons import compare_all
+from emucoll.harness.scaling.check.decide.findings import LARGE_RUNS_DONE, Findings
+from emucoll.harness.scaling.check.decide.gates import is_clear_pass
+from emucoll.harness.scaling.check.decide.profile_gates import NOTICEABLE_SHARE
+from emucoll.harness.scaling.check.decide.records import RunRecord, is_refused
+from emucoll.harness.scaling.check.decide.script_keys import judge_keys
+from emucoll.harness.scaling.check.decide.small_runs import note_refused_size
+from emucoll.harness.scaling.check.evidence import BOTH_SIDES, Request
+from emucoll.harness.scaling.check.schema import Rule
+from emucoll.harness.scaling.check.spec import Gate, Run
+
+_RANKS_PER_HOST = 8
+_UNEQUAL_HOSTS = (8, 7, 8, 5)
+"""A host in the middle lacks a GPU, as some do in any large job."""
+_LATE_RANK = "ranks:1=60s"
+_SOCKETS_DEADLINE = "20s"
+"""The most that the run with separate processes may take, in which sleeps take real time."""
+_MAX_SUGGESTED_SIZES, _MAX_SUGGESTED_RANKS = 6, 4096
+"""How many sizes are tried in order to reach changed code, and how large they may be."""
+_MAX_BOUNDARY_SIZES = 4
+_WHOLE_GROUPS = 256
+"""A size that the usual parallel layouts divide."""
+_MIN_NOTICEABLE_S = 0.1
+"""The slack that a program's simulated time has in the small runs, too."""
+_NAMED_SIZE = "added size"
+"""The label of the runs at sizes that the changed code names."""
+
+
+def are_wanted(found: Findings) -> bool:
+    """Return whether a check gets added runs, which are variants of its first and smallest run."""
+    if not found.spec.has_default_gates or found.spec.runs[0].rules.is_built or found.is_settled:
+        return False
+    return bool(found.records) and all(each.base and each.candidate for each in found.records)
+
+
+def judge_variants(found: Findings) -> None:
+    """Judge the cheap runs, which vary a simulated job in other things than its size."""
+    first = found.records[0]
+    if not first.run.is_simulated:
+        return
+    hosts = "--ranks-per-host", ",".join(map(str, _UNEQUAL_HOSTS))
+    _try(found, first.run.with_size(sum(_UNEQUAL_HOSTS)).with_options(*hosts), "unequal hosts")
+    if found.spec.start_skew is None and not found.has_failed:
+        _try_late_rank(found, first)
+    if first.run.workload.makes_own_calls and not found.has_failed:
+        _try_separate_processes(found, first)
+
+
+def judge_further_sizes(found: Findings) -> None:
+    """Judge the sizes that the change calls for, and then the large runs beside the target."""
+    change, first = found.evidence.change, found.records[0]
+    assert change is not None
+    # A run that has reached the changed code has removed its own reason, and still counts.
+    made = []
+    for each in found.evidence.observations:
+        if (each.side, each.label) == ("candidate", _NAMED_SIZE) and isinstance(each.command, Run):
+            made.append(each.command.spec.nranks)
+            _try(found, each.command, _NAMED_SIZE)
+    if found.has_failed:
+        return
+    finished = {spec.nranks for spec in found.finished_runs()} - set(made)
+    boundaries = [n for n in change.boundary_sizes if n not in finished][:_MAX_BOUNDARY_SIZES]
+    suggested = []
+    if len(set(made) - set(boundaries)) < _MAX_SUGGESTED_SIZES:
+        lines = [line for line in change.unreached if not line.only_reports_error]
+        suggested = [n for line in lines for n in line.nearby_sizes if n <= _MAX_SUGGESTED_RANKS]
+    for nranks in boundaries + suggested:
+        if nranks not in (*finished, *made) and 1 <= nranks <= max(finished):
+            found.result("candidate", first.run.with_size(nranks), _NAMED_SIZE)
+
+    if found.spec.runs_target and found.has_finished_target:
+        if not found.needs_no_comparison:
+            found.gates += judge_keys(found, first, change.boundary_sizes[:_MAX_BOUNDARY_SIZES])
+        # Only this size may reach the code for a remainder.
+        if not found.has_failed and change.reach != "none":
+            _judge_large_uneven_size(found, first)
+
+
+def _try(found: Findings, run: Run, label: str) -> None:
+    if not found.result("candidate", run, label).ok:
+        found.require_new_base(run, label)
+        _keep(found, RunRecord(run, label, is_optional=True).fill(found.evidence))
+
+
+def _keep(found: Findings, record: RunRecord) -> None:
+    """Let a failure of the candidate count, unless the base or emucoll fails, too."""
+    if record.refusal is not None:
+        note_refused_size(found, record)
+    elif record.failure is not None and is_refused(record.failure):
+        ranks = pluralize(record.run.spec.nranks, "rank")
+        reason = f"emucoll can run {ranks} only with the base. {record.explain(record.failure)}"
+        found.gaps.append(("less-checked", reason))
+    elif record.has_stopped:
+        found.records.append(record)
+
+
+def _try_late_rank(found: Findings, first: RunRecord) -> None:
+    """Say so if the change tolerates less skew. Only the user knows how much the job has."""
+    calls = [call for repeat in first.calls.candidate for call in repeat]
+    if any(call.retries for call in calls) and all(call.operation != "sleep" for call in calls):
+        return  # a minute of polling without a pause has millions of requests
+    run = first.run.with_options("--start-skew", _LATE_RANK)
+    candidate = found.result("candidate", run, "late rank")
+    has_failed = not (candidate.ok or has_met_limit(candidate) or is_refused(candidate))
+    if has_failed and found.result("base", run, "late rank").ok:
+        found.limits.append(
+            "All ranks started at once. Unlike the base, the candidate fails if a rank starts a "
+            f"minute late, as `{run.command()}` shows. To gate that, give --start-skew the spread "
+            "of your launcher."
+        )
+
+
+def _try_separate_processes(found: Findings, first: RunRecord) -> None:
+    """Find the calls that simulated ranks skip because they share the globals of a module, as with
+    a flag for doing something only once.
+    """
+    spec, label = first.run.spec, "separate processes"
+    options = ["-np", spec.nranks, "--workers", spec.nranks, "--deadline", _SOCKETS_DEADLINE]
+    run = Run(words=("--program", spec.label, *map(str, options)), spec=spec)
+    candidate = found.result("candidate", run, label)
+    hidden = _hidden_calls(first.calls.candidate[-1], candidate, spec.nranks)
+    if not hidden:
+        return
+    in_base = _hidden_calls(first.calls.base[-1], found.result("base", run, label), spec.nranks)
+    reason = (
+        f"As a process of its own, every rank calls {hidden[0].operation} at "
+        f"{hidden[0].location}. Simulated ranks share the globals of your modules and skip that "
+        "call, so its cost at the target is unknown."
+    )
+    if len(hidden) > len(in_base):
+        found.gaps.append(("less-checked", reason))
+    else:
+        found.limits.append(reason)
+
+
+def _judge_large_uneven_size(found: Findings, first: RunRecord) -> None:
+    """Judge a little more than a third of the target. Pods, buildings and shards of the usual sizes
+    all divide 98,304, and small jobs have only one of them.
+    """
+    assert found.target_run is not None
+    third, label = found.spec.target // 3, "large uneven size"
+    if found.has_refused_size:
+        nranks = (third // _WHOLE_GROUPS + 1) * _WHOLE_GROUPS
+    else:  # a prime number of hosts, of which the last is partly filled
+        hosts = next(filter(_is_prime, count(third // _RANKS_PER_HOST + 1)))
+        nranks = (hosts - 1) * _RANKS_PER_HOST + _UNEQUAL_HOSTS[-1]
+    run = first.run.with_size(nranks)
+    lacks_base = run.is_simulated and found.is_base_too_slow  # nothing would end its simulation
+    is_compared = run.is_simulated and not lacks_base and not found.needs_no_comparison
+    sides = BOTH_SIDES if is_compared else BOTH_SIDES[1:]
+    found.require(Request(label, (run,), sides, LARGE_RUNS_DONE, accepts_kept=True))
+    candidate = found.result("candidate", run, label)
+    if lacks_base:
+        text = f"Only the candidate ran {nranks:,} ranks, because the base is too slow for that."
+        if candidate.ok:
+            found.limits.append(text)
+        else:
+            reason = f"{text} It failed, and the base may or may not. {first.explain(candidate)}"
+            found.gaps.append(("unfinished-run", reason))
+    elif is_compared and candidate.ok:
+        record = RunRecord(run, label, is_optional=True).fill(found.evidence)
+        _keep(found, record)
+        if record.base:
+            slack_s = NOTICEABLE_SHARE * (found.target_run.reached_s or 0.0) + _MIN_NOTICEABLE_S
+            gate = Gate(kind="projection", metrics=("total_s",), above_base=0.0, slack=slack_s)
+            results = [each.result for each in compare_all(found, [gate], [record])]
+            gaps = list(_compare_stores(found, record))
+            if gaps or not all(map(is_clear_pass, results)):
+                found.require_new_base(run, label)
+            found.gates += results
+            found.gaps += gaps
+    else:
+        _try(found, run, label)
+
+
+def _compare_stores(found: Findings, large: RunRecord) -> Iterator[tuple[Rule, str]]:
+    """Notice a change that leaves the same keys or values in the store as the base in small jobs,
+    but others in large ones. A rounding error or a collision does that without an error.
+    """
+    small = [record.stores for record in found.records if record.stores is not None]
+    if large.stores is None or not small:
+        return
+    base, candidate = large.stores
+    differing = _differing_parts(base, candidate)
+    for pair in small:
+        differing -= _differing_parts(*pair)
+    # Further keys may be a new report that only large jobs write.
+    if differing and candidate.keys <= base.keys:
+        parts = " and ".join(sorted(differing))
+        reason = (
+            f"In small jobs, both revisions leave the same {parts} in the store. With "
+            f"{large.run.spec.nranks:,} ranks, the candidate leaves other {parts} than the base. "
+            "That may be an overflow, a rounding error or a collision."
+        )
+        yield "differs-when-large", reason
+
+
+def _differing_parts(base: StoreContent, candidate: StoreContent) -> set[str]:
+    hashes = {
+        "keys": (base.keys_hash, candidate.keys_hash),
+        "values": (base.values_hash, candidate.values_hash),
+    }
+    return {part for part, (old, new) in hashes.items() if old != new}
+
+
+def _hidden_calls(
+    simulated: list[ProgramCall], separate: RunResult, nranks: int
+) -> list[ProgramCall]:
+    """Return the calls that most ranks make as processes, but only one makes in a simulation."""
+    if not separate.ok or separate.program is None:
+        return []
+    calls, counts = separate.program.calls, Counter[str]()
+    for call in simulated:
+        counts[call.location] += call.calls
+    # The number of calls in a function that polls or races depends on timing.
+    timed = {call.function for call in (*calls, *simulated) if call.retries or call.is_background}
+    return [
+        call
+        for call in calls
+        if call.function not in timed and call.requests
+        if 0 < counts[call.location] * nranks <= 2 * call.calls
+    ]
+
+
+def _is_prime(number: int) -> bool:
+    return all(number % divisor for divisor in range(2, math.isqrt(number) + 1))

@@ -1,0 +1,295 @@
+"""Gates on the waiting, the computation and the memory of the user's code at the target.
+
+They compare the profiles of both revisions. Measured seconds decide alone only where they differ by
+more than any noise.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.formatting import format_duration, format_size
+from emucoll.harness.scaling.check.decide.endings import (
+    has_finished,
+    judge_failures,
+    judge_runs,
+    largest_fitted_size,
+)
+from emucoll.harness.scaling.check.decide.gates import is_far_above_bound
+from emucoll.harness.scaling.check.default_gates import COMPUTATION_ROW, MEMORY_ROW, WAITING_ROW
+from emucoll.harness.scaling.check.schema import CheckVerdict, GateResult
+from emucoll.harness.scaling.check.spec import CheckSpec, ProfileGates
+from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
+from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
+from emucoll.harness.spec.units import parse_size, parse_time
+
+_QUICK_BUDGETS_S: dict[ProfileGates, int] = {"computation": 12, "all": 30}
+"""The CPU time of a profile that does not run the target."""
+MIN_SIZE = 128
+"""The size that a profile must reach for a gate to pass on its projection."""
+WAITING, COMPUTATION, MEMORY = WAITING_ROW.metric, COMPUTATION_ROW.metric, MEMORY_ROW.metric
+NOTICEABLE_SHARE = WAITING_ROW.share
+"""The share of the base's total time by which the waiting may rise."""
+_MIN_COMPUTATION_SHARE = 0.02
+"""The share of the candidate's total time up to which more computation always passes."""
+_LINES_FACTOR, _SECONDS_FACTOR = 1.5, 1 + COMPUTATION_ROW.share
+"""The factors by which the executed lines, or else their measured time, must rise to fail."""
+_SAMPLING_ERROR_S = parse_time(str(WAITING_ROW.slack))
+"""The time that a run of the target may take more by chance. Each rank that is sampled while it
+computes loses a few milliseconds.
+"""
+_MEMORY_FACTOR, _MEMORY_ALLOWANCE_BYTES = 1 + MEMORY_ROW.share, parse_size(str(MEMORY_ROW.slack))
+
+
+class Profiles(NamedTuple):
+    """The profiles of one series of runs in both revisions."""
+
+    series: str
+    base: ProfileResult
+    candidate: ProfileResult
+
+    @property
+    def target(self) -> int:
+        """The size that both are about."""
+        assert self.candidate.spec is not None
+        return self.candidate.spec.target
+
+
+def profile_arguments(
+    options: Sequence[str], check: CheckSpec, runs_target: bool
+) -> tuple[str, ...]:
+    """Return the command line that profiles the user's code, which `options` name."""
+    words = ["profile", *options]
+    if check.target != DEFAULT_TARGET:
+        words += ["--target", str(check.target)]
+    if check.budget_s is not None and (runs_target or check.max_np is not None):
+        words += ["--budget", f"{check.budget_s:g}s"]
+    elif not runs_target:
+        words += ["--budget", f"{_QUICK_BUDGETS_S[check.profile or 'all']}s"]
+    if not runs_target:
+        words += ["--max-np", str(check.max_np or check.target - 1)]
+    if check.start_skew is not None:
+        words += ["--start-skew", check.start_skew]
+    return tuple(words)
+
+
+def why_unusable(profiles: Profiles) -> str | None:
+    """Return why the profiles cannot be compared, as the end of a sentence."""
+    for name, result in (("base", profiles.base), ("candidate", profiles.candidate)):
+        if not result.simulated_sizes:
+            reason = "it cannot be simulated" if result.error is None else result.error.what
+            return f"the {name} could not be profiled ({reason.rstrip('.')})"
+    return None
+
+
+def judge_profiles(profiles: Profiles, gates: ProfileGates) -> Iterator[GateResult]:
+    """Yield the gates' results for profiles that can be compared."""
+    # The figures of a job that fails would only repeat that failure.
+    if gates == "all" and (failure := judge_failures(*profiles)) is not None:
+        yield failure
+        return
+    results = [_judge_computation(profiles)]
+    if gates == "all":
+        results = [_judge_waiting(profiles), *results, _judge_memory(profiles)]
+    errors = [profiles.candidate.error]
+    if not has_finished(profiles.candidate):  # or else it is better than a base without a figure
+        errors.insert(0, profiles.base.error)
+    undecided = [error for error in errors if error and error.code == ErrorCode.NO_BOTTLENECK]
+    reason = undecided[-1].evidence if undecided else None
+    size = min(map(largest_fitted_size, (profiles.base, profiles.candidate)))
+    if size < MIN_SIZE and not has_finished(profiles.candidate):
+        reason = f"A projection needs {MIN_SIZE} ranks, but the profile had time for only {size}."
+    for result in results:
+        # A cost that fits no curve may hide a regression, and may imitate a small one.
+        is_certain = result.candidate is None or is_far_above_bound(result)
+        if reason is not None and not is_certain and result.metric != MEMORY:
+            yield replace(
+                result, verdict="inconclusive", rule="no-projection", note=reason, location=None
+            )
+        else:
+            yield result
+    if gates == "all" and (runs := judge_runs(*profiles)) is not None:
+        yield runs
+
+
+def blame_cause(result: GateResult, profiles: Profiles) -> GateResult:
+    """Return a failed gate on the simulated time with the line that causes the rise. The runs alone
+    show only where the ranks wait.
+    """
+    is_time = (result.verdict, result.metric, result.of) == ("fail", "total_s", profiles.series)
+    if not (is_time and isinstance(result.base, float) and isinstance(result.candidate, float)):
+        return result
+
+    def waits(profile: ProfileResult) -> list[tuple[str, str, float]]:
+        return [
+            (figure.phase, figure.location, figure.values[figure.sizes.index(result.nranks)])
+            for figure in profile.figures
+            if figure.location and figure.resource == "wait" and result.nranks in figure.sizes
+        ]
+
+    # An edit moves the lines, so each is compared with the base's most similar one of its kind.
+    rises_s = {}
+    for phase, location, seconds in waits(profiles.candidate):
+        before_s = [0.0, *(old_s for old, _, old_s in waits(profiles.base) if old == phase)]
+        rises_s[location] = min((seconds - old_s for old_s in before_s), key=abs)
+    cause = max(rises_s, key=rises_s.__getitem__, default=None)
+    if cause is None or rises_s[cause] < (result.candidate - result.base) / 3:
+        return result
+    note = f"The job waits {format_duration(rises_s[cause])} longer because of {cause}."
+    return replace(result, note=note, location=cause)
+
+
+def _result(
+    profiles: Profiles,
+    metric: str,
+    values: tuple[float | None, float | None, float | None],
+    fails: bool,
+) -> GateResult:
+    base, candidate, bound = values
+    verdict: CheckVerdict = "fail" if fails else "pass"
+    return GateResult(
+        name=f"{metric} of {profiles.series}",
+        kind="projection",
+        verdict=verdict,
+        rule="bound",
+        metric=metric,
+        of=profiles.series,
+        nranks=profiles.target,
+        base=base,
+        candidate=candidate,
+        bound=bound,
+        unit="B" if metric == MEMORY else "s",
+        ratio=candidate / base if base and candidate is not None else None,
+    )
+
+
+def _sum(result: ProfileResult, *resources: str) -> float:
+    """Return the sum at the target of the figures that describe lines."""
+    return sum(
+        figure.at_target or 0.0
+        for figure in result.figures
+        if figure.location is not None and figure.resource in resources
+    )
+
+
+def _judge_waiting(profiles: Profiles) -> GateResult:
+    _, base, candidate = profiles
+    base_s, candidate_s = _sum(base, "wait"), _sum(candidate, "wait")
+    # Waits that computation has hidden so far come to light when that is made faster.
+    uncovered_s = max(0.0, _sum(base, "cpu") - _sum(candidate, "cpu"))
+    bound_s = base_s + uncovered_s + NOTICEABLE_SHARE * _sum(base, "wait", "cpu")
+    bound_s += _sampling_error_s(candidate)
+    if has_finished(candidate) and base.total_at_target_s is None:
+        # The base's sum lacks a cost that kept it from finishing.
+        return _result(profiles, WAITING, (None, candidate_s, None), fails=False)
+    unfitted_in_base = {
+        finding.phase
+        for finding in base.findings
+        if _has_no_figure(finding) and finding.resource != "cpu"
+    }
+    worst = _worst_without_figure(candidate)
+    if worst and worst.resource != "cpu" and worst.phase not in unfitted_in_base:
+        return _fail_without_figure(profiles, WAITING, base_s, bound_s, worst)
+    result = _result(profiles, WAITING, (base_s, candidate_s, bound_s), candidate_s > bound_s)
+    return _with_largest_rise(result, profiles, _waiting_s)
+
+
+def _sampling_error_s(profile: ProfileResult) -> float:
+    return _SAMPLING_ERROR_S if has_finished(profile) else 0.0
+
+
+def _has_no_figure(finding: Finding) -> bool:
+    return finding.at_target is None
+
+
+def _worst_without_figure(profile: ProfileResult) -> Finding | None:
+    """Return the finding that takes most time according to a profile with a verdict, if that time
+    has no figure. It need not be the verdict, which may be about memory.
+    """
+    timed = [finding for finding in profile.findings if finding.resource != "memory"]
+    worst = [finding for finding in timed if finding.highlight == "uncertain"] + timed[:1]
+    return next(filter(_has_no_figure, worst), None) if profile.verdict else None
+
+
+def _fail_without_figure(
+    profiles: Profiles, metric: str, base_s: float, bound_s: float, finding: Finding
+) -> GateResult:
+    result = _result(profiles, metric, (base_s, None, bound_s), fails=True)
+    effect = "will dominate the start-up, but no fit supports a figure"
+    return _blame(result, finding, f"At {profiles.target:,} ranks, {{}} {effect}.")
+
+
+def _judge_computation(profiles: Profiles) -> GateResult:
+    _, base, candidate = profiles
+    base_s, candidate_s = _sum(base, "cpu"), _sum(candidate, "cpu")
+    has_more_lines = _sum(candidate, "lines") > _LINES_FACTOR * _sum(base, "lines")
+    factor = _LINES_FACTOR if has_more_lines else _SECONDS_FACTOR
+    bound_s = factor * base_s + _MIN_COMPUTATION_SHARE * _sum(candidate, "wait", "cpu")
+    bound_s += _sampling_error_s(candidate)
+    worst = _worst_without_figure(candidate)
+    if worst and worst.resource == "cpu" and base.total_at_target_s is not None:
+        return _fail_without_figure(profiles, COMPUTATION, base_s, bound_s, worst)
+    if has_finished(candidate) and base.total_at_target_s is None:
+        return _result(profiles, COMPUTATION, (None, candidate_s, None), fails=False)
+    result = _result(profiles, COMPUTATION, (base_s, candidate_s, bound_s), candidate_s > bound_s)
+    return _with_largest_rise(result, profiles, _computation_s)
+
+
+def _judge_memory(profiles: Profiles) -> GateResult:
+    base, candidate = (
+        sum(map(_rank_bytes, result.findings)) for result in (profiles.base, profiles.candidate)
+    )
+    bound = _MEMORY_FACTOR * base + _MEMORY_ALLOWANCE_BYTES
+    result = _result(profiles, MEMORY, (base, candidate, bound), candidate > bound)
+    return _with_largest_rise(result, profiles, _rank_bytes)
+
+
+def _waiting_s(finding: Finding) -> float:
+    return (finding.at_target if finding.resource == "wait" else finding.time_at_target_s) or 0.0
+
+
+def _computation_s(finding: Finding) -> float:
+    return (finding.at_target or 0.0) if finding.resource == "cpu" else 0.0
+
+
+def _rank_bytes(finding: Finding) -> float:
+    return (finding.per_rank_at_target or 0.0) if finding.resource == "memory" else 0.0
+
+
+def _with_largest_rise(
+    result: GateResult, profiles: Profiles, amount: Callable[[Finding], float]
+) -> GateResult:
+    """Return a failed gate with the line whose amount has risen most, and the effect of that."""
+    if result.verdict != "fail" or not profiles.candidate.findings:
+        return result
+    before: dict[str | None, float] = defaultdict(float)
+    for finding in profiles.base.findings:
+        before[finding.source_line] += amount(finding)  # an edit moves the lines
+    worst = max(
+        profiles.candidate.findings, key=lambda each: amount(each) - before[each.source_line]
+    )
+    basis = (
+        "simulated" if all(map(has_finished, (profiles.base, profiles.candidate))) else "projected"
+    )
+    if result.metric == MEMORY:
+        effect = f"needs {format_size(amount(worst))} in one rank"
+        basis = "measured" if worst.largest_size == profiles.target else "projected"
+        return _blame(result, worst, f"At {profiles.target:,} ranks, {{}} {effect} ({basis}).")
+    totals = [_sum(profile, "wait", "cpu") for profile in (profiles.candidate, profiles.base)]
+    text = (
+        f"At {profiles.target:,} ranks, the job would start in {format_duration(totals[0])} "
+        f"instead of {format_duration(totals[1])} ({basis}), and {{}} takes "
+        f"{format_duration(amount(worst))} of that."
+    )
+    return _blame(result, worst, text)
+
+
+def _blame(result: GateResult, finding: Finding, template: str) -> GateResult:
+    """Return a gate with a finding's line. Its location fills the braces of `template`."""
+    sentences = [template.format(finding.location), finding.cause, finding.known_fix]
+    if finding.source_line is not None:
+        sentences.append(f"The line is: {finding.source_line}")
+    return replace(result, note=" ".join(filter(None, sentences)), location=finding.location)

@@ -1,0 +1,105 @@
+"""Says what a check has not checked, so that a pass is not taken for more than it is."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from emucoll.harness.formatting import join_words, name_some
+from emucoll.harness.scaling.check.decide.endings import is_broken_run
+from emucoll.harness.scaling.check.decide.findings import Findings
+from emucoll.harness.scaling.check.decide.profile_gates import COMPUTATION, MEMORY, WAITING
+from emucoll.harness.scaling.check.schema import Evidence, GateResult
+from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.scaling.check.workloads import rules_of
+from emucoll.harness.scaling.profile.verdict import describe_unfinished
+
+_MAX_NAMED_LINES = 3
+_BASE_WITHOUT_TARGET = {"failed": "fails there, too", "not-tried": "would not finish it either"}
+
+
+def describe_unchecked(found: Findings, evidence: Evidence) -> Iterator[str]:
+    """Yield what the runs that were made, and the judged gates, could not have noticed."""
+    if found.shortcut == "job-unchanged":
+        yield "Neither the base nor the target ran. To run the target anyway, give --target."
+        return
+    yield from _describe_missing_runs(found)
+    if not found.has_failed and evidence.changed_lines_not_run:
+        yield _describe_lines_not_run(evidence.changed_lines_not_run)
+    yield from found.limits
+    for reason, runs in found.skipped_by_reason.items():
+        yield f"The runs {join_words(runs)} were skipped, {reason}"
+    made = replace(found.spec, runs=tuple(record.run for record in found.records))
+    if not found.is_settled and found.shortcut is None:
+        yield from _describe_uncovered(made, found.gates)
+    elif made.runs_target and not found.profiles and found.target_run is None:
+        yield f"The check stopped at this failure, before {made.target:,} ranks ran."
+    if made.has_default_gates and any(map(is_broken_run, found.gates)):
+        return  # nobody will mistake that for more than it is
+    for rules in dict.fromkeys(run.rules for run in made.runs):
+        results = [each.latest for each in found.records if each.run.rules == rules and each.latest]
+        specs = [spec for spec in found.finished_runs() if rules_of(spec) == rules]
+        yield from rules.unchecked(specs, results)
+
+
+def _describe_missing_runs(found: Findings) -> Iterator[str]:
+    """Yield what the candidate has not run or verified, unless a gate says so."""
+    run, base_run = found.target_run, found.base_target_run
+    has_passed = found.gates[0].verdict == "pass"
+    if has_passed and (unverified := found.warning("candidate", "not-verified")):
+        yield unverified
+    if run is None or base_run is None or run.outcome == "finished":
+        return
+    advice = f"To try it by itself, use `{found.target_command}`."
+    if has_passed:
+        base = _BASE_WITHOUT_TARGET.get(base_run.outcome, "does not finish it either")
+        yield f"{describe_unfinished(run)} The base {base}. {advice}"
+    elif (
+        found.has_failed and run.outcome == "too-slow" and not any(map(is_broken_run, found.gates))
+    ):
+        yield f"{describe_unfinished(run)} {advice}"
+
+
+def _describe_lines_not_run(lines: Sequence[str]) -> str:
+    if len(lines) <= _MAX_NAMED_LINES:
+        noun = "line" if len(lines) == 1 else "lines"
+        return f"No rank executed the changed {noun} {join_words(lines)}."
+    by_file = Counter(line.rpartition(":")[0] for line in lines)
+    files = name_some([f"{count:,} in {file}" for file, count in by_file.most_common()])
+    return f"No rank executed {len(lines):,} of the changed lines: {files}."
+
+
+def _describe_uncovered(spec: CheckSpec, gates: Sequence[GateResult]) -> Iterator[str]:
+    """Yield a sentence for each thing that none of the judged `gates` can have seen."""
+    if not spec.runs:
+        return
+    judged = [gate for gate in gates if gate.nranks is not None]  # emucoll's own have no size
+    metrics, kinds = {gate.metric for gate in judged}, {gate.kind for gate in judged}
+    has_few_large_sizes = spec.has_default_gates and bool(spec.runs[0].rules.few_sizes)
+    is_covered = {
+        "counts": "exact" in kinds,
+        # A faster growth would show in the counts of thousands of ranks.
+        "growth": "law" in kinds or WAITING in metrics or has_few_large_sizes,
+        "the start-up time": any(name.endswith(("total_s", "formation_s")) for name in metrics),
+        "computation": COMPUTATION in metrics or any(name.endswith("cpu_s") for name in metrics),
+        "memory": MEMORY in metrics or any("rss_bytes" in name for name in metrics),
+    }
+    can_profile = any(run.can_be_profiled for run in spec.runs)
+    if missing := [name for name, covered in is_covered.items() if not covered]:
+        text = f"No gate covers {join_words(missing, 'or')}."
+        if can_profile and spec.profile != "all" and {"computation", "memory"} & set(missing):
+            text += " Put `profile = true` at the top of the check file, and use --base."
+        yield text
+    largest = max(run.spec.nranks for run in spec.runs)
+    if COMPUTATION in metrics and spec.profile != "all":
+        yield (
+            "The figures at the target are projected from smaller simulations. Code that runs only "
+            "in larger jobs was not seen. With `profile = true`, the check runs the target."
+        )
+    elif COMPUTATION not in metrics and largest < spec.target and not spec.runs_target:
+        text = f"No run had more than {largest:,} ranks. Larger jobs may have other problems."
+        if spec.has_default_gates:
+            yield f"{text} Without -np and --max-np, the check runs {spec.target:,} ranks."
+        else:
+            run = next(run for run in spec.runs if run.spec.nranks == largest)
+            yield f"{text} To run the target, use `{run.command(spec.target)}`."
