@@ -1,0 +1,89 @@
+"""The decisions of a check, on the evidence that real checks have collected."""
+
+import pytest
+from msgspec.structs import replace
+
+from emucoll.harness.scaling.check.decide.decision import decide, next_runs
+from emucoll.harness.scaling.check.schema import RULES
+from tests.unit.scaling.check import recorded
+
+CASES = {
+    "program-readme": ("pass", "job-unchanged"),
+    "program-harmless": ("pass", "bound"),
+    "program-dead-branch": ("pass", "not-executed"),
+    "program-one-more-request": ("pass", "constant-rise"),
+    "program-forty-more-requests": ("fail", "constant-rise"),
+    "program-fix-of-quadratic": ("pass", "growth"),
+    "program-overflow": ("fail", "works"),
+    "program-remainder": ("fail", "works"),
+    "program-short-host": ("fail", "works"),
+    "program-removed-cap": ("fail", "bound"),
+    "program-cap-of-large-jobs": ("fail", "bound"),
+    "program-received-bytes": ("fail", "growth"),
+    "program-quadratic-loop": ("fail", "bound"),
+    "program-unreached": ("inconclusive", "unreached-code"),
+    "program-other-values": ("inconclusive", "differs-when-large"),
+    "program-shared-globals": ("inconclusive", "less-checked"),
+    "program-both-too-slow": ("inconclusive", "no-projection"),
+    "program-edge-of-budget": ("inconclusive", "unfinished-target"),
+    "program-interrupted": ("inconclusive", "interrupted"),
+    "program-new": ("inconclusive", "nothing-compared"),
+    "allgather-fix-of-copying": ("pass", "bound"),
+    "file-wrong-ring": ("fail", "works"),
+    "file-baseline": ("fail", "bound"),
+    "script-prose": ("pass", "job-unchanged"),
+    "script-seed-overflow": ("fail", "works"),
+    "script-every-rank": ("fail", "bound"),
+    "script-mkdir-all": ("fail", "bound"),
+    "script-colliding-keys": ("fail", "works"),
+    "script-memory": ("fail", "clear-value"),
+    "script-projected-files": ("fail", "bound"),
+    "script-stopped": ("fail", "bound"),
+    "script-child-process": ("inconclusive", "unseen-work"),
+    "script-deadline": ("inconclusive", "unfinished-run"),
+    "library-crash": ("fail", "works"),
+    "library-slow-root": ("fail", "measured"),
+    "library-not-impersonated": ("pass", "clear-value"),
+}
+"""The right verdict of each case, and a rule that gives it."""
+
+
+def test_each_rule_and_each_file_has_its_case() -> None:
+    assert {rule for _, rule in CASES.values()} == RULES.keys()
+    assert {file.name for file in recorded.FOLDER.iterdir()} == {f"{n}.json.xz" for n in CASES}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_verdict_and_rule(name: str) -> None:
+    evidence, (verdict, rule) = recorded.load(name), CASES[name]
+    found = decide(evidence)
+    assert found.gates[0].verdict == verdict
+    assert rule in {found.shortcut, *(gate.rule for gate in found.gates if gate.verdict == verdict)}
+    assert all(gate.rule in RULES for gate in found.gates)
+    assert (next_runs(evidence) is None) == (rule != "interrupted")
+    assert evidence == recorded.load(name), "deciding has changed the evidence"
+
+
+@pytest.mark.parametrize(
+    "name", ["program-one-more-request", "program-dead-branch", "script-prose"]
+)
+def test_a_pass_needs_each_of_its_runs(name: str) -> None:
+    evidence = recorded.load(name)
+    for dropped in evidence.observations:
+        rest = [each for each in evidence.observations if each is not dropped]
+        incomplete = replace(evidence, observations=rest)
+        request = next_runs(incomplete)
+        assert (request.commands, request.sides) == ((dropped.command,), (dropped.side,))
+        assert decide(incomplete).gates[0].verdict == "inconclusive"
+
+
+@pytest.mark.parametrize(
+    ("name", "is_enough"), [("program-harmless", True), ("program-removed-cap", False)]
+)
+def test_a_kept_profile_cannot_fail_a_change(name: str, is_enough: bool) -> None:
+    evidence = recorded.load(name)
+    evidence.observations = [
+        replace(each, is_kept=each.side == "base" and isinstance(each.command, tuple))
+        for each in evidence.observations
+    ]
+    assert (next_runs(evidence) is None) == is_enough
