@@ -13,7 +13,7 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.layer.opens import watching_opens
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.processes.event_loop import LOOP
-from emucoll.harness.scaling.check.baselines import compared_metrics, to_baseline_run
+from emucoll.harness.scaling.check.baselines import to_baseline_run
 from emucoll.harness.scaling.check.checkouts.borrowed_files import BorrowedFiles
 from emucoll.harness.scaling.check.checkouts.builds import BuildFailed
 from emucoll.harness.scaling.check.checkouts.diff import read_diff
@@ -30,6 +30,7 @@ from emucoll.harness.scaling.check.decide.comparisons import TIMING_REPEATS, sel
 from emucoll.harness.scaling.check.decide.decision import decide, next_runs
 from emucoll.harness.scaling.check.decide.findings import Findings
 from emucoll.harness.scaling.check.decide.records import RunRecord, name_runs
+from emucoll.harness.scaling.check.decide.stored_base import compared_metrics
 from emucoll.harness.scaling.check.evidence import CheckEvidence, Request
 from emucoll.harness.scaling.check.explain.check_warnings import collect_warnings
 from emucoll.harness.scaling.check.explain.result import build_result, failed_build

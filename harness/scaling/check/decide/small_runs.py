@@ -10,10 +10,10 @@ from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.check.baselines import load_as_base
 from emucoll.harness.scaling.check.decide.comparisons import compare_all
 from emucoll.harness.scaling.check.decide.findings import SMALL_RUNS_DONE, Findings
 from emucoll.harness.scaling.check.decide.records import RunRecord, by_series, is_refused, name_runs
+from emucoll.harness.scaling.check.decide.stored_base import load_as_base
 from emucoll.harness.scaling.check.evidence import Request
 from emucoll.harness.scaling.check.schema import (
     ALL_RUNS_GATE,
