@@ -174,4 +174,4 @@ def test_a_schedule_is_asked_once_for_all_its_allgathers_and_lanes() -> None:
     )
     with patch.object(Ring, "exchanges", autospec=True, side_effect=Ring.exchanges) as exchanges:
         simulate(task)
-    assert exchanges.call_count == 2  # for the rounds that go both ways, and for the last
+    assert exchanges.call_count == 1  # all its rounds go both ways

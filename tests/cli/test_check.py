@@ -116,7 +116,9 @@ def test_a_change_that_makes_more_work(check: Checking, repository: Path, tmp_pa
     assert told.error["next"] in markdown.read_text()
     # All gates have one cause, which is the changed line.
     [location] = {gate["location"] for gate in failed.values()}
-    assert told.err.count("::error title=emucoll check::") == 1 and location in told.err
+    file, line = location.split(":")
+    assert told.err.count("::error") == 1
+    assert f"::error file={file},line={line},title=emucoll check::{location}" in told.err
 
 
 @pytest.mark.ci

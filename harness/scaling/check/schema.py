@@ -34,7 +34,7 @@ RULES: dict[Rule, str] = {
     "clear-value": "For a default gate with a slack, one measurement passes if it uses at most "
     "half of the allowed rise, and fails at three times the bound.",
     "constant-rise": "Work that is above its bound by the same amount for each rank at every size "
-    "gets the verdict of the times at the target. Without these it fails.",
+    "gets the verdict of the times at the target. Without these, or with a check file, it fails.",
     "unseen-work": "More child processes than allowed are inconclusive, since their work is not "
     "seen.",
     "no-projection": "A time at the target is inconclusive if neither a run nor a fit supports it, "

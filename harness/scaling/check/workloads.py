@@ -69,6 +69,10 @@ class WorkloadCheck(NamedTuple):
     """Whether a deadline or a lost process on both sides is a limit of emucoll. Larger sizes
     are then skipped after a failure.
     """
+    is_slow_to_fail: Callable[[Spec], bool] = lambda _: False
+    """Whether larger runs of a regression take so long that counts are judged after each size."""
+    may_stand_alone: Callable[[Spec], bool] = lambda _: False
+    """Whether these runs are enough for a pass, if the code supports no other kind of run."""
     deadline: str | None = None
     """The default of `--deadline`, if that limits the whole default check instead of each run."""
     warns_of_same_files: bool = False
@@ -217,6 +221,8 @@ _LIBRARY = WorkloadCheck(
     explain=_explain_without_log,
     locate=lambda result: None if result.error is None else result.error.function,
     runs_beside_base=lambda spec: spec.real_ranks == (0,),  # one process has the job's size
+    is_slow_to_fail=lambda spec: spec.real == "bootstrap",
+    may_stand_alone=lambda spec: spec.real == "bootstrap",
     is_built=True,
     deadline="15min",
     may_outgrow_machine=True,
@@ -242,6 +248,7 @@ CHECKS: dict[type[Workload], WorkloadCheck] = {
         explain=_explain_in_sentences,
         few_sizes=_SCRIPT_SIZES,
         may_outgrow_machine=True,
+        is_slow_to_fail=lambda _: True,
         warns_of_same_files=True,
         has_private_files=True,
     ),

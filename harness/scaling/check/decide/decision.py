@@ -67,6 +67,7 @@ def _apply_rules(found: Findings) -> None:
     if not found.is_settled:
         require_repeats(found, [each for each in comparisons if not each.seems_to_pass])
     if spec.has_default_gates and not found.is_settled:
+        # A script that emucoll had to stop still fails if its collectives were too many by then.
         target = spec.target if spec.target_runs else None
         found.gates += judge_stopped(spec.gates, found.records, target)
 

@@ -50,7 +50,7 @@ def judge_target_runs(found: Findings) -> list[GateResult]:
                 if found.spec.budget_s is not None or not found.evidence.is_out_of_time:
                     raise
                 note_too_late(found, [record])
-        elif all(spec.real == "bootstrap" for spec in found.finished_runs()):
+        elif all(map(run.rules.may_stand_alone, found.finished_runs())):
             continue  # nothing else has run at any size, and the verdict says so
         elif (run.spec.roots or 1) == 1:  # an older library has run the target with its only root
             reason = f"It cannot make the runs '{series}' with this code."

@@ -107,13 +107,8 @@ def _has_certain_failure(found: Findings) -> bool:
     """Return whether the runs so far fail, whatever the other small runs would show."""
     if any(record.failure and not record.refusal for record in found.records):
         return True
-    # Only scripts and bootstraps take so long to fail that this matters. It takes two sizes to tell
-    # growth from a constant, and times count only at the largest size.
-    slow = (
-        each
-        for each in found.records
-        if each.script_lines.base or each.run.spec.real == "bootstrap"
-    )
+    # It takes two sizes to tell growth from a constant, and times count only at the largest size.
+    slow = (each for each in found.records if each.run.rules.is_slow_to_fail(each.run.spec))
     groups = by_series(record for record in slow if record.base).values()
     compared = [record for group in groups if len(group) > 1 for record in group]
     gates = [gate for gate in found.spec.gates if gate.kind != "time"]
