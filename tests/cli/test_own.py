@@ -84,7 +84,7 @@ class Raises(Ring):
 
 TWICE = Twice("twice", "its own block again and again", "bare", "lockstep")
 RAISES = Raises("raises", "", "bare", "lockstep")
-BOTH = Ring("both", "", "bare", "cut-through", both_ways=True)
+BOTH = Ring("both", "", "sized", "cut-through", both_ways=True)
 
 class Nothing(Formation):
     server = "store"
@@ -99,7 +99,7 @@ def test_an_incomplete_schedule_is_reported(emucoll: Commands, tmp_path: Path) -
     (tmp_path / "unsound.py").write_text(UNSOUND)
     for name, why in (
         ("TWICE", "after 15 steps with 16 ranks, each rank lacks 14 blocks"),
-        ("BOTH", "differs from the one-way ring"),
+        ("BOTH", "differs from a ring without sizes"),
         ("RAISES", "its formulas failed at "),
     ):
         flags = ("-np", 16, "--allgather", f"unsound:{name}", "--json")
