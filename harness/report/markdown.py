@@ -31,8 +31,10 @@ _MARKUP = re.compile(
 """Characters that would act as markup in a table's cell or a list's item. An underscore within a
 word does not.
 """
-_COMMAND = re.compile(rf"(?<!`)( ?`{COMMAND_PATTERN}`(?!`) ?)")
-"""A command with its backticks, and the spaces around it."""
+_QUOTED_CODE = re.compile(rf"(?<!`)( ?`(?:{COMMAND_PATTERN}|[^`]+(?=` at \S+:\d))`(?!`) ?)")
+"""A command, or a condition that is followed by its place, with its backticks and the spaces around
+them.
+"""
 _LOCATION = re.compile(r"(?<![^\s(])((?:[\w.-]+/)*[\w.-]+\.\w+:\d+)(?=[.,:)]*(?:\s|$))")
 """A `file:line` that stands as a word of its own."""
 _SOURCE = re.compile(r"(?:The line is|The largest (?:rise is at|share comes from) .*?): (.+)$")
@@ -89,9 +91,9 @@ def _list_item(statement: Statement) -> str:
 
 
 def _with_code(text: str) -> str:
-    """Return escaped text, in which commands and locations are shown as code."""
-    pieces = _COMMAND.split(one_line(text))
-    for at in range(0, len(pieces), 2):  # splitting leaves the commands at the odd positions
+    """Return escaped text, in which commands, conditions and locations are shown as code."""
+    pieces = _QUOTED_CODE.split(one_line(text))
+    for at in range(0, len(pieces), 2):  # splitting leaves the code at the odd positions
         pieces[at] = _LOCATION.sub(r"`\1`", escape_markdown(pieces[at]))
     return "".join(pieces)
 

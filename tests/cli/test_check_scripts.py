@@ -393,7 +393,7 @@ def test_a_kept_base_confirms_only_a_clear_pass(
     assert with_times(20.0, 21.0) == (0, False, False)
     assert with_times(40.0, 40.0) == (0, True, False)  # the machine has become slower
     assert with_times(20.0, 55.0) == (1, True, False)  # and faster, which hides no regression
-    [kept] = cache.rglob("*.result")
+    kept = max(cache.rglob("*.result"), key=lambda file: file.stat().st_mtime_ns)
     kept.write_bytes(kept.read_bytes()[:-1])
     assert with_times(20.0, 20.0) == (0, True, True)
     kept.chmod(0o666)
@@ -403,6 +403,26 @@ def test_a_kept_base_confirms_only_a_clear_pass(
     assert with_times(20.0, 20.0) == (0, True, False)
     monkeypatch.setenv("MODEL_SIZE", "large")
     assert with_times(20.0, 20.0) == (0, True, False)
+
+
+def test_a_kept_base_stands_only_where_the_candidate_agrees_with_it(
+    check: Check, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    cache = tmp_path_factory.mktemp("shared")
+
+    def with_reads(base_bytes: int, candidate_bytes: int) -> tuple[int, list[int]]:
+        """Return the exit code, and the sizes that the base has run."""
+        sizes: list[int] = []
+        base, candidate = (reads(nbytes, by_all=True) for nbytes in (base_bytes, candidate_bytes))
+        ended = check(noting(sizes, base), candidate, cache=cache)
+        assert ended.document["loaded"]["base"] == ["train.py"]
+        return ended.exit_code, sorted(set(sizes))
+
+    assert with_reads(50 << 20, 50 << 20) == (0, [300, 512, 4096, 98304])
+    # A saved random state has another size in each run.
+    assert with_reads((50 << 20) + 3, (50 << 20) + 7) == (0, [])
+    # An input that nothing names has shrunk, and the change reads ten times as much of it.
+    assert with_reads(1 << 20, 10 << 20) == (1, [300, 512])
 
 
 def test_a_pull_request_gets_its_figures_and_its_line(

@@ -102,10 +102,10 @@ class CheckEvidence(msgspec.Struct, kw_only=True):
 
     def observed(self, side: Side, command: Command) -> list[Observation]:
         """Return each time that a side has run a command. A new result replaces a kept one."""
-        found = [each for each in self.observations if (each.side, each.command) == (side, command)]
-        return [each for each in found if not each.is_kept] or found
+        found = [seen for seen in self.observations if (seen.side, seen.command) == (side, command)]
+        return [seen for seen in found if not seen.is_kept] or found
 
     def results(self, side: Side, run: Run) -> list[RunResult]:
         """Return the results of a run on one side."""
-        results = (each.result for each in self.observed(side, run))
+        results = (seen.result for seen in self.observed(side, run))
         return [result for result in results if isinstance(result, RunResult)]

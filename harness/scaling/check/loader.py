@@ -174,7 +174,11 @@ def _parse_slack(gate: Gate, given: object, runs: Sequence[Run]) -> float:
     if gate.kind != "time" or gate.above_base is None:
         return 0.0
     workloads = (run.workload for run in runs)
-    return min(each.time_error_s for each in workloads if any(map(each.has_metric, gate.metrics)))
+    return min(
+        workload.time_error_s
+        for workload in workloads
+        if any(map(workload.has_metric, gate.metrics))
+    )
 
 
 def _parse_metrics(given: object) -> tuple[str, ...]:

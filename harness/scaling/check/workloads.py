@@ -182,7 +182,7 @@ def _unchecked_in_scripts(specs: Sequence[Spec], results: Sequence[RunResult]) -
         )
     if not any(script.groups for script in scripts):
         yield "The script did not call init_process_group, so no communicator was tested."
-    if stops := {rank.stopped_at for each in scripts for rank in each.ranks if rank.stopped_at}:
+    if stops := {rank.stopped_at for script in scripts for rank in script.ranks if rank.stopped_at}:
         yield f"The code from {join_words(sorted(stops))} on did not run."
     yield "The times leave out imports and GPU kernels."
 

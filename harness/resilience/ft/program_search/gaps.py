@@ -1,34 +1,33 @@
 """Says what a search has not tested in a program."""
 
 import ast
-import linecache
 import os
 import signal
 from collections.abc import Iterable, Iterator, Set
+from pathlib import Path
 
 from emucoll.harness.formatting import format_duration, name_some, pluralize
 from emucoll.harness.resilience.ft.schema import ProgramSearch
 from emucoll.harness.resilience.ft.search_spec import STORE_FAULTS
-from emucoll.harness.runtime.block_marks import Block, first_line
 from emucoll.harness.runtime.ranks.frames import short_path
+from emucoll.harness.runtime.statements import Module, first_of
 from emucoll.programs.usage import Usage
 
 _MAX_LINES_NAMED = 12
-_FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
 
 
-def _except_branches(tree: ast.Module) -> Iterator[tuple[Block, ast.ExceptHandler]]:
-    """Yield each `except` in a function, with the body of that function."""
-    for function in ast.walk(tree):
-        if isinstance(function, _FUNCTIONS):
-            for node in ast.walk(function):
-                if isinstance(node, ast.ExceptHandler):
-                    yield function.body, node
+def _except_branches(module: Module) -> Iterator[tuple[ast.stmt, ast.ExceptHandler, ast.stmt]]:
+    """Yield each `except` in a function, between the first statements of the two."""
+    for statement in module.statements:
+        start = None if statement.function is None else first_of(statement.function.body)
+        for handler in getattr(statement.node, "handlers", ()):
+            if start is not None and (first := first_of(handler.body)) is not None:
+                yield start, handler, first
 
 
-def blocks_to_mark(tree: ast.Module) -> list[Block]:
-    """Return the blocks of a module that `gaps_in_code` has to know about."""
-    return [block for body, handler in _except_branches(tree) for block in (body, handler.body)]
+def statements_to_mark(module: Module) -> list[ast.stmt]:
+    """Return the statements of a module that `gaps_in_code` has to know about."""
+    return [node for start, _, first in _except_branches(module) for node in (start, first)]
 
 
 def _unreached_branches(entered: Set[tuple[str, int]], program_file: str | None) -> list[str]:
@@ -37,13 +36,9 @@ def _unreached_branches(entered: Set[tuple[str, int]], program_file: str | None)
     """
     lines = []
     for file in sorted({file for file, _ in entered} | {program_file or ""}):
-        try:
-            tree = ast.parse("".join(linecache.getlines(file)))
-        except (SyntaxError, ValueError):  # the file has changed since it was imported
-            continue
-        for body, handler in _except_branches(tree):
-            counts = file == program_file or (file, first_line(body)) in entered
-            if counts and (file, first_line(handler.body)) not in entered:
+        for start, handler, first in _except_branches(Module(Path(file))):
+            counts = file == program_file or (file, start.lineno) in entered
+            if counts and (file, first.lineno) not in entered:
                 lines.append(f"{file}:{handler.lineno}")
     return lines
 

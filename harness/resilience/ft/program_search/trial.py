@@ -29,10 +29,9 @@ import msgspec
 
 from emucoll.errors import Deadlock, ErrorCode, HarnessError
 from emucoll.harness.exit_codes import UNDECIDED
-from emucoll.harness.resilience.ft.program_search.gaps import blocks_to_mark
+from emucoll.harness.resilience.ft.program_search.gaps import statements_to_mark
 from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.runtime.block_marks import mark_blocks_at_import
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, find_full_disk, find_overlay_limit
@@ -47,6 +46,7 @@ from emucoll.harness.runtime.simulation.program_files import (
 )
 from emucoll.harness.runtime.simulation.run import prepare
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.statement_marks import mark_at_import
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
@@ -122,7 +122,7 @@ def run_trial(trial: Trial) -> Outcome | None:
     if monotonic() > trial.not_after:
         return None
     look_in(os.getcwd(), *trial.search_path)
-    _entered_blocks()
+    _executed_statements()
     without_faults = msgspec.structs.replace(trial.spec, inject=(), deadline_s=1.0)
     resolved, setting = _prepare(without_faults, trial.folder, trial.overlays)
     reading, writing = os.pipe()
@@ -167,9 +167,9 @@ def _consider_overlay(outcome: Outcome, printed: bytes, folder: str) -> None:
 
 
 @cache
-def _entered_blocks() -> set[tuple[str, int]]:
+def _executed_statements() -> set[tuple[str, int]]:
     """The first call has to come before the program is imported."""
-    return mark_blocks_at_import(blocks_to_mark)
+    return mark_at_import(statements_to_mark)
 
 
 @cache
@@ -261,7 +261,7 @@ class _TrialRun(VirtualRun):
             uses_streams=bool(with_streams),
             only_server=servers.pop() if len(servers) == 1 else None,
             usage=self._program.shared.usage,
-            entered=_entered_blocks(),
+            entered=_executed_statements(),
             recovery=self.outcome.recovery,
             store_owner=self._program.shared.store_owner,
             digest=hashlib.blake2b(order.encode(), digest_size=8).hexdigest(),

@@ -8,7 +8,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
-from emucoll.harness.runtime.conditions import ORDERINGS
+from emucoll.harness.runtime.statements import (
+    Module,
+    evaluate,
+    is_ordering,
+    name_of,
+    show_condition,
+)
 from emucoll.harness.scaling.check.checkouts.diff import (
     NATIVE_ENDINGS,
     PROSE_ENDINGS,
@@ -16,10 +22,8 @@ from emucoll.harness.scaling.check.checkouts.diff import (
 )
 from emucoll.harness.scaling.check.checkouts.worktrees import Tree
 from emucoll.harness.scaling.check.collect.coverage import Changed, Coverage
-from emucoll.harness.scaling.check.collect.statements import Module, evaluate, name_of
 from emucoll.harness.scaling.check.evidence import UnreachedLine
 
-_MAX_CONDITION = 80
 _NATIVE_FUNCTION = re.compile(r"([A-Za-z_][\w:]*)\s*\(")
 _NATIVE_COMMENT = re.compile(r"\s*(//|/?\*[*\s]|$)")
 
@@ -54,7 +58,7 @@ class Change:
 
     def lines_not_run(self, ignored: Collection[Path] = ()) -> list[str]:
         """Return the changed statements of Python that no process has executed, as `file:line`."""
-        counted = (each for each in self.coverage.changed if each.module.path not in ignored)
+        counted = (edit for edit in self.coverage.changed if edit.module.path not in ignored)
         not_run = (changed for changed in counted if not self.coverage.has_run(changed))
         return list(dict.fromkeys(map(self.location_of, not_run)))
 
@@ -64,15 +68,15 @@ class Change:
 
     def unreached(self) -> Iterator[UnreachedLine]:
         """Yield the changed statements that another size or rank would reach."""
-        for changed, module, (_, _, subject, _) in self.coverage.unreached():
-            text, numbers = ast.unparse(subject), list(module.numbers_in(subject))
-            is_ordering = any(isinstance(node, ORDERINGS) for node in ast.walk(subject))
+        for changed, module, condition in self.coverage.unreached():
+            subject = condition.subject
+            numbers = list(module.numbers_in(subject))
             yield UnreachedLine(
                 location=self.location_of(changed),
-                condition=text if len(text) <= _MAX_CONDITION else f"{text[:_MAX_CONDITION]}…",
+                condition=show_condition(subject),
                 condition_location=self._location(module.path, subject.lineno),
                 only_reports_error=changed.statement.leads_to_error,
-                is_behind_threshold=is_ordering and any(number > 2 for number in numbers),
+                is_behind_threshold=is_ordering(subject) and any(number > 2 for number in numbers),
                 nearby_sizes=tuple(number + step for number in numbers for step in (0, 1, -1)),
             )
 
@@ -145,7 +149,7 @@ class Change:
             return ChangedLine(self.location_of(nearest))
         # The change has only removed or moved lines, or is not in Python.
         hunks = [(diff.new, hunk) for diff in self._diffs if diff.new for hunk in diff.hunks]
-        hunks.sort(key=lambda each: (each[0] != path, abs(each[1].start - line)))
+        hunks.sort(key=lambda item: (item[0] != path, abs(item[1].start - line)))
         return next(
             (ChangedLine(self._location(new, hunk.start or 1)) for new, hunk in hunks), None
         )
@@ -155,7 +159,7 @@ class Change:
         hunks = [
             (diff.new, hunk) for diff in self._diffs if _is_native(diff) for hunk in diff.hunks
         ]
-        for path, hunk in sorted(hunks, key=lambda each: -len(each[1].added + each[1].removed)):
+        for path, hunk in sorted(hunks, key=lambda item: -len(item[1].added + item[1].removed)):
             if path is not None and not all(map(_NATIVE_COMMENT.match, hunk.added + hunk.removed)):
                 # The heading of a hunk that adds a whole function is the function before it.
                 heads = [*(line for line in hunk.added if line[:1].isalpha()), hunk.heading]

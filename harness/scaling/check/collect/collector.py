@@ -123,7 +123,7 @@ class Collector:
         for warning in result.warnings:
             if warning.code in (CHECKPOINT_CHANGED, REAL_FILES_CHANGED):
                 remark(warning.text, warning.code)  # in case the check ends early
-        bases, candidates = (self.evidence.results(each, run) for each in BOTH_SIDES)
+        bases, candidates = (self.evidence.results(name, run) for name in BOTH_SIDES)
         if bases and candidates and run in self.evidence.spec.runs:
             check_same_stop(
                 bases[-1], candidates[-1], [tree.folder for tree in self.trees.values()]

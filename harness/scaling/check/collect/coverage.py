@@ -13,6 +13,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from emucoll.errors import UsageError
+from emucoll.harness.runtime.statements import (
+    Condition,
+    Function,
+    Module,
+    Statement,
+    declarations_in,
+    differing_blocks,
+    first_of,
+)
 from emucoll.harness.scaling.check.checkouts.diff import FileDiff
 from emucoll.harness.scaling.check.checkouts.git import git
 from emucoll.harness.scaling.check.checkouts.import_hook import MARKS_MODULE
@@ -22,15 +31,6 @@ from emucoll.harness.scaling.check.collect.line_marks import (
     MARKS_FILE,
     key_of,
     key_of_value,
-)
-from emucoll.harness.scaling.check.collect.statements import (
-    Condition,
-    Function,
-    Module,
-    Statement,
-    declarations_in,
-    differing_blocks,
-    first_of,
 )
 
 _CALLER_LEVELS, _MAX_NAMES, _MAX_FILES = 3, 500, 40
@@ -240,7 +240,7 @@ class Coverage:
 
     def _has_blocked(self, module: Module, condition: Condition) -> bool:
         """Return whether ranks have come to a condition, but none has got past it."""
-        node, wanted, _, first = condition
+        node, wanted, first = condition.node, condition.wanted, condition.first
         if first is not None and self.marks.has_seen(module, first):
             return False
         if isinstance(node, ast.stmt):

@@ -1,6 +1,6 @@
-"""Keeps the results of a base's large runs in the user's cache, for later checks.
+"""Keeps the results of a base's slow runs in the user's cache, for later checks.
 
-Only finished runs are kept, and the rules let them confirm only a clear pass.
+Only finished runs are kept, and the rules accept one only if the candidate's figures agree with it.
 """
 
 import hashlib
@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from importlib import metadata
-from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -19,7 +18,6 @@ import msgspec
 from emucoll import code_cache
 from emucoll.errors import UsageError
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.metrics import extract_metrics, is_count
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.library.build import new_file
 from emucoll.harness.runtime.processes.event_loop import LOOP
@@ -31,7 +29,7 @@ from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.profile.schema import ProfileResult
 
 _KEPT = 64
-"""A check keeps up to four results, of about a megabyte at most."""
+"""A check keeps up to five results, of about a megabyte at most."""
 _MAX_HASHED_BYTES = 1 << 20
 """A larger file is identified by its size and its time."""
 _MAX_FILES = 100_000
@@ -51,6 +49,18 @@ def job_variables() -> dict[str, str]:
     }
 
 
+class _Entry(msgspec.Struct, frozen=True):
+    """The content of one file in the cache."""
+
+    observation: Observation
+    loaded: set[str]
+    """The repository's files that the base had imported."""
+    inputs: set[str]
+    """The files outside the repository that it had imported, or that its code names."""
+    fingerprints: list[str]
+    """Those of `inputs`."""
+
+
 class KeptResults:
     """The results in the cache that belong to the base of one check."""
 
@@ -62,10 +72,10 @@ class KeptResults:
     def describe_use(self) -> Iterator[str]:
         """Say so if the verdict rests on a kept result."""
         for command, path in self._paths:
-            if any(each.is_kept for each in self._evidence.observed("base", command)):
+            if any(base.is_kept for base in self._evidence.observed("base", command)):
                 yield (
-                    "The base's figures for large jobs come from an earlier check. If an input "
-                    f"outside the repository has changed since, remove {path.parent}."
+                    "Some of the base's figures come from an earlier check. If an input outside "
+                    f"the repository has changed since, remove {path.parent}."
                 )
                 return
 
@@ -81,7 +91,9 @@ class KeptResults:
                 raise ValueError(f"another user could have written {path}")
             if checksum != _checksum(path, content):
                 raise ValueError(f"{path} is damaged, or was made for another run")
-            observation = msgspec.msgpack.decode(content, type=Observation)
+            entry = msgspec.msgpack.decode(content, type=_Entry)
+            if entry.fingerprints != _fingerprints(map(Path, entry.inputs)):
+                return None
             os.utime(path)  # marks it as used
         except FileNotFoundError:  # another check may just have removed it
             return None
@@ -89,7 +101,10 @@ class KeptResults:
             text = f"The base ran again, because the cache cannot be used: {error}."
             self.warnings = [RunWarning(code="unusable-cache", text=text)]
             return None
-        return msgspec.structs.replace(observation, command=command, is_kept=True)
+        imports = self._trees.imports[self._trees.trees[0]]
+        imports.files |= entry.loaded
+        imports.uninstalled_files |= entry.inputs
+        return msgspec.structs.replace(entry.observation, command=command, is_kept=True)
 
     def save(self, observation: Observation) -> None:
         """Keep a result that `load` was asked for. If that fails, the base only runs again."""
@@ -101,52 +116,58 @@ class KeptResults:
         path = next((path for command, path in self._paths if command == observation.command), None)
         if path is None:
             return
-        with suppress(OSError, UsageError):
+        with suppress(OSError, UsageError, ValueError):
             if not has_finished:
                 path.unlink()  # the base no longer does what was kept
                 return
-            content = msgspec.msgpack.encode(observation)
+            content = msgspec.msgpack.encode(self._entry_for(observation))
             with new_file(path) as new:  # other checks see the whole file or none
                 new.write_bytes(_checksum(path, content) + b"\n" + content)
             for old in sorted(path.parent.glob("*.result"), key=os.path.getmtime)[:-_KEPT]:
                 old.unlink()
 
+    def _entry_for(self, observation: Observation) -> _Entry:
+        base = self._trees.trees[0]
+        imports = self._trees.imports[base]
+        inputs = set(imports.uninstalled_files)
+        for name in imports.files:
+            source = (base.top / name).read_text(errors="replace")
+            inputs |= _existing_files(_ABSOLUTE_PATH.findall(source))
+        return _Entry(observation, imports.files, inputs, _fingerprints(map(Path, inputs)))
+
     @cached_property
     def _surroundings(self) -> list[object]:
-        """Whatever could change a result, apart from its command. The small runs must be over.
+        """Whatever could change a result and is known before its run, apart from its command.
         Raises ValueError if that cannot be listed.
         """
         base, spec, machine = self._trees.trees[0], self._evidence.spec, read_environment(LOOP)
-        files = {*self._trees.imports[base].uninstalled_files}
-        named = [word.rpartition("=")[2] for run in spec.runs for word in run.words]
-        for loaded in self._trees.imports[base].files:
-            named += _ABSOLUTE_PATH.findall((base.top / loaded).read_text(errors="replace"))
-        for word in map(os.path.expanduser, (*named, *job_variables().values())):
-            if os.path.isabs(word) and os.path.isfile(word):
-                files.add(word)
+        arguments = [word.rpartition("=")[2] for run in spec.runs for word in run.words]
+        files = _existing_files([*arguments, *job_variables().values()])
         for package in ("", "harness", "profiles"):  # in a checkout, the latter two are links
             files.add(os.path.realpath(Path(code_cache.__file__).parent / package))
         # The other products of a library's build are absent if its archive was kept.
-        untracked = [] if self._libraries.digests[base] else list_files(base.top, "--others")
-        paths = (base.top / name for name in (*files, *untracked))
-        fingerprints = list(islice(_fingerprints(paths), _MAX_FILES))
-        if len(fingerprints) == _MAX_FILES:
-            raise ValueError(f"the base depends on {_MAX_FILES:,} or more files outside of git")
-        # An input that nobody has named still shows in the counts of a new run.
-        small_runs = [self._evidence.results("base", run)[:1] for run in spec.runs]
-        metrics = [extract_metrics(run) for runs in small_runs for run in runs if run.ok]
+        if not self._libraries.digests[base]:
+            files.update(list_files(base.top, "--others"))
         return [
             (base.revision, base.folder.relative_to(base.top), self._libraries.digests[base]),
             (sys.version, machine.cpu_model, machine.cores, machine.kernel),
-            sorted({f"{each.name} {each.version}" for each in metadata.distributions()}),
+            sorted({f"{package.name} {package.version}" for package in metadata.distributions()}),
             sorted(job_variables().items()),
-            sorted(fingerprints),
-            [sorted(item for item in run.items() if is_count(item[0])) for run in metrics],
+            _fingerprints(base.top / name for name in files),
         ]
 
 
-def _fingerprints(paths: Iterable[Path]) -> Iterator[str]:
-    """Yield the name and what identifies the content of each file in or below these paths."""
+def _existing_files(words: Iterable[str]) -> set[str]:
+    """Return those words that name a file by its absolute path."""
+    paths = map(os.path.expanduser, words)
+    return {path for path in paths if os.path.isabs(path) and os.path.isfile(path)}
+
+
+def _fingerprints(paths: Iterable[Path]) -> list[str]:
+    """Return the name and what identifies the content of each file in or below these paths. Raises
+    ValueError if there are too many.
+    """
+    fingerprints = []
     for path in paths:
         is_job_data = path.is_symlink()  # the base has links to the checkpoints and the data sets
         for file in path.rglob("*") if path.is_dir() else [path]:
@@ -154,9 +175,13 @@ def _fingerprints(paths: Iterable[Path]) -> Iterator[str]:
                 if file.is_file() and "__pycache__" not in file.parts:
                     status = file.stat()
                     if is_job_data or status.st_size > _MAX_HASHED_BYTES:
-                        yield f"{file.name} {status.st_size} {status.st_mtime_ns}"
+                        content = f"{status.st_size} {status.st_mtime_ns}"
                     else:
-                        yield f"{file.name} {hashlib.sha256(file.read_bytes()).hexdigest()}"
+                        content = hashlib.sha256(file.read_bytes()).hexdigest()
+                    fingerprints.append(f"{file.name} {content}")
+            if len(fingerprints) == _MAX_FILES:
+                raise ValueError(f"the base depends on {_MAX_FILES:,} or more files outside of git")
+    return sorted(fingerprints)
 
 
 def _checksum(path: Path, content: bytes) -> bytes:

@@ -14,7 +14,7 @@ from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunResult, StoreContent
 from emucoll.harness.scaling.check.decide.comparisons import compare_all
 from emucoll.harness.scaling.check.decide.findings import LARGE_RUNS_DONE, Findings
-from emucoll.harness.scaling.check.decide.gates import is_clear_pass
+from emucoll.harness.scaling.check.decide.gates import agrees_with_base
 from emucoll.harness.scaling.check.decide.profile_gates import NOTICEABLE_SHARE
 from emucoll.harness.scaling.check.decide.records import RunRecord, is_refused
 from emucoll.harness.scaling.check.decide.script_keys import judge_keys
@@ -44,7 +44,7 @@ def are_wanted(found: Findings) -> bool:
     """Return whether a check gets added runs, which are variants of its first and smallest run."""
     if not found.spec.has_default_gates or found.spec.runs[0].rules.is_built or found.is_settled:
         return False
-    return bool(found.records) and all(each.base and each.candidate for each in found.records)
+    return bool(found.records) and all(record.base and record.candidate for record in found.records)
 
 
 def judge_variants(found: Findings) -> None:
@@ -66,10 +66,10 @@ def judge_further_sizes(found: Findings) -> None:
     assert change is not None
     # A run that has reached the changed code has removed its own reason, and still counts.
     made = []
-    for each in found.evidence.observations:
-        if (each.side, each.label) == ("candidate", _NAMED_SIZE) and isinstance(each.command, Run):
-            made.append(each.command.spec.nranks)
-            _try(found, each.command, _NAMED_SIZE)
+    for seen in found.evidence.observations:
+        if (seen.side, seen.label) == ("candidate", _NAMED_SIZE) and isinstance(seen.command, Run):
+            made.append(seen.command.spec.nranks)
+            _try(found, seen.command, _NAMED_SIZE)
     if found.has_failed:
         return
     finished = {spec.nranks for spec in found.finished_runs()} - set(made)
@@ -177,9 +177,9 @@ def _judge_large_uneven_size(found: Findings, first: RunRecord) -> None:
         if record.base:
             slack_s = NOTICEABLE_SHARE * (found.target_run.reached_s or 0.0) + _MIN_NOTICEABLE_S
             gate = Gate(kind="projection", metrics=("total_s",), above_base=0.0, slack=slack_s)
-            results = [each.result for each in compare_all(found, [gate], [record])]
+            results = [comparison.result for comparison in compare_all(found, [gate], [record])]
             gaps = list(_compare_stores(found, record))
-            if gaps or not all(map(is_clear_pass, results)):
+            if gaps or not all(map(agrees_with_base, results)):
                 found.require_new_base(run, label)
             found.gates += results
             found.gaps += gaps

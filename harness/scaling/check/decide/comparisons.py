@@ -100,7 +100,7 @@ def require_repeats(found: Findings, comparisons: Iterable[Comparison]) -> None:
     due = [record for comparison in comparisons for record in comparison.to_repeat]
     if not due:
         return
-    record, sides = min(due, key=lambda each: len(each.candidate)), found.evidence.sides
+    record, sides = min(due, key=lambda other: len(other.candidate)), found.evidence.sides
     if record.is_at_target:  # the memory may suffice only for one side at a time
         sides = (min(sides, key=lambda side: len(found.evidence.results(side, record.run))),)
     raise MissingRuns(Request(record.series, (record.run,), sides))
@@ -113,7 +113,11 @@ def _compare(found: Findings, gate: Gate, metric: str, group: Sequence[RunRecord
     may_vary = bool(varying_lines) or any(record.has_retries for record in group)
     repeats = _repeats_for(found.spec, result, may_vary)
     # A simulated run would give the same values again.
-    due = [each for each in group if len(each.candidate) < repeats and not each.run.is_simulated]
+    due = [
+        record
+        for record in group
+        if len(record.candidate) < repeats and not record.run.is_simulated
+    ]
     if due and is_default and group[0].script_lines.base and gate.kind == "exact":
         # One size is enough to show which lines vary, and each run of a script is slow.
         failed = [
@@ -156,7 +160,9 @@ def _judge_once(
     """Return the result so far, its values, and the lines that vary and were left out."""
     by_size = {record.run.spec.nranks: record for record in group}
     calls = {n: record.calls for n, record in by_size.items() if record.calls.candidate}
-    lines = {n: each.script_lines for n, each in by_size.items() if each.script_lines.candidate}
+    lines = {
+        n: record.script_lines for n, record in by_size.items() if record.script_lines.candidate
+    }
     series, counted_lines, left_out = remove_varying_lines(_values(found, metric, group), lines)
     if calls and not all(record.run.is_simulated for record in group):
         series, calls, left_out = remove_timing(gate, series, calls)

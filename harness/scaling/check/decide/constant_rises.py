@@ -27,9 +27,9 @@ def judge_constant_rises(
         gate.verdict for gate in at_target if gate.unit == "s" and gate.metric not in JOB_TOTALS
     }
     rises = [
-        replace(each.result, rule="constant-rise")
-        for each in comparisons
-        if each.is_constant_rise and not each.to_repeat
+        replace(comparison.result, rule="constant-rise")
+        for comparison in comparisons
+        if comparison.is_constant_rise and not comparison.to_repeat
     ]
     if times == {"pass"}:
         passed = {"verdict": "pass", "note": _HARMLESS, "location": None, "command": None}

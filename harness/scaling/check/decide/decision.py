@@ -63,9 +63,11 @@ def _apply_rules(found: Findings) -> None:
     # 3. Their values are compared with the bounds. Two kinds of comparison wait for the target:
     # work that has risen by a constant for each rank, and times that probably pass.
     comparisons = compare_all(found, spec.gates, found.records)
-    found.gates += [each.result for each in comparisons if each.is_decided]
+    found.gates += [comparison.result for comparison in comparisons if comparison.is_decided]
     if not found.is_settled:
-        require_repeats(found, [each for each in comparisons if not each.seems_to_pass])
+        require_repeats(
+            found, [comparison for comparison in comparisons if not comparison.seems_to_pass]
+        )
     if spec.has_default_gates and not found.is_settled:
         # A script that emucoll had to stop still fails if its collectives were too many by then.
         target = spec.target if spec.target_runs else None

@@ -92,17 +92,17 @@ class Findings:
     def finished_runs(self) -> list[Spec]:
         """Return the runs that the candidate has finished."""
         commands = (
-            each.command
-            for each in self.evidence.observations
-            if each.side == "candidate" and each.result.ok
+            seen.command
+            for seen in self.evidence.observations
+            if seen.side == "candidate" and seen.result.ok
         )
         return [run.spec for run in commands if isinstance(run, Run)] + self.profiled
 
     def warning(self, side: Side, code: str) -> str | None:
         """Return the text of a warning that one of a side's runs has given."""
-        for each in self.evidence.observations:
-            if each.side == side and isinstance(each.result, RunResult):
-                for warning in each.result.warnings:
+        for seen in self.evidence.observations:
+            if seen.side == side and isinstance(seen.result, RunResult):
+                for warning in seen.result.warnings:
                     if warning.code == code:
                         return warning.text
         return None

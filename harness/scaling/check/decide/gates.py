@@ -236,8 +236,8 @@ def _judge_measured(
         bound=bound,
         pairs=len(candidate),
     )
-    if trusts_clear_value and (is_far_below_bound(result) or is_far_above_bound(result)):
-        verdict: CheckVerdict = "pass" if is_far_below_bound(result) else "fail"
+    if trusts_clear_value and (_is_far_below_bound(result) or is_far_above_bound(result)):
+        verdict: CheckVerdict = "pass" if _is_far_below_bound(result) else "fail"
         ratio = float(np.median(candidate)) / base_median if base_median else None
         return replace(result, verdict=verdict, rule="clear-value", ratio=ratio)
     # Values far below the slack may be 0, or differ by any factor. Adding it to all of them keeps
@@ -290,13 +290,15 @@ def is_far_above_bound(result: GateResult) -> bool:
     return result.candidate - steady > _CERTAIN_FACTOR * (result.bound - steady) > 0
 
 
-def is_far_below_bound(result: GateResult) -> bool:
+def _is_far_below_bound(result: GateResult) -> bool:
     """Return whether the candidate is no nearer to a gate's bound than to the base."""
     return 2 * (result.candidate or 0.0) <= (result.base or 0.0) + float(result.bound or 0.0)
 
 
-def is_clear_pass(result: GateResult) -> bool:
-    """Return whether a gate passes even if its base was measured on another day."""
-    if result.verdict != "pass":
+def agrees_with_base(result: GateResult) -> bool:
+    """Return whether a gate passes even if its base was measured on another day. A candidate far
+    below such a base does not, because the machine or an input may have changed in the meantime.
+    """
+    if result.verdict != "pass" or result.base is None or result.candidate is None:
         return False
-    return result.kind == "exact" or is_far_below_bound(result)
+    return 2 * abs(result.candidate - result.base) <= float(result.bound or 0.0) - result.base

@@ -11,7 +11,7 @@ from emucoll.harness.scaling.check.decide.endings import (
     passed_gate,
 )
 from emucoll.harness.scaling.check.decide.findings import SMALL_RUNS_DONE, TARGET_DONE, Findings
-from emucoll.harness.scaling.check.decide.gates import is_clear_pass
+from emucoll.harness.scaling.check.decide.gates import agrees_with_base
 from emucoll.harness.scaling.check.decide.profile_gates import (
     Profiles,
     judge_profiles,
@@ -73,7 +73,7 @@ def _judge(
     found.require(Request(series, (command,), BOTH_SIDES, progress, accepts_kept=runs_target))
     profiles = Profiles(series, *(found.profile(side, command) for side in BOTH_SIDES))
     results = [] if why_unusable(profiles) else list(judge_profiles(profiles, spec.profile))
-    if not (results and has_finished(profiles.candidate) and all(map(is_clear_pass, results))):
+    if not (results and has_finished(profiles.candidate) and all(map(agrees_with_base, results))):
         found.require_new_base(command, series)
     _note(found, record, profiles, runs_target)
 

@@ -17,7 +17,7 @@ from emucoll.harness.scaling.check.decide.findings import (
     Findings,
     MissingRuns,
 )
-from emucoll.harness.scaling.check.decide.gates import is_clear_pass
+from emucoll.harness.scaling.check.decide.gates import agrees_with_base
 from emucoll.harness.scaling.check.decide.projected_job import judge_projected_totals, project
 from emucoll.harness.scaling.check.decide.records import RunRecord, is_refused, name_runs
 from emucoll.harness.scaling.check.decide.small_runs import note_too_late
@@ -93,9 +93,9 @@ def _judge(found: Findings, record: RunRecord, progress: float) -> list[GateResu
         )
         return []
     comparisons = compare_all(found, spec.target_gates, [record.fill(found.evidence)])
-    if not all(is_clear_pass(each.result) for each in comparisons):
+    if not all(agrees_with_base(comparison.result) for comparison in comparisons):
         found.require_new_base(run, series)
-    results = [each.result for each in comparisons if each.is_decided]
+    results = [comparison.result for comparison in comparisons if comparison.is_decided]
     if all(result.verdict != "fail" for result in results):
         require_repeats(found, comparisons)
     return results
@@ -157,12 +157,13 @@ def _predict_too_slow(found: Findings, record: RunRecord, side: Side) -> SizeRun
     if len(smaller) < 2 or "script.cpu_s" not in smaller[0].base[0]:
         return None
     cpu_s = {}
-    for each in BOTH_SIDES:
+    for measured_side in BOTH_SIDES:
         # Only the first repeat counts, so that later ones do not change the plan.
         by_size = {
-            run.run.spec.nranks: getattr(run, each)[0]["script.cpu_s"].value for run in smaller
+            run.run.spec.nranks: getattr(run, measured_side)[0]["script.cpu_s"].value
+            for run in smaller
         }
-        cpu_s[each] = project(by_size, spec.nranks, fastest=LINEAR)
+        cpu_s[measured_side] = project(by_size, spec.nranks, fastest=LINEAR)
     # If the change has removed a cap, both sides take the same time below it.
     is_similar = cpu_s[side] < _CLEAR_GROWTH * cpu_s["candidate"]
     may_have_cap = (

@@ -269,7 +269,8 @@ def _with_largest_rise(
     for finding in profiles.base.findings:
         before[finding.source_line] += amount(finding)  # an edit moves the lines
     worst = max(
-        profiles.candidate.findings, key=lambda each: amount(each) - before[each.source_line]
+        profiles.candidate.findings,
+        key=lambda finding: amount(finding) - before[finding.source_line],
     )
     basis = (
         "simulated" if all(map(has_finished, (profiles.base, profiles.candidate))) else "projected"

@@ -12,13 +12,11 @@ from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.decide.comparisons import compare_all
 from emucoll.harness.scaling.check.decide.findings import SMALL_RUNS_DONE, Findings
+from emucoll.harness.scaling.check.decide.gates import agrees_with_base
 from emucoll.harness.scaling.check.decide.records import RunRecord, by_series, is_refused, name_runs
 from emucoll.harness.scaling.check.decide.stored_base import load_as_base
 from emucoll.harness.scaling.check.evidence import Request
-from emucoll.harness.scaling.check.schema import (
-    ALL_RUNS_GATE,
-    GateResult,
-)
+from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
 from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.scaling.profile.size_runs import failed_run
 
@@ -72,6 +70,7 @@ def require_all(found: Findings) -> None:
                 break
             found.require(_request_for(found, pending))
         record = pending.pop(0).fill(evidence)
+        _renew_kept_base(found, record)
         rest_of_series = [other for other in pending if other.series == record.series]
         skipped = _admit(found, record, rest_of_series)
         pending = [other for other in pending if other not in skipped]
@@ -100,7 +99,17 @@ def _request_for(found: Findings, pending: Sequence[RunRecord]) -> Request:
     # Repeats take about half of a check that has no later stage.
     share = SMALL_RUNS_DONE if spec.profile or spec.target_runs else 0.5
     done = 1 - (len(pending) - len(batch)) / len(spec.runs)
-    return Request(pending[0].series, tuple(batch), sides, share * done)
+    # Other small runs take less time than their fingerprints, or need pairs for their times.
+    accepts_kept = spec.has_default_gates and bool(batch[0].rules.few_sizes)
+    return Request(pending[0].series, tuple(batch), sides, share * done, accepts_kept)
+
+
+def _renew_kept_base(found: Findings, record: RunRecord) -> None:
+    """Raise MissingRuns if the base's result is a kept one, and the candidate's is unlike it."""
+    if any(base.is_kept for base in found.evidence.observed("base", record.run)):
+        comparisons = compare_all(Findings(found.evidence), found.spec.gates, [record])
+        if not (comparisons and all(agrees_with_base(result) for result, *_ in comparisons)):
+            found.require_new_base(record.run, record.series)
 
 
 def _has_certain_failure(found: Findings) -> bool:
@@ -108,12 +117,14 @@ def _has_certain_failure(found: Findings) -> bool:
     if any(record.failure and not record.refusal for record in found.records):
         return True
     # It takes two sizes to tell growth from a constant, and times count only at the largest size.
-    slow = (each for each in found.records if each.run.rules.is_slow_to_fail(each.run.spec))
+    slow = (record for record in found.records if record.run.rules.is_slow_to_fail(record.run.spec))
     groups = by_series(record for record in slow if record.base).values()
     compared = [record for group in groups if len(group) > 1 for record in group]
     gates = [gate for gate in found.spec.gates if gate.kind != "time"]
     comparisons = compare_all(Findings(found.evidence), gates, compared)
-    return any(each.is_decided and each.result.verdict == "fail" for each in comparisons)
+    return any(
+        comparison.is_decided and comparison.result.verdict == "fail" for comparison in comparisons
+    )
 
 
 def _admit(found: Findings, record: RunRecord, rest: list[RunRecord]) -> list[RunRecord]:

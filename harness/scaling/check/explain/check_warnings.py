@@ -96,7 +96,7 @@ def collect_warnings(
             f"{pluralize(len(found.records), 'run')}, so their comparisons were skipped."
         )
         observed = (found.evidence.observed("candidate", new.run)[0] for new in new_runs)
-        if files := {file for each in observed for file in each.files_missing_in_base}:
+        if files := {file for seen in observed for file in seen.files_missing_in_base}:
             texts["new-runs"] += f" It does not have {join_words(sorted(files))}."
     if base and base.revision == candidate.revision and not changed:
         texts["same-code"] = (
@@ -127,10 +127,10 @@ def collect_warnings(
 def _about_files(found: Findings) -> list[RunWarning]:
     """Return the warnings of this check's runs about the user's files."""
     warnings = {}
-    for each in found.evidence.observations:
-        for warning in () if each.is_kept else each.result.warnings:
+    for seen in found.evidence.observations:
+        for warning in () if seen.is_kept else seen.result.warnings:
             if warning.code in (CHECKPOINT_CHANGED, REAL_FILES_CHANGED):
                 warnings[warning.text] = warning
-            elif warning.code in (FILES_CHANGED, NOT_CONFINED) and each.side == "candidate":
+            elif warning.code in (FILES_CHANGED, NOT_CONFINED) and seen.side == "candidate":
                 warnings[warning.code] = warning
     return list(warnings.values())

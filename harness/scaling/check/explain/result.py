@@ -36,7 +36,7 @@ def build_result(found: Findings, collector: Collector, watch: ChangeWatch | Non
             changed_lines_run=watch.change.count_lines_run(),
             changed_lines_not_run=watch.change.lines_not_run(watch.unloaded_tests()),
         )
-    pictures = (difference_svg(each.base, each.candidate) for each in found.profiles)
+    pictures = (difference_svg(pair.base, pair.candidate) for pair in found.profiles)
     return CheckResult(
         kind="measured",
         spec=spec,
@@ -83,8 +83,10 @@ def _summarize(found: Findings) -> Evidence:
         for rules in dict.fromkeys(map(rules_of, finished))
         for sentence in rules.verified([spec for spec in finished if rules_of(spec) == rules])
     ]
-    profiles = [each.candidate for each in found.profiles if found.spec.profile == "all"]
-    if profiles and not any(each.fails or has_warning(each, SHARED_KEY) for each in profiles):
+    profiles = [pair.candidate for pair in found.profiles if found.spec.profile == "all"]
+    if profiles and not any(
+        profile.fails or has_warning(profile, SHARED_KEY) for profile in profiles
+    ):
         verified.append("No rank overwrote a key of another rank.")
     return Evidence(
         largest_n=max((spec.nranks for spec in finished), default=0),

@@ -37,7 +37,9 @@ def describe_unchecked(found: Findings, evidence: Evidence) -> Iterator[str]:
     if made.has_default_gates and any(map(is_broken_run, found.gates)):
         return  # nobody will mistake that for more than it is
     for rules in dict.fromkeys(run.rules for run in made.runs):
-        results = [each.latest for each in found.records if each.run.rules == rules and each.latest]
+        results = [
+            record.latest for record in found.records if record.run.rules == rules and record.latest
+        ]
         specs = [spec for spec in found.finished_runs() if rules_of(spec) == rules]
         yield from rules.unchecked(specs, results)
 

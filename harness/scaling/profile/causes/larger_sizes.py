@@ -13,11 +13,7 @@ from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import JobFailure, RunError, RunWarning
 from emucoll.harness.scaling.profile.causes.allowance import expect
 from emucoll.harness.scaling.profile.causes.baseline import Baseline, simulate_uneven_sizes
-from emucoll.harness.scaling.profile.causes.branches import (
-    Branch,
-    branches_not_run,
-    describe_branch,
-)
+from emucoll.harness.scaling.profile.causes.branches import describe_branches_not_run
 from emucoll.harness.scaling.profile.causes.breakdown import Breakdown
 from emucoll.harness.scaling.profile.causes.computation import Computation
 from emucoll.harness.scaling.profile.causes.corrections import Corrections
@@ -180,9 +176,7 @@ class LargerSizes:
         result.other_runs = [runs[n] for n in sorted(runs)]
         result.fails += self._fails
         result.warnings += self._warnings
-        result.unseen_branches = [
-            describe_branch(file, branch) for file, branch in self._unseen_branches()
-        ]
+        result.unseen_branches = self._unseen_branches()
 
     def _note_target(self, target_run: TargetRun) -> None:
         """Record how the target has ended, and why the job would fail."""
@@ -250,13 +244,8 @@ class LargerSizes:
         if not self._search.observations and self._unseen_branches():
             self._search.observe(self._baseline.largest.n)
 
-    def _unseen_branches(self) -> list[tuple[str, Branch]]:
+    def _unseen_branches(self) -> list[str]:
         executed = self._baseline.executed_lines()
         for observation in self._search.observations.values():
-            executed.update(observation.entered_blocks)
-        may_fail_above = not self._has_finished_target()
-        return [
-            (file, branch)
-            for file, branch in branches_not_run(executed)
-            if not branch.is_guard or (branch.is_threshold and may_fail_above)
-        ]
+            executed.update(observation.executed_statements)
+        return describe_branches_not_run(executed, self._has_finished_target())

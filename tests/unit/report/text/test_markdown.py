@@ -83,3 +83,15 @@ def test_plain_text_is_not_escaped() -> None:
 
 def test_mentions_notify_nobody() -> None:
     assert "@somebody" not in markdown.escape_markdown("by @somebody")
+
+
+def test_a_quoted_condition_is_code() -> None:
+    text = "The condition `n * 2 > a[0] | <b>` at job.py:3 was never true."
+    report = Report(
+        result=RunResult(ok=True, exit_code=0),
+        title="title",
+        verdict=[Statement("OK", "Fine."), Statement("", text)],
+    )
+    read = Cells(markdown.render_markdown(report))
+    assert [shown.strip() for shown in read.texts] == [text.replace("`", "")]
+    assert read.elements == {"p", "strong", "ul", "li", "code"}

@@ -1,6 +1,7 @@
 """A profile runs its target, and says what it has not seen."""
 
 import ast
+from pathlib import Path
 
 import psutil
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from emucoll.api import run, spec
 from emucoll.harness.report.text import render_summary
 from emucoll.harness.results.schema import RunFailed
+from emucoll.harness.runtime.statements import Module
 from emucoll.harness.scaling.profile.causes.branches import find_branches
 from emucoll.harness.scaling.profile.causes.sampled import process
 from emucoll.harness.scaling.profile.report import build_report
@@ -226,6 +228,9 @@ def test_a_branch_that_never_ran_is_in_the_verdict() -> None:
         ("if verbose: a()", []),
     ],
 )
-def test_branches_depend_on_the_size_or_the_rank(body: str, conditions: list[str]) -> None:
-    branches = find_branches(ast.parse(f"def main():\n {body}"))
-    assert [ast.unparse(branch.condition) for branch in branches] == conditions
+def test_branches_depend_on_the_size_or_the_rank(
+    body: str, conditions: list[str], tmp_path: Path
+) -> None:
+    (tmp_path / "job.py").write_text(f"def main():\n {body}")
+    branches = find_branches(Module(tmp_path / "job.py"))
+    assert [ast.unparse(branch.owner.test) for branch in branches] == conditions

@@ -127,8 +127,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     calls: list[ProgramCall] = []
     collisions: list[Collision] = []
     memory: MemoryOfRank | None = None
-    entered_blocks: list[tuple[str, int]] = []
-    """The file and the first line of each block of `branches` that has run."""
+    executed_statements: list[tuple[str, int]] = []
+    """The file and the line of each statement that `branches` has marked, and that has run."""
     line_uses: dict[int, list[LineUse]] = {}
     """The lines of the ranks that were timed, if the request has wanted any."""
     cpu_s: float = 0.0

@@ -19,12 +19,12 @@ import psutil
 
 from emucoll.errors import ErrorCode, HarnessError, UsageError
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.runtime.block_marks import mark_blocks_at_import
 from emucoll.harness.runtime.library.limits import free_memory
 from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.processes.helper import Helper, init_helper
 from emucoll.harness.runtime.processes.usage import read_process_cpu_s
-from emucoll.harness.scaling.profile.causes.branches import blocks_to_mark
+from emucoll.harness.runtime.statement_marks import mark_at_import
+from emucoll.harness.scaling.profile.causes.branches import statements_to_mark
 from emucoll.harness.scaling.profile.causes.sampled.observation import (
     Observation,
     Request,
@@ -200,7 +200,7 @@ def _serve() -> NoReturn:
     exit_at_once = os._exit
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     look_in(os.getcwd(), *request.search_path)
-    entered_blocks = mark_blocks_at_import(blocks_to_mark)
+    executed_statements = mark_at_import(statements_to_mark)
     _limit_memory(request.max_bytes)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
 
@@ -211,7 +211,9 @@ def _serve() -> NoReturn:
     def report(observation: Observation) -> NoReturn:
         try:
             resource.setrlimit(resource.RLIMIT_DATA, (hard_limit, hard_limit))  # room to answer
-            send(msgspec.structs.replace(observation, entered_blocks=list(entered_blocks)))
+            send(
+                msgspec.structs.replace(observation, executed_statements=list(executed_statements))
+            )
         finally:
             exit_at_once(0)
 

@@ -1,5 +1,6 @@
 """Lists the statements of a Python file, each with the conditions on the job's size or on the rank
-that a rank has to pass to get there.
+that a rank has to pass to get there. Checks and profiles both learn from these which code only
+another size or another rank would run.
 """
 
 import ast
@@ -12,13 +13,14 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
-from emucoll.harness.runtime.conditions import SIZE_OR_RANK, Dependence
+from emucoll.harness.runtime.conditions import ORDERINGS, SIZE_OR_RANK, Dependence
 
 Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 _LEAVING = (ast.Return, ast.Continue, ast.Break, ast.Raise)
 _COMMUNICATES = re.compile(r"(store|client|comm|dist|distributed|group|pg)$", re.IGNORECASE)
 """The usual names of the objects and the modules whose functions talk to other processes."""
 _ARITHMETIC = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul}
+_MAX_CONDITION = 80
 _LONG_LIST = 64
 """A comparison of a list's length with a smaller number is not taken for a limit on the size."""
 
@@ -34,6 +36,8 @@ class Condition(NamedTuple):
     """The expression that people are shown."""
     first: ast.stmt | None
     """The first statement of the block. It is None for a branch of a conditional expression."""
+    owner: ast.stmt
+    """The statement that has the test."""
 
 
 @dataclass(eq=False)
@@ -119,29 +123,29 @@ class Module:
                     to_enter = (*conditions, *self._conditions_of(node, inner))
                     yield from self._visit(inner, statement, function, to_enter)
             if isinstance(node, ast.If) and isinstance(node.body[-1], _LEAVING):
-                conditions += self._parts_of(node.test, False, first_of(block[index + 1 :]))
+                conditions += self._parts_of(node.test, False, first_of(block[index + 1 :]), node)
 
     def _conditions_of(self, node: ast.stmt, block: list[ast.stmt]) -> tuple[Condition, ...]:
         match node:
             case ast.If(test=test) | ast.While(test=test):
-                return self._parts_of(test, block is node.body, first_of(block))
+                return self._parts_of(test, block is node.body, first_of(block), node)
             case ast.For(iter=subject) if block is node.body and self._is_range_of_size(subject):
-                return (Condition(node, True, subject, first_of(block)),)
+                return (Condition(node, True, subject, first_of(block), node),)
             case ast.Match(subject=subject) if self._dependence.holds_for(subject):
-                return (Condition(node, True, subject, first_of(block)),)
+                return (Condition(node, True, subject, first_of(block), node),)
         return ()
 
     def _parts_of(
-        self, test: ast.expr, wanted: bool, first: ast.stmt | None
+        self, test: ast.expr, wanted: bool, first: ast.stmt | None, owner: ast.stmt
     ) -> tuple[Condition, ...]:
         """Split a test at `and`, `or` and `not`, since it may also depend on other things."""
         match test:
             case ast.BoolOp(values=values):
-                return sum((self._parts_of(value, wanted, first) for value in values), ())
+                return sum((self._parts_of(value, wanted, first, owner) for value in values), ())
             case ast.UnaryOp(op=ast.Not(), operand=operand):
-                return self._parts_of(operand, not wanted, first)
+                return self._parts_of(operand, not wanted, first, owner)
         is_relevant = self._dependence.holds_for(test) and not _holds_for_any_job(test)
-        return (Condition(test, wanted, test, first),) if is_relevant else ()
+        return (Condition(test, wanted, test, first, owner),) if is_relevant else ()
 
     def conditions_of_mention(self, statement: Statement, name: str) -> tuple[Condition, ...]:
         """Return the conditions under which a statement uses a name."""
@@ -150,7 +154,7 @@ class Module:
             sides = (choice.orelse, choice.body)
             in_else, in_body = (name in map(name_of, ast.walk(side)) for side in sides)
             if in_body != in_else:
-                conditions += self._parts_of(choice.test, in_body, None)
+                conditions += self._parts_of(choice.test, in_body, None, statement.node)
         return conditions
 
     def calls_for_each_rank(self, statement: Statement) -> Iterator[ast.Call]:
@@ -217,6 +221,17 @@ def evaluate(node: ast.expr, constants: Mapping[str, int]) -> int | None:
         return factor << right if 0 <= right < 64 else None
     calculate = _ARITHMETIC.get(type(node.op))
     return None if calculate is None else int(calculate(left, right))
+
+
+def show_condition(test: ast.expr) -> str:
+    """Return the source of a test, shortened to fit into a sentence."""
+    text = ast.unparse(test)
+    return text if len(text) <= _MAX_CONDITION else f"{text[:_MAX_CONDITION]}…"
+
+
+def is_ordering(test: ast.expr) -> bool:
+    """Return whether a test has a comparison such as `world_size > 4096`."""
+    return any(isinstance(node, ORDERINGS) for node in ast.walk(test))
 
 
 def name_of(node: ast.AST) -> str | None:
