@@ -63,6 +63,10 @@ class ScriptCollective(ScriptLine, frozen=True, kw_only=True):
     """The simulated time of these calls on the cluster, for the real rank that made the most."""
     received_bytes: int = 0
     """What all ranks of the job receive in these calls together."""
+    connected_peers: int = 0
+    """The peers to which NCCL has to connect one rank for these calls, beyond its neighbours in the
+    rings and the trees. It does that for the first gather, scatter or all-to-all of a group.
+    """
     overflows: bool = False
     """True if a result is too large for its type because the group has so many ranks, and no test
     of the script for infinity, such as a `GradScaler`'s, has found that.

@@ -141,11 +141,15 @@ class Running:
 
     def nothing_left(self, within_s: float = 0.0) -> None:
         """Fail if a process, and with it a port, or a file is left after `within_s` seconds."""
+        self.no_process_left(within_s)
+        assert list(self._tmp.iterdir()) == []
+
+    def no_process_left(self, within_s: float) -> None:
+        """Fail if a process is left after `within_s` seconds."""
         deadline = time.monotonic() + within_s
         while left := self.processes():
             assert time.monotonic() < deadline, f"processes {left} are left\n{self.err}"
             time.sleep(0.01)
-        assert list(self._tmp.iterdir()) == []
 
     def kill(self) -> None:
         """Leave nothing behind, whatever a test found."""

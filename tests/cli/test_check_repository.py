@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.command import Commands, send
+from tests.cli.command import PATIENCE_S, Commands, send
 from tests.cli.in_process import in_process, refusal
 from tests.repositories import commit, contents, git, write, write_hook
 
@@ -136,6 +136,19 @@ def test_a_killed_check_changes_nothing_and_the_next_one_removes_its_files(
     assert contents(top / ".git") == before
     assert emucoll(*CHECK.split(), cwd=top / "sub", env={"TMPDIR": str(temporary)}).exit_code == 0
     assert list(temporary.iterdir()) == []
+
+
+@pytest.mark.ci
+def test_the_runs_of_a_killed_check_end_with_it(
+    top: Path, tmp_path: Path, emucoll: Commands
+) -> None:
+    has_begun = tmp_path / "has-begun"
+    endless = f"open('{has_begun}', 'w').close()\n    while True: pass"
+    write(top, {"sub/hello.py": f"{PROGRAM}    {endless}\n"})
+    with emucoll.start(*CHECK.split(), cwd=top / "sub") as running:
+        running.until(has_begun.exists)
+        send(running.process.pid, signal.SIGKILL)
+        running.no_process_left(within_s=PATIENCE_S)
 
 
 @pytest.fixture

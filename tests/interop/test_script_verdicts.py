@@ -146,6 +146,61 @@ def test_a_correct_script_passes(name: str, tmp_path: Path) -> None:
         assert not list(Path("/dev/shm").glob("pymp-*-arrived"))
 
 
+def test_pytorchs_barrier_after_each_group_counts_all_ranks(tmp_path: Path) -> None:
+    """The ranks that emucoll adds have to catch up through the earlier barriers."""
+    body = f"""os.environ["TORCH_DIST_INIT_BARRIER"] = "1"
+{START}dist.init_device_mesh("cuda", (n // 4, 4))
+"""
+    ended = run(tmp_path, body, "--deadline", "5min", np=300, preamble=IMPORTS)
+    assert ended.document["error"] is None
+    assert {call["answer"] for call in ended.document["script"]["store_calls"]} <= {
+        "exact",
+        "fitted",
+    }
+
+
+WAITS_IN_VAIN = {
+    "barrier": "c10d._store_based_barrier(rank, store, 'x', n + 1, timedelta(minutes=30))",
+    "retries": """
+while True:
+    try:
+        store.wait(["never"], timedelta(seconds=10))
+    except RuntimeError:
+        pass
+""",
+    "spinning": "store.add('count', 1)\nwhile store.add('count', 0) <= n:\n    pass",
+}
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name == "retries" else pytest.mark.full)
+        for name in WAITS_IN_VAIN
+    ],
+)
+def test_a_wait_for_absent_ranks_is_undecided_before_the_deadline(
+    name: str, tmp_path: Path
+) -> None:
+    store = "c10d = dist.distributed_c10d; store = c10d._get_default_store()\n"
+    ended = run(tmp_path, store + WAITS_IN_VAIN[name], "--deadline", "5min")
+    assert (ended.exit_code, ended.error["code"]) == (4, "undecided")
+
+
+def test_ranks_that_broadcast_in_turn_stand_for_the_later_ones(tmp_path: Path) -> None:
+    body = """
+    for sender in range(n):
+        record = [{"lr": 0.1} if sender == rank else None]
+        dist.broadcast_object_list(record, sender)
+        assert record == [{"lr": 0.1}]
+    dist.gather(torch.ones(1).cuda(), None if rank else [*torch.ones(n, 1).cuda()])
+    """
+    ended = run(tmp_path, body, "--real-ranks", "0,1,2,3,150,299", np=300)
+    assert ended.document["error"] is None
+    *_, gather = ended.document["script"]["collectives"]
+    assert (gather["op"], gather["connected_peers"]) == ("gather", 299)
+
+
 def test_every_limit_is_listed(tmp_path: Path) -> None:
     body = """
         buffers = [torch.empty(1 << 30, dtype=torch.uint8, device="cuda") for _ in range(3)]

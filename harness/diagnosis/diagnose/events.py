@@ -87,6 +87,8 @@ class Event(msgspec.Struct, gc=False, kw_only=True):
     """The PCI address of the GPU, by which the kernel's messages name it."""
     gpu_index: int | None = None
     """The number of the GPU among those that the process can see."""
+    has_local_rank: bool = False
+    """True if the launcher has labelled the line with the process's number on its host."""
     time_s: float | None = None
     """When it happened, as `clock` counts it. For WAITS it is when the wait began."""
     waited_s: float = 0.0

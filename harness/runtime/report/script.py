@@ -34,6 +34,8 @@ from emucoll.harness.runtime.report.emulated import RunReporter
 from emucoll.harness.runtime.report.script_storage import describe_storage, storage_table
 
 _NOTICEABLE_S = 0.05
+_MANY_PEERS = 255
+"""Smaller groups, such as those of experts, connect all their pairs in ordinary jobs."""
 _MAX_ROWS, _MAX_BRANCHES = 200, 3
 _ANSWERS: dict[Answer, str] = {
     "exact": "exact",
@@ -178,10 +180,23 @@ class ScriptReporter(RunReporter):
         return [
             *self._steps(),
             *self._longest(),
+            *self._peers(),
             *labelled("storage", describe_storage(script, self.spec.nranks)),
             *labelled("cpu", texts),
             Statement("memory", memory),
         ]
+
+    def _peers(self) -> list[Statement]:
+        call = max(self._script.collectives, key=lambda call: call.connected_peers, default=None)
+        if call is None or call.connected_peers < _MANY_PEERS:
+            return []
+        who = "each rank" if call.op.startswith("all_to_all") else "the root"
+        text = (
+            f"For the {call.op} at {call.full_location}, NCCL connects {who} to "
+            f"{call.connected_peers:,} peers. emucoll does not test whether its sockets and queue "
+            "pairs suffice for that."
+        )
+        return [Statement("peers", text)]
 
     def _steps(self) -> list[Statement]:
         if (steps := self._script.steps) is None:

@@ -48,6 +48,7 @@ class Operation:
     members: Integers
     """For a message, the sender and the receiver."""
     sites: list[Site]
+    """For a call with a root, the same call in all groups, and then that of all roots in turn."""
     calls: dict[int, Call] = field(default_factory=dict)
     is_answered: bool = False
     model: Model | None = None
@@ -94,6 +95,8 @@ class Collectives:
         self._real_members: dict[GroupKey, tuple[int, list[int]]] = {}
         self._from_any_source: dict[int, Call] = {}
         self._received: dict[tuple[object, ...], int] = defaultdict(int)
+        self._turns: dict[tuple[object, ...], int] = defaultdict(int)
+        """How often each rank has been the root of each kind of call."""
         self._kept_bytes = 0
         self._passed: dict[int, int] = defaultdict(int)
         """The largest `answered_at` that each rank has been sent."""
@@ -173,7 +176,8 @@ class Collectives:
                 site = self._sites[*site_key, call.op]
                 is_from_root = call.op in _FROM_ONE
                 site.contributors[call.group] = np.array([call.peer]) if is_from_root else members
-                self._operations[key] = Operation(members, [site])
+                sites = [site, self._site_of_turn(call)] if is_from_root else [site]
+                self._operations[key] = Operation(members, sites)
             return self._operations[key]
         assert call.peer is not None
         source, target = (rank, call.peer) if call.op == "send" else (call.peer, rank)
@@ -190,6 +194,15 @@ class Collectives:
                 site.contributors[call.group] = members
             self._operations[message_key] = Operation(np.array([source, target]), sites)
         return self._operations[message_key]
+
+    def _site_of_turn(self, call: Call) -> Site:
+        """Return the samples of a loop in which the members are the root one after another."""
+        turn = call.group, call.peer, call.op, call.signature
+        self._turns[turn] += 1
+        kind = self._recording.kind_of[call.group]
+        site = self._sites[kind, "turn", self._turns[turn], call.signature, call.op]
+        site.contributors[call.group] = self._recording.members[call.group]
+        return site
 
     def missing_ranks(self, operation: Operation) -> list[int]:
         """Return the real members that have not made the call yet."""
@@ -257,6 +270,8 @@ class Collectives:
         """Answer from a model, or start ranks that will improve it. Raises Unanswerable."""
         call = operation.first
         site = max(operation.sites, key=lambda site: len(site.samples))
+        if call.op in _FROM_ROOT:  # the root itself is a better witness than other roots
+            site = operation.sites[0]
         is_object_as_tensor = call.label != call.op
         if call.op in MESSAGE_OPS and self._unblock_ring(operation):
             return True
@@ -282,9 +297,15 @@ class Collectives:
                 [*source, *wanted], self._roster, call.stack, is_root=call.op in _FROM_ROOT
             ):
                 return True
+            if fitted.model is None and call.op in _FROM_ROOT:
+                site = operation.sites[-1]
+                fitted = site.fit(self._roster, is_object_as_tensor)
+                verdict = fitted.verdict
             if fitted.model is None and is_object_as_tensor:
                 raise Unanswerable(next(iter(operation.calls)), call, source[0])
-            fitted = fitted._replace(model=site.fit(self._roster, is_object_as_tensor, True).model)
+            if not fitted.evidence.is_confirmed:
+                guess = site.fit(self._roster, is_object_as_tensor, is_guess=True)
+                fitted = fitted._replace(model=guess.model)
         self._resolve(operation, fitted.model, verdict)
         return True
 

@@ -135,6 +135,7 @@ class Coordinator:
             self._files.add(rank, message.new_files)
         if isinstance(message, Call | Finished):
             self._sleepers.note_progress()
+            self._stores.note_progress()
         if isinstance(message, Joined):
             if message.group not in recording.members:
                 recording.members[message.group] = message.members
@@ -208,8 +209,11 @@ class Coordinator:
             return self._sleepers.wake_earliest()
         roster = self._roster
         # A rank's other threads may still act, so a deadlock is certain only when all is quiet.
-        if not all(roster.is_blocked(rank) and roster.is_idle(rank) for rank in roster.running):
-            return False
+        # One that waits again after a timeout has had that time already.
+        for rank in roster.running:
+            is_quiet = roster.is_idle(rank) or self._stores.is_retrying(rank)
+            if not (roster.is_blocked(rank) and is_quiet):
+                return False
         if self._stores.give_up():
             return True
         if waits := self._collectives.waits():
@@ -229,6 +233,10 @@ class Coordinator:
             rank = max(processes, key=lambda each: processes[each].rss_bytes)
             rss_bytes = processes[rank].rss_bytes
             raise failure.OutOfMemory(rank, processes[rank].stack(), rss_bytes, roster.memory_limit)
+        stuck = self._stores.stuck_ranks()
+        may_act = (rank for rank in roster.running if not roster.is_blocked(rank))
+        if stuck and stuck.keys() >= {*may_act} and not self._sleepers.has_sleepers:
+            raise failure.EndlessWait(*min(stuck.items()))
         if time.monotonic() > roster.ends_at:
             stacks = {
                 r: processes[r].stack() for r in sorted(roster.running, key=roster.is_blocked)

@@ -376,6 +376,20 @@ class EndlessPolling(ScriptStopped):
         super().__init__(error, WRONG, [rank], doubt)
 
 
+class EndlessWait(ScriptStopped):
+    """A rank keeps asking the store, and no real rank is going to change the answer."""
+
+    def __init__(self, rank: int, stack: Stack) -> None:
+        error = RunError(
+            code=ErrorCode.HANG,
+            what=f"Rank {rank} keeps asking the store at {name_caller(stack)}, and no rank changes "
+            "the answer.",
+            rank=rank,
+        )
+        doubt = "It may wait for a rank that does not run, or for something outside the job."
+        super().__init__(error, WRONG, [rank], doubt)
+
+
 class DeadlinePassed(ScriptStopped):
     """The script has not ended in time."""
 

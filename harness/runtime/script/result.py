@@ -339,6 +339,8 @@ def _collectives(
                 row = replace(row, answer=_ANSWERS[verdict.trust], reason=verdict.reason)
             if record.finished and event.stack in record.finished.unnoticed_overflows:
                 row = replace(row, overflows=True)
+            if event.connects_peers:
+                row = replace(row, connected_peers=size - 1)
             if cluster is not None:
                 seconds[key] = seconds.get(key, 0.0) + cluster.event_s(event)
                 row = replace(row, seconds=max(row.seconds or 0.0, seconds[key]))

@@ -2,6 +2,7 @@
 when a real rank wants to read it.
 """
 
+import math
 import pickle
 import re
 from collections import Counter, defaultdict
@@ -26,6 +27,12 @@ _NUMBERS = re.compile(r"[0-9a-f]{8,}|\d+")
 _NO_WRITE = pickle.dumps(None)
 _Key: TypeAlias = tuple[str, str]
 """The name of a store, and a key in it."""
+_Question: TypeAlias = tuple[Stack, str, str, tuple[str, ...]]
+"""The place, the operation, the store and the keys of a request."""
+_MAX_REPEATS = 1000
+"""A rank that gets the same doubtful answer so often, while nothing else happens, will not stop
+asking. PyTorch's barrier asks 180 times within its longest default timeout.
+"""
 
 
 class _Entry(NamedTuple):
@@ -44,12 +51,18 @@ class _Write:
     keys: Site
     values: Site
     has_pickles: bool
+    number: int
+    """How many other writes the real ranks had begun before this one."""
     trust: Trust = Trust.EXACT
     absent: Integers | None = None
     """The ranks for which the write was made from the models, once that has happened."""
     fitted: list[Fitted] = field(default_factory=list)
     counts: dict[int, int] = field(default_factory=dict)
     """What `add` has returned to the absent ranks."""
+
+
+def _question_of(request: StoreRequest) -> _Question:
+    return request.stack, request.op, request.store, request.keys
 
 
 def _pattern(key: _Key) -> str:
@@ -69,6 +82,12 @@ class Stores:
         self._pending: list[tuple[int, StoreRequest]] = []
         self._first_sets: dict[tuple[Stack, _Key], tuple[int, int]] = {}
         """The first rank that has set a key from a stack, and the hash of its value."""
+        self._answers: Counter[tuple[int, _Question]] = Counter()
+        """How often each rank has had an answer to a question."""
+        self._writes_before: dict[tuple[_Question, int], int] = {}
+        """The number of writes that had begun when any rank first got such an answer."""
+        self._repeats: Counter[tuple[int, _Question]] = Counter()
+        """The inexact answers and the timeouts since the job last got further."""
 
     def receive(self, rank: int, request: StoreRequest) -> None:
         """Take a rank's request."""
@@ -110,7 +129,7 @@ class Stores:
         name = request.stack, request.op, self._occurrences[rank, request.stack, request.op]
         if name not in self._writes:
             sites = Site(self._shape), Site(self._shape)
-            self._writes[name] = _Write(request.op, *sites, _is_pickle(value))
+            self._writes[name] = _Write(request.op, *sites, _is_pickle(value), len(self._writes))
         write = self._writes[name]
         samples = (
             pickle.dumps((request.store, key, request.amount)),
@@ -143,23 +162,29 @@ class Stores:
             )
             trust, path = max(old.trust, entry.trust), max(old.path, entry.path)
             entry = _Entry(value, trust, min(old.key_trust, entry.key_trust), path)
+        if key not in self._entries or self._entries[key].value != entry.value:
+            self.note_progress()
         self._entries[key] = entry
         return entry
 
     def _keys(self, request: StoreRequest) -> list[_Key]:
         return [(request.store, key) for key in request.keys]
 
-    def _needed_writes(self, request: StoreRequest) -> list[_Write]:
+    def _needed_writes(self, rank: int, request: StoreRequest) -> list[_Write]:
         """Return the absent ranks' writes that could change the reply."""
         if not self._recording.has_absent_ranks or request.op in ("compare_set", "delete_key"):
             return []
         if request.op == "list_keys":
             return [write for writes in self._unapplied.values() for write in writes]
+        # A rank that is catching up needs no write that began after the others had passed this
+        # place. It could not have made that write yet, and would be taken for a rank that skips it.
+        question = _question_of(request)
+        known = self._writes_before.get((question, self._answers[rank, question]), math.inf)
         return [
             write
             for key in self._keys(request)
             for write in self._unapplied.get(_pattern(key), ())
-            if write.op != "set" or key not in self._entries
+            if write.number < known and (write.op != "set" or key not in self._entries)
         ]
 
     def _serve(self) -> None:
@@ -168,7 +193,7 @@ class Stores:
             self._pending = [each for each in self._pending if each is not served]
 
     def _try(self, rank: int, request: StoreRequest) -> bool:
-        if self._needed_writes(request):
+        if self._needed_writes(rank, request):
             return False
         op, keys = request.op, self._keys(request)
         entries = [self._entries[key] for key in keys if key in self._entries]
@@ -232,6 +257,10 @@ class Stores:
     ) -> None:
         use = self._count(rank, request, 0)
         use.trust = max(use.trust, trust)
+        question = _question_of(request)
+        self._writes_before.setdefault((question, self._answers[rank, question]), len(self._writes))
+        self._answers[rank, question] += 1
+        self._repeats[rank, question] += trust != Trust.EXACT
         self._roster.reply(rank, Reply(request.serial, trust, value=value), path)
 
     def questions(self) -> Iterator[tuple[int, tuple[int, StoreRequest]]]:
@@ -243,7 +272,7 @@ class Stores:
         Return False if there are none.
         """
         rank, request = pending
-        if writes := self._needed_writes(request):
+        if writes := self._needed_writes(rank, request):
             if not self._start_ranks(writes[0], request.stack):
                 self._apply(writes[0])
                 self._serve()
@@ -299,6 +328,21 @@ class Stores:
                 value = value if write.has_pickles else pickle.loads(value).encode("latin-1")
                 self._write(write.op, (store, key), _Entry(value, write.trust, key_trust))
 
+    def note_progress(self) -> None:
+        """Note that a rank has done something that a polling rank may be waiting for."""
+        self._repeats.clear()
+
+    def stuck_ranks(self) -> dict[int, Stack]:
+        """Return the ranks that keep asking the same question in vain, each with its place."""
+        stuck = (asked for asked, count in self._repeats.items() if count > _MAX_REPEATS)
+        return {rank: stack for rank, (stack, *_) in stuck}
+
+    def is_retrying(self, rank: int) -> bool:
+        """Return whether a rank waits again for an absent rank's key, and nothing has happened."""
+        questions = (_question_of(request) for waiting, request in self._pending if waiting == rank)
+        has_asked = any(self._repeats[rank, question] for question in questions)
+        return has_asked and self._recording.has_absent_ranks
+
     def give_up(self) -> bool:
         """End the earliest wait for a key, when nothing else can happen. Return whether any did."""
         if not self._pending:
@@ -315,6 +359,7 @@ class Stores:
         if self._roster.add(named, why):
             return True
         self._pending.remove((rank, request))
+        self._repeats[rank, _question_of(request)] += 1
         is_certain = all(writer in self._recording.ranks for writer in writers)
         trust = Trust.EXACT if is_certain else Trust.GUESSED
         should_stop = any(map(self._roster.is_stopped, self._recording.ranks))

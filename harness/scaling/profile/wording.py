@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import format_duration, format_size, join_words
 from emucoll.harness.report.model import Statement
 from emucoll.harness.results.analysis.curves import ALL_ZERO, CONSTANT, NONE_FITS, NOT_ENOUGH_SIZES
@@ -148,7 +149,9 @@ class Wording:
         if verdict is None and result.ok:
             text = f"Nothing grows enough to matter at {self._spec.target:,} ranks."
             return [Statement("verdict", text)]
-        if verdict is None:
+        if verdict is None and result.error and result.error.code == ErrorCode.INTERRUPTED:
+            statements = [Statement("verdict", "The profile was interrupted before its verdict.")]
+        elif verdict is None:
             opening = "The answer is undecided. " if result.findings else ""
             statements = [Statement("verdict", f"{opening}No bottleneck was identified.")]
         else:

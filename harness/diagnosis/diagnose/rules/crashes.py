@@ -67,9 +67,16 @@ def _blame_first(failures: list[Event], evidence: Evidence) -> Iterator[Finding]
     timeout = earliest(evidence.of_kind(EventKind.TIMED_OUT, EventKind.STALLED))
     by_cause: defaultdict[str, list[Event]] = defaultdict(list)
     explained: set[int | None] = set()
+    own_errors = {
+        event.cause_key
+        for event in failures
+        if event.exit_code is None and not _is_consequence(event, evidence, stop, timeout)
+    }
     # The best explanation of each rank comes first, so that its SIGKILL or SIGSEGV adds no cause.
     for event in sorted(failures, key=_specificity):
-        if event.rank in explained or _is_consequence(event, evidence, stop, timeout):
+        # The end of the job has not caused an error that other ranks had before it.
+        own_stop = None if event.cause_key in own_errors else stop
+        if event.rank in explained or _is_consequence(event, evidence, own_stop, timeout):
             continue
         by_cause[event.cause_key].append(event)
         if event.rank is not None:
@@ -203,10 +210,11 @@ def _ranks_that_exit_alike(
 def _count_processes(events: list[Event]) -> int:
     """Return how many processes have had this error."""
     named = [event for event in events if event.rank is not None and event.exit_code is None]
-    # Where PyTorch labels tracebacks, one without a label is a copy, such as wandb prints.
-    if any(event.is_confirmed for event in named):
-        return len(ranks_of(events))
     unnamed = [event for event in events if event.rank is None and not event.is_from_kernel]
+    # Where PyTorch labels tracebacks, one without a label is a copy, such as wandb prints. One with
+    # only a local rank comes from a host whose ranks the files do not give.
+    if any(event.is_confirmed for event in named):
+        return len(ranks_of(events)) + sum(event.has_local_rank for event in unnamed)
     with_pid = {(event.host, event.pid): event.copies for event in unnamed if event.pid}
     # Only an exception is printed once. Other messages may come many times from one process.
     is_exception = any(event.work or event.has_signature("command-line") for event in events)

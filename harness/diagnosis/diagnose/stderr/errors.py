@@ -293,6 +293,7 @@ class ErrorReader:
         if not (is_nccl_detail or (writer in self._awaiting_detail and not is_new_exception)):
             return False
         self._last_errors[writer] = message.number, event
+        is_last_error = writer in self._awaiting_detail and not is_nccl_detail
         if text.endswith("Last error:"):
             self._awaiting_detail.add(writer)
         else:
@@ -301,6 +302,10 @@ class ErrorReader:
         is_error = known is not None and known.signature.role != "harmless"
         if known and is_error and known.position <= (event.recognized or known).position:
             _classify(event, known)
+            event.line = message.line
+        elif known is None and text and is_last_error and event.has_signature("nccl-error"):
+            # NCCL's own words say more than its code, even if no signature explains them.
+            event.what += f' after the error "{text[:_MAX_CAUSE_CHARACTERS]}"'
             event.line = message.line
         return True
 

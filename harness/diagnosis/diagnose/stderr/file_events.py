@@ -33,8 +33,8 @@ class FileEvents:
         self._positions = defaultdict[tuple[Writer, EventKind, str], list[int]](list)
         """Where the equal events of each writer are in `_entries`."""
         self._ranks_by_label: defaultdict[tuple[str, object], set[int]] = defaultdict(set)
-        self._first_ranks: set[int] = set()
-        """The global rank of local rank 0, for each host whose lines show it."""
+        self._first_ranks: defaultdict[int | None, set[int]] = defaultdict(set)
+        """The global rank of local rank 0 on each host whose lines show it, by task of srun."""
         self._ranks: set[int] = set()
         self.has_agents = False
         """Whether a launcher such as torchrun runs within the tasks of srun or mpirun."""
@@ -74,7 +74,7 @@ class FileEvents:
         self._ranks.add(writer.rank)
         if writer.local_rank is not None:
             self._ranks_by_label["local", (writer.task, writer.local_rank)].add(writer.rank)
-            self._first_ranks.add(writer.rank - writer.local_rank)
+            self._first_ranks[writer.task].add(writer.rank - writer.local_rank)
         if writer.task is not None:
             self._ranks_by_label["task", writer.task].add(writer.rank)
             self.has_agents = self.has_agents or writer.task != writer.rank
@@ -123,16 +123,21 @@ class FileEvents:
         if writer.rank is not None or learned is not None:
             event.rank = learned if writer.rank is None else writer.rank
         elif writer.local_rank is not None:
-            self._assign_by_local_rank(event, writer.local_rank)
+            self._assign_by_local_rank(event, writer.task, writer.local_rank)
         elif writer.task is not None and not self.has_agents:
             event.rank = writer.task
         elif writer.group_rank is not None and not self.has_labelled_watchdogs:
             event.rank = writer.group_rank  # PyTorch up to 2.1 prints no other rank
 
-    def _assign_by_local_rank(self, event: Event, local_rank: int) -> None:
-        """Add the host's first rank to a local one, if the file seems to be of a single host."""
-        first_ranks = self._first_ranks
-        if not first_ranks:
+    def _assign_by_local_rank(self, event: Event, task: int | None, local_rank: int) -> None:
+        """Add the host's first rank to a local one, if the file or the task has a single host."""
+        first_ranks = {
+            rank
+            for other, ranks in self._first_ranks.items()
+            if None in (task, other) or task == other
+            for rank in ranks
+        }
+        if not self._first_ranks:
             event.is_confirmed = False
             first_ranks = {rank - rank % USUAL_RANKS_PER_HOST for rank in self._ranks} or {0}
         if len(first_ranks) == 1:

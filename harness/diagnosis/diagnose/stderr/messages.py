@@ -88,7 +88,9 @@ class Message(NamedTuple):
 
     def event(self, kind: EventKind, what: str) -> Event:
         """Return an event with this message's line and time."""
-        return Event(kind=kind, what=what, time_s=self.time_s, line=self.line)
+        event = Event(kind=kind, what=what, time_s=self.time_s, line=self.line)
+        event.has_local_rank = self.writer.local_rank is not None
+        return event
 
 
 def split_line(file: str, number: int, line: str) -> Iterator[Message]:

@@ -14,6 +14,7 @@ from torch.distributed import distributed_c10d as c10d
 from emucoll.harness.runtime.script.messages import StoreRequest, Trust
 from emucoll.harness.runtime.script.rank.frames import Replacements, current_stack, refusal
 from emucoll.harness.runtime.script.rank.link import LINK
+from emucoll.harness.runtime.script.rank.pauses import PAUSES
 from emucoll.harness.runtime.script.rank.rules import refused
 from emucoll.hosts import HostMap, host_address, host_name, host_number
 
@@ -70,6 +71,7 @@ class EmulatedStore(dist.Store):  # type: ignore[misc]
         if op != "wait" or reply.has_timed_out:
             LINK.has_read(reply.trust)
         if reply.has_timed_out:
+            PAUSES.skipped_s += timeout_s  # a loop around this wait may have a timeout of its own
             raise dist.DistStoreError(f"wait timeout after {timeout_s:g} s, {reply.value}")
         return reply.value
 

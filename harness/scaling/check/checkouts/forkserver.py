@@ -5,6 +5,7 @@ The checkout may be of any revision. So this program imports emucoll's modules o
 the names of each layout, and ignores errors that the command itself will report better.
 """
 
+import ctypes
 import gc
 import importlib
 import json
@@ -23,6 +24,7 @@ _FORKSERVER_MODULES = (
     ("emucoll.harness.control.forker", "emucoll.harness.control.forking"),  # up to 0.2.0
 )
 """The modules with `fork_here` and `serve` of the runtime's own fork server, in each layout."""
+_PR_SET_PDEATHSIG = 1
 
 
 def serve() -> None:
@@ -33,6 +35,9 @@ def serve() -> None:
     sys.path[0] = os.getcwd()  # as `python -m` has it
     old_handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the server ends when its stdin is closed
+    # If the check is killed, so is this server, and its command then ends what it has started.
+    prctl = ctypes.CDLL(None).prctl
+    prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     gc.disable()  # imports leave nothing to collect
     _start_worker_forkserver()
     with suppress(ImportError):  # revisions up to 0.5.0 lack it
@@ -50,6 +55,7 @@ def serve() -> None:
     for line in iter(requests.readline, b""):
         pid = os.fork()
         if pid == 0:
+            prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
             requests.close()
             os.close(answers)
             for number, handler in old_handlers.items():

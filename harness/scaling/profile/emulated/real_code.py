@@ -40,7 +40,6 @@ _BY_PHASE = {
     "topo.exchange": RealCode("ncclTopoGetSystem", "src/graph/topo.cc"),
     "pytorch.store": RealCode("TCPStore::TCPStore", f"{_C10D}/TCPStore.cpp"),
     "pytorch.init": RealCode("TCPStore::waitForWorkers", f"{_C10D}/TCPStore.cpp"),
-    "pytorch.unique_ids": RealCode("TCPStore::multiGet", f"{_C10D}/TCPStore.cpp"),
 }
 _BY_PART_OF_GROUPS = {
     "calls": RealCode("new_group", "torch/distributed/distributed_c10d.py"),
@@ -69,4 +68,9 @@ def find_real_code(run: Resolved, entity: str, phase: str) -> RealCode | None:
             return _BY_SERVER[entity]
         if phase.partition(".")[0] == "bootstrap":
             return RealCode("bootstrapInit", _BOOTSTRAP)
-    return _BY_PHASE.get(phase) if is_release(run.spec.plan) else None
+    if not is_release(run.spec.plan):
+        return None
+    if phase == "pytorch.unique_ids":
+        function = "TCPStore::multiGet" if run.nroots > 1 else "TCPStore::get"
+        return RealCode(function, f"{_C10D}/TCPStore.cpp")
+    return _BY_PHASE.get(phase)

@@ -173,6 +173,48 @@ def test_all_ranks_reject_the_command_line(tmp_path: Path) -> None:
     assert blamed(diagnose_lines(tmp_path, errors, kills, ending)) == ("crash", [0, 1])
 
 
+def rejects_arguments(host: int, program: str = "run.py") -> list[str]:
+    """Return argparse's error from a host's four ranks, as `srun -l torchrun --tee 3` labels it."""
+    error = f"{program}: error: unrecognized arguments: --fast"
+    return [f"{host}: [default{local_rank}]:{error}" for local_rank in range(4)]
+
+
+def report_of(host: int) -> list[str]:
+    report = root_cause(4 * host, 2, f"n{host}")
+    return [f"{host}: {line}" for line in report.splitlines()]
+
+
+@pytest.mark.parametrize("program", ["run.py", "trainer"])
+def test_hosts_without_a_report_share_the_error(program: str, tmp_path: Path) -> None:
+    errors = [line for host in range(3) for line in rejects_arguments(host, program)]
+    result = diagnose_lines(tmp_path, errors, report_of(1))
+    assert (blamed(result), result.summary.startswith("12 processes")) == (("crash", []), True)
+
+
+def test_the_end_of_the_job_does_not_excuse_the_same_error(tmp_path: Path) -> None:
+    cancelled = "slurmstepd: error: *** JOB 1 ON n0 CANCELLED AT 2027-07-05T12:19:00 ***"
+    first, later = rejects_arguments(0), rejects_arguments(1)
+    result = diagnose_lines(tmp_path, first, cancelled, later, report_of(0), report_of(1))
+    assert blamed(result) == ("crash", list(range(8)))
+
+
+@pytest.mark.parametrize(
+    ("last_error", "cause"),
+    [
+        ("Failed to initialize any NET plugin", "NCCL could not start a network plugin"),
+        ("Tuner rejects the size", 'NCCL reports: invalid usage after the error "Tuner rejects'),
+    ],
+)
+def test_nccls_last_error_outranks_its_code(last_error: str, cause: str, tmp_path: Path) -> None:
+    error = (
+        "torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:93, invalid usage (run "
+        "with NCCL_DEBUG=WARN for details), NCCL version 2.29.3\nncclInvalidUsage: This usually "
+        f"reflects invalid usage of NCCL library.\nLast error:\n{last_error}"
+    )
+    (culprit,) = diagnose_lines(tmp_path, traceback(3, error)).culprits
+    assert (culprit.ranks, culprit.cause.startswith(cause)) == ([3], True)
+
+
 def test_an_exit_code_of_the_programs_own_does_not_single_out_a_rank(tmp_path: Path) -> None:
     errors = [traceback(None, "RuntimeError: no mesh", function="start")] * 4
     ending = "spawn.ProcessExitedException: process 3 terminated with exit code 17"

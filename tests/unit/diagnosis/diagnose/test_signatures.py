@@ -47,6 +47,7 @@ MESSAGES = {
     "duplicate-gpu": WARN + "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1a000",
     "device-ordinal": "RuntimeError: CUDA error: invalid device ordinal",
     "no-interface": WARN + "Bootstrap : no socket interface found",
+    "no-network-plugin": WARN + "Failed to initialize any NET plugin",
     "address-in-use": "torch.distributed.DistNetworkError: code: -98, name: EADDRINUSE",
     "command-line": "train.py: error: unrecognized arguments: --fast",
     "launch-refused": "slurmstepd: error: execve(): pythn: No such file or directory",

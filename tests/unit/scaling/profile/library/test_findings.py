@@ -14,9 +14,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from emucoll.errors import UsageError
+from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.library import Library
+from emucoll.harness.results.schema import RunError
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.library.costs import library_costs
 from emucoll.harness.scaling.profile.library.measure import RankRun, Runs
@@ -168,6 +169,9 @@ def test_without_samples_and_timers_there_is_no_verdict_and_no_plan() -> None:
     assert "No bottleneck was identified." in render_full(build_report(result))
     with pytest.raises(UsageError, match="Init timings"):
         library_plan(runs, 8, None)
+    result.error = RunError(code=ErrorCode.INTERRUPTED, what="interrupted")
+    text = render_full(build_report(result))
+    assert "was interrupted before its verdict" in text and "No bottleneck" not in text
 
 
 def test_what_distorts_the_growth_is_a_warning() -> None:
