@@ -180,7 +180,9 @@ class ServerSocket(Socket):
         if greeting is not None and self.on_connection is not None:
             _set_delay(process, channel, greeting.rank)
             own = address_text(LOOPBACK if greeting.is_loopback else process.host), self._name[1]
-            self.on_connection(channel, Socket(own, _client_name(process, greeting)))
+            accepted = Socket(own, _client_name(process, greeting))
+            accepted._options |= self._options  # Linux copies them, too
+            self.on_connection(channel, accepted)
         elif greeting is None or not self._loop.is_ending:
             channel.abort()
 

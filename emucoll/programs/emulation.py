@@ -11,6 +11,7 @@ from emucoll.programs.polling import patch_polling
 from emucoll.programs.pytorch import patch_pytorch
 from emucoll.programs.signals import patch_signals
 from emucoll.programs.sockets import patch_sockets
+from emucoll.programs.termination import patch_exit_handlers
 from emucoll.programs.thread_locals import patch_thread_locals
 from emucoll.programs.threads import patch_threads
 
@@ -46,6 +47,7 @@ def emulate(program: str) -> Patches:
         patch_thread_locals(patches)
         patch_polling(patches)
         patch_signals(patches)
+        patch_exit_handlers(patches)
         patch_sockets(patches)
         patch_environment(patches)
         patch_asyncio(patches)

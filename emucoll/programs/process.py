@@ -10,7 +10,7 @@ from socket import socket
 from time import perf_counter, thread_time
 from types import ModuleType
 from typing import Any, Protocol, TypeAlias
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from emucoll.hosts import HostMap
 from emucoll.net.waits import DirectTask
@@ -79,6 +79,10 @@ class Shared:
     """Makes a rank's connection to the store from its channel, if that is not an ordinary one."""
     store_owner: int | None = None
     """The rank that has opened the store with `is_master=True`."""
+    store_server: "ref[Any] | None" = None
+    """What that rank's stores hold for as long as they serve."""
+    on_server_freed: "Callable[[EmulatedProcess], None] | None" = None
+    """Learns that the program has let go of the last of these stores, in runs with faults."""
     reopen_store: Callable[[], Awaitable[None]] | None = None
     """Starts a new store. It is set while the store has ended with that rank."""
     sends_signals: bool = False
@@ -86,6 +90,8 @@ class Shared:
     usage: Usage = field(default_factory=Usage)
     sockets: "WeakKeyDictionary[socket, EmulatedProcess]" = field(default_factory=WeakKeyDictionary)
     """The plain sockets of a run with faults."""
+    transports: "WeakKeyDictionary[Any, None]" = field(default_factory=WeakKeyDictionary)
+    """The connections of asyncio code in such a run, in the order in which they were made."""
     socket_ports: set[int] = field(default_factory=set)
     """The ports at which such sockets listen."""
     max_turn_s: float | None = None

@@ -3,11 +3,14 @@
 PyTorch is never imported from here. It is patched if the program has imported it, or once it does.
 """
 
+import gc
 import importlib.util
 import sys
 import time
+import weakref
 from collections.abc import Callable
 from contextvars import Context
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from importlib.machinery import ModuleSpec
@@ -21,6 +24,7 @@ from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
 from emucoll.programs.store import (
     DEFAULT_TIMEOUT,
+    DistNetworkError,
     DistStoreError,
     PrefixStore,
     Store,
@@ -193,13 +197,54 @@ def _init_tcp_store(
             f"{_USE_THE_STORE}, or connect to it at the rank's MASTER_ADDR and MASTER_PORT",
         )
     if is_master:
-        host_store(process)
+        self._emucoll_server = _open_server(process, multi_tenant)
     TCPStore.__init__(self, connect(self, process, timeout), timeout, (host_name, port))
     # As in PyTorch, every client counts itself, but only the master waits for the others.
     if wait_for_workers and world_size > 0:
         add_by_name(self, _WORKERS_KEY, 1)
         if is_master:
             _wait_for_workers(self, world_size, timeout.total_seconds())
+
+
+@dataclass(eq=False)
+class _Server:
+    """As in PyTorch, the server ends when the last store that has opened it is freed."""
+
+    process: EmulatedProcess
+    is_multi_tenant: bool
+
+
+def _open_server(process: EmulatedProcess, is_multi_tenant: bool) -> _Server:
+    """Return the server of a new master. Raises PyTorch's error if the port is in use."""
+    shared = process.shared
+    if (other := _server_on_host(process)) is not None:
+        if other.process is process and other.is_multi_tenant and is_multi_tenant:
+            return other
+        del other
+        gc.collect()  # a real process might have freed an abandoned store by now
+        if _server_on_host(process) is not None:
+            raise pytorch_class(DistNetworkError)(
+                "The server socket has failed to listen on any local network address. port: "
+                f"{MASTER_PORT}, useIpv6: false, code: -98, name: EADDRINUSE, message: address "
+                "already in use"
+            )
+
+    def on_freed(_: object) -> None:
+        if shared.on_server_freed is not None:
+            shared.on_server_freed(process)
+
+    server = _Server(process, is_multi_tenant)
+    shared.store_server = weakref.ref(server, on_freed)
+    host_store(process)
+    return server
+
+
+def _server_on_host(process: EmulatedProcess) -> _Server | None:
+    shared = process.shared
+    if shared.store_server is None or shared.reopen_store is not None:
+        return None
+    server: _Server | None = shared.store_server()
+    return server if server is not None and server.process.host == process.host else None
 
 
 def _wait_for_workers(store: TCPStore, world_size: int, timeout_s: float) -> None:

@@ -141,7 +141,8 @@ class Store:
 class TCPStore(Store):
     """A client of the run's store."""
 
-    __slots__ = ("_emucoll_address", "_emucoll_connection")
+    __slots__ = ("_emucoll_address", "_emucoll_connection", "_emucoll_server")
+    _emucoll_server: object
     host = property(lambda self: self._emucoll_address[0])
     port = property(lambda self: self._emucoll_address[1])
     libuvBackend = property(lambda _: True)  # noqa: N815

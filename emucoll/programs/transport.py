@@ -20,6 +20,7 @@ from emucoll.programs.rank_loop import RankLoop
 READ_BYTES = 256 * 1024
 """The most that a protocol receives at once, as in asyncio."""
 _UNBOUNDED = 1 << 62
+_LINUX_KEEPALIVE = {socket.TCP_KEEPIDLE: 7200, socket.TCP_KEEPINTVL: 75, socket.TCP_KEEPCNT: 9}
 Name = tuple[str, int]
 
 
@@ -30,7 +31,7 @@ def os_error(code: int, text: str | None = None) -> OSError:
 
 class Socket:
     """What a program sees of a socket: its names, and options that have no effect, but for an
-    SO_LINGER of zero.
+    SO_LINGER of zero and for keepalive.
     """
 
     family, type, proto = socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP
@@ -69,6 +70,17 @@ class Socket:
         # The option is a `struct linger`: two 4-byte integers, the switch and the time.
         return isinstance(linger, bytes) and any(linger[:4]) and not any(linger[4:])
 
+    @property
+    def keepalive_s(self) -> float | None:
+        """The longest time until keepalive notices that the peer's host is dead, if it is on."""
+        if not self._options.get((socket.SOL_SOCKET, socket.SO_KEEPALIVE)):
+            return None
+        idle_s, interval_s, probes = (
+            self._options.get((socket.IPPROTO_TCP, option), default)
+            for option, default in _LINUX_KEEPALIVE.items()
+        )
+        return float(idle_s + probes * interval_s)
+
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") or not hasattr(socket.socket, name):
             raise AttributeError(name)
@@ -103,6 +115,8 @@ class Transport(_FlowControlMixin):
         self._is_closing = self._is_lost = False
         channel.bound = _UNBOUNDED  # the protocol is paused instead
         loop.resources[self] = None
+        if loop.process.shared.on_call is not None:
+            loop.process.shared.transports[self] = None
 
     def start(self, protocol: asyncio.BaseProtocol) -> None:
         """Call the protocol's `connection_made`, and start reading."""
@@ -130,6 +144,18 @@ class Transport(_FlowControlMixin):
 
     def _reset(self) -> None:
         self._lose(os_error(errno.EPIPE if self._has_read_eof else errno.ECONNRESET))
+
+    def time_to_notice(self, dead_host: int) -> float | None:
+        """Return when keepalive ends this simulated connection after a host's death, if it does."""
+        if self._is_lost or self._rank_loop.process.is_dead:
+            return None
+        has_lost_peer = cast(Any, self._channel).peer.network.host == dead_host
+        return self._socket.keepalive_s if has_lost_peer else None
+
+    def time_out(self) -> None:
+        """End the connection as Linux does after its last probe."""
+        if not self._rank_loop.process.is_dead:
+            self._soon(self._lose, os_error(errno.ETIMEDOUT))
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         """See asyncio."""

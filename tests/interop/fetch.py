@@ -167,6 +167,13 @@ def fetch_file_libraries() -> Path:
     return folder
 
 
+def fetch_safetensors(version: str) -> Path:
+    """A folder with one release of safetensors. Raises FetchError."""
+    folder = cache_folder() / f"safetensors-{version}"
+    _install_once(folder, "--no-deps", f"safetensors=={version}")
+    return folder
+
+
 def fetch_triton() -> Path:
     """A folder with Triton, which trainers import even if they run none of its kernels: 700 MB.
 

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from tests.cli.command import CHECKOUT, Commands
-from tests.interop.fetch import FetchError, fetch_nvrx
+from tests.interop.fetch import FetchError, fetch_nvrx, fetch_safetensors
 from tests.interop.test_torch import emucoll, torch_path
 
 __all__ = ["emucoll", "torch_path"]  # fixtures
@@ -188,3 +188,96 @@ def test_a_store_lives_only_while_its_rank_has_it_open(
         *("--cluster", "h100-roce-98k", *(f"--inject={fault}" for fault in faults)),
     )
     assert document["ok"] if is_ok else "DistNetworkError" in document["error"]["what"]
+
+
+SERVERS = """
+import os
+from datetime import timedelta
+from torch.distributed import DistNetworkError, PrefixStore, TCPStore
+
+def open_store(is_master, **options):
+    address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    return TCPStore(*address, is_master=is_master, timeout=timedelta(seconds=2), **options)
+
+def attempt(name, function):
+    try:
+        function()
+        print("outcome:", name, "works")
+    except DistNetworkError:
+        print("outcome:", name, "fails")
+
+def main(_, rank, world_size):
+    if rank:
+        return
+    server, client = open_store(True), open_store(False)
+    attempt("a second master", lambda: open_store(True))
+    view, clone = PrefixStore("view", server), server.clone()
+    del server
+    attempt("a view", lambda: [client.add("n", 1) for _ in range(2)])
+    del view
+    attempt("only a clone", lambda: [client.add("n", 1) for _ in range(2)])
+    first, second = (open_store(True, multi_tenant=True) for _ in range(2))
+    del first
+    attempt("the second tenant", lambda: [second.add("n", 1) for _ in range(2)])
+
+def anything(returned):
+    pass
+"""
+
+
+def outcomes_in(output: str) -> list[str]:
+    return [line.partition("outcome: ")[2] for line in output.splitlines() if "outcome: " in line]
+
+
+@pytest.mark.ci
+def test_a_server_lives_as_long_as_pytorchs(emucoll: Commands, torch_path, tmp_path: Path) -> None:
+    (tmp_path / "servers.py").write_text(SERVERS)
+    environment = {"PYTHONPATH": f"{torch_path['PYTHONPATH']}:{tmp_path}"}
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(unused.getsockname()[1])}
+    command = [sys.executable, "-c", "import servers; servers.main(None, 0, 1)"]
+    real = subprocess.run(
+        command, env=environment | address, capture_output=True, text=True, check=True
+    )
+    emulated = emucoll(
+        *("run", "-np", 2, "--program", "servers:main", "--invariant", "servers:anything"),
+        *("--world", "virtual", "--cluster", "h100-roce-98k"),
+        env=environment,
+        cwd=CHECKOUT,
+    )
+    assert emulated.exit_code == 0, emulated.err
+    assert outcomes_in(emulated.err) == outcomes_in(real.stdout)
+    assert [outcome.split()[-1] for outcome in outcomes_in(real.stdout)] == ["fails", "works"] * 2
+
+
+SAVING = """
+import os, numpy
+from safetensors.numpy import load_file, save_file
+
+def main(store, rank, world_size):
+    if rank == 0:
+        if os.path.exists("model.safetensors"):
+            load_file("model.safetensors")
+        save_file({"weight": numpy.ones(100)}, "model.safetensors", metadata={"step": "1"})
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("version", "writes_in_place"), [("0.7.0", True), ("0.8.0", False)])
+def test_a_save_of_safetensors_is_torn_if_the_library_writes_in_place(
+    emucoll: Commands, tmp_path: Path, version: str, writes_in_place: bool
+) -> None:
+    try:
+        environment = {"PYTHONPATH": f"{fetch_safetensors(version)}:{CHECKOUT}"}
+    except FetchError as error:
+        pytest.skip(str(error))
+    (folder := tmp_path / "job").mkdir()
+    (folder / "saving.py").write_text(SAVING)
+    save = [sys.executable, "-c", "import saving; saving.main(None, 0, 1)"]
+    subprocess.run(save, env=environment, cwd=folder, check=True)
+    os.link(folder / "model.safetensors", tmp_path / "first")
+    subprocess.run(save, env=environment, cwd=folder, check=True)
+    assert (folder / "model.safetensors").samefile(tmp_path / "first") == writes_in_place
+
+    search = ("ft", "fuzz", "--program", "saving:main", "-np", 2, "--seeds", 0)
+    assert emucoll(*search, env=environment, cwd=folder).exit_code == writes_in_place

@@ -56,6 +56,7 @@ class ProgramFaults:
         program.shared.sends_signals = any(
             fault.what == "term" for fault in cluster.spec.faults(Outage)
         )
+        program.shared.on_server_freed = self._note_server_freed
         program.expect_faults(self._before_call, is_small_job=self.history is not None)
 
     def schedule(self) -> None:
@@ -139,11 +140,15 @@ class ProgramFaults:
         elif fault.what == "crash":
             self._crash(ranks[0], back_s)
         elif fault.what == "dead":
-            cluster.cut_off(cluster.networks[ranks[0]].host)
+            host = cluster.networks[ranks[0]].host
+            cluster.cut_off(host)
             if self._program.shared.store_owner in ranks:
                 cluster.cut_off(STORE_HOST)
             for rank in ranks:
                 self._crash(rank, back_s=None, is_silent=True)
+            for transport in list(self._program.shared.transports):
+                if (delay_s := transport.time_to_notice(host)) is not None:
+                    self._later(delay_s, transport.time_out)
 
     def _terminate(self, rank: int, back_s: float | None) -> None:
         """Send SIGTERM, and SIGKILL after the grace period. `back_s` counts from the exit."""
@@ -164,18 +169,30 @@ class ProgramFaults:
 
     def note_return(self, rank: int) -> None:
         """Let the store end soon, if the rank that has returned hosts it."""
-        process = self._program.process_of(self._cluster.ranks[rank])
-
-        def exit_process() -> None:
-            if not process.is_dead and not self._has_ended():
-                self.recovery.store_ended = (
-                    f"The store ended at {format_duration(self._cluster.loop.now)}, because rank "
-                    f"{rank}, which hosted it, had returned."
-                )
-                self._end_hosted_store()
-
         if rank == self._program.shared.store_owner:
-            self._later(_EXIT_S, exit_process)
+            process = self._program.process_of(self._cluster.ranks[rank])
+            self._later(_EXIT_S, partial(self._end_store_of, process, "had returned"))
+
+    def _note_server_freed(self, process: EmulatedProcess) -> None:
+        """End the store right after this turn, unless its rank returns or opens it again."""
+        server = self._program.shared.store_server
+
+        def end_store() -> None:
+            is_replaced = self._program.shared.store_server is not server
+            if not is_replaced and process.rank.rank not in self._program.returned:
+                self._end_store_of(process, "no longer had a reference to its TCPStore")
+
+        if not process.is_dead and not self._has_ended():
+            self._later(0.0, end_store)
+
+    def _end_store_of(self, process: EmulatedProcess, why: str) -> None:
+        is_hosting = self._program.shared.reopen_store is None and not process.is_dead
+        if is_hosting and not self._has_ended():
+            self.recovery.store_ended = (
+                f"The store ended at {format_duration(self._cluster.loop.now)}, because rank "
+                f"{process.rank.rank}, which hosted it, {why}."
+            )
+            self._end_hosted_store()
 
     def _end_hosted_store(self) -> None:
         """End a store that a rank has opened with `is_master=True`, until a rank does so again."""

@@ -55,7 +55,7 @@ from emucoll.programs.green import current_thread, handle_signal
 from emucoll.programs.modules import copy_modules_if_imported_by
 from emucoll.programs.patching import Patches, Redirect
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
-from emucoll.programs.termination import exit_handlers
+from emucoll.programs.termination import exit_handlers, keep_exit_handler
 from emucoll.programs.usage import calling_line
 from emucoll.source_files import is_own_file
 
@@ -313,9 +313,8 @@ class ProgramFiles:
         process = CURRENT.get()
         if process is None:
             copy_modules_if_imported_by(_users_caller())
-        elif is_own_file(sys._getframe(2).f_code.co_filename):
-            process.shared.usage.exit_handlers.add(calling_line())
-            exit_handlers(process).append(partial(function, *rest, **options))
+        else:
+            keep_exit_handler(process, partial(function, *rest, **options))
         return function
 
     def start_process(self, original: Any, /, *arguments: Any, **keywords: Any) -> None:
@@ -344,7 +343,13 @@ class ProgramFiles:
             file.write(content.getbuffer())
 
     def write_natively(self, original: Any, /, data: Any, filename: Any, **options: Any) -> None:
-        """Let safetensors write a file, which it replaces in one step."""
+        """Let safetensors write a file. Only since 0.8 does it replace the file in one step."""
+        library = sys.modules["safetensors"]
+        if tuple(map(int, library.__version__.split(".")[:2])) < (0, 8):
+            content = bytes(library.serialize(data, **options))
+            with open(filename, "wb") as file:
+                file.write(content)
+            return
         location = self._layer.locate_for_writing(os.fsdecode(filename), is_replaced=True)
         original(data, location, **options)
 

@@ -13,6 +13,7 @@ import sys
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -48,6 +49,41 @@ def exits_in_handler() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     atexit.register(note, "at-exit")
     wait_for_signal(lambda: time.sleep(600))
+
+
+def has_a_thread_pool() -> None:
+    pool = ThreadPoolExecutor(2)
+    atexit.register(note, "at-exit")
+    atexit.register(pool.shutdown)
+    atexit.unregister(atexit.register(lambda: note("unregistered")))
+    pool.submit(int).result()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    wait_for_signal(lambda: time.sleep(600))
+
+
+def releases_at_exit(store, rank, world_size) -> None:
+    if rank == 0:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+        atexit.register(store.set, "released", "1")
+        time.sleep(600)
+    store.wait(["released"])
+
+
+async def keeps_alive(rank, world_size) -> None:
+    if rank == 1:
+        await asyncio.sleep(1)
+        _, writer = await asyncio.open_connection(os.environ["MASTER_ADDR"], 5000)
+        await asyncio.sleep(600)
+        writer.close()
+        return
+    accepted = asyncio.Queue()
+    server = await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "0.0.0.0", 5000)
+    server.sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    reader, writer = await accepted.get()
+    for option, value in (socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2):
+        writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, option, value)
+    with suppress(TimeoutError):  # Python's class for ETIMEDOUT
+        await reader.read()
 
 
 def sets_an_event() -> None:

@@ -47,7 +47,14 @@ def line_with(text: str) -> str:
 
 @pytest.mark.parametrize(
     "ending",
-    ["no_handler", "exits_in_handler", "sets_an_event", "passes_it_on", "cancels_its_task"],
+    [
+        "no_handler",
+        "exits_in_handler",
+        "has_a_thread_pool",
+        "sets_an_event",
+        "passes_it_on",
+        "cancels_its_task",
+    ],
 )
 def test_sigterm_leaves_the_files_of_a_real_process(ending, tmp_path, monkeypatch) -> None:
     (real := tmp_path / "real").mkdir()
@@ -60,6 +67,17 @@ def test_sigterm_leaves_the_files_of_a_real_process(ending, tmp_path, monkeypatc
         process.terminate()
     monkeypatch.setenv("ENDING", ending)
     assert files_after(samples.ends_somehow, "rank=0:term@1s") == files_in(real)
+
+
+def test_exit_handlers_run_without_private_files() -> None:
+    assert_ok(run(samples.releases_at_exit, "rank=0:term@1s", np=2))
+
+
+def test_keepalive_notices_a_dead_host() -> None:
+    result = run(samples.keeps_alive, "rank=1:dead@3s", np=2)
+    assert_ok(result)
+    # By tcp(7), the idle time is followed by nine probes unless TCP_KEEPCNT is set.
+    assert result.recovery.seconds == pytest.approx(5 + 9 * 2, abs=0.01)
 
 
 @pytest.mark.parametrize(
