@@ -78,6 +78,37 @@ def test_an_atomic_save_passes_at_all_its_states(search) -> None:
     assert (ended.exit_code, ended.document["schedules"]) == (0, 3 * 4)
 
 
+SHARDED = """
+import glob, os, sys, torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
+from torch.distributed.tensor import Shard, ones
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl")
+mesh = dist.init_device_mesh("cuda", (dist.get_world_size(),))
+state = {"weight": ones(64, 8, device_mesh=mesh, placements=[Shard(0)]), "step": 0}
+if found := sorted(glob.glob(sys.argv[1])):
+    dcp.load(state, checkpoint_id=found[-1].removesuffix("/.metadata"))
+for step in range(state["step"] + 1, 3):
+    state["step"] = step
+    dcp.save(state, checkpoint_id=f"out/step-{step}")
+"""
+
+
+@pytest.mark.parametrize(
+    ("pattern", "exit_code"),
+    [("out/step-*", 1), pytest.param("out/step-*/.metadata", 0, marks=pytest.mark.full)],
+)
+def test_a_distributed_checkpoint_is_complete_only_with_its_metadata(
+    search, tmp_path: Path, pattern: str, exit_code: int
+) -> None:
+    """PyTorch writes `.metadata` last, and refuses to load a folder without it."""
+    (script := tmp_path / "sharded.py").write_text(SHARDED)
+    one_state = ("--crash-after", "0:open:filesystem.py:520#3") if exit_code else ()
+    ended = search("--script", script, "-np", 32, *one_state, "--", pattern)
+    assert (ended.exit_code, len(ended.document["violations"])) == (exit_code, exit_code)
+    assert ended.document["script_search"]["undecided"] == 0
+    assert len(ended.document["script_search"]["spec"]["real_ranks"]) == 3
+
+
 CAUSES = {
     "never": "never saves",
     "ignores": "ignores its checkpoint",

@@ -346,7 +346,10 @@ class Collectives:
         """Return the model that a rank has sent along, if the real contributions confirm it."""
         calls, members = operation.calls, operation.members
         blobs = next((call.predicted for call in calls.values() if call.predicted), [])
-        if len(blobs) != len(members) or len(calls) <= HELD_OUT:
+        if len(blobs) != len(members):
+            return None
+        if len(calls) <= HELD_OUT:
+            self._recording.lacks_witnesses |= not self._roster.can_grow
             return None
         by_rank = np.zeros(self._recording.nranks, dtype=np.int64)
         by_rank[members] = np.arange(len(members))

@@ -114,6 +114,8 @@ class Recording:
     kind_of: dict[GroupKey, KindKey] = field(default_factory=dict)
     is_refuted: bool = False
     """True if a rank that started later has contradicted a fitted answer."""
+    lacks_witnesses: bool = False
+    """True if an answer could have been calculated, but too few ranks ran to confirm that."""
     unseen_branches: list[str] = field(default_factory=list)
     """A sentence for each condition that an absent rank may take the other way."""
     attempts: int = 1

@@ -39,6 +39,8 @@ class Run(msgspec.Struct, kw_only=True):
     is_scripts_failure: bool = False
     """False if a limit of emucoll, or the guessed file of an absent rank, may be the cause."""
     had_inexact_answers: bool = False
+    lacks_witnesses: bool = False
+    """See `Recording`."""
     failed_code: str | None = None
     """The function and the source of the line that has raised an exception."""
     commands: list[str] = []
@@ -71,6 +73,7 @@ def run_script(request: Request) -> Run:
     *lines, _ = events.read_bytes().split(b"\n")
     run = Run(events=[msgspec.json.decode(line, type=Event) for line in lines])
     run.events += [Event(kind="read", rank=0, operation="read", path=path) for path in reads]
+    run.lacks_witnesses = recording.lacks_witnesses
     if request.tree is not None:  # the first run's files may have to be rescued
         remove_tree(own_folder)
     if stopped is None:

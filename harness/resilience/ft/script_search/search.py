@@ -7,6 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+import numpy as np
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode, UsageError
@@ -35,15 +36,17 @@ from emucoll.harness.resilience.ft.script_search.states import (
     Tree,
     contents_of,
     find_states,
+    most_different_first,
 )
 from emucoll.harness.resilience.ft.search_spec import ScriptSearchSpec
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.runtime.layer.names import without_numbers
-from emucoll.harness.runtime.layer.observed import HALF_WRITE
 from emucoll.harness.runtime.layer.places import likely_checkpoint_paths
 from emucoll.harness.runtime.layer.workspace import Workspace, discarded_files, shorten
 from emucoll.harness.runtime.processes.pool import ProcessPool
+from emucoll.harness.runtime.script.fit.population import JobShape, Population
+from emucoll.harness.runtime.script.fit.search import FEWEST_SAMPLES, HELD_OUT
 from emucoll.harness.runtime.script.run import parse_script, paths_to_guard
 from emucoll.harness.runtime.script.save_log import MAX_BYTES
 from emucoll.harness.spec.options.run import complete_spec
@@ -57,13 +60,16 @@ second, which may damage one. Later saves repeat these, apart from changes such 
 _MAX_PARALLEL = 4
 """Each restart has several processes with PyTorch, which need about 2 GiB together."""
 _MAX_ALL_REAL = 16
-"""Up to this size, the search lets all ranks run if two are not enough."""
+"""Up to this size, the search lets all ranks run if a few are not enough."""
 _MIN_RESTART_S, _RESTART_FACTOR = 60.0, 5.0
 """A restart may take this many times as long as the first run, or else this time."""
 
 
-class _NeedsAllRanks(Exception):
-    """The answers or the files of absent ranks have left the search undecided."""
+class _NeedsMoreRanks(Exception):
+    """The answers or the files of absent ranks would leave the search undecided."""
+
+    def __init__(self, count: int) -> None:
+        self.count = count
 
 
 def search(spec: ScriptSearchSpec, progress: Progress) -> tuple[FuzzResult, int]:
@@ -77,12 +83,15 @@ def search(spec: ScriptSearchSpec, progress: Progress) -> tuple[FuzzResult, int]
     paths = likely_checkpoint_paths(source, spec.script_args)
     installed_torch()
     with discarded_files() as files, files.watching(paths, paths_to_guard(job, source)):
-        try:
-            result, exit_code = _Search(spec, known, files, began_s, progress).run()
-        except _NeedsAllRanks:
-            progress.note("Two real ranks are not enough for this script, so all ranks now run.")
-            spec = replace(spec, real="all")
-            result, exit_code = _Search(spec, known, files, began_s, progress).run()
+        may_add_ranks = not (spec.real or spec.real_ranks)
+        while True:
+            try:
+                attempt = _Search(spec, known, files, began_s, progress, may_add_ranks)
+                result, exit_code = attempt.run()
+                break
+            except _NeedsMoreRanks as needed:
+                progress.note(f"The script needs more real ranks, so {needed.count} now run.")
+                spec = _with_real_ranks(spec, needed.count)
     result.warnings[:0] = files.warnings
     return result, exit_code
 
@@ -98,6 +107,16 @@ def _job_of(spec: ScriptSearchSpec) -> Spec:
     return complete_spec({**fields, "world": "virtual"})
 
 
+def _with_real_ranks(spec: ScriptSearchSpec, count: int) -> ScriptSearchSpec:
+    """Return the search with the first and the last rank, and others that are unlike them."""
+    if count == spec.nranks:
+        return replace(spec, real="all", real_ranks=())
+    job = _job_of(spec)
+    everyone = Population(JobShape(job.nranks, job.host_map.most), np.arange(job.nranks))
+    added = everyone.unlike(job.real_ranks, count - len(job.real_ranks))
+    return replace(spec, real_ranks=tuple(sorted([*job.real_ranks, *added])))
+
+
 class _Search:
     def __init__(
         self,
@@ -106,9 +125,10 @@ class _Search:
         files: Workspace,
         began_s: float,
         progress: Progress,
+        may_add_ranks: bool,
     ) -> None:
         self._spec, self._known, self._folder = spec, known, files.new_folder()
-        self._overlays = files.overlays
+        self._overlays, self._may_add_ranks = files.overlays, may_add_ranks
         self._began_s, self._progress = began_s, progress
         self._job = _job_of(spec)
         cores = len(os.sched_getaffinity(0))
@@ -131,16 +151,21 @@ class _Search:
             except KeyboardInterrupt:
                 raise SearchInterrupted(self._conclude(required)[0]) from None
         if not self._violations() and any(run.error for run in self._tried.values()):
-            self._use_all_ranks_if_possible()
+            self._ask_for_better_answers()
         return self._conclude(required)
 
     # -- what makes a script searchable
 
-    def _use_all_ranks_if_possible(self) -> None:
-        spec = self._spec
-        is_chosen = spec.real or spec.real_ranks
-        if not is_chosen and 2 < spec.nranks <= _MAX_ALL_REAL and self._left_s() > 0:
-            raise _NeedsAllRanks
+    def _ask_for_ranks(self, count: int) -> None:
+        """Raise _NeedsMoreRanks if fewer are running, and if more can."""
+        has_fewer = not self._spec.real and len(self._job.real_ranks) < count
+        if self._may_add_ranks and has_fewer and self._left_s() > 0:
+            raise _NeedsMoreRanks(count)
+
+    def _ask_for_better_answers(self) -> None:
+        """All ranks make the answers exact. In a larger job, a few more let them be fitted."""
+        nranks = self._spec.nranks
+        self._ask_for_ranks(nranks if nranks <= _MAX_ALL_REAL else FEWEST_SAMPLES)
 
     def _refuse(self, problem: str, advice: str) -> Exception:
         what = f"{self._spec.script} {problem}"
@@ -152,6 +177,8 @@ class _Search:
         [self._first] = self._run_all([self._request(None)])
         limit_s = max(_MIN_RESTART_S, _RESTART_FACTOR * (time.monotonic() - began_s))
         self._job = replace(self._job, deadline_s=min(limit_s, self._job.deadline_s))
+        if self._first.lacks_witnesses:
+            self._ask_for_ranks(HELD_OUT + 1)
         self._require_clean_run(self._first)
         self._states = self._find_states()
         sizes = (size for state in self._states for _, size in contents_of(state.tree).values())
@@ -179,7 +206,7 @@ class _Search:
         if run.is_scripts_failure and not run.had_inexact_answers:
             problem = "fails without any fault"
         elif run.is_scripts_failure or run.error.code == ErrorCode.UNDECIDED:
-            self._use_all_ranks_if_possible()
+            self._ask_for_better_answers()
             problem = "fails without any fault, perhaps because not all of its ranks ran"
         advice = "If `emucoll run` passes, rank 0 may not wait for the other ranks' files."
         what = f"{self._spec.script} {problem}. {run.error.what}"
@@ -204,7 +231,7 @@ class _Search:
             raise self._refuse("ignores its checkpoint, since every restart begins anew", advice)
         runs = list(self._tried.values())
         if all(run.error and run.had_inexact_answers for run in runs):
-            self._use_all_ranks_if_possible()
+            self._ask_for_better_answers()
             # No restart has shown that the answers of the absent ranks are good enough.
             self._trusts_answers = False
         self._read_logs = {without_numbers(path) for run in runs for path in run.reads()}
@@ -235,10 +262,7 @@ class _Search:
 
     def _try(self, states: Sequence[State], is_limited: bool = True) -> None:
         """Restart from these states until the budget is used up."""
-        # Most damage comes from half a file, at a time when there is a checkpoint to lose.
-        pending = sorted(
-            states, key=lambda state: (state.repeat != 1, state.operation != HALF_WRITE)
-        )
+        pending = most_different_first(states, self._read_logs)
         while True:
             for state in pending:
                 if (run := self._equivalent_restart(state)) is not None:

@@ -135,6 +135,28 @@ def _name_states(states: list[State]) -> None:
         state.repeat = len(steps) - 1
 
 
+def most_different_first(states: Iterable[State], read_patterns: Set[str]) -> list[State]:
+    """Sort states, which come in the order of time, by how much a restart from each would show.
+
+    The kind of a state is its latest change to a file that restarts read, so states that differ
+    only in a temporary file or in the rank are of one kind. One state of each kind comes first.
+    """
+    earlier = Counter[tuple[object, ...]]()
+    kind: tuple[object, ...] = ()
+    before: Contents = {}
+    order = {}
+    for state in states:
+        now = contents_of(state.tree, read_patterns)
+        changed = {without_numbers(path) for path, _ in now.items() ^ before.items()}
+        if read := frozenset(changed & read_patterns):
+            kind = state.operation, read, state.cause.rank == 0, min(state.repeat, 2)
+        before = now
+        # Most damage comes from half a file, at a time when there is a checkpoint to lose.
+        order[state] = earlier[kind], state.repeat != 1, state.operation != HALF_WRITE
+        earlier[kind] += 1
+    return sorted(order, key=order.__getitem__)
+
+
 def rebuild(tree: Tree, copies: str, layer_folder: str) -> None:
     """Make a layer with these files. They keep their times, by which a script may choose one."""
     top = f"{layer_folder}/{TREE_NAME}"

@@ -49,6 +49,7 @@ _FAILED_WRITE = re.compile(
     r"No space left on device|PytorchStreamWriter failed writing|unexpected pos"
 )
 _NO_FILE = re.compile(r"No such file|(unable|failed) to (open|create)|cannot open", re.IGNORECASE)
+_QUOTED_MISSING_FILE = re.compile(r"No such file or directory: '([^'\0]+)'")
 _WRONG_ARGUMENTS = re.compile(
     r"(?P<name>\w+)\(\) (got an unexpected keyword|got multiple values|missing \d+ required)"
 )
@@ -149,6 +150,16 @@ def _misses_hosts_file(error: BaseException) -> bool:
     return False
 
 
+def _files_known_missing(error: BaseException) -> list[str]:
+    """Return the files that an error quotes, if the layer confirms that none of them exists. A
+    library may pass on only the text of an error, or the error of another rank.
+    """
+    paths = list(map(os.path.abspath, _QUOTED_MISSING_FILE.findall(str(error))))
+    # Without its folder, a file may have been removed while the error was on its way up.
+    has_folders = all(os.path.isdir(os.path.dirname(path)) for path in paths)
+    return paths if has_folders and not any(map(os.path.lexists, paths)) else []
+
+
 def _may_miss_private_file(error: BaseException) -> bool:
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if frames and frames[-1].f_code.co_filename.startswith(OWN_FOLDERS):
@@ -164,7 +175,10 @@ def _with_output(error: BaseException) -> str:
 
 def _doubt(error: BaseException) -> str | None:
     for each in _chain(error):
-        if _may_miss_private_file(each):
+        missing = _files_known_missing(each)
+        for file in missing:
+            FILES.note_missing(file)
+        if not missing and _may_miss_private_file(each):
             return (
                 "A child process or a C library may have missed a file. It does not see those of "
                 "the absent ranks, and sees the script's changes only where it is confined. To "

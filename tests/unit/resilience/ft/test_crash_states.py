@@ -7,7 +7,13 @@ import pytest
 
 from emucoll.harness.resilience.ft.script_search.judge import Judge
 from emucoll.harness.resilience.ft.script_search.runs import Run
-from emucoll.harness.resilience.ft.script_search.states import State, find_states, rebuild
+from emucoll.harness.resilience.ft.script_search.states import (
+    State,
+    find_states,
+    most_different_first,
+    rebuild,
+)
+from emucoll.harness.runtime.layer.names import without_numbers
 from emucoll.harness.runtime.layer.view import TREE_NAME
 from emucoll.harness.runtime.script.save_log import Event, Node
 
@@ -42,6 +48,24 @@ def test_a_file_that_is_renamed_before_its_flush_is_empty_under_its_new_name() -
 def test_a_file_that_native_code_replaces_is_never_half_there() -> None:
     states = states_of(("after", "open", {"/a": file("")}), ("end", "", {"/a": file("abcd", 2)}))
     assert sizes(states) == [{"/a": 4}]
+
+
+def test_a_state_of_each_kind_comes_before_those_of_temporary_files() -> None:
+    moments, tree = [], {}
+    for inode, name in enumerate(["/model", "/shard0", "/shard1"]):
+        written = file("abcd", inode)
+        moments.append(("after", "open", tree | {f"{name}.tmp": file("", inode)}))
+        moments.append(("before", "rename", tree | {f"{name}.tmp": written}))
+        tree = tree | {name: written}
+        moments.append(("after", "rename", tree))
+    read = {without_numbers(path) for path in tree}
+    ordered = most_different_first(states_of(*moments), read)
+    assert [sorted(state.tree) for state in ordered[:3]] == [
+        ["/model.tmp"],
+        ["/model"],
+        ["/model", "/shard0"],
+    ]
+    assert len(ordered) == 3 * 4
 
 
 def test_a_log_counts_only_if_a_restart_reads_it() -> None:
