@@ -36,6 +36,9 @@ def build_result(found: Findings, collector: Collector, watch: ChangeWatch | Non
             changed_lines_run=watch.change.count_lines_run(),
             changed_lines_not_run=watch.change.lines_not_run(watch.unloaded_tests()),
         )
+    limits = [*describe_unchecked(found, evidence), *shared_files]
+    if (base := collector.trees.get("base")) is not None:  # its folder will be gone
+        limits = [text.replace(f"{base.folder}/", "") for text in limits]
     pictures = (difference_svg(pair.base, pair.candidate) for pair in found.profiles)
     return CheckResult(
         kind="measured",
@@ -49,7 +52,7 @@ def build_result(found: Findings, collector: Collector, watch: ChangeWatch | Non
         base_target_run=found.base_target_run,
         evidence=evidence,
         left_out=found.left_out,
-        not_checked=[*describe_unchecked(found, evidence), *shared_files],
+        not_checked=limits,
         difference_svg=next(filter(None, pictures), None),
         base=found.evidence.base_name,
         candidate=collector.trees["candidate"].name,

@@ -67,6 +67,8 @@ def _describe_lines_not_run(lines: Sequence[str]) -> str:
         noun = "line" if len(lines) == 1 else "lines"
         return f"No rank executed the changed {noun} {join_words(lines)}."
     by_file = Counter(line.rpartition(":")[0] for line in lines)
+    if len(by_file) == 1:
+        return f"No rank executed {len(lines):,} of the changed lines of {min(by_file)}."
     files = name_some([f"{count:,} in {file}" for file, count in by_file.most_common()])
     return f"No rank executed {len(lines):,} of the changed lines: {files}."
 
