@@ -1,4 +1,4 @@
-/* Physical limit for the AllGather of `make demo`: N ranks in a ring of loopback TCP connections,
+/* Physical limit for `ring-pipelined`: N ranks in a ring of loopback TCP connections,
  * each of which receives the records of all others, compares every byte with a table, and passes
  * them on. The ranks are spread over several processes, since one may not hold all descriptors.
  *

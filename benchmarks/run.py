@@ -97,7 +97,7 @@ def recording(figure: Figure) -> None:
 
 
 def main_job(*figures: Figure) -> None:
-    """The run of `make demo`, against BASE, a C program with the same bytes, and fewer ranks."""
+    """The default large run, against BASE, a C program with the same bytes, and fewer ranks."""
     with tempfile.TemporaryDirectory() as folder:
         now, base = (
             command_of(commit, "run", "-np", 98304, "--out", f"{folder}/{commit}")

@@ -25,16 +25,16 @@ from emucoll.harness.spec.options.remarks import remark
 
 SUMMARIES_BY_JOB = {
     "Main commands": {
-        "run": "Run an initialization on many ranks, and measure it.",
+        "sweep": "Run many sizes and algorithms, and rank them for a large job.",
         "profile": "Find the bottleneck of a large job from small runs.",
         "check": "Test whether a change scales worse than the code before it.",
-        "project": "Predict how long initialization takes on a cluster.",
+        "run": "Run an initialization on many ranks, and measure it.",
         "diagnose": "Find the rank that made a real job crash or hang.",
+        "project": "Predict how long initialization takes on a cluster.",
         "report": "Write an HTML page about a saved result.",
     },
-    "Prepare, repeat and watch runs": {
+    "Prepare and watch runs": {
         "doctor": "Check whether a run fits this machine, without starting it.",
-        "sweep": "Run many sizes and algorithms, and rank them for a large job.",
         "stacks": "Show where the ranks of a running command are waiting.",
         "attach": "Add this host to a run that is waiting for hosts.",
     },

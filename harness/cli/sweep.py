@@ -46,9 +46,19 @@ _OPTIONS = {
     **common_groups_first(GRID_OPTIONS),
     OUTPUT: [*GRID_OPTIONS[OUTPUT], *LIVE_OPTIONS, VERBOSE],
 }
+_COMMON_FLAGS = (
+    "-np",
+    "--formation",
+    "--allgather",
+    "--target",
+    "--repeat",
+    "--resume",
+    "--out",
+    "--json",
+)
 
 
-@command(SweepResult, _OPTIONS, spec_type=Spec, with_quiet=True)
+@command(SweepResult, _OPTIONS, spec_type=Spec, with_quiet=True, common=_COMMON_FLAGS)
 @click.argument("file", required=False)
 def sweep(
     invocation: Invocation,

@@ -42,7 +42,7 @@ def test_commands_are_listed_by_job_with_whole_summaries(emucoll: Commands) -> N
     *jobs, _options = sections_of(shown).values()
     rows = [line.split(maxsplit=1) for job in jobs for line in job.splitlines()]
     first_names = [line.split()[0] for line in jobs[0].splitlines()]
-    assert first_names == ["run", "profile", "check", "project", "diagnose", "report"]
+    assert first_names == ["sweep", "profile", "check", "run", "diagnose", "project", "report"]
     assert len(jobs) == len(SUMMARIES_BY_JOB)
     assert [name for name, _ in rows] == list(COMMANDS)
     for name, summary in rows:
@@ -161,12 +161,13 @@ def test_every_command_with_a_report_accepts_quiet_and_verbose() -> None:
     assert in_process("plans", "-v", "--quiet").out == in_process("plans").out
 
 
-def test_the_help_of_run_fits_two_screens_and_names_every_option() -> None:
-    context = CONTEXTS["emucoll run"]
+@pytest.mark.parametrize(("name", "common"), [("run", "--script FILE"), ("sweep", "--target N")])
+def test_a_long_help_fits_two_screens_and_names_every_option(name: str, common: str) -> None:
+    context = CONTEXTS[f"emucoll {name}"]
     shown = context.get_help()
     assert len(shown.splitlines()) <= 2 * 40 and max(map(len, shown.splitlines())) <= 80
     flags = {option.opts[0] for option in options_of(context) if not option.hidden}
     assert flags <= set(shown.replace(",", " ").split())
-    assert "--script FILE" in shown and "--seed S" not in shown
-    full = in_process("run", "--help-all")
+    assert common in shown and "--seed S" not in shown
+    full = in_process(name, "--help-all")
     assert full.exit_code == 0 and b"--seed S" in full.out

@@ -87,7 +87,7 @@ def assert_gathers_all_records(formation: str, record_bytes: int, nranks: int) -
 @pytest.mark.parametrize(
     ("formation", "record_bytes", "nranks"),
     [
-        pytest.param("tcpstore", 28, FULL, marks=pytest.mark.alone),  # what `make demo` runs
+        pytest.param("tcpstore", 28, FULL, marks=pytest.mark.alone),
         *in_full_tier(("nccl-root", 120, FEW), ("nccl-multiroot", 28, FEW)),
         *in_full_tier(*((name, 120, MIDDLE) for name in FORMATIONS)),
     ],
@@ -424,7 +424,7 @@ def test_a_simulated_rank_costs_as_much_in_a_large_job(formation: str, few: int,
 @pytest.mark.alone
 def test_as_many_roots_in_virtual_time() -> None:
     """What grows with the ranks of several roots is how many roots work at a time, whose state a
-    small cache does not hold (docs/architecture.md). With as many of them nothing does.
+    small cache does not hold. With as many of them nothing does.
     """
     flags = ("--formation", "nccl-multiroot", "--roots", 48)
     assert least(lambda: cost_among_many(FEW, FULL, *flags), 1.3) <= 1.3
