@@ -1,7 +1,7 @@
 # Every target makes what it needs: the first one creates .venv, later ones reuse it.
 #
-#   make demo          98,304 ranks: TCPStore formation, pipelined ring AllGather; result in out/demo.
-#                      Then the profile of an example with a bottleneck; its page is out/demo-profile/report.html
+#   make demo          98,304 ranks form their ring through a store, and run the two-way AllGather. The profile of
+#                      NCCL's own start-up then shows why that matters. Both write a page below out/
 #   make demo-nccl     the real NCCL as one rank among 98,304, without a GPU; result and page in out/demo-nccl.
 #                      Then all 98,304 ranks and the real root form their ring, which needs about 5 GiB of memory
 #   make nccl          fetches Debian's build of NCCL for --library, and prints its path (DEBIAN_SUITE=sid: a newer one;
@@ -56,10 +56,24 @@ test test-ci test-all test-scale test-interop test-cluster test-install gates be
 help:
 	@sed -n 's/^#   //p' Makefile
 
+# $(call show_verdict,ARGUMENTS,FILE) keeps all tables in FILE, and prints the verdict that follows them.
+# Only a terminal gets the progress.
+define show_verdict
+@echo "emucoll $(1)"
+@mkdir -p $(dir $(2))
+@{ test -t 2 || exec 2>&1; $(VENV)/bin/emucoll $(1); } > $(2) || { cat $(2); exit 1; }
+@sed -En '/^# (OK|verdict) /,$$ s/^# ?//p' $(2)
+endef
+
 demo: $(VENV)/.installed
-	$(VENV)/bin/emucoll run -np 98304 --formation tcpstore --allgather ring-pipelined --record-bytes 28 --out out/demo
-	$(VENV)/bin/emucoll report out/demo
-	$(VENV)/bin/emucoll profile --program examples.slow_startup:main --out out/demo-profile
+	@echo "1. Like Meta's NCCLX, 98,304 ranks find each other through a store, and run a two-way AllGather."
+	$(call show_verdict,run -np 98304 --formation tcpstore --allgather ring-bidir-pipelined --out out/demo,out/demo.txt)
+	@$(VENV)/bin/emucoll report --quiet out/demo > /dev/null
+	@echo
+	@echo "2. NCCL 2.22.3 has a single root and a one-way ring. Its profile shows what they cost."
+	$(call show_verdict,profile --plan nccl-2.22.3 --out out/demo-profile,out/demo-profile.txt)
+	@echo
+	@echo "Open out/demo/report.html for the run, and out/demo-profile/report.html for the flame graph."
 
 nccl: $(VENV)/.installed
 	@$(FETCH_NCCL)

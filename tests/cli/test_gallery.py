@@ -59,12 +59,11 @@ def test_the_savings_are_no_data_rows() -> None:
 @pytest.mark.ci
 def test_the_manual_shows_the_savings_that_are_printed() -> None:
     printed = in_process("gallery", "ncclx", "-np", 98304, "--draws", 0).out.decode()
-    for page in ("README.md", "docs/guides/first-steps.md"):
-        table = (CHECKOUT / page).read_text().split("| One change after another")[1]
-        rows = table.partition("\n\n")[0].splitlines()[2:]
-        assert len(rows) == 4
-        for row in rows:
-            assert " ".join(row.replace("|", "").split()) in " ".join(printed.split())
+    page = (CHECKOUT / "docs/guides/first-steps.md").read_text()
+    rows = page.split("| One change after another")[1].partition("\n\n")[0].splitlines()[2:]
+    assert len(rows) == 4
+    for row in rows:
+        assert " ".join(row.replace("|", "").split()) in " ".join(printed.split())
 
 
 def assert_story_runs(name: str, folder: Path) -> None:

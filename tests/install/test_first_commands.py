@@ -144,7 +144,7 @@ def test_the_readme_works_after_installing_from_git(tmp_path: Path) -> None:
     sections = (CHECKOUT / "README.md").read_text().split("\n## ")
     text = "\n".join(section for section in sections if "# needs a checkout" not in section)
     printed = list(follow(text, tmp_path, with_slow=True, installation=installed.environment))
-    assert len(printed) >= 3
+    assert [example.arguments[0] for example, _ in printed] == ["sweep", "profile"]
     for example, screen in printed:
         assert is_current(example, screen), f"`{example.command}` printed:\n{screen.text}"
 
