@@ -21,6 +21,8 @@ READ_BYTES = 256 * 1024
 """The most that a protocol receives at once, as in asyncio."""
 _UNBOUNDED = 1 << 62
 _LINUX_KEEPALIVE = {socket.TCP_KEEPIDLE: 7200, socket.TCP_KEEPINTVL: 75, socket.TCP_KEEPCNT: 9}
+_RETRANSMISSION_S = 924.6
+"""How long Linux resends data that is not acknowledged, with the default `tcp_retries2`."""
 Name = tuple[str, int]
 
 
@@ -113,6 +115,8 @@ class Transport(_FlowControlMixin):
         self._is_paused = self._is_receiving = self._is_flushing = False
         self._has_read_eof = self._has_written_eof = False
         self._is_closing = self._is_lost = False
+        self._after_unacknowledged_write: Callable[[], None] | None = None
+        """Set from the death of the peer's host until the next write."""
         channel.bound = _UNBOUNDED  # the protocol is paused instead
         loop.resources[self] = None
         if loop.process.shared.on_call is not None:
@@ -145,15 +149,20 @@ class Transport(_FlowControlMixin):
     def _reset(self) -> None:
         self._lose(os_error(errno.EPIPE if self._has_read_eof else errno.ECONNRESET))
 
-    def time_to_notice(self, dead_host: int) -> float | None:
-        """Return when keepalive ends this simulated connection after a host's death, if it does."""
-        if self._is_lost or self._rank_loop.process.is_dead:
-            return None
-        has_lost_peer = cast(Any, self._channel).peer.network.host == dead_host
-        return self._socket.keepalive_s if has_lost_peer else None
+    def note_dead_host(self, host: int, later: Callable[[float, Callable[[], None]], None]) -> None:
+        """Let this simulated connection time out as on Linux, if its peer was on that host."""
+        if self._is_lost or cast(Any, self._channel).peer.network.host != host:
+            return
+        self._after_unacknowledged_write = lambda: later(_RETRANSMISSION_S, self._time_out)
+        if (keepalive_s := self._socket.keepalive_s) is not None:
+            later(keepalive_s, self._end_probes)
 
-    def time_out(self) -> None:
-        """End the connection as Linux does after its last probe."""
+    def _end_probes(self) -> None:
+        # Linux sends no probes while it resends data.
+        if self._after_unacknowledged_write is not None:
+            self._time_out()
+
+    def _time_out(self) -> None:
         if not self._rank_loop.process.is_dead:
             self._soon(self._lose, os_error(errno.ETIMEDOUT))
 
@@ -235,6 +244,9 @@ class Transport(_FlowControlMixin):
         ):
             on_end(None)
         site.sent_bytes += len(data)
+        if start_timer := self._after_unacknowledged_write:
+            self._after_unacknowledged_write = None
+            start_timer()
         try:
             self._channel.send(data)
         except EmucollError:

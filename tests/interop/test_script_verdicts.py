@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.command import Ended
+from tests.cli.command import Ended, emucoll
 from tests.interop.script_runs import PREAMBLE, Scripts
+from tests.repositories import commit, write
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 
@@ -358,3 +359,42 @@ def test_the_files_of_a_first_run_do_not_confirm_a_failure(tmp_path: Path) -> No
     """
     ended = run(tmp_path, body)
     assert ended.exit_code == 4 and "--real-ranks" in ended.error["next"]
+
+
+@pytest.mark.full
+def test_ranks_that_sleep_in_an_earlier_poll_still_add_to_a_counter(tmp_path: Path) -> None:
+    body = """
+        store = dist.distributed_c10d._get_default_store()
+        if rank == 0:
+            time.sleep(0.2)
+            store.set("go", "1")
+        while not store.check(["go"]):
+            time.sleep(0.05)
+        store.add("left", 1)
+        while store.add("left", 0) < n:
+            time.sleep(0.05)
+    """
+    ended = run(tmp_path, body, np=300)
+    assert ended.exit_code == 0, ended.error
+
+
+@pytest.mark.full
+def test_a_kept_base_is_not_used_after_a_file_that_it_read_has_changed(tmp_path: Path) -> None:
+    body = """\
+with open(os.path.join(os.environ["DATA"], "steps.txt")) as file:
+    for _ in range({} * int(file.read())):
+        dist.all_reduce(torch.ones(2).cuda())
+"""
+    top, data = tmp_path / "repository", tmp_path / "data"
+    variables = {"DATA": str(data), "XDG_CACHE_HOME": str(tmp_path / "cache")}
+    top.mkdir()
+    commit(top, {"train.py": TIMED + body.format(1)})
+
+    def check(factor: str, steps: str) -> int:
+        write(top, {"train.py": TIMED + body.format(factor)})
+        write(data, {"steps.txt": steps})
+        options = ("--script", "train.py", "--base", "main", "--target", 1024, "--json")
+        return emucoll("check", *options, cwd=top, env=variables).exit_code
+
+    assert check("2 // 2", steps="40") == 0
+    assert check("4", steps="10") == 1, "although it makes as many calls as the kept base"

@@ -58,7 +58,7 @@ class Coordinator:
         self._roster = Roster(spec, server, recording, memory_limit, self._listen_to)
         self._collectives = Collectives(self._roster, shape)
         self._sleepers = Sleepers(self._roster)
-        self._stores = Stores(self._roster, shape)
+        self._stores = Stores(self._roster, shape, self._sleepers)
         self._files, self._roster.before_reply = files, files.publish
         self._unprinted: dict[int, bytes] = {}
         self._printed_lines: dict[int, int] = {}

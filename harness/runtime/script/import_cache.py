@@ -14,6 +14,8 @@ from types import CodeType
 
 CACHE_VARIABLE = "_EMUCOLL_IMPORT_CACHE"
 """A check names the folder in this variable. The folder has to bypass the layer."""
+INPUTS_JOURNAL = "inputs"
+"""The file in that folder that tells the check which paths a script has read, missed or listed."""
 
 
 class ImportCache:

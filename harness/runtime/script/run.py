@@ -20,6 +20,7 @@ from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import prepare_directory, save
+from emucoll.harness.runtime.layer.journal import Journal
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, find_full_disk
 from emucoll.harness.runtime.layer.mounts import Namespace
@@ -51,6 +52,7 @@ from emucoll.harness.runtime.script.failure import (
     ScriptStopped,
 )
 from emucoll.harness.runtime.script.fit.population import JobShape
+from emucoll.harness.runtime.script.import_cache import CACHE_VARIABLE, INPUTS_JOURNAL
 from emucoll.harness.runtime.script.messages import Job, LayerSpec
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import Recording
@@ -121,10 +123,22 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
             with explaining_errors(files.root):
                 namespace = stack.enter_context(confining(layer, files.overlays, opens))
                 protect_from_kept_changes(layer)
-            return _attempt(spec, job, ranks, numbers, layer, namespace, progress)
+            outcome = _attempt(spec, job, ranks, numbers, layer, namespace, progress)
+            _report_inputs(layer)
+            return outcome
 
     with private_files() as files, files.watching(paths, paths_to_guard(spec, source)):
         return _attempt_until_settled(spec, attempt, files, progress)
+
+
+def _report_inputs(layer: Layer) -> None:
+    """Tell the check that has started this run, if any, on which paths its result depends."""
+    if folder := os.environ.get(CACHE_VARIABLE):
+        inputs = Journal(os.path.join(folder, INPUTS_JOURNAL))
+        with suppress(OSError):
+            for each in layer.journal.records():
+                if each.kind in ("read", "miss", "list"):
+                    inputs.note(each)
 
 
 def paths_to_guard(spec: Spec, source: ast.Module | None) -> list[str]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from emucoll.harness.runtime.script.failure import EndlessPolling
 from emucoll.harness.runtime.script.lines import describe_caller
-from emucoll.harness.runtime.script.messages import Reply, Sleep
+from emucoll.harness.runtime.script.messages import Reply, Sleep, Stack
 from emucoll.harness.runtime.script.roster import Roster, host_mates
 
 _PATIENCE_S = 5.0
@@ -42,6 +42,10 @@ class Sleepers:
         """True if at least one real rank is sleeping."""
         return bool(self._sleeps)
 
+    def that_may_end(self) -> list[tuple[int, Stack]]:
+        """Return the ranks and the places of the sleeps that need no real time."""
+        return [(r, sleep.stack) for r, (sleep, _) in self._sleeps.items() if not sleep.has_helpers]
+
     def receive(self, rank: int, sleep: Sleep) -> None:
         """Take a rank's request."""
         self._sleeps[rank] = sleep, time.monotonic()
@@ -60,7 +64,7 @@ class Sleepers:
         """End the sleeps that have lasted as long as they should."""
         for rank, (sleep, began_at) in list(self._sleeps.items()):
             if time.monotonic() - began_at > max(sleep.seconds, _MIN_OVERDUE_S):
-                self._wake(rank)
+                self.wake(rank)
 
     def wake_earliest(self) -> bool:
         """End the sleep that would end first on the cluster, now that all ranks wait. Return False
@@ -81,7 +85,7 @@ class Sleepers:
                 real_s = min(sleep.seconds, _PATIENCE_S)
         if time.monotonic() - began_at < real_s:
             return False
-        self._wake(rank)
+        self.wake(rank)
         return True
 
     def _ends_at_s(self, rank: int) -> float:
@@ -96,7 +100,8 @@ class Sleepers:
             self.note_progress()
         return has_started
 
-    def _wake(self, rank: int) -> None:
+    def wake(self, rank: int) -> None:
+        """End a rank's sleep."""
         sleep, _ = self._sleeps.pop(rank)
         if sleep.is_polling and all(other.is_polling for other, _ in self._sleeps.values()):
             self._polls[rank].count += 1

@@ -22,6 +22,7 @@ from emucoll.harness.runtime.script.messages import Elapsed, Reply, Stack, Store
 from emucoll.harness.runtime.script.recording import StoreUse, Verdict
 from emucoll.harness.runtime.script.roster import Roster
 from emucoll.harness.runtime.script.sampling import Fitted, Site, predicts, refute
+from emucoll.harness.runtime.script.sleepers import Sleepers
 
 _NUMBERS = re.compile(r"[0-9a-f]{8,}|\d+")
 _NO_WRITE = pickle.dumps(None)
@@ -59,6 +60,8 @@ class _Write:
     fitted: list[Fitted] = field(default_factory=list)
     counts: dict[int, int] = field(default_factory=dict)
     """What `add` has returned to the absent ranks."""
+    ended_sleeps: set[tuple[int, Stack]] = field(default_factory=set)
+    """The sleeps that were ended to see whether their rank makes this write next."""
 
 
 def _question_of(request: StoreRequest) -> _Question:
@@ -72,7 +75,8 @@ def _pattern(key: _Key) -> str:
 class Stores:
     """Answers at once what the real ranks have written. The rest waits for `answer`."""
 
-    def __init__(self, roster: Roster, shape: JobShape) -> None:
+    def __init__(self, roster: Roster, shape: JobShape, sleepers: Sleepers) -> None:
+        self._sleepers = sleepers
         self._roster, self._recording, self._shape = roster, roster.recording, shape
         self._entries: dict[_Key, _Entry] = {}
         self._writes: dict[tuple[Stack, str, int], _Write] = {}
@@ -273,7 +277,7 @@ class Stores:
         """
         rank, request = pending
         if writes := self._needed_writes(rank, request):
-            if not self._start_ranks(writes[0], request.stack):
+            if not (self._wake_sleeper(writes[0]) or self._start_ranks(writes[0], request.stack)):
                 self._apply(writes[0])
                 self._serve()
             return True
@@ -283,6 +287,16 @@ class Stores:
         has_enough = len(self._recording.ranks) >= FEWEST_SAMPLES
         self._reply(rank, request, False, Trust.FITTED if has_enough else Trust.GUESSED)
         return True
+
+    def _wake_sleeper(self, write: _Write) -> bool:
+        """Let a rank that sleeps go on before it is taken for one that skips this write."""
+        for rank, stack in self._sleepers.that_may_end():
+            has_written = write.keys.samples.get(rank, _NO_WRITE) != _NO_WRITE
+            if not (has_written or (rank, stack) in write.ended_sleeps):
+                write.ended_sleeps.add((rank, stack))
+                self._sleepers.wake(rank)
+                return True
+        return False
 
     def _start_ranks(self, write: _Write, stack: Stack) -> bool:
         everyone = np.arange(self._recording.nranks)

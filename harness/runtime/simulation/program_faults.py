@@ -147,8 +147,7 @@ class ProgramFaults:
             for rank in ranks:
                 self._crash(rank, back_s=None, is_silent=True)
             for transport in list(self._program.shared.transports):
-                if (delay_s := transport.time_to_notice(host)) is not None:
-                    self._later(delay_s, transport.time_out)
+                transport.note_dead_host(host, self._later)
 
     def _terminate(self, rank: int, back_s: float | None) -> None:
         """Send SIGTERM, and SIGKILL after the grace period. `back_s` counts from the exit."""

@@ -205,17 +205,16 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
     )
 
 
-def _warn_of_late_faults(spec: Spec, total_s: float | None) -> list[RunWarning]:
-    """Return a warning for each injected fault that was to happen after the end of the run.
-    `total_s` is the run's duration, or None if it was not completed.
-    """
-    if total_s is None:
+def _warn_of_late_faults(spec: Spec, result: RunResult) -> list[RunWarning]:
+    """Return a warning for each injected fault that was to happen after the end of the run."""
+    if (total_s := result.total_s) is None:
         return []
+    struck = {each.fault for each in result.recovery.faults} if result.recovery else set()
     warnings = []
     for fault in spec.inject:
         # Not every fault has a time at which it strikes.
         at_s = fault.cut_from_s if isinstance(fault, LinkFault) else getattr(fault, "at_s", None)
-        if at_s is not None and at_s >= total_s:
+        if at_s is not None and at_s >= total_s and str(fault) not in struck:
             text = f"--inject {fault} had no effect, because the run ended after {total_s:g} s."
             warnings.append(RunWarning(code="fault-too-late", text=text))
     return warnings
@@ -266,7 +265,7 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
         result.wrong = None
     about_this_machine = ("saturated-both-ways", "not-latency-bound")
     warnings = [warning for warning in result.warnings if warning.code not in about_this_machine]
-    result.warnings = [*warnings, *_warn_of_late_faults(spec, result.total_s)]
+    result.warnings = [*warnings, *_warn_of_late_faults(spec, result)]
     add_full_queues(result, simulator.full_queues())
     if not isinstance(simulator.outcome.trouble, LimitReached):
         blame_full_queue(result)

@@ -82,6 +82,9 @@ async def keeps_alive(rank, world_size) -> None:
     reader, writer = await accepted.get()
     for option, value in (socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2):
         writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, option, value)
+    if "WRITES_AFTER_S" in os.environ:
+        await asyncio.sleep(float(os.environ["WRITES_AFTER_S"]))
+        writer.write(b"ping")
     with suppress(TimeoutError):  # Python's class for ETIMEDOUT
         await reader.read()
 

@@ -80,6 +80,14 @@ def test_keepalive_notices_a_dead_host() -> None:
     assert result.recovery.seconds == pytest.approx(5 + 9 * 2, abs=0.01)
 
 
+def test_unacknowledged_data_stops_the_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WRITES_AFTER_S", "4")
+    result = run(samples.keeps_alive, "rank=1:dead@3s", np=2, deadline=1000)
+    assert_ok(result)
+    # The kernel's ip-sysctl.rst gives 924.6 s for the default of tcp_retries2.
+    assert result.recovery.seconds == pytest.approx(2 + 924.6, abs=0.01)
+
+
 @pytest.mark.parametrize(
     ("program", "when", "ends_at_s"),
     [
@@ -91,6 +99,7 @@ def test_keepalive_notices_a_dead_host() -> None:
 def test_when_sigterm_ends_a_process(program, when: str, ends_at_s: float) -> None:
     result = run(program, f"rank=0:term@{when}", np=2)
     assert result.recovery.crashed_ranks == [0]
+    assert "fault-too-late" not in [warning.code for warning in result.warnings]
     assert result.total_s == pytest.approx(ends_at_s, abs=0.01)
 
 

@@ -176,16 +176,16 @@ def _with_output(error: BaseException) -> str:
 def _doubt(error: BaseException) -> str | None:
     for each in _chain(error):
         missing = _files_known_missing(each)
-        for file in missing:
-            FILES.note_missing(file)
+        for path in missing:
+            FILES.note_missing(path)
         if not missing and _may_miss_private_file(each):
             return (
                 "A child process or a C library may have missed a file. It does not see those of "
                 "the absent ranks, and sees the script's changes only where it is confined. To "
                 f"let the script change a folder directly, name it in {DIRECT_VARIABLE}."
             )
-        if isinstance(each, FileNotFoundError) and (path := absolute(each.filename)):
-            FILES.note_missing(path)
+        if isinstance(each, FileNotFoundError) and (named := absolute(each.filename)):
+            FILES.note_missing(named)
         elif _comes_from_socket(each):
             return "It uses sockets of its own, and all its ranks share this machine."
     if NotEmulated.latest is not None:

@@ -8,10 +8,12 @@ import re
 import shutil
 import sys
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from emucoll.errors import UsageError
+from emucoll.harness.runtime.layer.journal import Journal
+from emucoll.harness.runtime.script.import_cache import INPUTS_JOURNAL
 from emucoll.harness.scaling.check.checkouts import import_hook
 from emucoll.harness.scaling.check.checkouts.import_hook import (
     CheckoutFinder,
@@ -50,8 +52,10 @@ class ImportAudit:
         self._log_offsets: dict[Path, int] = {}
         self.files: set[str] = set()
         """The checkout's files that were loaded, relative to its top."""
-        self.uninstalled_files: set[str] = set()
-        """Those from outside the checkout that belong neither to Python nor to an installation."""
+        self.outside_inputs: set[str] = set()
+        """The paths outside the checkout that were imported, or that a script has looked at.
+        Those of Python and of installed packages are left out.
+        """
         self.missing: set[str] = set()
         """The modules that could not be imported because they are only outside this checkout."""
         self.hosts_started = 0
@@ -84,6 +88,9 @@ class ImportAudit:
             self._log_offsets[log] = self._log_offsets.get(log, 0) + sum(map(len, lines))
             for line in lines:
                 self.record(*json.loads(line))
+        with suppress(FileNotFoundError):
+            paths = {each.path for each in Journal(str(folder / INPUTS_JOURNAL)).records()}
+            self.outside_inputs |= {path for path in paths if not self.rules.is_in_checkout(path)}
 
     def record(self, event: Event, module: str, file: str) -> None:
         """Record one event of the import hook. Raises UsageError if it shows that the checkout's
@@ -106,7 +113,7 @@ class ImportAudit:
         elif not is_version_module(module):  # all checkouts may share a generated _version.py
             self._check_third_party(module, file)
             if not _NOT_EDITED.search(file) and module.partition(".")[0] not in _OWN_MODULES:
-                self.uninstalled_files.add(file)
+                self.outside_inputs.add(file)
 
     def _is_borrowed(self, file: str) -> bool:
         """Return whether the checkout has a link to this ignored file. See `borrowed_files`."""

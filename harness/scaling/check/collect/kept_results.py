@@ -56,7 +56,7 @@ class _Entry(msgspec.Struct, frozen=True):
     loaded: set[str]
     """The repository's files that the base had imported."""
     inputs: set[str]
-    """The files outside the repository that it had imported, or that its code names."""
+    """The paths outside the repository that it had imported or read, or that its code names."""
     fingerprints: list[str]
     """Those of `inputs`."""
 
@@ -92,7 +92,7 @@ class KeptResults:
             if checksum != _checksum(path, content):
                 raise ValueError(f"{path} is damaged, or was made for another run")
             entry = msgspec.msgpack.decode(content, type=_Entry)
-            if entry.fingerprints != _fingerprints(map(Path, entry.inputs)):
+            if entry.fingerprints != _fingerprint_inputs(entry.inputs):
                 return None
             os.utime(path)  # marks it as used
         except FileNotFoundError:  # another check may just have removed it
@@ -103,7 +103,7 @@ class KeptResults:
             return None
         imports = self._trees.imports[self._trees.trees[0]]
         imports.files |= entry.loaded
-        imports.uninstalled_files |= entry.inputs
+        imports.outside_inputs |= entry.inputs
         return msgspec.structs.replace(entry.observation, command=command, is_kept=True)
 
     def save(self, observation: Observation) -> None:
@@ -129,11 +129,11 @@ class KeptResults:
     def _entry_for(self, observation: Observation) -> _Entry:
         base = self._trees.trees[0]
         imports = self._trees.imports[base]
-        inputs = set(imports.uninstalled_files)
+        inputs = set(imports.outside_inputs)
         for name in imports.files:
             source = (base.top / name).read_text(errors="replace")
             inputs |= _existing_files(_ABSOLUTE_PATH.findall(source))
-        return _Entry(observation, imports.files, inputs, _fingerprints(map(Path, inputs)))
+        return _Entry(observation, imports.files, inputs, _fingerprint_inputs(inputs))
 
     @cached_property
     def _surroundings(self) -> list[object]:
@@ -161,6 +161,15 @@ def _existing_files(words: Iterable[str]) -> set[str]:
     """Return those words that name a file by its absolute path."""
     paths = map(os.path.expanduser, words)
     return {path for path in paths if os.path.isabs(path) and os.path.isfile(path)}
+
+
+def _fingerprint_inputs(paths: Iterable[str]) -> list[str]:
+    """Return what identifies the content of each file, and the names in each folder."""
+    fingerprints = []
+    for path in map(Path, sorted(paths)):
+        names = sorted(os.listdir(path)) if path.is_dir() else _fingerprints([path])
+        fingerprints.append(hashlib.sha256(repr(names).encode()).hexdigest())
+    return fingerprints
 
 
 def _fingerprints(paths: Iterable[Path]) -> list[str]:
