@@ -87,6 +87,7 @@ mesh = dist.init_device_mesh("cuda", (dist.get_world_size(),))
 state = {"weight": ones(64, 8, device_mesh=mesh, placements=[Shard(0)]), "step": 0}
 if found := sorted(glob.glob(sys.argv[1])):
     dcp.load(state, checkpoint_id=found[-1].removesuffix("/.metadata"))
+dist.barrier()  # or a slow rank could find the folder of the first save
 for step in range(state["step"] + 1, 3):
     state["step"] = step
     dcp.save(state, checkpoint_id=f"out/step-{step}")

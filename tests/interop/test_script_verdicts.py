@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.command import Ended, emucoll
+from tests.cli.command import Ended
 from tests.interop.script_runs import PREAMBLE, Scripts
 from tests.repositories import commit, write
 
@@ -350,7 +350,10 @@ def test_a_profile_projects_a_timeout(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_the_files_of_a_first_run_do_not_confirm_a_failure(tmp_path: Path) -> None:
+def test_the_files_of_a_first_run_do_not_confirm_a_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("EMUCOLL_CONFINE", "off")  # an overlay would take the change back
     body = """
         assert os.system("test -e out")  # emucoll does not notice this kind of look
         dist.barrier()
@@ -385,16 +388,16 @@ with open(os.path.join(os.environ["DATA"], "steps.txt")) as file:
     for _ in range({} * int(file.read())):
         dist.all_reduce(torch.ones(2).cuda())
 """
-    top, data = tmp_path / "repository", tmp_path / "data"
-    variables = {"DATA": str(data), "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    top.mkdir()
-    commit(top, {"train.py": TIMED + body.format(1)})
+    scripts, data = Scripts(tmp_path), tmp_path / "data"
+    outside = {"DATA": str(data), "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "inductor")}
+    variables = scripts.environment() | outside | {"XDG_CACHE_HOME": str(tmp_path / "cache")}
+    commit(scripts.folder, {"train.py": TIMED + body.format(1)})
 
     def check(factor: str, steps: str) -> int:
-        write(top, {"train.py": TIMED + body.format(factor)})
+        write(scripts.folder, {"train.py": TIMED + body.format(factor)})
         write(data, {"steps.txt": steps})
-        options = ("--script", "train.py", "--base", "main", "--target", 1024, "--json")
-        return emucoll("check", *options, cwd=top, env=variables).exit_code
+        options = ("--script", "train.py", "--base", "main", "--target", 1024)
+        return scripts.commands("check", *options, cwd=scripts.folder, env=variables).exit_code
 
     assert check("2 // 2", steps="40") == 0
     assert check("4", steps="10") == 1, "although it makes as many calls as the kept base"

@@ -59,7 +59,7 @@ from emucoll.programs.termination import exit_handlers, keep_exit_handler
 from emucoll.programs.usage import calling_line
 from emucoll.source_files import is_own_file
 
-_PASSING_ON = (__name__, interception.__name__)
+_PASSING_ON = (Redirect.__module__, __name__, interception.__name__)
 _FIRST_WRITES = 8
 """Of the later writes to an open file, only the 16th, the 32nd and so on are points. A checkpoint
 has thousands, between which a crash leaves the same kind of damage.
