@@ -113,8 +113,10 @@ async def test_a_silent_one_keeps_nobody_waiting(world: World) -> None:
 async def test_early_ones_are_not_kept_without_end(world: World) -> None:
     visitors = Visitors(world)
     first = await visitors.come(hello_for(MAGIC, 100))
-    others = [await visitors.come(hello_for(MAGIC, 101 + index)) for index in range(16)]
     accepting = asyncio.ensure_future(visitors.listener.accept(1))
+    while not visitors.listener._early:  # hellos are read concurrently, and may overtake each other
+        await settle(world)
+    others = [await visitors.come(hello_for(MAGIC, 101 + index)) for index in range(16)]
     assert await is_turned_away(first)
     await others[0].send(b"!")
     assert await (await visitors.listener.accept(101)).recv(1) == b"!"
