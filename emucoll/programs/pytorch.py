@@ -208,7 +208,7 @@ def _init_tcp_store(
 
 @dataclass(eq=False)
 class _Server:
-    """As in PyTorch, the server ends when the last store that has opened it is freed."""
+    """The server of a `TCPStore`. As in PyTorch, it ends when its last master is freed."""
 
     process: EmulatedProcess
     is_multi_tenant: bool

@@ -136,9 +136,9 @@ def _report_inputs(layer: Layer) -> None:
     if folder := os.environ.get(CACHE_VARIABLE):
         inputs = Journal(os.path.join(folder, INPUTS_JOURNAL))
         with suppress(OSError):
-            for each in layer.journal.records():
-                if each.kind in ("read", "miss", "list"):
-                    inputs.note(each)
+            for entry in layer.journal.records():
+                if entry.kind in ("read", "miss", "list"):
+                    inputs.note(entry)
 
 
 def paths_to_guard(spec: Spec, source: ast.Module | None) -> list[str]:

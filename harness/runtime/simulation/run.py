@@ -209,7 +209,7 @@ def _warn_of_late_faults(spec: Spec, result: RunResult) -> list[RunWarning]:
     """Return a warning for each injected fault that was to happen after the end of the run."""
     if (total_s := result.total_s) is None:
         return []
-    struck = {each.fault for each in result.recovery.faults} if result.recovery else set()
+    struck = {event.fault for event in result.recovery.faults} if result.recovery else set()
     warnings = []
     for fault in spec.inject:
         # Not every fault has a time at which it strikes.

@@ -89,7 +89,7 @@ class ImportAudit:
             for line in lines:
                 self.record(*json.loads(line))
         with suppress(FileNotFoundError):
-            paths = {each.path for each in Journal(str(folder / INPUTS_JOURNAL)).records()}
+            paths = {record.path for record in Journal(str(folder / INPUTS_JOURNAL)).records()}
             self.outside_inputs |= {path for path in paths if not self.rules.is_in_checkout(path)}
 
     def record(self, event: Event, module: str, file: str) -> None:
