@@ -262,8 +262,8 @@ def project(
     _reject_running_loop("project")
     _warn_of_untrusted_code_cache()
     from emucoll.harness.cli.output import try_save_with_chart
+    from emucoll.harness.results.file_names import PROJECTION_FILE
     from emucoll.harness.results.saving import lock_directory
-    from emucoll.harness.results.storage import PROJECTION_FILE
     from emucoll.harness.scaling.project.options import parse_project_spec
     from emucoll.harness.scaling.project.projection import project as run_projection
 

@@ -15,8 +15,9 @@ from msgspec import inspect as types
 from docs.tools.sources import parse_module
 from emucoll.harness.cli.commands import commands
 from emucoll.harness.cli.decorator import Command
+from emucoll.harness.results.file_names import PIDS_FILE, RENDEZVOUS_FILE
 from emucoll.harness.results.schema import Document
-from emucoll.harness.results.storage import PIDS_FILE, RENDEZVOUS_FILE, Pids, Rendezvous
+from emucoll.harness.results.storage import Pids, Rendezvous
 from emucoll.harness.runtime.artifacts.snapshot import Answer
 from emucoll.harness.scaling.profile.samples import Samples
 

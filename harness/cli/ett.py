@@ -183,8 +183,8 @@ def ett(invocation: Invocation, **options: Any) -> Output:
     # These take long to import, and --help does not need them.
     from emucoll.harness.resilience.ett.report import build_report
     from emucoll.harness.resilience.ett.training_time import calculate_ett
+    from emucoll.harness.results.file_names import ETT_CHART_FILE
     from emucoll.harness.results.saving import lock_directory
-    from emucoll.harness.results.storage import ETT_CHART_FILE
 
     look_in_working_folder()  # lets the user's own plans be imported from there
     spec = make_ett_spec(options)

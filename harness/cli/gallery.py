@@ -41,8 +41,8 @@ def gallery(invocation: Invocation, **options: Any) -> Output:
     A time that differs from the published time by more than a factor of 1.5 is marked `MISS`, but
     the exit code is still 0. The exit code is 2 if a case is too large for this machine.
     """
+    from emucoll.harness.results.file_names import GALLERY_FILE
     from emucoll.harness.results.saving import lock_directory
-    from emucoll.harness.results.storage import GALLERY_FILE
     from emucoll.harness.scaling.gallery.replay import gallery as replay
     from emucoll.harness.scaling.gallery.report import build_report, list_stories
 

@@ -9,14 +9,9 @@ from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable
 from emucoll.harness.report.live.board import Board, posting_to
 from emucoll.harness.report.live.server import LiveServer
+from emucoll.harness.results.file_names import REPORT_FILE, RESULT_FILE
 from emucoll.harness.results.state import state_folder
-from emucoll.harness.results.storage import (
-    REPORT_FILE,
-    RESULT_FILE,
-    check_file_writable,
-    latest_directory,
-    save_file,
-)
+from emucoll.harness.results.storage import check_file_writable, latest_directory, save_file
 
 LAST_REPORT_FILE = "live-report.html"
 """The file in the state folder that keeps the last report of a command without `--out`."""

@@ -39,8 +39,8 @@ def project(invocation: Invocation, **options: Any) -> Output:
 
     For a guide, see docs/guides/predict-your-start-up.md.
     """
+    from emucoll.harness.results.file_names import PROJECTION_FILE
     from emucoll.harness.results.saving import lock_directory
-    from emucoll.harness.results.storage import PROJECTION_FILE
     from emucoll.harness.scaling.project.projection import project as run_projection
     from emucoll.harness.scaling.project.report import build_report
 

@@ -92,7 +92,8 @@ def sweep(
     """
     start_fork_server_for(options)
     # Imported after the fork, so that workers do not inherit these modules.
-    from emucoll.harness.results.storage import SWEEP_CHART_FILE, check_writable
+    from emucoll.harness.results.file_names import SWEEP_CHART_FILE
+    from emucoll.harness.results.storage import check_writable
     from emucoll.harness.scaling.sweep.report import build_report
     from emucoll.harness.scaling.sweep.run import sweep as run_sweep
     from emucoll.harness.scaling.sweep.verdict import is_undecided

@@ -9,8 +9,8 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.errors import UsageError
+from emucoll.harness.results.file_names import RECORDING_FILE
 from emucoll.harness.results.spans import Recording, ServerSpans
-from emucoll.harness.results.storage import RECORDING_FILE
 from emucoll.harness.spec.text_files import is_file
 
 _SERIES_PREFIX, _SERVED_PREFIX = "series.", "served."

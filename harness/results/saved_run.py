@@ -11,11 +11,12 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.errors import UsageError
+from emucoll.harness.results.file_names import RESULT_FILE, RUN_FOLDER
 from emucoll.harness.results.recording import load_recording
 from emucoll.harness.results.saving import recover_directory
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.spans import Recording
-from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, load
+from emucoll.harness.results.storage import load
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.text_files import is_file, is_folder
 from emucoll.harness.spec.workloads import workload_of

@@ -30,38 +30,32 @@ import numpy.typing as npt
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import INTERRUPT_SIGNALS
 from emucoll.harness.results.codec import from_json, to_json
+from emucoll.harness.results.file_names import (
+    ETT_CHART_FILE,
+    FLAMES_SUFFIX,
+    GALLERY_FILE,
+    INTERRUPTED_FOLDER,
+    LOGS_FOLDER,
+    PAIR_FILE,
+    PIDS_FILE,
+    PROJECTION_FILE,
+    RANKS_FILE,
+    RECORDING_FILE,
+    RENDEZVOUS_FILE,
+    REPORT_FILE,
+    RESULT_FILE,
+    ROLES,
+    ROOT_LOG_FILE,
+    RUN_FOLDER,
+    SAMPLES_FILE,
+    SPEEDSCOPE_SUFFIX,
+    SWEEP_CHART_FILE,
+    TARGET_FLAMES_FILE,
+)
 from emucoll.harness.results.schema import Document, RunResult
 
-RESULT_FILE = "result.json"
-RANKS_FILE = "ranks.npz"
-RUN_FOLDER = "largest-run"
-"""A folder in a profile's directory. It holds a run of the profile's largest size, in the form that
-`emucoll run --out` writes.
-"""
-INTERRUPTED_FOLDER = "interrupted"
-"""A folder with what an interrupted command had saved, if its directory keeps an earlier result."""
 _EARLIER_FOLDER = ".earlier-result"
 """A folder that holds the earlier result while a command is making a new one."""
-RECORDING_FILE = "recording.npz"
-SAMPLES_FILE = "samples.json"
-PIDS_FILE = "pids.json"
-RENDEZVOUS_FILE = "rendezvous.json"
-LOGS_FOLDER = "nccl-logs"
-"""With a real library, the log of each rank, such as `rank-7.log`."""
-ROOT_LOG_FILE = "nccl-root.log"
-"""The root's log lies apart, because `diagnose` would take its process for a rank."""
-ETT_CHART_FILE = "ett.html"
-PROJECTION_FILE = "projection.html"
-GALLERY_FILE = "gallery.html"
-SWEEP_CHART_FILE = "sweep.html"
-REPORT_FILE = "report.html"
-PAIR_FILE = "beside.html"
-TARGET_FLAMES_FILE = "target.svg"
-"""The flame graph of a program's time at the target."""
-ROLES = ("rank", "root", "store", "controller")
-"""The roles whose functions may have been sampled; a report has files for each."""
-FLAMES_SUFFIX, SPEEDSCOPE_SUFFIX = ".svg", ".speedscope.json"
-"""The endings of a flame graph's and a speedscope file's name, after the role."""
 _KEPT_NAME_CHARACTERS = 50
 """The number of characters of a file's name that its temporary name keeps. A character may take
 four bytes, and a name at most 255.

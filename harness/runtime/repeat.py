@@ -4,9 +4,10 @@ from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.codec import to_json
+from emucoll.harness.results.file_names import RESULT_FILE
 from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import Repeat, RunResult
-from emucoll.harness.results.storage import RESULT_FILE, save_file
+from emucoll.harness.results.storage import save_file
 from emucoll.harness.runtime.layer.workspace import private_files
 from emucoll.harness.runtime.run import run
 from emucoll.harness.spec.launch import reject_attach

@@ -20,21 +20,20 @@ from emucoll.harness.resilience.ett.schema import EttResult
 from emucoll.harness.resilience.ft.charts import job_page
 from emucoll.harness.resilience.ft.schema import FtResult
 from emucoll.harness.results.codec import decode, read_schema_name
-from emucoll.harness.results.forward_compatibility import unknown_keys, writer_release
-from emucoll.harness.results.recording import load_recording
-from emucoll.harness.results.saving import recover_directory
-from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.spans import Recording
-from emucoll.harness.results.storage import (
+from emucoll.harness.results.file_names import (
     PAIR_FILE,
     RECORDING_FILE,
     REPORT_FILE,
     RESULT_FILE,
     RUN_FOLDER,
     TARGET_FLAMES_FILE,
-    check_file_writable,
-    save_file,
 )
+from emucoll.harness.results.forward_compatibility import unknown_keys, writer_release
+from emucoll.harness.results.recording import load_recording
+from emucoll.harness.results.saving import recover_directory
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.spans import Recording
+from emucoll.harness.results.storage import check_file_writable, save_file
 from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
 from emucoll.harness.runtime.report.build import build_report
 from emucoll.harness.runtime.report.phase_chart import longest_phases, phases_chart

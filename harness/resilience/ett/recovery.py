@@ -10,8 +10,8 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.codec import read_schema_name
+from emucoll.harness.results.file_names import RESULT_FILE
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.training.recovery import FailureCost, Recovery
 
 SCHEMA = "emucoll.ft/1"

@@ -16,8 +16,8 @@ from emucoll.harness.resilience.ett.verdict import (
     describe_job,
     main_point,
 )
+from emucoll.harness.results.file_names import ETT_CHART_FILE
 from emucoll.harness.results.schema import GLOO_WARNING, NAMES_WARNING
-from emucoll.harness.results.storage import ETT_CHART_FILE
 from emucoll.harness.scaling.project.schema import FAILS_WARNING
 from emucoll.harness.spec.profiles.inputs import Input
 

@@ -14,9 +14,10 @@ from emucoll.harness.resilience.ft.spec import FtSpec, check, lighthouse_path, m
 from emucoll.harness.resilience.ft.tracker import History
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.file_names import RESULT_FILE
 from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import Document
-from emucoll.harness.results.storage import RESULT_FILE, prepare_directory, save_file
+from emucoll.harness.results.storage import prepare_directory, save_file
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.processes.supervisor import run_controller
 from emucoll.harness.spec.profiles.clusters import find_cluster

@@ -7,7 +7,7 @@ or removed because of its name.
 import os
 import re
 
-from emucoll.harness.results.storage import RANKS_FILE, RECORDING_FILE
+from emucoll.harness.results.file_names import RANKS_FILE, RECORDING_FILE
 
 HIDDEN_PREFIX = ".emucoll-"
 """The beginning of the names of emucoll's own files, which a script does not see."""

@@ -4,8 +4,8 @@ from collections.abc import Iterator, Mapping
 
 from emucoll.harness.formatting import format_bytes, format_duration, pluralize
 from emucoll.harness.report.model import Block, Folded, Line, Section, Table
+from emucoll.harness.results.file_names import LOGS_FOLDER
 from emucoll.harness.results.library import Library
-from emucoll.harness.results.storage import LOGS_FOLDER
 from emucoll.harness.runtime.report.emulated import RunReporter
 
 _MAX_GPU_CALLS_SHOWN = 8

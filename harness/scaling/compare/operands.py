@@ -11,9 +11,9 @@ from pathlib import Path
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.codec import decode, from_json, read_schema_name
+from emucoll.harness.results.file_names import RESULT_FILE
 from emucoll.harness.results.saving import recover_directory
 from emucoll.harness.results.schema import RunResult, RunWarning
-from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.scaling.sweep.schema import SweepResult
 from emucoll.harness.scaling.sweep.store import INDEX_FILE
 

@@ -15,7 +15,7 @@ from emucoll.harness.report.model import (
     labelled,
 )
 from emucoll.harness.report.terminal import render_listing
-from emucoll.harness.results.storage import GALLERY_FILE
+from emucoll.harness.results.file_names import GALLERY_FILE
 from emucoll.harness.scaling.gallery.schema import GalleryResult, GallerySpec, Point, StoryResult
 from emucoll.harness.scaling.project.published import BASIS_LEGEND, TOLERANCE
 

@@ -15,9 +15,9 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.codec import to_json
+from emucoll.harness.results.file_names import RESULT_FILE
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.state import STATE_VARIABLE, state_folder
-from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.scaling.sweep.schema import Commit, PastRun
 from emucoll.harness.scaling.sweep.store import (
     RUNS_FOLDER,

@@ -16,8 +16,8 @@ from emucoll.harness.results.analysis.call_tree import (
     prune_tree,
     to_speedscope,
 )
+from emucoll.harness.results.file_names import FLAMES_SUFFIX, ROLES, SPEEDSCOPE_SUFFIX
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.storage import FLAMES_SUFFIX, ROLES, SPEEDSCOPE_SUFFIX
 from emucoll.harness.scaling.profile.library.stacks import KERNEL, up_to_library
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples
 from emucoll.harness.scaling.profile.schema import ProfileResult

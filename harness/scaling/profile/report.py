@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.common import describe_saving
 from emucoll.harness.report.model import Block, Missing, Notes, Report, Section, Table
-from emucoll.harness.results.storage import REPORT_FILE
+from emucoll.harness.results.file_names import REPORT_FILE
 from emucoll.harness.scaling.profile.schema import (
     TARGET_NOT_SIMULATED,
     TIMED_IN_SMALL_JOBS,

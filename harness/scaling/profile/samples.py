@@ -10,7 +10,8 @@ from typing import ClassVar
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.storage import SAMPLES_FILE, save_file
+from emucoll.harness.results.file_names import SAMPLES_FILE
+from emucoll.harness.results.storage import save_file
 
 
 class RoleSamples(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from emucoll.errors import ErrorCode, HarnessError, UsageError
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.failures import error_from_exception
+from emucoll.harness.results.file_names import RESULT_FILE, RUN_FOLDER
 from emucoll.harness.results.saving import try_save
 from emucoll.harness.results.schema import RunError, RunFailed
-from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, prepare_directory, save_file
+from emucoll.harness.results.storage import prepare_directory, save_file
 from emucoll.harness.scaling.profile.schema import ProfileResult
 
 

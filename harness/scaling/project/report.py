@@ -13,10 +13,10 @@ from emucoll.harness.report.common import describe_saving
 from emucoll.harness.report.model import Block, Indented, Line, Report, Row, Section, Table, Text
 from emucoll.harness.report.terminal import WIDTH
 from emucoll.harness.results.analysis.curves import ALL_ZERO, NOT_ENOUGH_SIZES
+from emucoll.harness.results.file_names import PROJECTION_FILE
 from emucoll.harness.results.phases import AFTER_LAST, GPU_PHASES
 from emucoll.harness.results.schema import GLOO_WARNING, NAMES_WARNING
 from emucoll.harness.results.script import SCRIPT_CPU
-from emucoll.harness.results.storage import PROJECTION_FILE
 from emucoll.harness.runtime.report.script import LIMITS_OF_TIME, ScriptTables
 from emucoll.harness.scaling.project.schema import (
     FAILS_WARNING,

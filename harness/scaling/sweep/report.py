@@ -9,10 +9,10 @@ from emucoll.harness.formatting import format_number, format_quantity, pluralize
 from emucoll.harness.report.common import describe_build, describe_saving
 from emucoll.harness.report.model import Block, Line, Report, Section, Table
 from emucoll.harness.results.analysis.growth import MIN_SIZES
+from emucoll.harness.results.file_names import SWEEP_CHART_FILE
 from emucoll.harness.results.metrics import extract_metrics
 from emucoll.harness.results.program_lines import name_line
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.storage import SWEEP_CHART_FILE
 from emucoll.harness.scaling.sweep.growth import format_growth
 from emucoll.harness.scaling.sweep.ranking import group_repeats
 from emucoll.harness.scaling.sweep.schema import Law, LineLaw, SweepResult

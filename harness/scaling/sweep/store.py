@@ -16,8 +16,8 @@ import msgspec
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.results.changed_plans import revision_of
 from emucoll.harness.results.codec import from_json
+from emucoll.harness.results.file_names import RESULT_FILE
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.scaling.sweep.schema import StoredRun
 from emucoll.harness.spec.text_files import is_file
 

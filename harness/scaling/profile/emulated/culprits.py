@@ -17,8 +17,8 @@ from typing import TypeAlias
 
 from emucoll.formation import store_client
 from emucoll.harness.formatting import join_words
+from emucoll.harness.results.file_names import FLAMES_SUFFIX
 from emucoll.harness.results.schema import RunWarning
-from emucoll.harness.results.storage import FLAMES_SUFFIX
 from emucoll.harness.runtime.ranks.frames import call_stack, is_users, short_path
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.causes.users_lines import Owner, owner_of

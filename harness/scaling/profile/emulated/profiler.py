@@ -15,9 +15,9 @@ from emucoll.harness.report.model import Statement
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.file_names import RUN_FOLDER
 from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.schema import RunFailed, RunWarning
-from emucoll.harness.results.storage import RUN_FOLDER
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import plan_warnings
 from emucoll.harness.runtime.simulation.times import make_setting

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.report.progress import Silent
+from emucoll.harness.results.file_names import RUN_FOLDER
 from emucoll.harness.results.library import Library
 from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
-from emucoll.harness.results.storage import RUN_FOLDER
 from emucoll.harness.runtime.library.build import Build
 from emucoll.harness.runtime.library.run import run
 from emucoll.harness.scaling.profile.budget import Budget

@@ -8,7 +8,7 @@ import pytest
 
 from emucoll.harness.cli.html_report.build import write_report
 from emucoll.harness.cli.html_report.schema import ReportResult
-from emucoll.harness.results.storage import RESULT_FILE
+from emucoll.harness.results.file_names import RESULT_FILE
 from tests.unit.report.html.test_page import profile_in, read, run_in
 from tests.unit.report.text.results import whole_run
 

@@ -18,10 +18,11 @@ from emucoll.harness.report.html.sections import verdict_section
 from emucoll.harness.report.model import Labelled, Text
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.failures import failure_result
+from emucoll.harness.results.file_names import RECORDING_FILE
 from emucoll.harness.results.recording import pack_recording
 from emucoll.harness.results.schema import BringUp, RunResult, RunWarning
 from emucoll.harness.results.spans import Recording
-from emucoll.harness.results.storage import RECORDING_FILE, save
+from emucoll.harness.results.storage import save
 from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
 from emucoll.harness.runtime.report.build import build_report
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples

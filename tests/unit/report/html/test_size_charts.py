@@ -11,8 +11,8 @@ from emucoll.harness.cli.html_report.build import write_report
 from emucoll.harness.formatting import format_bytes, format_seconds
 from emucoll.harness.report.charts import log_axis
 from emucoll.harness.results.codec import to_json
+from emucoll.harness.results.file_names import RESULT_FILE
 from emucoll.harness.results.schema import Document
-from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.scaling.project.schema import (
     Advice,
     Failure,

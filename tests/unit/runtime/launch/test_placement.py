@@ -54,7 +54,8 @@ def test_workers_are_counted_over_all_hosts() -> None:
 
 
 def test_the_manuals_million(repository: Path) -> None:
-    million, page = Spec(nranks=1_000_000), (repository / "docs/topics/hosts.md").read_text()
+    million = Spec(nranks=1_000_000)
+    page = (repository / "docs/guides/use-several-hosts.md").read_text()
     with pytest.raises(PreflightRefused, match="room for 32,156, limited by ports"):
         share_out(million, [assumed_host(number, ALL_PORTS) for number in range(16)])
     assert share_out(million, [assumed_host(number, ALL_PORTS) for number in range(32)])
