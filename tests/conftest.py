@@ -6,8 +6,9 @@ Nothing here starts anything.
 import gc
 import os
 import signal
+import sys
 import zlib
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -100,6 +101,22 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         _keep_part(config, items, part)
     # The longest tests start first, or all other processes would wait for them at the end.
     items.sort(key=lambda item: not item.nodeid.startswith(LONGEST_TESTS))
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Hide the test modules until their turn. To a run of a program they are the user's code, which
+    it searches for functions to replace. With hundreds of them, that takes longer than a small run.
+    """
+    for module in {item.module for item in session.items if isinstance(item, pytest.Function)}:
+        sys.modules.pop(module.__name__, None)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def visible_module(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Let runs find the programs and algorithms that the current test module defines."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, request.module.__name__, request.module)
+        yield
 
 
 @pytest.fixture(scope="session")

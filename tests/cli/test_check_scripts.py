@@ -3,6 +3,7 @@
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from importlib import metadata
 from itertools import cycle
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -82,6 +83,8 @@ def check(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> Check:
     commit(tmp_path, {"train.py": "first()\nsecond()\n"})
+    # No script runs here, and reading the installed packages would take most of each check's time.
+    monkeypatch.setattr(metadata, "distributions", list)
 
     def run_check(base: Side, candidate: Side, *arguments: str, cache: Path | None = None) -> Ended:
         # The bases of different calls have the same commit, although they do different things.
