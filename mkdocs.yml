@@ -49,7 +49,6 @@ nav:
       - topics/process-groups.md
       - topics/fault-tolerance.md
       - topics/job-logs.md
-      - topics/hosts.md
   - Reference:
       - reference/commands.md
       - reference/output.md
