@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import zlib
+from collections import defaultdict
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -35,6 +36,8 @@ LONGEST_TESTS = (
     "tests/scale/test_slow_examples.py",
     "tests/install/",
 )
+SAMPLE_STEP = 5
+"""Few parameters have five values, so the sample of a product varies all of its parameters."""
 SLOW_TIER_TIMEOUT_S = 600
 """Ends a test that hangs. On a slow machine, and beside three others, some need several minutes."""
 
@@ -73,6 +76,22 @@ def _keep_part(config: pytest.Config, items: list[pytest.Item], part: str) -> No
     items[:] = [item for item in items if item in kept]
 
 
+def _has_slow_tier(item: pytest.Item) -> bool:
+    return any(item.get_closest_marker(tier) for tier in ("ci", "full"))
+
+
+def _leave_most_cases_to_ci(items: list[pytest.Item]) -> None:
+    """Mark all but a sample of the cases of each test that is marked `sampled`."""
+    cases = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("sampled") and not _has_slow_tier(item):
+            cases[item.nodeid.partition("[")[0]].append(item)
+    for cases_of_test in cases.values():
+        for number, item in enumerate(cases_of_test):
+            if number % SAMPLE_STEP:
+                item.add_marker(pytest.mark.ci)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Modules and collected tests stay to the end, so the garbage collector need not search them,
@@ -90,8 +109,9 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Refuse a test without a tier that `make test` would not find, or would run beside others."""
+    _leave_most_cases_to_ci(items)
     for item in items:
-        has_tier = item.get_closest_marker("ci") or item.get_closest_marker("full")
+        has_tier = _has_slow_tier(item)
         is_slow = item.nodeid.startswith(SLOW_DIRECTORIES) or item.get_closest_marker("alone")
         if is_slow and not has_tier:
             raise pytest.UsageError(f"{item.nodeid} needs the marker `ci` or `full`")

@@ -29,6 +29,7 @@ def _simulate_only_the_size_that_is_asked(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(simulate, "MAX_RANKS_IN_PROCESS", 10_000)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

@@ -30,6 +30,7 @@ PAIRS = list(islice(zip(cycle(FORMATIONS), cycle(ALLGATHERS), strict=False), MOS
 """What is sent while the ring forms does not depend on what follows: every name once is enough."""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("formation", "allgather"), PAIRS)
 @pytest.mark.parametrize(("n", "record_bytes"), CASES)
 async def test_every_count_is_the_formula(
@@ -39,6 +40,7 @@ async def test_every_count_is_the_formula(
     assert counts == expected(formation, allgather, n, record_bytes)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("n", "nroots"),
     [
@@ -90,6 +92,7 @@ def test_the_formula_by_hand() -> None:
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("allgather", ALLGATHERS)
 @pytest.mark.parametrize("record_bytes", [0, 1, 28, 5000, 1 << 20])
 async def test_a_schedules_traffic_is_what_is_sent(

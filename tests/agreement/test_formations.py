@@ -98,6 +98,7 @@ def draw_costs(draws: random.Random, coincide: bool) -> Costs:
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("plan", PLAYED)
 @pytest.mark.parametrize(
     "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 60))]
@@ -130,6 +131,7 @@ def test_dropped_syns_are_played_in_numbers(plan: str) -> None:
     assert compare(spec, replace(setting, costs=replace(setting.costs, somaxconn=4)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("plan", PLAYED)
 def test_whole_plans_are_equal_on_a_bundled_cluster(plan: str) -> None:
     assert compare(*case_of(plan, 130))

@@ -40,6 +40,7 @@ def test_all_pairs_meet() -> None:
     }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("formation", "allgather", "n", "record_bytes"),
     [*QUICK, *in_full_tier(*(case for case in CASES if case not in QUICK))],

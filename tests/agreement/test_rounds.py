@@ -118,6 +118,7 @@ SHAPES = [(1, 28), (2, 0), (3, 1), (5, 120), (8, 2320), (15, 28), (64, 120), (25
 """The number of ranks, and the bytes of a record."""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("allgather", "shape", "skew_s"),
     covering_pairs(product(LOCKSTEP, SHAPES, [0.0, 200 * US])),
@@ -153,6 +154,7 @@ def test_only_who_uses_both_directions_of_a_socket_pays_for_its_lock() -> None:
         assert bool(contended > without) == pays
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("allgather", ["ring-bidir-headerless", "ring-pipelined"])
 @pytest.mark.parametrize("n", [2, 3, 8, 9, 64, 257])
 def test_where_cpus_cost_nothing(allgather: str, n: int) -> None:

@@ -52,6 +52,7 @@ def differing(allgather: str, n: int, record_bytes: int, more: dict[str, int]) -
     return {name for name, each in sent.items() if list(sent.values()).count(each) == 1}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("allgather", "n", "record_bytes"),
     [

@@ -115,6 +115,7 @@ def test_the_next_step_of_project_is_a_working_command_of_ett(
     assert the_point("--plan", "pytorch-2.13", "-np", 32, *CLUSTER).init_s < projected["total_s"]
 
 
+@pytest.mark.ci
 def test_size_layout_and_cluster_are_enough() -> None:
     result = asked(*JOB)
     (point,) = result.points
@@ -136,6 +137,7 @@ def test_ett_says_first_that_a_job_does_not_start(nofile: int, first: str) -> No
     assert ("ulimit -n" in answer[first]) == (first == "FAILS")
 
 
+@pytest.mark.ci
 def test_a_failure_rate_replaces_only_that_of_the_default_profile() -> None:
     flags = ("--failures-per-1000-node-days", 5, "--restart", "5min")
     point = the_point(*JOB, *flags)

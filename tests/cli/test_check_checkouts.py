@@ -43,6 +43,7 @@ def check(emucoll: Commands, top: Path, *options: object) -> Ended:
     return emucoll("check", *options, "--base", "main", "--json", cwd=top)
 
 
+@pytest.mark.ci
 def test_the_base_gets_generated_modules_whose_source_must_not_change(
     emucoll: Commands, top: Path
 ) -> None:

@@ -58,6 +58,7 @@ def committed(top: Path) -> list[str]:
     return git(top, "show", "--name-only", "--format=").split()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("words", "is_linked", "expected"),
     [

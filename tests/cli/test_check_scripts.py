@@ -113,6 +113,7 @@ def not_passed(ended: Ended) -> dict[str, dict[str, Any]]:
     return {gate["metric"]: gate for gate in ended.document["gates"] if gate["verdict"] != "pass"}
 
 
+@pytest.mark.ci
 def test_new_gather_fails_at_its_line_and_its_removal_passes(check: Check) -> None:
     ended = check(broadcasts, gathers)
     ((metric, gate),) = not_passed(ended).items()
@@ -152,6 +153,7 @@ def test_noise_in_short_times_passes(check: Check) -> None:
     assert check(lambda _: ran(next(base_s)), lambda _: ran(next(candidate_s))).exit_code == 0
 
 
+@pytest.mark.ci
 def test_same_script_in_two_commits_is_noticed(check: Check, tmp_path: Path) -> None:
     commit(tmp_path, {"settings.yaml": "another file"})
     arguments = ("--script", "train.py", "--base", "HEAD~")
@@ -173,6 +175,7 @@ def test_slow_loop_fails_at_its_line(check: Check) -> None:
     assert gate["ratio"] == pytest.approx(5 / 3)
 
 
+@pytest.mark.ci
 def test_polling_does_not_fail_a_gate(check: Check) -> None:
     def polls(*counts: int) -> Side:
         calls: dict[int, Iterator[int]] = defaultdict(lambda: itertools.cycle(counts))
@@ -188,6 +191,7 @@ def test_polling_does_not_fail_a_gate(check: Check) -> None:
     assert check(polls(20, 40, 25), polls(450, 500, 600)).exit_code == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("base", "candidate", "exit_code"),
     [
@@ -221,6 +225,7 @@ RAISES = above(4096, failed(1, ErrorCode.RANK_RAISED))
 TOO_LARGE = above(4096, failed(2, ErrorCode.DOES_NOT_FIT))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("base", "candidate", "options", "exit_code", "largest_n"),
     [
@@ -283,6 +288,7 @@ def uses_files(seconds: Callable[[int], float]) -> Side:
     return side
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("seconds", "at_target_s"),
     [
@@ -330,6 +336,7 @@ def test_a_base_that_would_take_hours_does_not_run_the_target(check: Check) -> N
     assert (ended.exit_code, ended.document["evidence"]["largest_n"]) == (0, 4096)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("cpu_s", "repeats"), [(10.5, 1), (12.5, 4)])
 def test_time_needs_repeats_only_near_its_bound(check: Check, cpu_s: float, repeats: int) -> None:
     gates = check(lambda _: ran(10.0), lambda _: ran(cpu_s)).document["gates"]
@@ -347,6 +354,7 @@ def noting(sizes: list[int], side: Side = broadcasts) -> Side:
     return lambda n: sizes.append(n) or side(n)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("file", "options", "shortcut", "of_base", "of_candidate"),
     [
@@ -564,6 +572,7 @@ def test_a_program_on_each_rank_is_inconclusive_and_one_on_each_host_is_named(ch
     assert any("train.py:2 were counted" in text for text in ended.document["not_checked"])
 
 
+@pytest.mark.ci
 def test_narrow_failure_without_time_for_its_repeats_is_inconclusive(
     check: Check, monkeypatch: pytest.MonkeyPatch
 ) -> None:

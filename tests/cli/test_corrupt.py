@@ -6,6 +6,7 @@ from tests.cli.command import Commands
 from tests.cli.in_process import in_process
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("allgather", "n", "rank", "what", "wrong", "first"),
     [
@@ -79,6 +80,7 @@ def test_a_flipped_byte_goes_the_way_of_dissemination(
     assert ended.error["phase"] == "bootstrap.allgather"
 
 
+@pytest.mark.ci
 def test_a_flipped_header_is_one_wrong_block(emucoll: Commands) -> None:
     for size, allgather in ((28, "ring"), (0, "ring"), (28, "ring-bidir"), (0, "ring-bidir")):
         flags = ("-np", 5, "--allgather", allgather, "--record-bytes", size)

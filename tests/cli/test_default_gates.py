@@ -24,6 +24,7 @@ LOOP = """\
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [

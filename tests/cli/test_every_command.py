@@ -46,6 +46,10 @@ EXAMPLES = {
     "clusters": "ethernet-64",
 }
 """A call of each command that needs no other beside it, and a part of the JSON that it prints."""
+CASES = [  # `validate` needs runs that are long enough to be timed
+    pytest.param(example, marks=pytest.mark.ci) if example.startswith("validate") else example
+    for example in EXAMPLES
+]
 CHECK = '[[runs]]\nnp = 4\n\n[[gates]]\nexact = "store.requests"\nat-most = 20\n'
 
 
@@ -64,7 +68,7 @@ def test_no_command_is_missing() -> None:
 
 
 @pytest.mark.usefixtures("state")
-@pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.split()[0])
+@pytest.mark.parametrize("example", CASES, ids=lambda example: example.split()[0])
 def test_the_command_prints_its_result(example: str, tmp_path: Path) -> None:
     stored = shutil.copytree(CHECKOUT / "tests/released/98e21c2", tmp_path / "stored")
     (stored / "small.toml").write_text(CHECK)

@@ -44,6 +44,7 @@ def forming(running: Running) -> bool:
     return sum(len(sockets(pid)) for name, pid in pids.items() if name != "root") >= 128
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("formation", "server"), FORMATIONS)
 def test_a_rank_that_raises(emucoll: Commands, formation: str, server: str) -> None:
     flags = ("-np", 16, "--formation", formation, "--workers", 2)
@@ -63,6 +64,7 @@ def test_a_worker_that_is_killed(emucoll: Commands) -> None:
     assert (ended.error["worker"], ended.error["phase"]) == (1, "gathering")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("formation", "server"), FORMATIONS)
 def test_a_server_that_is_killed(emucoll: Commands, formation: str, server: str) -> None:
     flags = ("-np", 65, "--formation", formation, "--inject", f"{server}:kill")

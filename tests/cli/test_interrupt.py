@@ -155,6 +155,7 @@ main.main()
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("moment", AWKWARD_MOMENTS)
 def test_a_signal_at_an_awkward_moment_gives_a_document(moment: str, tmp_path: Path) -> None:
     (tmp_path / "interrupting.py").write_text("import signal; signal.raise_signal(signal.SIGINT)")

@@ -71,6 +71,7 @@ def test_a_sweep_finds_its_growth(with_toy: Callable[..., Ended], top: Path) -> 
     assert {law["metric"]: law["law"] for law in laws} == {"total_s": "n²", "ranks.messages": "n²"}
 
 
+@pytest.mark.ci
 def test_a_profile_names_its_lines(with_toy: Callable[..., Ended], top: Path) -> None:
     write(top, {"start.cost": "5 n^0\n60000 n^1\n1 n^2\n"})
     ended = with_toy("profile", *TOY, "--out", "kept")

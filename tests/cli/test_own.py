@@ -206,6 +206,7 @@ class Asks(TcpStoreRing):
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "says"),
     [
@@ -242,6 +243,7 @@ def test_a_users_mistakes_are_said_before_anything_runs(
     assert "Traceback" not in refused.err
 
 
+@pytest.mark.ci
 def test_one_that_raises_is_named_with_its_line(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(MINE)
     ended = emucoll("run", "-np", 4, "--formation", "mine:Raises", "--json", cwd=tmp_path)
@@ -264,6 +266,7 @@ def test_a_forgotten_await_ends_the_run_at_once(
     assert f"mine.py:{line}" in ended.error["evidence"]
 
 
+@pytest.mark.ci
 def test_a_ring_that_is_wired_wrongly_is_no_fault_of_the_data(
     emucoll: Commands, tmp_path: Path
 ) -> None:

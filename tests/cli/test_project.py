@@ -26,6 +26,7 @@ PLAN = replace(BASE, name="mine", steps=(BASE.steps[0], Gather("topo.xml", ALLGA
 """
 
 
+@pytest.mark.ci
 def test_the_json_is_printed_and_saved(tmp_path: Path) -> None:
     out = tmp_path / "kept"
     ended = in_process("project", *FEW, "--out", out, "--json")
@@ -170,6 +171,7 @@ def test_a_comparison_of_rings_is_explained(allgathers: str, expected: list[str]
     assert [reason for reason in reasons if reason in text] == expected
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("within_us", [15, 50])
 def test_the_explanation_of_the_rings_gives_their_times(within_us: int) -> None:
     cluster = f"h100-roce-98k+cpu.read=0s+cpu.write=0s+latency.within_host={within_us}us"

@@ -111,6 +111,7 @@ def test_a_run_and_its_report(emucoll: Commands, tmp_path: Path) -> None:
     assert "The section 'flames' is missing." in verdict
 
 
+@pytest.mark.ci
 def test_a_run_that_failed(emucoll: Commands, tmp_path: Path) -> None:
     out = tmp_path / "kept"
     failed = emucoll("run", "-np", 8, "--inject", "rank=3:raise", "--out", out, "--quiet")

@@ -139,6 +139,7 @@ def test_doctor_has_the_keys_of_the_contract() -> None:
     assert decode(ended.out, DoctorResult).kind == "projected"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("n", "formation", "allgather", "size"),
     [

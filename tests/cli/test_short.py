@@ -34,12 +34,14 @@ def test_the_first_run_has_no_warning_and_no_process_ids(nranks: int) -> None:
     assert len(screen.text.strip().splitlines()) <= 8
 
 
+@pytest.mark.ci
 def test_the_verdict_says_that_only_some_steps_ran(emucoll: Commands) -> None:
     answer = answer_of(emucoll, "run", "-np", 16, "--steps", 3, "--start-window", 3, "--workers", 2)
     assert "only 3 of the AllGather's 15 steps" in answer["OK"] and "48 blocks" in answer["OK"]
     assert "connect at once" in answer["note"] and "WARNING" not in answer
 
 
+@pytest.mark.ci
 def test_verbose_has_the_tables_and_the_process_ids() -> None:
     shown = run_on_terminal([sys.executable, "-m", "emucoll", "run", "-np", "4", "-v"], 100).text
     assert "# Out of bounds values : 0 OK" in shown and "process ids: " in shown
@@ -63,6 +65,7 @@ def test_a_fault_tolerant_job(emucoll: Commands) -> None:
     assert "replica 1 " in answer["stall"] and "to count as dead" in answer["stall"]
 
 
+@pytest.mark.ci
 def test_the_best_choice_is_named_by_its_options(emucoll: Commands) -> None:
     choices = ("--replicas", 3, "--heartbeat-timeout", "5s,1s")
     answer = answer_of(emucoll, "ft", "run", *choices, *JOB)

@@ -59,6 +59,7 @@ def test_a_cycle_of_keys_is_told_as_a_guess(emucoll: Commands) -> None:
     assert all(line.startswith(b"#") for line in ended.out.splitlines())
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_tasks_of_a_rank_are_followed(emucoll: Commands, world: tuple[object, ...]) -> None:
     error = emucoll(*planted("InTasks", 6), *world, "--json").error

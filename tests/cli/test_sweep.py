@@ -135,6 +135,7 @@ def test_a_killed_sweep_resumes(emucoll: Commands, tmp_path: Path, repeat: int) 
     assert listed["of"] == count
 
 
+@pytest.mark.ci
 def test_interrupted_it_says_how_to_go_on(emucoll: Commands, tmp_path: Path) -> None:
     out = tmp_path / "kept"
     with emucoll.start("sweep", *GRID, "--repeat", 100, "--out", out, "--json") as running:

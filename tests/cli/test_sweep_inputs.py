@@ -139,6 +139,7 @@ def test_a_generated_module_is_no_edit(project: Path) -> None:
         )
 
 
+@pytest.mark.ci
 def test_a_folder_that_was_taken_for_installed_packages_resumes(
     emucoll: Commands, project: Path
 ) -> None:
@@ -182,6 +183,7 @@ def test_an_edit_stops_a_running_sweep(project: Path) -> None:
     assert len(list(project.glob("kept/runs/*/result.json"))) == 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "release", [pytest.param("98e21c2", marks=pytest.mark.ci), "de2dbb6", "6568c48"]
 )

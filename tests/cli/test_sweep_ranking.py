@@ -56,6 +56,7 @@ def sweep_rings(folder: Path, **options: Any) -> SweepResult:
     return api.sweep(specs, folder, **options)
 
 
+@pytest.mark.ci
 def test_the_ranking_is_that_of_full_simulations_at_the_target(tmp_path: Path) -> None:
     document = in_process("sweep", *GRID, *SMALL, "--json", cwd=tmp_path).document
     simulated = {}
@@ -141,6 +142,7 @@ def test_record_sizes_do_not_compete(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("flags", "says"),
     [

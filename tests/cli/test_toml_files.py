@@ -27,6 +27,7 @@ def write(folder: Path, text: str) -> str:
     return str(folder / "mine.toml")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", COMMANDS)
 @pytest.mark.parametrize(
     ("text", "expected"),

@@ -120,6 +120,7 @@ def test_too_many_for_the_descriptors_is_refused_with_the_most_that_fits(
     assert more.exit_code == 2
 
 
+@pytest.mark.ci
 def test_a_root_that_waits_for_all_ranks_needs_all_to_fit_at_once(
     emucoll: Commands,
 ) -> None:

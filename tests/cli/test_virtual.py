@@ -26,6 +26,7 @@ def groups_without_times(document: dict[str, Any]) -> list[dict[str, Any]]:
     return [{**group, "seconds": None} for group in document["groups"]]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "flags",
     [
@@ -126,6 +127,7 @@ def test_an_exception_names_its_rank() -> None:
     assert (failed.exit_code, failed.error["rank"]) == (1, 3)
 
 
+@pytest.mark.ci
 def test_a_large_allgather_is_vectorized_with_a_warning() -> None:
     flags = ("-np", 2048, "--plan", "nccl-2.30.7", "--world", "virtual")
     document = in_process("run", *flags, "--cluster", "h100-roce-16k", "--json").document

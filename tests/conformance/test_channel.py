@@ -76,6 +76,7 @@ async def test_nothing_is_received_of_nothing(world: World) -> None:
     assert await far.recv(1) == b"x"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
 async def test_any_buffer_can_be_sent_and_reused_at_once(world: World, kind: type) -> None:
     near, far, *_ = await connected(world)
@@ -129,6 +130,7 @@ async def test_recv_some_gives_one_byte_to_the_limit(world: World, limit: int) -
 # Far more than the buffers ----------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("driven", [False, True])
 async def test_both_sides_send_first_and_then_receive(world: World, driven: bool) -> None:
     near, far, *_ = await connected(world)
@@ -170,6 +172,7 @@ async def test_send_suspends_above_the_bound_and_resumes(world: World) -> None:
     assert sent == received == 32 * MIB
 
 
+@pytest.mark.sampled
 async def test_send_below_the_bound_never_suspends(world: World) -> None:
     near, far, *_ = await connected(world)
     near.bound = 64 * MIB
@@ -313,6 +316,7 @@ async def test_a_reader_and_a_writer_wait_at_once(world: World) -> None:
 # asyncio around Channel waits -------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("n", [8, 9000])
 @pytest.mark.parametrize("driven", [False, True])
 async def test_a_cancelled_recv_loses_no_byte(world: World, n: int, driven: bool) -> None:
@@ -332,6 +336,7 @@ async def test_a_cancelled_recv_loses_no_byte(world: World, n: int, driven: bool
     assert await far.recv(n) == data
 
 
+@pytest.mark.sampled
 async def test_a_cancelled_send_has_sent(world: World) -> None:
     near, far, *_ = await connected(world)
     data = noise(16 * MIB)

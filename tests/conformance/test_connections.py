@@ -109,6 +109,7 @@ async def fill(world: World, here: Network, backlog: int) -> tuple[int, EmucollE
     raise AssertionError("20 connections came in")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("backlog", [0, 1, 5])
 async def test_a_full_backlog_reaches_the_connects_deadline(world: World, backlog: int) -> None:
     here = world.network()
@@ -126,6 +127,7 @@ def fills_up(world: World) -> None:
         pytest.skip("its listeners take connections when they come")
 
 
+@pytest.mark.sampled
 async def test_a_connect_that_waits_is_let_in(world: World) -> None:
     fills_up(world)
     here, there = world.network(), world.network()

@@ -63,6 +63,7 @@ async def served(
         await serving
 
 
+@pytest.mark.sampled
 async def test_megabytes_there_and_back(world: World) -> None:
     async with served(world) as (client, _):
         assert await client.call(ECHO, MEGABYTES, DEADLINE_S) == MEGABYTES

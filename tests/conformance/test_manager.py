@@ -105,6 +105,7 @@ async def test_a_silent_client_is_not_kept(world: World) -> None:
     assert play.manager.dropped == ["the peer took longer than 0.05 s"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["it goes", "it speaks out of turn"])
 async def test_a_rank_that_is_lost_is_the_end(world: World, how: str) -> None:
     """Also while the manager waits for a view that may never come."""
@@ -172,6 +173,7 @@ async def test_a_neighbour_that_does_not_say_where_its_ranks_are(world: World, h
     assert [attempt.committed for attempt in play.attempts] == [False]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["gone", "rubbish", "others"])
 async def test_a_coordinator_that_is_of_no_use_is_asked_anew(world: World, how: str) -> None:
     play = Play(world)

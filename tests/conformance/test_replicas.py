@@ -94,6 +94,7 @@ async def test_one_dies_while_a_state_is_handed_over(world: World, who: str) -> 
     assert dying
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("policy", POLICIES)
 async def test_who_stays_away_is_not_waited_for(world: World, policy: str) -> None:
     job = SmallJob(world, policy=POLICIES[policy], heartbeat_timeout_s=0.5)

@@ -93,6 +93,7 @@ async def test_a_state_counts_only_when_the_step_does(world: World) -> None:
     assert ready == Ready(1, digest(apply_gradients(FRESH, total)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("phase", ["ring", "giving", "taking", "reducing"])
 async def test_who_falls_silent_is_given_up(world: World, phase: str) -> None:
     play = Play(world, collective_s=0.05)

@@ -15,6 +15,7 @@ def check(repository: Path, *command: str) -> None:
     assert done.returncode == 0, f"{' '.join(command)}\n{done.stdout}{done.stderr}"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "module", ["emucoll.harness.runtime.tcp.worker", "emucoll.harness.runtime.tcp.server"]
 )

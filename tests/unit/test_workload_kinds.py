@@ -112,6 +112,7 @@ def statements(body: list[ast.stmt]) -> Iterator[ast.stmt]:
             yield statement
 
 
+@pytest.mark.ci
 def test_no_other_code_asks_for_the_kind(repository: Path) -> None:
     found = {}
     for path in (repository / "harness").rglob("*.py"):

@@ -33,6 +33,7 @@ def assert_each_block_arrives_once(script: Script) -> None:
         assert sorted(have) == list(range(n))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("function", "ranks_per_host"),
     [
@@ -100,6 +101,7 @@ def test_a_mistake_has_its_rank_and_line(function: AllGatherFunction, rank: int,
     assert_is_reported(function, rank, text)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("function", "rank"), [(planted.spins, 2), (planted.sleeps, 0)])
 def test_a_rank_that_never_yields_is_interrupted(
     monkeypatch: pytest.MonkeyPatch, function: AllGatherFunction, rank: int

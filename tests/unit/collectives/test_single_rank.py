@@ -82,6 +82,7 @@ def run_alone(
     return record
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "per_host"), [(32, 8), (16, 1), (30, 8), (36, (8, 4))])
 @pytest.mark.parametrize(
     "function", [ring, ring_with_even_ranks_first, ring_of_leaders, one_root, hierarchical]

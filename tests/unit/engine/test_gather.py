@@ -82,6 +82,7 @@ def collective_of(name: str, n: int, size: int, steps: int = 1000) -> Collective
     return Collective(schedule, n, min(steps, schedule.rounds(n)), table)
 
 
+@pytest.mark.ci
 @settings(max_examples=60)
 @given(
     st.integers(2, 9),
@@ -122,6 +123,7 @@ async def with_flip(name: str, n: int, size: int, line: Line, at: int, mode: str
         return sorted(map(repr, flipped.wrong.named)), counters.messages, counters.bytes_sent
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", RINGS)
 def test_every_byte_is_compared_and_named_as_in_python(name: str) -> None:
     n, size, schedule = 5, 3, ALLGATHERS[name]
@@ -134,6 +136,7 @@ def test_every_byte_is_compared_and_named_as_in_python(name: str) -> None:
             assert found == [expected] * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", RINGS)
 def test_python_goes_on_within_records_that_exceed_the_sockets(name: str) -> None:
     expected, found = (

@@ -28,6 +28,7 @@ def test_hops_are_the_messages_that_wait_for_each_other(allgather: str, n: int, 
     assert gathers(allgather, n)[-1].hops(n, None) == hops
 
 
+@pytest.mark.ci
 def test_hops_of_as_many_ranks_as_there_could_be_are_counted_at_once() -> None:
     n = (1 << 31) - 1
     assert gathers("ring", n)[-1].hops(n, None) == 2 * MOST_COUNTED + (n - 1 - MOST_COUNTED)

@@ -45,6 +45,7 @@ def line_with(text: str) -> str:
     return f"ending_samples.py:{number}"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "ending",
     [
@@ -108,6 +109,7 @@ def test_an_error_in_a_handler_fails_the_run() -> None:
     assert (result.exit_code, "TypeError" in result.error.what) == (1, True)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("operation", "code", "left"),
     [

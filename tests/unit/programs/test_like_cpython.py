@@ -48,6 +48,7 @@ def in_cpython() -> dict[str, object]:
     return dict(map(json.loads, done.stdout.splitlines()))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("world", "imported_by"),
     [
@@ -95,6 +96,7 @@ MADE_AT_IMPORT = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", MADE_AT_IMPORT)
 def test_what_is_made_at_import_is_each_ranks_own(name, save) -> None:
     at_import, check = MADE_AT_IMPORT[name]
@@ -129,6 +131,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", REFUSED)
 def test_what_cannot_be_equal_is_refused_by_name(name, save) -> None:
     source = f"from contextlib import closing\ndef main(store, *_):\n    {REFUSED[name]}\n"

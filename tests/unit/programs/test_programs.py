@@ -43,6 +43,7 @@ def warnings_of(result: api.RunResult) -> dict[str, str]:
     return {warning.code: warning.text for warning in result.warnings}
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_only_the_programs_requests_are_counted(world) -> None:
     result = run(samples.barrier, np=9, **world)
@@ -61,6 +62,7 @@ def test_only_the_programs_requests_are_counted(world) -> None:
     assert sum(outermost) == pytest.approx(result.mean_total_s)
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_a_last_request_without_a_reply_is_counted(world) -> None:
     work = run(samples.ends_with_set, np=64, **world).work
@@ -84,6 +86,7 @@ def test_each_rank_has_its_own_global_lock() -> None:
     assert run(samples.global_lock_at_barrier, **VIRTUAL).ok
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_threads_live_until_all_ranks_have_returned(world) -> None:
     result = run(samples.heartbeat_outlives_main, **world)
@@ -216,6 +219,7 @@ def test_warnings(function, code: str, text: str) -> None:
     assert text in warnings_of(run(function, **VIRTUAL))[code]
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_an_exception_is_reported_with_rank_and_traceback(world) -> None:
     result = run(samples.raises, **world)
@@ -227,6 +231,7 @@ def test_an_exception_is_reported_with_rank_and_traceback(world) -> None:
     assert result.error.traceback[-1] == "KeyError: 'no such peer'"
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_text_that_is_not_utf8_is_printed_and_reported(world, capfd) -> None:
     result = run(samples.names_an_odd_file, np=2, deadline="30s", **world)
@@ -236,6 +241,7 @@ def test_text_that_is_not_utf8_is_printed_and_reported(world, capfd) -> None:
     assert r"] reading caf\udce9.bin" in capfd.readouterr().err
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("function", "rank", "evidence"),
     [
@@ -255,6 +261,7 @@ def test_other_failures_name_the_rank(function, rank: int, evidence: str) -> Non
     assert evidence in result.error.evidence and "samples.py:" in result.error.evidence
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_a_timeout_says_where_the_other_ranks_are(world) -> None:
     error = run(samples.one_leaves_early, **world).error
@@ -271,6 +278,7 @@ def test_a_deadlock_is_reported_with_its_line() -> None:
     assert place.line == line_of(samples.waits_forever, "Event()")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("function", "texts"), [(samples.spins, ("while", "pass")), (samples.blocks_in_c, ("os.read",))]
 )

@@ -105,6 +105,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.ci
 @given(st.lists(st.tuples(st.integers(0, 4), steps), max_size=60))
 def test_waits_are_those_of_libuvs_server(script: list[tuple[int, Request | None]]) -> None:
     woken: list[int] = []

@@ -200,6 +200,7 @@ def test_rounds_and_events_give_a_plan_the_same_critical_path(plan: str, in_roun
         assert found["rank", "bootstrap.delay", "sleep"] == pytest.approx((n - 1) * MS, rel=1e-3)
 
 
+@pytest.mark.ci
 def test_recording_changes_nothing() -> None:
     n, cluster = 48, find_cluster("h100-roce-98k", 48)
     asked = ProjectSpec(plan=("ncclx",), n=(n,), cluster="h100-roce-98k", draws=0)

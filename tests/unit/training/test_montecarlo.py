@@ -29,6 +29,7 @@ def rng(seed: int = 1) -> np.random.Generator:
     return np.random.default_rng(seed)
 
 
+@pytest.mark.ci
 def test_it_is_within_one_percent_of_the_exact_form_over_a_grid() -> None:
     worst = 0.0
     for number, job in enumerate(GRID):
@@ -41,6 +42,7 @@ def test_it_is_within_one_percent_of_the_exact_form_over_a_grid() -> None:
     assert 0 < worst < 0.01
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("replicas", [2, 4, 12])
 @pytest.mark.parametrize("mtbf", [1_082, 11_131])
 def test_so_it_is_with_isolation(replicas: int, mtbf: float) -> None:
@@ -108,6 +110,7 @@ def test_a_job_without_failures_in_its_time_keeps_all_but_its_writes() -> None:
     assert share == pytest.approx((864 * 90 + 5) / 86_405)
 
 
+@pytest.mark.ci
 def test_a_rate_that_was_counted_from_few_failures_widens_the_spread() -> None:
     job = Job(mtbf_s=11_131, write_s=10, restart_s=600)
     known = jobs_effective(job, 465, 1e8, rng())

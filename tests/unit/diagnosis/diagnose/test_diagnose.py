@@ -61,6 +61,7 @@ def dumps(folder: Path, *ranks: list[dict], version: str = "2.10") -> Path:
     return folder
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("seed", "name"), list(enumerate(HANGS)))
 def test_each_kind_is_told_apart(seed: int, name: str, tmp_path: Path) -> None:
     snapshot, answer = sample_job("whole", seed, 64)

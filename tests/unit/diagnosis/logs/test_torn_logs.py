@@ -76,6 +76,7 @@ def torn(chance: random.Random, lines: list[str], at: str | None) -> str:
 
 # The same jobs each time: among numbers as near to each other as these are, two halves may fit by
 # chance once in many thousand logs.
+@pytest.mark.sampled
 @pytest.mark.parametrize("at", [None, "alloc ", "send ", "total "])
 def test_no_rank_gets_another_ones_numbers(at: str | None) -> None:
     for seed in range(100):

@@ -98,6 +98,7 @@ def test_a_job_of_many_failures_stays_readable(tmp_path: Path) -> None:
     assert len(json.dumps(figures)) < 100_000
 
 
+@pytest.mark.ci
 def test_plotly_takes_every_chart(tmp_path: Path) -> None:
     from plotly.graph_objects import Figure
 

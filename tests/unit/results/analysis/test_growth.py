@@ -196,6 +196,7 @@ def test_a_simulated_time_is_continued(by_size: dict[int, float], factor: float)
 # -- with noise
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "law", [pytest.param(law, marks=() if law in ("n", "n²") else pytest.mark.full) for law in LAWS]
 )
@@ -208,6 +209,7 @@ def test_law_and_exponent_are_recovered(law: str, constant: float) -> None:
     assert sum(low <= growing.slope(law, SIZES) <= high for _, low, high in exponents) >= 18
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("truth", "power"),
     [
@@ -303,6 +305,7 @@ def test_values_that_are_measured_never_get_an_exact_answer() -> None:
     assert width(growth) > 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("truth", "law"),
     [(lambda n: 0.03 + 4e-5 * n, "n"), (lambda n: 4e-6 * n + 1e-9 * n**2, "n²")],
@@ -316,6 +319,7 @@ def test_noisy_cpu_gives_the_growth_and_a_range_that_covers(truth: Truth, law: s
     assert np.median([each.high / each.low for each in ranges]) < 3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("power", range(4))
 def test_a_whole_power_survives_a_busy_machine(power: int) -> None:
     draws = random.Random(power)
@@ -348,6 +352,7 @@ def test_a_stored_sum_has_only_the_given_terms_and_subtracts_none() -> None:
     assert list(fit_sum({n: n**3 for n in SIZES}, MEASURED, orders)) == [QUADRATIC]
 
 
+@pytest.mark.ci
 @given(
     by_size=st.dictionaries(
         st.sampled_from([1, 2, 3, 8, 9, 100, 128, 1000, 4096, TARGET]),

@@ -35,6 +35,7 @@ def new_layer(folder: Path, below: Layer | None = None) -> Layer:
     return layer
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_operations_observe_what_the_kernel_shows(
     job: Path, seed: int, either_way: str

@@ -70,6 +70,7 @@ NEVER_APPLIED = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", NEVER_APPLIED)
 def test_a_real_job_finds_its_files_as_they_were(name: str) -> None:
     paths, code = NEVER_APPLIED[name]
@@ -118,6 +119,7 @@ def make_real_checkpoint(step: int) -> None:
     Path("ck/latest").write_text(str(step))
 
 
+@pytest.mark.ci
 def test_later_runs_resume_from_what_was_kept_apart_until_it_is_discarded() -> None:
     make_real_checkpoint(5)
     resume = "    read('ck/6.pt')"  # it is no real file, whose change would be reported
@@ -149,6 +151,7 @@ def test_what_was_kept_apart_gives_way_to_a_newer_real_checkpoint() -> None:
     assert "ck/5.pt has changed since" in warning.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "damage", ["echo { > state", "rm -r .emucoll-tree", "find -name 6.pt -delete"]
 )

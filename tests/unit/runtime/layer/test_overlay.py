@@ -61,6 +61,7 @@ HARMFUL = {
 }
 
 
+@pytest.mark.sampled
 @with_overlays
 @pytest.mark.parametrize("name", HARMFUL)
 def test_a_child_process_changes_no_real_file_and_the_next_run_sees_its_changes(
@@ -259,6 +260,7 @@ def test_python_can_change_the_files_of_another_owner_which_a_group_shares() -> 
     assert contents() == real
 
 
+@pytest.mark.sampled
 @with_overlays
 @pytest.mark.parametrize(
     ("mount", "cause"),
@@ -301,6 +303,7 @@ def files_with(text: bytes, top: Path) -> list[Path]:
     return [path for path in top.rglob("*") if path.is_file() and path.read_bytes() == text]
 
 
+@pytest.mark.sampled
 @without_overlays
 @pytest.mark.parametrize("is_check", [False, True])
 @pytest.mark.parametrize("name", ROTATIONS)
@@ -345,6 +348,7 @@ def test_no_copy_outlasts_a_command_that_harmed_nothing(job: Path) -> None:
     assert files_with(b"real", job.parent) == [job / "out/last"]
 
 
+@pytest.mark.sampled
 @without_overlays
 @pytest.mark.parametrize(
     ("command", "code", "named"),

@@ -43,6 +43,7 @@ def test_a_refusal_ends_with_its_cause_and_remedy() -> None:
     assert "-np 53152 is the most that fits" in lines[-1]
 
 
+@pytest.mark.ci
 def test_a_run_has_the_short_warning_of_an_exceeded_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loopback, "read_machine", lambda: replace(read_machine(), somaxconn=2))
     result = loopback.run(Spec(nranks=4), Silent())

@@ -106,6 +106,7 @@ def test_every_rank_has_a_place_within_the_limits(demand: Demand, machine: Machi
         assert held == 0 or held + reserve <= machine.nofile_hard
 
 
+@pytest.mark.ci
 @given(demands(), tight_machines())
 def test_a_window_is_the_users_or_forced_by_descriptors(demand: Demand, machine: Machine) -> None:
     plan = choose_layout(demand, machine)
@@ -120,6 +121,7 @@ def test_a_window_is_the_users_or_forced_by_descriptors(demand: Demand, machine:
         assert plan.window >= 3
 
 
+@pytest.mark.ci
 @given(demands(), tight_machines(), st.integers(0, 3000))
 def test_whatever_fits_fits_with_fewer_ranks(demand: Demand, machine: Machine, less: int) -> None:
     if fits(demand, machine):
@@ -142,6 +144,7 @@ def test_the_largest_fits_and_one_more_does_not(demand: Demand, machine: Machine
     assert not fits(replace(demand, nranks=largest + 1), machine)
 
 
+@pytest.mark.ci
 @given(demands(), tight_machines())
 def test_a_refusal_always_has_a_reason_and_a_remedy(demand: Demand, machine: Machine) -> None:
     for limit in choose_layout(demand, machine).blocking_limits:

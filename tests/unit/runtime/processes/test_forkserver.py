@@ -58,6 +58,7 @@ class Notes(TcpStoreRing):
 """
 
 
+@pytest.mark.ci
 def test_each_run_inherits_the_controllers_current_state(tmp_path: Path) -> None:
     """Folder, environment and cores: not those of when it was forked."""
     cores = sorted(os.sched_getaffinity(0))

@@ -75,6 +75,7 @@ REGULAR_OBJECTS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", REGULAR_OBJECTS)
 def test_regular_objects_are_predicted_for_every_rank(name):
     contribute = REGULAR_OBJECTS[name]
@@ -95,6 +96,7 @@ IRREGULAR_OBJECTS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", IRREGULAR_OBJECTS)
 def test_irregular_objects_are_not_confirmed_and_still_load(name):
     contribute = IRREGULAR_OBJECTS[name]

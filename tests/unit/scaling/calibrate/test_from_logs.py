@@ -282,6 +282,7 @@ def test_no_file_of_the_user_is_replaced(tmp_path: Path) -> None:
     assert tomllib.loads((logs / "mine.toml").read_text())["extends"] == "./../middle.toml"
 
 
+@pytest.mark.ci
 def test_a_simulated_job_predicts_a_larger_one(tmp_path: Path) -> None:
     ratios = predicted_over_true(tmp_path, "nccl-2.27.7", "uniform:4s", seed=1, n=384)
     assert {"bootstrap", "kernels", "graphs", "connections"} <= ratios.keys()

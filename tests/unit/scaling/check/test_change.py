@@ -58,6 +58,7 @@ def changed(base: dict[str, str], candidate: dict[str, str], *words: object) -> 
         yield change
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("added", "blocked_by"),
     [
@@ -112,6 +113,7 @@ def test_guard_counts_only_below_the_target() -> None:
     assert not list(_judge_unreached_code(facts, has_run_target=True))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("added", "sizes"),
     [

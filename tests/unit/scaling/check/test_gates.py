@@ -126,6 +126,7 @@ def repeat_until_clear(ratio: float, seed: int, most: int = 15) -> str:
     return result.verdict
 
 
+@pytest.mark.ci
 def test_a_slowdown_is_detected_and_noise_is_not() -> None:
     """Of 300 that take as long hardly one fails and few are left open; of 300 that take 15 % longer
     nearly all fail.

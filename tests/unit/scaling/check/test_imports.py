@@ -105,6 +105,7 @@ def test_an_installed_copy_is_never_loaded(
     assert words("myboot.ring", site) == ["old", "new"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("project", "folder"), [("", "src/"), ("libs/boot/", "")])
 def test_a_package_that_is_not_installed(top: Path, project: str, folder: str) -> None:
     commit(top, package(folder, project))
@@ -121,6 +122,7 @@ def test_a_moved_package_is_loaded_from_each_revision(top: Path, site: Path) -> 
     assert words("myboot.ring", site) == ["old", "new"]
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("installed")
 @pytest.mark.parametrize("has_package", [True, False])
 def test_a_module_that_the_base_lacks(top: Path, site: Path, has_package: bool) -> None:
@@ -129,6 +131,7 @@ def test_a_module_that_the_base_lacks(top: Path, site: Path, has_package: bool) 
     assert words("myboot.later", site) == ["missing", "new"]
 
 
+@pytest.mark.ci
 def test_a_module_that_the_base_has_out_of_reach_is_not_new(top: Path) -> None:
     commit(top, package("code/"))
     (top / "code").rename(top / "src")
@@ -137,6 +140,7 @@ def test_a_module_that_the_base_has_out_of_reach_is_not_new(top: Path) -> None:
     assert words("myboot.ring", top / "code", named=True) == ["old", "old"]
 
 
+@pytest.mark.ci
 def test_pythonpath_into_the_working_tree(top: Path) -> None:
     commit(top, {"tools/changed.py": OLD, "tools/removed.py": OLD})
     write(top, {"tools/changed.py": NEW, "tools/added.py": NEW})
@@ -155,6 +159,7 @@ def test_a_namespace_may_be_shared_with_a_third_party(top: Path, site: Path) -> 
     assert words("acme.other", site, named=True) == ["installed", "installed"]
 
 
+@pytest.mark.ci
 def test_third_party_code_inside_the_repository(
     top: Path, site: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,6 +182,7 @@ def test_generated_files_are_refused_except_the_version(top: Path, site: Path) -
         words("myboot._generated", site)
 
 
+@pytest.mark.ci
 def test_a_name_that_two_projects_have(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commit(top, {**package("src/", "a/"), **package("src/", "b/")})
     write(top, {"b/src/myboot/ring.py": NEW})

@@ -128,6 +128,7 @@ def reftable(top: Path) -> Path:
     return in_format(top, "--ref-format=reftable")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "make",
     [

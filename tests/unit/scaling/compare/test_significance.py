@@ -13,6 +13,7 @@ def noisy(middle: float, spread: float, count: int = 8) -> list[float]:
     return (middle * DRAWS.lognormal(0.0, spread, count)).tolist()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("base", "candidate", "kind", "verdict"),
     [

@@ -58,6 +58,7 @@ def test_traced_path_adds_up_to_the_ordinary_simulation(code: dict[str, str]) ->
     assert on_lines_s == pytest.approx(simulated_s(12, **code), abs=20e-6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "law", "cause", "seconds"),
     [

@@ -35,6 +35,7 @@ def statements(result: ProfileResult) -> dict[str, str]:
     return {statement.label: statement.text for statement in build_report(result).verdict}
 
 
+@pytest.mark.ci
 def test_the_widest_leaf_of_nccl_2_22_is_its_sleep_of_a_millisecond_for_each_rank() -> None:
     result = simulated(plan="nccl-2.22.3")
     widest = max(result.stacks_at_target, key=lambda stack: stack.seconds)
@@ -44,6 +45,7 @@ def test_the_widest_leaf_of_nccl_2_22_is_its_sleep_of_a_millisecond_for_each_ran
     assert "bootstrapInit" in statements(result)["code"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [
@@ -82,6 +84,7 @@ def test_any_name_of_a_release_gets_the_quick_defaults(plan: str) -> None:
     assert (max(spec.n), spec.repeat, spec.steps, spec.sample) == (512, 1, 8, False)
 
 
+@pytest.mark.ci
 def test_a_remedy_saves_what_a_profile_of_the_changed_job_shows() -> None:
     options = {"formation": "nccl-root", "allgather": "ring"}
     before_s, tried = simulated(**options).total_at_target_s, []

@@ -130,6 +130,7 @@ UNDECIDED = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_mistake_names_the_key_and_both_ranks(judge: Judge, name: str) -> None:
     error, _ = judge(MISTAKES[name])
@@ -139,11 +140,13 @@ def test_a_mistake_names_the_key_and_both_ranks(judge: Judge, name: str) -> None
     assert (error.next or "").startswith("Look at writes_keys_")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", HARMLESS)
 def test_sharing_is_no_mistake(judge: Judge, name: str) -> None:
     assert judge(HARMLESS[name]) == (None, [])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", UNDECIDED)
 def test_without_evidence_there_is_only_a_warning(judge: Judge, name: str) -> None:
     assert judge(UNDECIDED[name]) == (None, ["shared-key"])

@@ -48,6 +48,7 @@ def experiments_of(name: str, budget_s: float) -> Experiments:
     return Experiments(spec, find_cluster(spec.cluster, TARGET), budget, lambda *_: None)
 
 
+@pytest.mark.ci
 def test_four_times_the_budget_simulates_four_times_the_ranks() -> None:
     largest = []
     for budget_s in (1.0, 4.0):
@@ -58,6 +59,7 @@ def test_four_times_the_budget_simulates_four_times_the_ranks() -> None:
     assert largest[1] == 4 * largest[0]
 
 
+@pytest.mark.ci
 def test_the_progress_of_a_quick_profile_nears_its_end() -> None:
     program = "tests.planted.at_scale:neighbour"
     limits = {"budget_s": 3600, "max_np": 32, "chooses_sizes": True}
@@ -180,6 +182,7 @@ def test_large_memory_takes_over_the_proof_of_the_time_that_fills_it(is_same_lin
     assert lines.memory(table, lines.times()).proof.saves_s == (30.0 if is_same_line else None)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("turns", "is_timed"), [(2, True), (10_000, False)])
 def test_a_loop_is_not_timed_in_a_rank_that_mostly_runs_emucolls_code(
     turns: int, is_timed: bool, monkeypatch: pytest.MonkeyPatch

@@ -151,6 +151,7 @@ def begun(code: str) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
+@pytest.mark.ci
 def test_py_spy_sees_a_busy_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """And says nothing of one that was seen at nothing of the run."""
     code = "def {0}():\n while True: pass\nprint(1, flush=True)\n{0}()"

@@ -132,6 +132,7 @@ def test_linear_cost_with_cache_effects_is_not_quadratic(seed: int) -> None:
     assert verdict is not None and verdict.law == "n"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("largest_s", [0.22, 2.0])
 def test_linear_cost_that_begins_late_is_not_quadratic(largest_s: float, seed: int) -> None:
@@ -147,6 +148,7 @@ def constant(n: int) -> dict[Resource, dict[Stack, float]]:
     return {"cpu": cpu, "memory": {stack(10): 2 * GIB}, "gpu-memory": shards}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(10))
 def test_noise_is_not_named(seed: int) -> None:
     near = profile(constant, (256, 1024, 4096, 16384, TARGET), seed)
@@ -233,6 +235,7 @@ def test_quadratic_script_stops_when_the_evidence_is_clear() -> None:
     assert len(runs) == 5 and max(run.n for run in runs) <= 8192
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("power", "seconds_at_256"), [(2, 5), (2, 20), (2, 70), (3, 0.5), (3, 10)])
 def test_slow_script_gets_a_verdict_within_the_budget(power: int, seconds_at_256: float) -> None:
     def model(n: int) -> dict[Resource, dict[Stack, float]]:

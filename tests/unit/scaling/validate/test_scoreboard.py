@@ -96,6 +96,7 @@ def write_and_read_keys(store: Any, rank: int, world_size: int) -> None:
     store.multi_get(KEYS)
 
 
+@pytest.mark.ci
 def test_a_batch_costs_what_a_program_is_charged(jobs: list[ScoredJob]) -> None:
     before_s, after_s = (
         run(

@@ -77,6 +77,7 @@ def codes(result: ProfileResult) -> list[str]:
     return [warning.code for warning in result.warnings]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("version", "function", "timer"),
     [("2.22.3", "ncclBuildRings", "allgathers"), ("2.29.7", "initTransportsRank", "rest")],
@@ -101,6 +102,7 @@ def test_the_range_covers_a_size_that_was_held_out(version: str, smallest: int) 
     assert prediction.low_s < measured_s < prediction.high_s < 4 * prediction.low_s
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("version", ["2.22.3", "2.29.7"])
 def test_the_ranges_allow_for_a_machine_that_is_a_third_faster_or_slower(version: str) -> None:
     result = profile_of(five_sizes(version))
@@ -108,6 +110,7 @@ def test_the_ranges_allow_for_a_machine_that_is_a_third_faster_or_slower(version
     assert total.low_s < 0.75 * total.cpu_s and total.high_s > 1.33 * total.cpu_s
 
 
+@pytest.mark.ci
 def test_the_held_out_size_has_no_part_in_its_prediction() -> None:
     runs = five_sizes()
     slower = [run._replace(library=replace(run.library, cpu_s=50.0)) for run in runs[16384]]
