@@ -169,10 +169,11 @@ $(VENV)/.installed-ray: $(VENV)/.installed-dev
 	@touch $@
 
 # The tests' processes start at the same time: what they need is compiled before, once and not by each.
+# If the collection fails, the tests will say why.
 $(VENV)/.compiled: tests/kernels.py emucoll/code_cache.py emucoll/compiler.py emucoll/libc.py emucoll/machine_code.py emucoll/plans/local.py $(wildcard emucoll/engine/*.py emucoll/sim/*.py) $(VENV)/.installed-dev
 	@echo "Compiling what the tests need" >&2
-	@$(PYTEST) --collect-only -qq >/dev/null || true  # the tests will say why
-	@$(VENV)/bin/python -m tests.kernels
+	@$(PYTEST) --collect-only -qq >/dev/null & \
+	$(VENV)/bin/python -m tests.kernels; status=$$?; wait; exit $$status
 	@touch $@
 
 $(BUILD)/0a02cfc7:
