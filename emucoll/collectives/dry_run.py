@@ -96,8 +96,8 @@ class _DryComm(Comm):
         self._inbox: dict[int, list[_Message]] = {}
         """The messages that were not received yet, by sender."""
         self._waits_for: int | None = None
-        self._awaited: _Message
-        """The message that has ended its latest wait, which bypasses the inbox."""
+        self._received: _Message | None = None
+        """Its latest message. One that ends a wait bypasses the inbox."""
         self._chain = 0
         self._sends_left = MAX_SENDS_BASE + MAX_SENDS_PER_RANK * run.nranks
 
@@ -118,7 +118,7 @@ class _DryComm(Comm):
             run.new_order.append(number)
             receiver, message = run.comms[peer], (number, blocks, self._chain + 1, self._call_site)
             if receiver._waits_for == rank:
-                receiver._waits_for, receiver._awaited = None, message
+                receiver._waits_for, receiver._received = None, message
                 run.ready.append(peer)
             else:
                 receiver._inbox.setdefault(rank, []).append(message)
@@ -127,11 +127,12 @@ class _DryComm(Comm):
         if (messages := self._inbox.get(source)) is None:
             self._waits_for = source
             await _WAIT
-            number, received, chain, _ = self._awaited
         else:
-            number, received, chain, _ = messages.pop(0)
+            self._received = messages.pop(0)
             if not messages:
                 del self._inbox[source]
+        assert self._received is not None
+        number, received, chain, _ = self._received
         run.new_order.append(~number)
         if chain > self._chain:
             self._chain = chain
@@ -265,6 +266,10 @@ class DryRun:
                 f"its last call: {_quote(line)}" if comm._line[1] else "it never called comm",
                 f"{len(incomplete)} of {self.nranks} ranks lack blocks",
             ]
+            if comm._received is not None and not comm._inbox:
+                # It has received all that was sent to it, so a sender has left the blocks out.
+                line = line_of(comm._received[-1])
+                evidence[0] = f"no rank sent it more; its last message came from {_quote(line)}"
             text = f"returns without {everything - comm.have}"
             raise self._mistake(comm.rank, text, line, "\n".join(evidence))
         for comm in self.comms:

@@ -79,7 +79,8 @@ def sweep(
         emucoll sweep -np 16..256 --formation tcpstore,nccl-root
 
     The verdict ranks all combinations by the time that `emucoll project` predicts for them at the
-    target. Where that would be slow, it ranks them by their runs, and gives the command instead.
+    target. That takes longer for process groups and for AllGathers that are not rings, so it then
+    ranks them by their runs, unless you add --project. For your own code, it gives the command.
 
     You can also describe the runs in a TOML FILE. Each `[[runs]]` table in the file has options as
     its keys, such as `np = [256, 1024]`.

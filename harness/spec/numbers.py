@@ -233,7 +233,7 @@ def parse_counts(text: str, expects_large: bool = False) -> tuple[int, ...]:
         counts = tuple(parse_count(number) for part in parts for number in expand_series(part))
     except UsageError as error:
         raise UsageError(
-            f"{quoted(text)}: expected whole numbers, as in 16384,98304: {error}"
+            f"{quoted(text)}: expected whole numbers, as in 16384,98304 or 32..512: {error}"
         ) from None
     reject_duplicates(text, counts)
     return counts

@@ -51,6 +51,14 @@ def test_incomplete_command_is_refused(arguments: tuple[str, ...], cause: str) -
     assert cause in refused.error["what"]
 
 
+def test_a_misspelled_module_is_sought_in_the_working_folder(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    commit(top := tmp_path / "top", {"mine.py": ""})
+    refused = emucoll("check", "--allgather", "mnie:gather", "--base", "main", "--json", cwd=top)
+    assert f"or in {top}." in refused.error["what"]
+
+
 @pytest.mark.parametrize(
     ("options", "profile"),
     [

@@ -40,7 +40,7 @@ def test_output_and_page_name_the_stagger_and_its_line(emucoll: Commands, tmp_pa
     assert "# verdict  At 256 ranks, the bottleneck is the time that a rank waits in the" in text
     assert (tmp_path / "kept" / "result.json").exists()
     page = tmp_path / "kept" / "report.html"
-    assert f"The HTML report is {page}." in text
+    assert f"The HTML report is {page}. The report has the flame graph." in text
     assert "132 ranks on this machine. Its AllGathers were cut to 2 steps." in page.read_text()
     assert "emucoll profile --plan nccl-2.22.3 -np 8,16,32,64,132" in page.read_text()
     assert STAGGER.cause in page.read_text()

@@ -74,6 +74,13 @@ def test_what_is_left_out_depends_on_the_plan(emucoll: Commands, tmp_path: Path)
     assert document["left_out"] == ["kernels", "alloc", "allgathers", "graphs", "connections"]
 
 
+@pytest.mark.parametrize(("sizes", "folded"), [("16", 0), ("16,32", 2)])
+def test_the_page_folds_the_phases_of_several_jobs(sizes: str, folded: int, tmp_path: Path) -> None:
+    options = "--plan", "ncclx", "--cluster", "ethernet-64", "--draws", 0, "--out", tmp_path
+    assert in_process("project", "-np", sizes, *options).exit_code == 0
+    assert (tmp_path / "projection.html").read_text().count("<summary>Phases of") == folded
+
+
 @pytest.mark.full
 def test_a_pipe_gets_the_table_of_a_projection(emucoll: Commands) -> None:
     ended = emucoll("project", *FEW, "--quiet")

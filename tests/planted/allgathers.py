@@ -54,6 +54,17 @@ async def omits_a_block(comm: Comm) -> None:
         await comm.sendrecv(comm.rank ^ distance, blocks)  # here
 
 
+async def forgets_its_own_block(comm: Comm) -> None:
+    if comm.rank:
+        await comm.send(0, comm.rank)
+        await comm.recv(0)
+        return
+    for peer in range(1, comm.nranks):
+        await comm.recv(peer)
+    for peer in range(1, comm.nranks):
+        await comm.send(peer, comm.have - 0 - peer)  # here
+
+
 async def sends_too_early(comm: Comm) -> None:
     await comm.sendrecv(comm.rank ^ 1, range(2, 4) if comm.rank == 2 else comm.rank)  # here
 

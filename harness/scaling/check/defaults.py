@@ -17,6 +17,7 @@ from emucoll.harness.spec.options.option import COUNT, START_SKEW, TIME, Option
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.script import MAX_RANKS
 from emucoll.harness.spec.workloads import workload_type
+from emucoll.loading import look_in_working_folder
 
 WORKLOAD_OPTIONS = [
     Option("--program MODULE:FUNCTION", "Check this program with the default gates."),
@@ -141,6 +142,7 @@ def with_target(spec: CheckSpec, options: Mapping[str, object]) -> CheckSpec:
 
 def default_check(options: Mapping[str, object]) -> CheckSpec:
     """Return the check of the workload that OPTIONS name. Raises UsageError."""
+    look_in_working_folder()  # lets the user's own module:name be imported from there
     given = _given_options({option.key: options.get(option.key) for option in WORKLOAD_OPTIONS})
     for key, needed in _CONFIGURED.items():
         if key in given and given.keys().isdisjoint(needed):

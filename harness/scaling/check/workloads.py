@@ -29,7 +29,7 @@ judge a change if a larger one does not fit.
 
 
 def _with_detail(what: str, detail: str | None) -> str:
-    return what if detail is None else f"{what.rstrip('.')}: {detail}"
+    return what if detail is None else f"{what.rstrip('.')}: {'; '.join(detail.splitlines())}"
 
 
 def _failed_line(result: RunResult) -> str | None:

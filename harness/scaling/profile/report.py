@@ -6,6 +6,7 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.common import describe_saving
 from emucoll.harness.report.model import Block, Missing, Notes, Report, Section, Table
 from emucoll.harness.results.file_names import REPORT_FILE
+from emucoll.harness.results.saving import is_saved
 from emucoll.harness.scaling.profile.schema import (
     TARGET_NOT_SIMULATED,
     TIMED_IN_SMALL_JOBS,
@@ -64,9 +65,17 @@ def build_report(result: ProfileResult, command: str = "emucoll profile …") ->
         sections=[growth, None if path is None else Section("path", PATH_TITLE, [path])],
         inputs=result.inputs,
         limits=profiler.limits,
-        saved=describe_saving(result, spec.out, REPORT_FILE),
+        saved=_describe_files(result, spec),
         routine_warnings=(*_ROUTINE_WARNINGS, *(_IN_VERDICT if result.target_run else ())),
     )
+
+
+def _describe_files(result: ProfileResult, spec: ProfileSpec) -> str:
+    text = describe_saving(result, spec.out, REPORT_FILE)
+    has_page = spec.out is None or is_saved(result)
+    if has_page and result.stacks_at_target:
+        text += " The report has the flame graph."
+    return text
 
 
 def _describe_setup(result: ProfileResult, spec: ProfileSpec) -> Block:

@@ -37,6 +37,12 @@ _REAL_SERVER_OPTIONS = {"root": "--root libnccl", "store": "--store torch"}
 _MAX_CALLERS = 4
 MAX_LAWS = 3
 """If more laws than these fit, the exponent says more than a list of them."""
+_STEPS_OF_EMUCOLL = {
+    "form": "the formation of the ring",
+    "look_up": "the exchange of addresses",
+    "connect_peers": "the set-up of the connections to peers",
+}
+"""Words for the operations that are named after emucoll's functions, which no user calls."""
 _MAX_UNCHANGED = 0.999
 """The ratio of two simulated times above which they count as the same."""
 _COUNTED = {
@@ -343,6 +349,8 @@ def _describe_place(phase: str) -> str:
     if phase == MERGED_GATHERS:
         return " in the AllGathers"
     owner, _, operation = phase.partition(".")
+    if owner in (FORMATION, ALGORITHM) and operation in _STEPS_OF_EMUCOLL:
+        return f" in {_STEPS_OF_EMUCOLL[operation]}"
     if owner in (PROGRAM, FORMATION, ALGORITHM):
         return f" in the {owner}'s {f'calls of {operation}' if operation else 'own code'}"
     return f" in the phase {phase}"

@@ -67,6 +67,7 @@ def test_only_leaders_leave_their_host() -> None:
 
 MISTAKES = [
     (planted.omits_a_block, 1, "returns without block 4"),
+    (planted.forgets_its_own_block, 1, "returns without block 0"),
     (planted.sends_too_early, 2, "sends block 3, which it does not have: it has block 2"),
     (planted.receives_first, 5, "deadlock: 3 ranks wait for each other"),
     (planted.waits_for_a_finished_rank, 3, "waits for rank 4, which has returned"),

@@ -393,6 +393,10 @@ def advise_on_missing_revision(folder: Path, revision: str) -> str:
                 name = f"{remote}/{revision}"
                 git(folder, "rev-parse", "--verify", f"refs/remotes/{name}^{{commit}}")
                 return f"Did you mean {name!r}? This clone has no local branch for it."
+        if revision in ("main", "master"):
+            other = "master" if revision == "main" else "main"
+            git(folder, "rev-parse", "--verify", f"refs/heads/{other}")
+            return f"Did you mean {other!r}? If not, fetch {revision!r} first."
     return (
         "Check its spelling. A shallow clone may lack it, so fetch it first. With "
         "actions/checkout, set `fetch-depth: 0`."

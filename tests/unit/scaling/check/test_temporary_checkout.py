@@ -162,6 +162,16 @@ def test_gits_variables_make_no_difference_in_a_subfolder(
     assert_compares_and_changes_nothing(top, tmp_path)
 
 
+def test_a_hook_of_a_linked_worktree_may_change_to_a_subfolder(
+    top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    linked = linked_worktree(top)
+    monkeypatch.chdir(linked / "sub")
+    monkeypatch.setenv("GIT_DIR", str(top / ".git" / "worktrees" / "linked"))
+    monkeypatch.setenv("GIT_WORK_TREE", ".")
+    assert_compares_and_changes_nothing(linked, tmp_path)
+
+
 @pytest.mark.parametrize("is_in_another_repository", [False, True])
 def test_a_repository_that_is_kept_apart_from_its_files(
     is_in_another_repository: bool, top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

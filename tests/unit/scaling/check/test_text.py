@@ -65,6 +65,11 @@ def test_junit_is_xml_whatever_is_in_it(file: str, told: list[tuple[str, CheckVe
         assert case[0].text == case[0].attrib["message"] != ""
 
 
+def test_junit_declares_its_encoding() -> None:
+    document = render_junit(checked("größe.toml", gate("n²")))
+    assert document.startswith(b"<?xml version='1.0' encoding='utf-8'?>")
+
+
 def test_a_gate_keeps_its_name_whatever_the_verdicts_are() -> None:
     """Of two gates on one metric the one that allows less comes first."""
 

@@ -108,6 +108,9 @@ def test_what_cannot_be_checked_out(
         temporary_worktree(here, "nowhere"),
     ):
         pass
+    subprocess.run(["git", "branch", "-M", "main"], cwd=repository.top, check=True)
+    with pytest.raises(UsageError, match="Did you mean 'main'"), temporary_worktree(here, "master"):
+        pass
     (repository.top / "later").mkdir()
     monkeypatch.chdir(repository.top / "later")
     with (
