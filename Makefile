@@ -35,7 +35,7 @@ export EMUCOLL_CACHE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/emucoll
 VENV := .venv
 BUILD := build/bench
 PIP = $(VENV)/bin/python -m pip --disable-pip-version-check --cache-dir "$(EMUCOLL_CACHE)/pip"
-INSTALL = $(PIP) install -qq -c constraints.txt
+INSTALL = $(PIP) install -qq --no-compile -c constraints.txt
 PYTEST = $(VENV)/bin/python -m pytest
 FETCH_NCCL = $(VENV)/bin/emucoll-fetch-nccl
 # 5 is pytest's exit code where the arguments leave it no test.
@@ -47,8 +47,9 @@ CC ?= cc
 CFLAGS ?= -O2
 WARNINGS := -std=gnu11 -Wall -Wextra
 
-# Tests start emucoll thousands of times: it is compiled once, whatever the environment says.
-test test-ci test-all test-scale test-interop test-cluster test-install gates bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
+# Python compiles each module once, at its first import, whatever the environment says. That takes
+# half as long as letting pip compile all of them.
+demo demo-nccl test test-ci test-all test-scale test-interop test-cluster test-install gates bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
 
 .DELETE_ON_ERROR:
 .PHONY: help demo demo-nccl nccl test test-ci test-all test-scale test-interop test-cluster test-install gates lint docs reference bench clean
@@ -160,12 +161,12 @@ $(VENV)/.installed: pyproject.toml emucoll/former_name.py constraints.txt $(VENV
 
 $(VENV)/.installed-dev: pyproject.toml emucoll/former_name.py constraints.txt $(VENV)/.created
 	@echo "Installing emucoll and its development tools into $(VENV)" >&2
-	@$(INSTALL) --no-compile -e '.[dev]'  # half the time: what is imported is compiled then
+	@$(INSTALL) -e '.[dev]'
 	@touch $@ $(VENV)/.installed
 
 $(VENV)/.installed-ray: $(VENV)/.installed-dev
 	@echo "Installing Ray into $(VENV)" >&2
-	@$(INSTALL) --no-compile -e '.[ray]'
+	@$(INSTALL) -e '.[ray]'
 	@touch $@
 
 # The tests' processes start at the same time: what they need is compiled before, once and not by each.

@@ -170,6 +170,7 @@ def test_a_schedule_that_raises_fails_a_rank(cluster: Cluster) -> None:
     assert "exchanges of 16 ranks" in f"{result.error.what} {result.error.evidence}"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(40))
 def test_the_computed_barrier_equals_that_of_running_ranks(seed: int) -> None:
     draws = random.Random(seed)

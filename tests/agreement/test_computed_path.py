@@ -70,6 +70,7 @@ def test_the_path_is_that_of_running_ranks_at_more_sizes(plan: str, cluster: str
     assert_same_path(n, True, plan=plan, cluster=cluster)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("plan", ["ncclx", "pytorch"])
 def test_the_path_through_a_saturated_store_is_that_of_running_ranks(plan: str) -> None:
     n = 136  # PyTorch's requests are computed only if there are several roots

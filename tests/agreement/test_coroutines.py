@@ -150,6 +150,7 @@ def test_what_a_function_prints_is_kept_out_of_the_result(capsys) -> None:
     assert not out and "hello" in err
 
 
+@pytest.mark.ci
 def test_a_function_that_departs_from_its_dry_run_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TEST_PID", str(os.getpid()))
     result = api.run(api.spec(np=2, allgather=f"{PLANTED}:differs_in_a_worker", driver="python"))

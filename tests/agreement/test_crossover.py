@@ -25,6 +25,7 @@ def by_event(n: int, costs: Costs) -> float:
     return float(both / one)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "gains"), [(3, True), (8, True), (9, False), (64, False)])
 def test_it_turns_at_the_second_host(n: int, gains: bool) -> None:
     assert (by_event(n, COSTS) < 1) is gains

@@ -91,6 +91,7 @@ JOB = FtSpec(replicas=4, ranks_per_replica=2, steps=25, world="virtual")
 """5 s of work. A lost replica counts as dead 5 s after its last heartbeat."""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("fault", "required", "expected"),
     [

@@ -52,6 +52,7 @@ def test_a_grid_of_groups(init: str, what: str) -> None:
     assert result.descriptors.held_per_rank == 4 * kept
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("init", ["new", "split", "ncclx"])
 def test_listed_groups_of_uneven_size(init: str, tmp_path: Path) -> None:
     """Some ranks are in no group, one is alone in its own, and order is the file's."""
@@ -62,6 +63,7 @@ def test_listed_groups_of_uneven_size(init: str, tmp_path: Path) -> None:
     check_groups(result, init, 8)
 
 
+@pytest.mark.ci
 def test_several_kinds_several_times() -> None:
     result = emucoll_run(
         "-np", 24, "--groups", "a=4,b=6", "--group-init", "new", "--restarts", 2,
@@ -76,6 +78,7 @@ def test_several_kinds_several_times() -> None:
     assert root.connections == 3 * (24 * 3 + 3 + 24 * 3), "check-ins and answers of all bring-ups"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "formation", ["tcpstore", *in_full_tier("nccl-root", "nccl-root-2.22", "nccl-multiroot")]
 )
@@ -89,6 +92,7 @@ def test_restarts(formation: str) -> None:
     assert result.descriptors.held_per_rank == 3, "nothing is left of the bring-ups before"
 
 
+@pytest.mark.ci
 def test_restarts_of_pytorch_have_keys_of_their_own() -> None:
     result = emucoll_run("-np", 20, "--plan", "pytorch", "--roots", 2, "--restarts", 1)
     assert result.ok, result.error

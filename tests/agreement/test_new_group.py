@@ -97,6 +97,7 @@ def test_counts_by_formula() -> None:
     assert [each.code for each in result.warnings] == ["group-of-one"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("n", "sizes"),
     [

@@ -133,6 +133,7 @@ def test_a_whole_initialization_of_hosts_that_are_not_full(name: str) -> None:
     check(emucoll_run("-np", 15, "--plan", name), name, 15)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("n", "roots"), [(300, None), *in_full_tier((40, 7), (129, None))])
 def test_pytorch_fetches_every_roots_id(n: int, roots: int | None) -> None:
     flags = () if roots is None else ("--roots", roots)
@@ -141,6 +142,7 @@ def test_pytorch_fetches_every_roots_id(n: int, roots: int | None) -> None:
     check_front(result, n, roots or -(-n // 128))
 
 
+@pytest.mark.ci
 def test_pytorch_with_a_window_does_not_wait_for_ids_that_never_come() -> None:
     """Owners of roots are admitted first, whatever the window."""
     result = emucoll_run(
@@ -150,6 +152,7 @@ def test_pytorch_with_a_window_does_not_wait_for_ids_that_never_come() -> None:
     check_front(result, 200, 2)
 
 
+@pytest.mark.ci
 def test_many_roots_and_ipv6() -> None:
     name = "nccl-2.28.9+multiroot"
     result = emucoll_run("-np", 24, "--plan", name, "--roots", 5, "--ip", 6, "--workers", 3)

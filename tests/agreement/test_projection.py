@@ -123,6 +123,7 @@ def test_a_size_has_its_interval_whatever_else_is_asked_for(
     assert (alone.low_s, alone.high_s) == (beside.low_s, beside.high_s)
 
 
+@pytest.mark.ci
 def test_shuffled_ranks_are_slower_than_ranks_by_host() -> None:
     by_order = {}
     for order in ("host", "random"):

@@ -136,6 +136,7 @@ def test_rounds_take_as_long_as_events(
     assert rounds[1:] == events[1:]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("costs", [CONTENDED, IN_RACKS], ids=["contention", "racks"])
 @pytest.mark.parametrize("allgather", LOCKSTEP)
 def test_so_they_do_with_contention_and_racks(allgather: str, costs: Costs) -> None:

@@ -146,6 +146,7 @@ def test_a_failure_rate_replaces_only_that_of_the_default_profile() -> None:
     assert point.mtbf_s == pytest.approx(86_400 * 1000 / (5 * point.nodes))
 
 
+@pytest.mark.ci
 def test_the_nodes_are_the_hosts_of_the_cluster() -> None:
     flags = ("--cluster", "h100-roce-16k+gpus_per_host=4", "--failures-per-1000-node-days", 5)
     point = the_point(*JOB[:4], *flags)
@@ -190,6 +191,7 @@ def test_invalid_groups_are_usage_errors(flags: tuple[object, ...], message: str
     assert message in refusal("ett", *flags)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("stall", "verdict"),
     [("0s", "is worth it"), ("580s", "gains little"), ("1h", "is not worth it")],
@@ -211,6 +213,7 @@ def test_verbose_prints_on_a_terminal_what_a_pipe_gets(emucoll: Commands) -> Non
     assert shown.replace(b"#", b"").split() == emucoll(*flags).out.replace(b"#", b"").split()
 
 
+@pytest.mark.ci
 def test_a_sweep_names_its_smallest_failure_and_its_growth(
     emucoll: Commands, tmp_path: Path
 ) -> None:

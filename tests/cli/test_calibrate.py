@@ -127,6 +127,7 @@ def test_interrupted(emucoll: Commands, tmp_path: Path, process: bytes) -> None:
     assert list((tmp_path / "profiles" / "hosts").iterdir()) == []
 
 
+@pytest.mark.ci
 def test_a_machine_that_is_too_small_is_told_before(emucoll: Commands, tmp_path: Path) -> None:
     ended = emucoll("calibrate", "--json", cwd=tmp_path, preexec_fn=allow_files(70))
     assert ended.exit_code == 2

@@ -315,7 +315,7 @@ def test_a_candidate_that_fails_in_a_later_repeat_fails(
     assert (ended.exit_code, "FileExistsError" in ended.error["evidence"]) == (1, True)
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("change", "what"),
     [

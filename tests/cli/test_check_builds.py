@@ -49,7 +49,7 @@ def test_a_base_that_does_not_build_is_no_verdict(emucoll: Commands, top: Path) 
     assert candidate == str(top) != base
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("library", "build", "says"),
     [

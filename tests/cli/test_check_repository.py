@@ -163,6 +163,7 @@ def of_another_owner(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("of_another_owner")
 @pytest.mark.parametrize("command", ["check plain.toml --base main", COMPARE])
 def test_gits_reason_for_refusing_a_repository_is_shown(top: Path, command: str) -> None:

@@ -148,6 +148,7 @@ def test_reading_on_all_ranks_fails_at_its_line_unless_the_file_is_local(check: 
     assert check(by_one, reads(1000)).exit_code == 0
 
 
+@pytest.mark.ci
 def test_noise_in_short_times_passes(check: Check) -> None:
     base_s, candidate_s = itertools.cycle([0.0, 0.004, 0.0]), itertools.cycle([0.03, 0.0, 0.012])
     assert check(lambda _: ran(next(base_s)), lambda _: ran(next(candidate_s))).exit_code == 0
@@ -162,6 +163,7 @@ def test_same_script_in_two_commits_is_noticed(check: Check, tmp_path: Path) -> 
     assert "same-code" not in check(broadcasts, broadcasts, *arguments).warnings
 
 
+@pytest.mark.ci
 def test_slow_loop_fails_at_its_line(check: Check) -> None:
     def busy(**seconds: float) -> Side:
         lines = [
@@ -210,6 +212,7 @@ def test_limit_of_emucoll_is_neither_a_regression_nor_a_pass(
     assert check(base, candidate).exit_code == exit_code
 
 
+@pytest.mark.ci
 def test_smaller_size_judges_a_candidate_whose_larger_size_does_not_fit(check: Check) -> None:
     too_large = failed(2, ErrorCode.DOES_NOT_FIT)
     ended = check(broadcasts, lambda n: gathers(n) if n < 1000 else too_large(n))
@@ -225,7 +228,7 @@ RAISES = above(4096, failed(1, ErrorCode.RANK_RAISED))
 TOO_LARGE = above(4096, failed(2, ErrorCode.DOES_NOT_FIT))
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("base", "candidate", "options", "exit_code", "largest_n"),
     [
@@ -261,6 +264,7 @@ def test_pass_needs_the_target_unless_the_base_lacks_it_too(
         assert comment.startswith(f"**PASSED up to {largest_n:,} ranks**")
 
 
+@pytest.mark.ci
 def test_runs_are_not_repeated_after_a_certain_failure(check: Check) -> None:
     sizes: list[int] = []
 
@@ -288,7 +292,7 @@ def uses_files(seconds: Callable[[int], float]) -> Side:
     return side
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("seconds", "at_target_s"),
     [
@@ -327,6 +331,7 @@ def test_a_path_that_all_ranks_change_only_by_a_race_does_not_fail(
     assert check(base, races, *DEFAULT, "-np", "4096").exit_code == exit_code
 
 
+@pytest.mark.ci
 def test_a_base_that_would_take_hours_does_not_run_the_target(check: Check) -> None:
     def quadratic(n: int) -> RunResult:
         assert n <= 4096
@@ -344,6 +349,7 @@ def test_time_needs_repeats_only_near_its_bound(check: Check, cpu_s: float, repe
     assert (gate["verdict"], gate["pairs"]) == ("pass", repeats)
 
 
+@pytest.mark.ci
 def test_small_runs_are_not_timed_after_the_target_has_failed(check: Check) -> None:
     ended = check(lambda _: ran(10.0), lambda n: ran(12.5 if n <= 4096 else 900.0))
     assert ended.exit_code == 1
@@ -382,6 +388,7 @@ def test_a_check_costs_what_the_change_deserves(
     assert check(broadcasts, failed(1, ErrorCode.RANK_RAISED)).exit_code == 1
 
 
+@pytest.mark.ci
 def test_a_kept_base_confirms_only_a_clear_pass(
     check: Check,
     tmp_path: Path,
@@ -416,6 +423,7 @@ def test_a_kept_base_confirms_only_a_clear_pass(
     assert with_times(20.0, 20.0) == (0, True, False)
 
 
+@pytest.mark.ci
 def test_a_kept_base_stands_only_where_the_candidate_agrees_with_it(
     check: Check, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -448,6 +456,7 @@ def test_a_pull_request_gets_its_figures_and_its_line(
     assert "script.collective_bytes went from" in comment
 
 
+@pytest.mark.ci
 def test_line_of_until_must_be_the_same_code(check: Check, tmp_path: Path) -> None:
     numbers = dict.fromkeys(("cpu_s", "import_cpu_s", "emulation_cpu_s"), 0.0)
     sizes: dict[str, Any] = {"peak_rss_bytes": 0, "peak_gpu_bytes": 0, **numbers}
@@ -521,6 +530,7 @@ def test_wrong_option_points_to_the_right_command(arguments: tuple[str, ...]) ->
     assert "--script" in (error["next"] or error["evidence"])
 
 
+@pytest.mark.ci
 def test_an_overflow_at_the_target_fails_unless_the_base_has_it(check: Check) -> None:
     sizes = []
 
@@ -553,6 +563,7 @@ def test_a_lock_that_becomes_shared_fails_at_its_line(check: Check) -> None:
     assert "take turns" in gate["note"]
 
 
+@pytest.mark.ci
 def test_noise_in_a_turn_passes_although_the_target_multiplies_it(check: Check) -> None:
     assert check(locks(0.040), locks(0.048)).exit_code == 0
 
@@ -562,6 +573,7 @@ def starts(count: Callable[[int], int]) -> Side:
     return lambda n: ran(processes=[ScriptProcesses(**line, count=count(n))])
 
 
+@pytest.mark.ci
 def test_a_program_on_each_rank_is_inconclusive_and_one_on_each_host_is_named(check: Check) -> None:
     by_one = starts(lambda _: 1)
     ended = check(by_one, starts(lambda n: n))

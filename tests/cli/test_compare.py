@@ -227,6 +227,7 @@ def test_invalid_operands_are_refused(
     assert "Traceback" not in ended.err
 
 
+@pytest.mark.ci
 def test_a_run_that_failed_has_nothing_to_compare(emucoll: Commands, tmp_path: Path) -> None:
     out = tmp_path / "failed"
     assert emucoll("run", "-np", 4, "--inject", "rank=1:raise", "--out", out).exit_code == 1

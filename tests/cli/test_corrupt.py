@@ -6,7 +6,7 @@ from tests.cli.command import Commands
 from tests.cli.in_process import in_process
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("allgather", "n", "rank", "what", "wrong", "first"),
     [
@@ -93,6 +93,7 @@ def test_a_flipped_header_is_one_wrong_block(emucoll: Commands) -> None:
         assert f"announced as {size ^ 0xFF} instead of {size}" in ended.error["evidence"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rank", [31, 32])
 def test_at_a_workers_edge(emucoll: Commands, rank: int) -> None:
     """Its last and its first rank: the byte crosses to the other worker, or it does not."""
@@ -126,6 +127,7 @@ def test_the_table_names_them_too(emucoll: Commands) -> None:
     assert failure in ended.out.decode()
 
 
+@pytest.mark.ci
 def test_restarts_do_not_make_it_the_formations(emucoll: Commands) -> None:
     """Wrong blocks are of all bring-ups, and so is what they are compared with."""
     flags = ("--allgather", "ring", "--inject", "rank=1:corrupt=first", "--restarts", 3)

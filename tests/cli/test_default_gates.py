@@ -108,6 +108,7 @@ def test_quadratic_loop_on_rank_0_fails_with_its_line(emucoll: Commands, tmp_pat
     assert "mine.py:5" in (top / "revisions.svg").read_text()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "check",
     [

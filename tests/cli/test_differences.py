@@ -72,6 +72,7 @@ def test_one_simulated_run_decides_a_comparison(tmp_path: Path) -> None:
     assert "few-runs" not in told.warnings
 
 
+@pytest.mark.ci
 def test_nothing_in_common(emucoll: Commands, sweep: Path, tmp_path: Path) -> None:
     assert emucoll("run", "-np", 5, "--plan", "ncclx", "--out", tmp_path / "other").exit_code == 0
     told = emucoll("compare", sweep, tmp_path / "other", "--json")

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.skipif(platform.machine() != "x86_64", reason="the engi
 RUN = ("run", "-np", 17, "--workers", 2, "--json")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("formation", "allgather"),
     [
@@ -44,6 +45,7 @@ def test_all_ways_do_the_same_work(emucoll: Commands, formation: str, allgather:
     assert by_loop == ([5 * 17, 0] if formation == "tcpstore" else [None, None])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("flags", "driver", "compiled_ranks"),
     [

@@ -172,6 +172,7 @@ def test_profiles_are_found_where_the_packages_are_installed(tmp_path: Path) -> 
 # -- in this process
 
 
+@pytest.mark.ci
 def test_the_paper_and_its_profile() -> None:
     alone = the_point("--profile", "ft-hsdp-98k")
     isolated = the_point("--profile", "ft-hsdp-98k", "--isolation", 12)
@@ -182,6 +183,7 @@ def test_the_paper_and_its_profile() -> None:
     assert isolated.without_isolation.ett == alone.ett
 
 
+@pytest.mark.ci
 def test_the_talk_with_the_inputs_that_it_needs() -> None:
     needs = ("--profile", "ft-hsdp-98k", "--restart", "9min", "--stall", "68.7s")
     assert the_point(*needs).first_order == pytest.approx(0.5, rel=1e-12)
@@ -226,6 +228,7 @@ def test_what_is_not_given_is_nothing() -> None:
     assert (lost.parts.checkpoint, lost.parts.rework, lost.parts.init) == (0, 0, 0)
 
 
+@pytest.mark.ci
 def test_size_and_bandwidth_give_the_write_time() -> None:
     size = (*LLAMA, "--checkpoint-size", "4860GB", "--storage-bandwidth", "2TB/s")
     assert the_point(*size).checkpoint_write_s == pytest.approx(2.43)
@@ -291,6 +294,7 @@ def test_an_interval_that_is_not_the_best_is_said_to_be_worth_something() -> Non
     assert auto.ett == the_point(*LLAMA_10S).ett
 
 
+@pytest.mark.ci
 def test_ranges_of_a_profile_widen_the_interval() -> None:
     ranged = the_point("--profile", "h100-98k")
     given = ("--failures-per-1000-node-days", 6.5, "--checkpoint-write", "12s")
@@ -299,6 +303,7 @@ def test_ranges_of_a_profile_widen_the_interval() -> None:
     assert ranged.high - ranged.low > 5 * (fixed.high - fixed.low) > 0
 
 
+@pytest.mark.ci
 def test_causes_are_sampled_from_the_counts() -> None:
     result = asked("--profile", "llama3-16k", "--monte-carlo", 41_900)
     simulated = result.points[0].monte_carlo
@@ -356,6 +361,7 @@ def test_many_sizes_leave_their_parts_to_the_json() -> None:
     assert etts == sorted(etts, reverse=True)
 
 
+@pytest.mark.ci
 def test_the_curves_pass_through_the_points() -> None:
     flags = ("--profile", "h100-98k", "-n", "12,16384", "--isolation", "12")
     result = asked(*flags)
@@ -369,6 +375,7 @@ def test_the_curves_pass_through_the_points() -> None:
     assert isolated.n[-1] == 32768
 
 
+@pytest.mark.ci
 def test_it_comes_back_from_json_as_it_was() -> None:
     result = asked("--profile", "h100-98k", "--isolation", 12, "--seed", 3)
     assert decode(to_json(result), EttResult) == result
@@ -568,6 +575,7 @@ def test_the_advice_also_serves_the_job_with_fault_tolerance() -> None:
     assert verdict_of(*job, "--isolation", 12).count(advice) == 1
 
 
+@pytest.mark.ci
 def test_the_goal_has_the_longest_stalls_that_reach_90_percent() -> None:
     job = ("--profile", "ft-hsdp-98k", "--monte-carlo", 0, "--confined-share", 0.9)
 

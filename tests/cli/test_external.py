@@ -205,6 +205,7 @@ def test_a_store_that_runs_already(emucoll: Commands) -> None:
             assert document["work"]["store"] is None
 
 
+@pytest.mark.ci
 def test_a_store_with_the_unique_ids_of_another_run(emucoll: Commands) -> None:
     """PyTorch's keys are the same in every run."""
     with serve_store() as (address, _):

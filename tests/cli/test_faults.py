@@ -44,7 +44,7 @@ def forming(running: Running) -> bool:
     return sum(len(sockets(pid)) for name, pid in pids.items() if name != "root") >= 128
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(("formation", "server"), FORMATIONS)
 def test_a_rank_that_raises(emucoll: Commands, formation: str, server: str) -> None:
     flags = ("-np", 16, "--formation", formation, "--workers", 2)
@@ -55,6 +55,7 @@ def test_a_rank_that_raises(emucoll: Commands, formation: str, server: str) -> N
     assert (ended.error["rank"], ended.error["worker"]) == (9, 1)
 
 
+@pytest.mark.ci
 def test_a_worker_that_is_killed(emucoll: Commands) -> None:
     flags = ("-np", 64, "--allgather", "ring", "--workers", 3)
     ended = emucoll("run", *flags, "--inject", "worker=1:kill", "--json")
@@ -64,7 +65,7 @@ def test_a_worker_that_is_killed(emucoll: Commands) -> None:
     assert (ended.error["worker"], ended.error["phase"]) == (1, "gathering")
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(("formation", "server"), FORMATIONS)
 def test_a_server_that_is_killed(emucoll: Commands, formation: str, server: str) -> None:
     flags = ("-np", 65, "--formation", formation, "--inject", f"{server}:kill")

@@ -196,6 +196,7 @@ def test_a_returning_replica_initializes_by_a_plan() -> None:
     assert later_s == pytest.approx(took_s, rel=0.01)
 
 
+@pytest.mark.ci
 def test_a_state_that_crosses_the_wrong_network() -> None:
     """torchft issue 329: of 948 s from the fault to the recovery, 800 s went into a state that took
     the Ethernet.

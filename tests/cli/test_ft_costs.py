@@ -14,6 +14,7 @@ LARGE = ("-n", 98_304, "--failures-per-1000-node-days", 6.5, "--monte-carlo", 0,
 MTBF_S = 1000 * 86_400 / (6.5 * 98_304 / 8)
 
 
+@pytest.mark.ci
 def test_the_shorter_stall_is_recommended() -> None:
     """The replica is back before it counts as dead, and the others wait for that all the same."""
     job = ("--replicas", 4, "--steps", 50, "--inject", "replica=1:kill@1s,back=4.8s")
@@ -53,6 +54,7 @@ def test_one_job_has_one_effective_training_time(
         assert point["first_order"] == pytest.approx(1 - lost_s / MTBF_S, abs=1e-4)
 
 
+@pytest.mark.ci
 def test_a_toy_job_does_not_replace_the_restart_of_a_real_one(tmp_path: Path) -> None:
     job = ("--replicas", 4, "--steps", 40, "--inject", "replica=1:kill@1s,back=4s")
     assert in_process(*VIRTUAL, *job, "--out", tmp_path / "job").exit_code == 0
@@ -113,6 +115,7 @@ def test_too_many_simulated_failures_are_refused() -> None:
     assert "at most 10,000,000,000 failures in total" in refused.error["what"]
 
 
+@pytest.mark.ci
 def test_healing_that_outlasts_the_collective_timeout_is_named() -> None:
     job = (
         *("--replicas", 4, "--steps", 10, "--step-time", "2s", "--state-size", "100GB"),
@@ -150,6 +153,7 @@ def test_a_replica_waits_for_a_view_as_long_as_torchft_does() -> None:
     assert table["best"] == 1
 
 
+@pytest.mark.ci
 def test_a_returning_replica_ends_if_a_step_outlasts_the_quorum_timeout() -> None:
     job = (
         *("--replicas", 4, "--steps", 5, "--step-time", "100s"),

@@ -143,6 +143,7 @@ def test_a_projection_names_the_dominant_kind_and_the_laws() -> None:
     assert (many["requests"], few["requests"], many["descriptors"]) == ("n²", "n", "n")
 
 
+@pytest.mark.ci
 def test_unequal_hosts_keep_the_laws(emucoll: Commands) -> None:
     words = "--plan nccl-2.31.2 -np 4096 --ranks-per-host 7,8,8 --draws 0 --json --no-advice"
     (plan,) = emucoll("project", "--cluster", "h100-roce-16k", *words.split()).document["plans"]

@@ -16,6 +16,7 @@ from tests.cli.in_process import in_process
 RUN = "run -np 24 --plan pytorch-2.15 --world virtual --cluster ethernet-64"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("words", "verdict", "ranks"),
     [

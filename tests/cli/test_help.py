@@ -37,6 +37,7 @@ def sections_of(shown: str) -> dict[str, str]:
     return dict(re.findall(r"^(\S.*):\n((?:  .*\n?)+)", shown, re.M))
 
 
+@pytest.mark.ci
 def test_commands_are_listed_by_job_with_whole_summaries(emucoll: Commands) -> None:
     shown = emucoll("--help", env={"COLUMNS": "80"}).out.decode()
     *jobs, _options = sections_of(shown).values()
@@ -51,6 +52,7 @@ def test_commands_are_listed_by_job_with_whole_summaries(emucoll: Commands) -> N
     assert "docs/guides/first-steps.md" in shown
 
 
+@pytest.mark.ci
 def test_the_list_of_commands_imports_none_of_them() -> None:
     code = (
         "import sys; from emucoll.harness.cli.commands import commands\n"

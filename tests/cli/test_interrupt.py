@@ -96,6 +96,7 @@ def test_one_that_comes_while_an_object_is_finalized_counts() -> None:
     assert done.returncode == 130
 
 
+@pytest.mark.ci
 def test_one_that_comes_during_an_import_waits_for_its_end(
     emucoll: Commands, tmp_path: Path
 ) -> None:

@@ -18,6 +18,7 @@ OPTIONS_OF_TORCHRUN = """
 """From torch/distributed/run.py of PyTorch 2.13."""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("command", ["run", "profile", "project"])
 def test_the_options_of_torchrun_point_to_those_of_emucoll(command: str) -> None:
     for flag in OPTIONS_OF_TORCHRUN.split():

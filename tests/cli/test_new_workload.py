@@ -51,6 +51,7 @@ def with_toy(emucoll: Commands, source_with_toy: Path, top: Path) -> Callable[..
     return partial(emucoll, cwd=top, env={"PYTHONPATH": str(source_with_toy)})
 
 
+@pytest.mark.ci
 def test_it_runs(with_toy: Callable[..., Ended]) -> None:
     ended = with_toy("run", "-np", 1000, *TOY)
     assert ended.exit_code == 0, ended.err
@@ -60,6 +61,7 @@ def test_it_runs(with_toy: Callable[..., Ended]) -> None:
     assert "The run took 3 ms (simulated)." in text
 
 
+@pytest.mark.ci
 def test_doctor_examines_it(with_toy: Callable[..., Ended]) -> None:
     assert b"The costs can be read." in with_toy("doctor", "-np", 1000, *TOY).out
 

@@ -105,6 +105,7 @@ def test_pids_of_every_process_are_published(emucoll: Commands, tmp_path: Path) 
     assert kept["workers"] == [pids[f"worker {index}"] for index in range(3)]
 
 
+@pytest.mark.ci
 def test_what_a_users_module_prints_is_not_in_the_document(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -118,6 +119,7 @@ def test_what_a_users_module_prints_is_not_in_the_document(
     assert "loaded" in ended.err
 
 
+@pytest.mark.ci
 def test_a_working_folder_that_is_gone(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "gone").mkdir()
     code = "cd gone && rmdir ../gone && exec $0 -m emucoll.harness.cli.main run -np 4 --json"

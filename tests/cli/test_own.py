@@ -29,6 +29,7 @@ def test_the_formation_of_the_guide_runs_as_shown(emucoll: Commands, tmp_path: P
         assert {"bootstrap.get_key", "bootstrap.connect", "bootstrap.accept"} <= names
 
 
+@pytest.mark.ci
 def test_phases_of_ones_own_are_in_the_bootstrap(emucoll: Commands, tmp_path: Path) -> None:
     """Whatever they are called: else they would count twice."""
     (tmp_path / "greets.py").write_text(
@@ -110,6 +111,7 @@ def test_an_incomplete_schedule_is_reported(emucoll: Commands, tmp_path: Path) -
     assert "unsound.py:12: KeyError: 0" in refused.error["what"]
 
 
+@pytest.mark.ci
 def test_a_formation_that_returns_no_ring(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "unsound.py").write_text(UNSOUND)
     failed = emucoll("run", "-np", 4, "--formation", "unsound:Nothing", "--json", cwd=tmp_path)
@@ -253,6 +255,7 @@ def test_one_that_raises_is_named_with_its_line(emucoll: Commands, tmp_path: Pat
     assert f"mine.py:{MINE[: MINE.index('raise ValueError')].count(chr(10)) + 1}" in told
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("world", [(), ("--world", "virtual", "--cluster", "ethernet-64")])
 def test_a_forgotten_await_ends_the_run_at_once(
     emucoll: Commands, tmp_path: Path, world: tuple[str, ...]

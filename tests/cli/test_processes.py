@@ -54,6 +54,7 @@ log.write("buffered")
 """
 
 
+@pytest.mark.ci
 def test_a_file_that_a_users_module_never_closes_is_written(
     emucoll: Commands, tmp_path: Path
 ) -> None:

@@ -163,6 +163,7 @@ def test_an_invalid_cluster_file_is_refused(tmp_path: Path, old: str, new: str, 
 RINGS = ("project", "-np", 256, "--draws", 0, "--no-advice", "--allgather")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("allgathers", "expected"),
     [

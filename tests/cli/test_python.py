@@ -25,6 +25,7 @@ def test_how_a_metric_grows() -> None:
         law("totals", runs)
 
 
+@pytest.mark.ci
 def test_where_an_event_loop_runs(tmp_path: Path) -> None:
     """As in a notebook: another thread has none."""
     wanted = spec(np=4, allgather="ring", out=tmp_path / "kept")

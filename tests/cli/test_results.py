@@ -104,6 +104,7 @@ def test_every_key_of_the_contract_is_there(
     assert isinstance(pids[server], int)
 
 
+@pytest.mark.ci
 def test_a_failed_run_has_every_key_too(emucoll: Commands) -> None:
     refused = emucoll("run", "-np", 0, "--json").document
     failed = emucoll("run", "-np", 3, "--inject", "rank=1:raise", "--json").document

@@ -22,6 +22,7 @@ def answer_of(emucoll: Commands, *arguments: object, **popen: Path) -> dict[str,
     return by_label(emucoll.on_terminal(*arguments, **popen).out.decode())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "nranks", [8, *(pytest.param(n, marks=pytest.mark.full) for n in (256, 4096))]
 )
@@ -47,18 +48,21 @@ def test_verbose_has_the_tables_and_the_process_ids() -> None:
     assert "# Out of bounds values : 0 OK" in shown and "process ids: " in shown
 
 
+@pytest.mark.ci
 def test_a_failure_keeps_its_cause_and_remedy(emucoll: Commands) -> None:
     ended = emucoll.on_terminal("run", "-np", 8, "--inject", "rank=3:never-start", *VIRTUAL)
     assert list(by_label(ended.out.decode()))[-3:] == ["FAILED", "ran", "more"]
     assert all(word in ended.out for word in (b"was injected", b"next: ", b"where the ranks are"))
 
 
+@pytest.mark.ci
 def test_a_program_has_its_busiest_line(emucoll: Commands) -> None:
     program = ("--program", "examples.find_neighbours:main")
     busiest = answer_of(emucoll, "run", "-np", 8, *program, *VIRTUAL)["busiest"]
     assert "find_neighbours.py:13" in busiest and "get there 64 times" in busiest
 
 
+@pytest.mark.ci
 def test_a_fault_tolerant_job(emucoll: Commands) -> None:
     answer = answer_of(emucoll, "ft", "run", "--replicas", 3, *JOB)
     assert "9 steps despite 1 failure" in answer["OK"] and "(simulated)" in answer["time"]
@@ -93,6 +97,7 @@ def test_a_formation_alone_verifies_no_block(emucoll: Commands, world: tuple[str
     assert "not-verified" not in ended.warnings
 
 
+@pytest.mark.ci
 def test_repeats(emucoll: Commands, tmp_path: Path) -> None:
     ended = emucoll("run", "-np", 4, "--repeat", 3, "--warmup", 1, "--out", tmp_path / "out")
     kept = json.loads((tmp_path / "out" / "result.json").read_text())

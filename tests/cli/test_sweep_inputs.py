@@ -56,6 +56,7 @@ def stored_files(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("file", "text", "sizes"),
     [
@@ -91,6 +92,7 @@ def test_an_edited_groups_file_makes_new_runs(project: Path) -> None:
         assert new["total_s"] > old["total_s"]
 
 
+@pytest.mark.ci
 def test_every_module_of_a_program_counts(emucoll: Commands, project: Path) -> None:
     command = *SWEEP.split(), "--program", "job:main", "-np"
     assert emucoll(*command, 2, cwd=project).exit_code == 0

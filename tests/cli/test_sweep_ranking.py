@@ -123,6 +123,7 @@ def test_the_fastest_is_ruled_out_if_it_would_time_out_at_the_target(tmp_path: P
     assert in_process("run", "-np", 64, "--world", "virtual", "--cluster", cluster).exit_code != 0
 
 
+@pytest.mark.ci
 def test_a_combination_whose_run_failed_is_ruled_out(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN)
     flags = "-np", "4,8", "--formation", "own:FailsFromEight,nccl-root", *SMALL
@@ -142,7 +143,7 @@ def test_record_sizes_do_not_compete(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("flags", "says"),
     [

@@ -27,7 +27,7 @@ def write(folder: Path, text: str) -> str:
     return str(folder / "mine.toml")
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", COMMANDS)
 @pytest.mark.parametrize(
     ("text", "expected"),
@@ -45,6 +45,7 @@ def test_a_slip_is_named(kind: str, text: str, expected: str, tmp_path: Path) ->
     assert expected in refusal(*COMMANDS[kind].split(), write(tmp_path, text))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "text"),
     [

@@ -20,6 +20,7 @@ def exposed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder / "a.machine"
 
 
+@pytest.mark.ci
 def test_a_command_of_many_runs_and_workers_warns_once(emucoll: Commands, exposed: Path) -> None:
     ended = emucoll("sweep", "-np", "8,16", "--workers", 2, "--json", cwd=exposed.parents[2])
     [warning] = [w for w in ended.document["warnings"] if w["code"] == "untrusted-cache"]

@@ -23,6 +23,7 @@ def allow_files(hard: int) -> Callable[[], None]:
     return lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
@@ -136,6 +137,7 @@ def test_a_root_that_waits_for_all_ranks_needs_all_to_fit_at_once(
     assert "Leave out --start-window" in said
 
 
+@pytest.mark.ci
 def test_a_limit_too_small_for_even_one_rank(emucoll: Commands) -> None:
     refused = emucoll("run", "-np", 1, "--json", preexec_fn=allow_files(20))
     assert refused.exit_code == 2

@@ -103,6 +103,7 @@ def test_two_closed_rings(emucoll: Commands, tmp_path: Path, world: tuple[object
     assert {error["rank"], error["peer"]} in ({0, 5}, {6, 11})
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_a_hang_names_the_wrong_connection(
     emucoll: Commands, tmp_path: Path, world: tuple[object, ...]
@@ -113,7 +114,7 @@ def test_a_hang_names_the_wrong_connection(
     assert {error["rank"], error["peer"]} == {2, 9}
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @in_both_worlds
 @pytest.mark.parametrize(
     ("name", "finding"),
@@ -131,7 +132,7 @@ def test_other_mistakes(
     assert finding in error["what"]
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("n", [1, 2, 3])
 @pytest.mark.parametrize("world", [VIRTUAL, ()], ids=["virtual", "sockets"])
 def test_the_smallest_rings_are_right(

@@ -51,6 +51,7 @@ async def read_to_end(channel: Channel) -> bytes:
 # Sizes and pieces -------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [0, 1, 2, 28, 4095, 4096, 4097, 65_537, 3 * MIB + 1])
 async def test_all_bytes_arrive_in_both_directions(world: World, count: int) -> None:
     near, far, *_ = await connected(world)
@@ -90,6 +91,7 @@ async def test_any_buffer_can_be_sent_and_reused_at_once(world: World, kind: typ
     assert await received == sent
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("n", [7, 5000])
 async def test_recv_puts_pieces_together(world: World, n: int) -> None:
     near, far, *_ = await connected(world)
@@ -130,7 +132,7 @@ async def test_recv_some_gives_one_byte_to_the_limit(world: World, limit: int) -
 # Far more than the buffers ----------------------------------------------------------------------
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("driven", [False, True])
 async def test_both_sides_send_first_and_then_receive(world: World, driven: bool) -> None:
     near, far, *_ = await connected(world)
@@ -172,7 +174,7 @@ async def test_send_suspends_above_the_bound_and_resumes(world: World) -> None:
     assert sent == received == 32 * MIB
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 async def test_send_below_the_bound_never_suspends(world: World) -> None:
     near, far, *_ = await connected(world)
     near.bound = 64 * MIB
@@ -250,6 +252,7 @@ async def test_close_is_idempotent(world: World) -> None:
     assert await read_to_end(far) == b""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("driven", [False, True])
 async def test_close_wakes_who_waits(world: World, driven: bool) -> None:
     near, _far, *_ = await connected(world)
@@ -290,6 +293,7 @@ async def test_two_readers_are_a_mistake(world: World) -> None:
     assert await first == b"1"
 
 
+@pytest.mark.sampled
 async def test_two_writers_are_a_mistake(world: World) -> None:
     near, far, *_ = await connected(world)
     first = asyncio.ensure_future(near.send(bytes(32 * MIB)))
@@ -301,6 +305,7 @@ async def test_two_writers_are_a_mistake(world: World) -> None:
     await reader
 
 
+@pytest.mark.sampled
 async def test_a_reader_and_a_writer_wait_at_once(world: World) -> None:
     near, far, *_ = await connected(world)
     writer = asyncio.ensure_future(near.send(bytes(32 * MIB)))

@@ -109,7 +109,7 @@ async def fill(world: World, here: Network, backlog: int) -> tuple[int, EmucollE
     raise AssertionError("20 connections came in")
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("backlog", [0, 1, 5])
 async def test_a_full_backlog_reaches_the_connects_deadline(world: World, backlog: int) -> None:
     here = world.network()
@@ -127,7 +127,7 @@ def fills_up(world: World) -> None:
         pytest.skip("its listeners take connections when they come")
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 async def test_a_connect_that_waits_is_let_in(world: World) -> None:
     fills_up(world)
     here, there = world.network(), world.network()
@@ -156,6 +156,7 @@ async def test_a_cancelled_connect(world: World) -> None:
     assert descriptors() == before
 
 
+@pytest.mark.sampled
 async def test_a_closed_network_leaves_nothing(world: World) -> None:
     """`World.run` counts descriptors after every test; here everybody waits in some way as well."""
     fills_up(world)

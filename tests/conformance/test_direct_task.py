@@ -60,6 +60,7 @@ async def test_it_raises_what_its_coroutine_raises(world: World) -> None:
         await task
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("where", ["channel", "future", "bare", "begin", "drive"])
 async def test_cancelled_wherever_it_waits(world: World, where: str) -> None:
     near, far = await connected(world)

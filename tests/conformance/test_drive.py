@@ -160,6 +160,7 @@ async def test_anything_else_is_a_named_error(world: World, what: What, later: b
     assert "drive()" in str(caught.value)
 
 
+@pytest.mark.sampled
 async def test_many_at_once(world: World) -> None:
     near, far = [], []
     here, there = world.network(), world.network()

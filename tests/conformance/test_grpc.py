@@ -70,6 +70,7 @@ async def test_megabytes_there_and_back(world: World) -> None:
         assert await client.call(ECHO, b"", DEADLINE_S) == b""
 
 
+@pytest.mark.sampled
 async def test_many_calls_at_a_time(world: World) -> None:
     """None is answered before all have come."""
     came = 0
@@ -136,6 +137,7 @@ async def test_a_server_s_error(world: World) -> None:
     assert caught.value.status == 3
 
 
+@pytest.mark.sampled
 async def test_an_answer_that_is_too_long(world: World) -> None:
     async with served(world, largest_reply=100_000) as (client, _):
         with pytest.raises(CallFailed, match="more than 100000 bytes"):

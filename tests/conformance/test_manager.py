@@ -155,6 +155,7 @@ async def test_a_step_is_kept_if_all_vote_for_it(world: World, vote: Vote, commi
         )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["silent", "gone", "other"])
 async def test_a_neighbour_that_does_not_say_where_its_ranks_are(world: World, how: str) -> None:
     play = Play(world, deadline_s=0.05 if how == "silent" else 20.0)

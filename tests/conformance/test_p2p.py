@@ -3,6 +3,8 @@
 import asyncio
 import random
 
+import pytest
+
 from emucoll.net.base import Listener, Network
 from emucoll.p2p import PointToPoint
 from emucoll.rank import Job, Rank
@@ -35,6 +37,7 @@ async def test_whoever_comes_early_is_kept_until_waited_for(world: World) -> Non
         channel.close()
 
 
+@pytest.mark.sampled
 async def test_unexpected_clients_are_dropped_and_the_rank_goes_on(world: World) -> None:
     here, rank, listener = end(world, 0, handshake_s=0.2)
     stranger: Network = world.network()

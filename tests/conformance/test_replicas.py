@@ -54,6 +54,7 @@ async def test_nobody_dies(world: World) -> None:
     assert all(tried.attempt.committed for tried in job.tried)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("phase", "times"),
     [("compute", 1), ("compute", 3), ("view", 3), ("reconfigure", 1), ("reduce", 3), ("vote", 3)],

@@ -33,7 +33,7 @@ def assert_each_block_arrives_once(script: Script) -> None:
         assert sorted(have) == list(range(n))
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("function", "ranks_per_host"),
     [

@@ -80,6 +80,7 @@ def test_traffic_is_what_the_exchanges_add_up_to(schedule: Schedule, record_byte
         assert traffic.sent_bytes == 4 * headers + record_bytes * blocks
 
 
+@pytest.mark.sampled
 @EACH
 @pytest.mark.parametrize("n", range(1, 18))
 def test_reach_is_how_far_the_blocks_come_from(schedule: Schedule, n: int) -> None:

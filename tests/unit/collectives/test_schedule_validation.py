@@ -10,6 +10,7 @@ from emucoll.collectives.schedule import NEXT, Exchange, Traffic, Transfer
 from emucoll.collectives.validation import mistakes
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("allgather", ALLGATHERS)
 @pytest.mark.parametrize("n", [1, 2, 3, 8, 9, 64, 257, 1000])
 @pytest.mark.parametrize("record_bytes", [0, 28])

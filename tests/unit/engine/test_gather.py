@@ -123,7 +123,7 @@ async def with_flip(name: str, n: int, size: int, line: Line, at: int, mode: str
         return sorted(map(repr, flipped.wrong.named)), counters.messages, counters.bytes_sent
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("name", RINGS)
 def test_every_byte_is_compared_and_named_as_in_python(name: str) -> None:
     n, size, schedule = 5, 3, ALLGATHERS[name]
@@ -136,7 +136,7 @@ def test_every_byte_is_compared_and_named_as_in_python(name: str) -> None:
             assert found == [expected] * 2
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("name", RINGS)
 def test_python_goes_on_within_records_that_exceed_the_sockets(name: str) -> None:
     expected, found = (
@@ -325,6 +325,7 @@ async def from_a_file(name: str, mode: str, flip_at: int | None) -> tuple[int, i
         return collective.compiled_ranks, ring.network.counters.bytes_sent, wrong
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", PIPELINED)
 def test_a_table_in_a_file_is_sent_and_compared_as_any_other(name: str) -> None:
     assert asyncio.run(from_a_file(name, MODES[0], None)) == (3, 6 * (6 << 20), [])

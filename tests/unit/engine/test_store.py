@@ -90,6 +90,7 @@ def test_the_requests_of_a_formation_need_no_python() -> None:
     assert asyncio.run(play(USUAL, True)) == (asyncio.run(play(USUAL, False))[0], 3 + len(USUAL))
 
 
+@pytest.mark.ci
 @settings(max_examples=60)
 @given(
     st.lists(

@@ -66,6 +66,7 @@ async def everything_ready(
     return waits
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [2, 20, dispatch.ORDERED_BATCH - 1])
 async def test_ranks_are_served_in_order(world: World, count: int) -> None:
     orders = [float(order) for order in random.Random(1).sample(range(count), count)]
@@ -99,6 +100,7 @@ async def test_a_batch_leaves_the_loop_its_turn(
     assert len(seen) > 2
 
 
+@pytest.mark.sampled
 async def test_channels_with_many_messages_leave_the_loop_its_turns(world: World) -> None:
     """One poll reports them all, and each has enough for a turn of its own."""
     network = world.network()

@@ -80,6 +80,7 @@ def test_each_host_has_its_own_ports(world) -> None:
     assert_ok(run(samples.a_port_on_each_host, np=6, ranks_per_host=2, **world))
 
 
+@pytest.mark.ci
 def test_the_example_forms_a_ring_and_replays(repository, monkeypatch) -> None:
     monkeypatch.chdir(repository / "examples")
     spec = api.spec(np=33, program="asyncio_rendezvous:main", start_skew="uniform:1s", **VIRTUAL)
@@ -207,12 +208,14 @@ def test_other_ends_are_explained(program, evidence) -> None:
     assert result.exit_code == 1 and evidence in result.error.evidence
 
 
+@pytest.mark.ci
 def test_a_coroutine_that_never_waits_is_stopped(monkeypatch) -> None:
     monkeypatch.setattr(watchdog, "MIN_LIMIT_S", 0.3)
     error = run(samples.spins, deadline="2s", **VIRTUAL).error
     assert error.rank == 2 and "without letting other ranks run" in error.evidence
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", samples.REFUSED)
 def test_what_is_not_emulated_is_refused_by_name(name, monkeypatch) -> None:
     monkeypatch.setenv("SAMPLE_CALL", name)

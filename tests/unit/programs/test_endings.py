@@ -45,7 +45,7 @@ def line_with(text: str) -> str:
     return f"ending_samples.py:{number}"
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "ending",
     [
@@ -124,6 +124,7 @@ def test_a_crash_comes_between_any_two_changes(operation, code, left) -> None:
     assert files_after(samples.rotates, f"rank=0:crash@{operation}:{line_with(code)}") == left
 
 
+@pytest.mark.ci
 def test_a_fault_at_a_file_makes_the_files_private() -> None:
     line = line_with('remove("db")')
     assert_ok(run(samples.rotates, f"rank=0:crash@remove:programs/{line}"))

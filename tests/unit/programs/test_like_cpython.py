@@ -96,7 +96,7 @@ MADE_AT_IMPORT = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("name", MADE_AT_IMPORT)
 def test_what_is_made_at_import_is_each_ranks_own(name, save) -> None:
     at_import, check = MADE_AT_IMPORT[name]
@@ -157,6 +157,7 @@ def main(store, rank, world_size):
 """
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_the_first_host_can_bind_the_masters_address(world, save) -> None:
     assert not warnings_of(run(save(BINDS), ranks_per_host=1, **world))

@@ -69,6 +69,7 @@ def test_a_last_request_without_a_reply_is_counted(world) -> None:
     assert (work.ranks.requests, work.store.requests, work.store.bytes) == (64, 64, 0)
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_threads_behave_as_real_ones(world) -> None:
     samples.threads(None, 0, 1)
@@ -98,6 +99,7 @@ def test_a_thread_that_catches_everything_does_not_hang_the_run() -> None:
     assert run(samples.never_stops, **VIRTUAL).ok
 
 
+@pytest.mark.ci
 def test_clocks_show_virtual_time_and_a_seed_replays() -> None:
     first, second, other = (
         run(samples.sleeps_a_minute, seed=seed, **VIRTUAL) for seed in (1, 1, 2)
@@ -107,6 +109,7 @@ def test_clocks_show_virtual_time_and_a_seed_replays() -> None:
     assert first.trace_hash == second.trace_hash != other.trace_hash
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_each_rank_has_its_own_variables_and_host(world, capfd) -> None:
     assert run(samples.identity, np=5, ranks_per_host=2, **world).ok
@@ -146,6 +149,7 @@ def main(store, rank, world_size):
 """
 
 
+@pytest.mark.ci
 @in_both_worlds
 def test_modules_that_ask_at_import_who_they_are(world, tmp_path, monkeypatch) -> None:
     package = f"asks_at_import_{len(world)}"  # a name for each world: a program is loaded once
@@ -200,12 +204,14 @@ def test_races_show_when_cpu_time_is_charged() -> None:
     assert lost_races(charge_cpu=False) == 0 and lost_races(charge_cpu=True) >= 3
 
 
+@pytest.mark.ci
 def test_retries_over_sockets_come_with_a_warning() -> None:
     line = line_of(samples.heartbeat_outlives_main, '"beats", 0')
     result = run(samples.heartbeat_outlives_main, workers=1)
     assert f"samples.py:{line}" in warnings_of(result)["shared-cores"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("function", "code", "text"),
     [

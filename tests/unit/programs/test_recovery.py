@@ -26,6 +26,7 @@ def assert_ok(result: api.RunResult) -> None:
     assert result.ok, result.error
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", ["rank=1:crash@5s", "host=1:dead@5s"])
 def test_a_crashed_rank_runs_no_further_line(fault, tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("TRACES", str(tmp_path))
@@ -71,6 +72,7 @@ def test_a_paused_rank_reads_an_answer_that_came_after_its_timeout() -> None:
     assert run(samples.gets_a_late_key, "rank=1:pause@1s,back=3s").error.code == "timeout"
 
 
+@pytest.mark.ci
 def test_a_fault_strikes_before_the_call_that_it_names() -> None:
     line = line_of(samples.counts_three_times, 'f"count/{rank}"')
     for call in ("add#3", f"tests/unit/programs/Recovery_samples.py:{line}#3"):
@@ -166,6 +168,7 @@ def write_modules(folder: Path, monkeypatch: pytest.MonkeyPatch, **sources: str)
     monkeypatch.syspath_prepend(folder)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("index", "state", "change"),
     [

@@ -58,6 +58,7 @@ def use_single_keys(store: Any, rank: int, world_size: int) -> None:
     assert store.multi_get(["a"]) == [store.get("a")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [100, 300, 1000, 5000])
 @pytest.mark.parametrize("key_bytes", [12, 60])
 def test_the_formula_counts_the_keys_that_are_parsed(count: int, key_bytes: int) -> None:
@@ -66,6 +67,7 @@ def test_the_formula_counts_the_keys_that_are_parsed(count: int, key_bytes: int)
     assert parsed == pytest.approx(keys_parsed(tcpstore.wait_request(keys)), rel=0.015)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("cost", COSTS)
 def test_the_store_serves_batches_in_turn_and_clients_side_by_side(
     cost: str, tmp_path: Path
@@ -84,6 +86,7 @@ def test_the_store_serves_batches_in_turn_and_clients_side_by_side(
     assert result.total_s == pytest.approx(expected_ms / 1000, rel=0.01)
 
 
+@pytest.mark.ci
 def test_single_keys_cost_nothing_more(tmp_path: Path) -> None:
     options = {"np": 2, "program": f"{__name__}:use_single_keys"}
     assert len({run_with(tmp_path, cost, **options).total_s for cost in (None, *COSTS)}) == 1

@@ -178,6 +178,7 @@ ANY_FAILURE: st.SearchStrategy[Failure] = st.one_of(
 )
 
 
+@pytest.mark.ci
 @given(st.lists(ANY_FAILURE, min_size=1))
 def test_the_heaviest_is_blamed_and_the_first_of_equals(failures: list[Failure]) -> None:
     machine = at(Stage.GATHERING)

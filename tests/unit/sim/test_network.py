@@ -181,6 +181,7 @@ def storm(backlog: int, peers: int) -> list[float]:
     return modelled.run(main())
 
 
+@pytest.mark.ci
 def test_a_full_backlog_makes_them_ask_again_at_the_kernels_times() -> None:
     """Each time 129 have room, one more than the backlog."""
     times = storm(backlog=128, peers=1000)

@@ -164,6 +164,7 @@ def recorded_run(spec: Spec, cluster_name: str, n: int) -> tuple[VirtualRun, Pat
     return run, path
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("formation", sorted(FORMATIONS))
 @pytest.mark.parametrize("allgather", ["ring", "ring-bidir", "bruck"])
 def test_no_second_is_missing(formation: str, allgather: str) -> None:

@@ -37,7 +37,7 @@ def played(times: Times, each: Band) -> Times:
     )
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(30))
 def test_a_jump_equals_simulating_every_round(seed: int) -> None:
     """Weights from few values, so that many cycles take equally long."""

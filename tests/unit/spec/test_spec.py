@@ -176,6 +176,7 @@ def test_a_spec_imports_no_heavy_package() -> None:
     assert "msgspec" in third_party
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("module", ["schema", "environment", "storage"])
 def test_results_load_nothing_that_only_people_look_at(module: str) -> None:
     assert (

@@ -107,6 +107,7 @@ def test_every_table_has_the_workload(workload: type[Workload]) -> None:
         assert callable(resolve_name(name))
 
 
+@pytest.mark.sampled
 @each_kind
 def test_an_option_is_refused_exactly_if_it_is_not_supported(workload: type[Workload]) -> None:
     for key, option in RUN_OPTIONS_BY_KEY.items():

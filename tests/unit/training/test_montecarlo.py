@@ -42,7 +42,7 @@ def test_it_is_within_one_percent_of_the_exact_form_over_a_grid() -> None:
     assert 0 < worst < 0.01
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("replicas", [2, 4, 12])
 @pytest.mark.parametrize("mtbf", [1_082, 11_131])
 def test_so_it_is_with_isolation(replicas: int, mtbf: float) -> None:

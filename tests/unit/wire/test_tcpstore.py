@@ -352,6 +352,7 @@ def test_whole_stream(requests: list[Request]) -> None:
     assert parser.idle
 
 
+@pytest.mark.ci
 @given(streams)
 def test_byte_by_byte(requests: list[Request]) -> None:
     parser = RequestParser()
@@ -378,6 +379,7 @@ def test_any_cuts_through_one_scratch_buffer(requests: list[Request], draw: st.D
     assert parser.idle
 
 
+@pytest.mark.ci
 @given(streams, st.binary(max_size=40), st.integers(0, 10_000))
 def test_damaged_streams_end_alike_however_cut(
     requests: list[Request], damage: bytes, place: int

@@ -69,6 +69,7 @@ def test_each_kind_is_told_apart(seed: int, name: str, tmp_path: Path) -> None:
     assert [culprit[:2] for culprit in blamed(tmp_path)] == [(KINDS.get(name, name), answer.ranks)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("ranks", "group"),
     [
@@ -165,6 +166,7 @@ def test_dumps_alone_do_not_show_who_waits_in_an_initialization(tmp_path: Path) 
     assert "NCCL's logs" in diagnose_paths(tmp_path / "dumps").next
 
 
+@pytest.mark.ci
 def test_sources_of_different_jobs(tmp_path: Path) -> None:
     small = job(tmp_path / "small", "died", 3, [9])
     write_files(tmp_path / "large", render_files(sample_job("healthy", 0, 64)[0]))

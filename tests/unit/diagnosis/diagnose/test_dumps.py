@@ -160,6 +160,7 @@ def diagnose_pipeline(pipeline: Pipeline, folder: Path) -> Collectives:
     return Collectives(dumps, len(pipeline.ranks), frozenset())
 
 
+@pytest.mark.ci
 def test_planted_culprits_in_random_pipelines(tmp_path: Path) -> None:
     for seed in range(100):
         pipeline = Pipeline(seed)

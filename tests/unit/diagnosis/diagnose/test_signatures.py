@@ -115,6 +115,7 @@ def test_all_shipped_advice_is_in_sentences(repository: Path) -> None:
     assert [text for text in advice if not (text[0].isupper() and text.endswith("."))] == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", MESSAGES)
 def test_a_message_reaches_its_signature(name: str, tmp_path: Path) -> None:
     (event,) = evidence_of(MESSAGES[name], tmp_path).events

@@ -158,6 +158,7 @@ def test_the_rank_that_all_fingerprints_differ_from(tmp_path: Path) -> None:
     assert blamed(diagnose_lines(tmp_path, lines)) == ("hang", [2])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(40))
 def test_a_waiting_rank_is_never_certain_whatever_lines_are_lost(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)

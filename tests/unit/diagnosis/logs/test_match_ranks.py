@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -214,6 +215,7 @@ def test_warnings_are_bounded() -> None:
     assert (len(log.warnings), log.warning_count) == (MAX_WARNINGS, MAX_WARNINGS + 5)
 
 
+@pytest.mark.ci
 @given(
     st.integers(0, 2**32),
     st.sets(st.integers(0, 31), max_size=12),

@@ -99,6 +99,7 @@ def assert_each_rank_has_its_own_numbers(seed: int, at: str | None) -> None:
                 assert waits == tuple(map(float, job.bootstraps[rank]))
 
 
+@pytest.mark.ci
 @given(st.integers(0, 2**32))
 def test_none_is_lost_where_none_is_torn_and_the_late_rank_is_found(seed: int) -> None:
     chance = random.Random(seed)
@@ -111,6 +112,7 @@ def test_none_is_lost_where_none_is_torn_and_the_late_rank_is_found(seed: int) -
     assert phase(found, "total").max_s == max(float(times[0]) for times in job.inits.values())
 
 
+@pytest.mark.ci
 @given(st.integers(0, 2**32))
 def test_a_late_rank_is_named_without_its_file(seed: int) -> None:
     chance = random.Random(seed)

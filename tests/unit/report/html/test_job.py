@@ -40,6 +40,7 @@ def words(directory: Path) -> str:
     return " ".join(" ".join(read(directory).words).split())
 
 
+@pytest.mark.ci
 def test_a_job_that_survived(tmp_path: Path) -> None:
     job_in(tmp_path, "replica=1:kill@1s,back=1s")
     report = write_report(str(tmp_path))

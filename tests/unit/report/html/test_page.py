@@ -260,6 +260,7 @@ def test_markup_in_results_is_escaped(tmp_path: Path, of: str) -> None:
         assert "<script" not in json.dumps(figure), f"{name} would take it for markup"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("of", ["run", "profile"])
 def test_plotly_takes_every_chart(tmp_path: Path, of: str) -> None:
     from plotly.graph_objects import Figure

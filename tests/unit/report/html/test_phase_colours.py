@@ -58,6 +58,7 @@ def page_colours(directory: Path, charts: set[str]) -> dict[str, str]:
     return own
 
 
+@pytest.mark.ci
 def test_pages_of_runs_of_a_pair_and_of_a_projection_agree(tmp_path: Path) -> None:
     runs = [simulate(tmp_path / plan, plan) for plan in ("nccl-2.22.3", "ncclx-2025")]
     pages = []

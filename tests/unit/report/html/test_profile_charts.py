@@ -54,6 +54,7 @@ def test_small_findings_do_not_crowd_out_the_largest_cost(tmp_path: Path) -> Non
     assert "late (waiting)" in {trace["name"] for trace in charts["growth-seconds"]["data"]}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("law", ["n^1.5", "n² + n", "none fits"])
 @pytest.mark.parametrize(("low", "drawn_low"), [(1.5, 1.5), (0.0, 0.016)])
 def test_a_projection_is_drawn_with_its_range(

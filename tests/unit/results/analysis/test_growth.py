@@ -196,7 +196,7 @@ def test_a_simulated_time_is_continued(by_size: dict[int, float], factor: float)
 # -- with noise
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "law", [pytest.param(law, marks=() if law in ("n", "n²") else pytest.mark.full) for law in LAWS]
 )
@@ -209,7 +209,7 @@ def test_law_and_exponent_are_recovered(law: str, constant: float) -> None:
     assert sum(low <= growing.slope(law, SIZES) <= high for _, low, high in exponents) >= 18
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("truth", "power"),
     [
@@ -265,6 +265,7 @@ def test_the_order_of_sizes_does_not_matter() -> None:
     assert (there.exponent, there.orders) == (back.exponent, back.orders)
 
 
+@pytest.mark.ci
 def test_few_samples_give_a_wider_interval() -> None:
     """The counts grow as n, from 20, which is 22 % off, to 320."""
     counted = [
@@ -319,7 +320,7 @@ def test_noisy_cpu_gives_the_growth_and_a_range_that_covers(truth: Truth, law: s
     assert np.median([each.high / each.low for each in ranges]) < 3
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("power", range(4))
 def test_a_whole_power_survives_a_busy_machine(power: int) -> None:
     draws = random.Random(power)

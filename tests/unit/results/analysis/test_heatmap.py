@@ -66,6 +66,7 @@ def test_rows_hold_all_ranks_once_and_none_is_empty() -> None:
     assert seen.cells[-1].tolist() == [AFTER] * 2
 
 
+@pytest.mark.ci
 @given(
     st.lists(
         st.tuples(st.integers(0, 5), st.integers(0, 2), st.integers(0, 19), st.integers(1, 20)),

@@ -91,7 +91,7 @@ def test_an_empty_tree_knows_nothing(tmp_path: Path) -> None:
     assert here == Machine(page_bytes=here.page_bytes)
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("name", sorted(ALONE))
 @pytest.mark.parametrize("text", ["", "\n", "rubbish", "1 x", "TCP: mem", "Max open files"])
 def test_rubbish_raises_nothing(tmp_path: Path, name: str, text: str) -> None:

@@ -128,6 +128,7 @@ def test_whatever_fits_fits_with_fewer_ranks(demand: Demand, machine: Machine, l
         assert fits(replace(demand, nranks=max(1, demand.nranks - less)), machine)
 
 
+@pytest.mark.ci
 @given(demands(), tight_machines())
 def test_whatever_fits_fits_with_one_rank_less(demand: Demand, machine: Machine) -> None:
     if demand.nranks > 1 and fits(demand, machine):

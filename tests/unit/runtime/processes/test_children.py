@@ -65,6 +65,7 @@ async def started_and_ended(*names: str) -> None:
         launcher.close()
 
 
+@pytest.mark.ci
 def test_exit_codes_are_reported() -> None:
     assert asyncio.run(codes_of_signals()) == (-signal.SIGKILL, -signal.SIGTERM)
 
@@ -82,6 +83,7 @@ async def codes_of_signals() -> tuple[int, int]:
     return await store.wait(), await worker.wait()
 
 
+@pytest.mark.ci
 def test_one_more_can_be_started_while_others_run() -> None:
     asyncio.run(one_more())
 
@@ -151,6 +153,7 @@ async def cancel_a_start() -> None:
     launcher.close()
 
 
+@pytest.mark.ci
 def test_closing_the_launcher_kills_its_processes() -> None:
     pids = asyncio.run(abandoned())
     assert not any(map(psutil.pid_exists, pids))

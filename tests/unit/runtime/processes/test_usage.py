@@ -11,6 +11,7 @@ from emucoll.harness.runtime.processes.usage import cpu_s, read_process_cpu_s
 MIB = 1 << 20
 
 
+@pytest.mark.ci
 def test_memory_is_not_that_of_who_started_it() -> None:
     told = (
         "from emucoll.harness.runtime.processes.usage import peak_rss_bytes;"

@@ -75,7 +75,7 @@ REGULAR_OBJECTS = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("name", REGULAR_OBJECTS)
 def test_regular_objects_are_predicted_for_every_rank(name):
     contribute = REGULAR_OBJECTS[name]
@@ -96,7 +96,7 @@ IRREGULAR_OBJECTS = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("name", IRREGULAR_OBJECTS)
 def test_irregular_objects_are_not_confirmed_and_still_load(name):
     contribute = IRREGULAR_OBJECTS[name]
@@ -123,6 +123,7 @@ REGULAR_TENSORS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", REGULAR_TENSORS)
 def test_regular_tensors_sum_as_those_of_all_ranks(name):
     contribute = REGULAR_TENSORS[name]
@@ -173,6 +174,7 @@ def test_any_objects_give_pickles_that_load(data):
     assert model.sizes(population.ranks).tolist() == list(map(len, blobs))
 
 
+@pytest.mark.ci
 @given(st.data())
 @settings(max_examples=60, deadline=None, database=None)
 def test_any_tensors_give_rows_of_their_type(data):

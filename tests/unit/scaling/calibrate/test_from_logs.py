@@ -160,6 +160,7 @@ EVEN = [3 * (rank * 27 % 64 + 0.5) / 64 for rank in range(64)]
 BELL = [NormalDist(5, 0.5).inv_cdf(at_s / 3) for at_s in EVEN]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("held_back", [0, 24])
 def test_the_distribution_of_starts_comes_back(tmp_path: Path, held_back: int) -> None:
     """`held_back` ranks came before rank 0, and waited for its unique id outside of NCCL."""

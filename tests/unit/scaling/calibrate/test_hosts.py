@@ -167,6 +167,7 @@ def test_what_lacks_a_value_says_which(folder: Path) -> None:
             find_host(None)
 
 
+@pytest.mark.ci
 @given(
     st.lists(st.floats(0.0, 1e4), min_size=3, max_size=3).map(sorted),
     st.text(min_size=1).filter(str.strip),

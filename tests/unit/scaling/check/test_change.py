@@ -58,7 +58,7 @@ def changed(base: dict[str, str], candidate: dict[str, str], *words: object) -> 
         yield change
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("added", "blocked_by"),
     [
@@ -85,6 +85,7 @@ def test_only_a_size_or_a_rank_makes_code_unreached(added: str, blocked_by: str 
     assert reasons == ([] if blocked_by is None else [blocked_by])
 
 
+@pytest.mark.ci
 def test_function_is_unreached_if_only_a_large_job_calls_it() -> None:
     base = {"mine.py": BASE.replace("    return rank", "    import far\n    return far.far(rank)")}
     base["far.py"] = "def far(rank):\n    return rank\n"
@@ -129,6 +130,7 @@ def test_changed_arithmetic_has_its_boundaries(added: str, sizes: set[int]) -> N
         assert set(change.boundary_sizes(ranks_per_host=8)) == sizes
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("restarts", "location"), [(0, "mine.py:12"), (1, None)])
 def test_loop_over_all_ranks_has_to_run(restarts: int, location: str | None) -> None:
     loop = f"[store.get(peer) for _ in range({restarts}) for peer in range(world_size)]"
@@ -171,6 +173,7 @@ print(*lines)
         assert 100 < len(ran) < len(statements) - 100
 
 
+@pytest.mark.ci
 def test_nearest_changed_line_is_the_one_that_the_failing_function_uses() -> None:
     base = {
         "mine.py": "import pods\ndef main(rank, n):\n    pods.log()\n    wait(n)\n"
@@ -185,6 +188,7 @@ def test_nearest_changed_line_is_the_one_that_the_failing_function_uses() -> Non
         assert "pods.py:6" in change.lines and "mine.py:7" not in change.lines
 
 
+@pytest.mark.ci
 def test_changed_line_of_a_library_has_its_function() -> None:
     source = "static int first(int n) {\n  return n;\n}\n\nvoid* root(void* args) {\n  loop();\n}\n"
     candidate = source.replace("return n", "return n + 0").replace("loop();", "scan();\n  loop();")

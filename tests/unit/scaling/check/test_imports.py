@@ -171,6 +171,7 @@ def test_third_party_code_inside_the_repository(
     assert words("myboot.ring", deps) == ["old", "new"]
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("installed")
 def test_generated_files_are_refused_except_the_version(top: Path, site: Path) -> None:
     commit(top, {".gitignore": "_generated.py\n", **package("src/")})
@@ -211,6 +212,7 @@ def test_a_submodule_is_shared_only_while_it_is_unchanged(top: Path, tmp_path: P
         words("helper", top / "library")
 
 
+@pytest.mark.ci
 def test_the_users_own_sitecustomize_still_runs(top: Path, tmp_path: Path) -> None:
     commit(top, {"README": ""})
     write(tmp_path, {"custom/sitecustomize.py": "import os\nos.WORD = 'custom'\n"})

@@ -128,7 +128,7 @@ def reftable(top: Path) -> Path:
     return in_format(top, "--ref-format=reftable")
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "make",
     [
@@ -143,6 +143,7 @@ def test_every_kind_of_repository_stays_as_it_is(
     assert_compares_and_changes_nothing(Path.cwd(), tmp_path)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "variables",
     [

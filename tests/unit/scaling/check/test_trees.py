@@ -68,6 +68,7 @@ def repository(
     assert made.worktrees() == 1
 
 
+@pytest.mark.ci
 def test_each_has_its_own_module(repository: Repository) -> None:
     repository.write("new")
     here = working_tree()

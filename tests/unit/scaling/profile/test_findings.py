@@ -150,6 +150,7 @@ def test_the_slowest_allgather_gives_location_and_advice() -> None:
     assert (finding.known_fix or "").startswith("Send in both directions")
 
 
+@pytest.mark.ci
 def test_noisy_cpu_does_not_outrank_simulated_time() -> None:
     draws = np.random.default_rng(3)
     for _ in range(20):

@@ -45,7 +45,7 @@ def test_the_widest_leaf_of_nccl_2_22_is_its_sleep_of_a_millisecond_for_each_ran
     assert "bootstrapInit" in statements(result)["code"]
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "options",
     [

@@ -147,6 +147,7 @@ def test_a_stopped_run_refutes_a_projection_that_it_has_outlasted(
     assert (stopped.seconds, stopped.is_lower_bound) == (reached_s, True)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("ending", ["finished", "stopped"])
 def test_the_line_of_a_loop_that_is_slow_only_at_the_target_is_named(ending: str) -> None:
     """Small jobs know the loop by its head. `out += entry` takes the time in a large one."""

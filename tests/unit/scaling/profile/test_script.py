@@ -224,6 +224,7 @@ def sizes_tried(
     return runs, failed
 
 
+@pytest.mark.ci
 def test_cheap_script_reaches_the_target_in_few_runs() -> None:
     for target in (TARGET, 100_000, 4096, 24):
         runs, _ = sizes_tried(constant, target=target)
@@ -246,6 +247,7 @@ def test_slow_script_gets_a_verdict_within_the_budget(power: int, seconds_at_256
     assert verdict is not None and verdict.law == {2: "n²", 3: "n³"}[power]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("unit", [96, 1536, 8192])
 def test_sizes_adapt_to_the_mesh(unit: int) -> None:
     runs, failed = sizes_tried(constant, lambda n: n % unit == 0)

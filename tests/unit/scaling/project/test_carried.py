@@ -40,6 +40,7 @@ def test_the_phases_add_their_time_and_are_no_longer_left_out() -> None:
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("keys", "init", "each_s"),
     [
@@ -95,6 +96,7 @@ def test_senseless_values_are_reported_together() -> None:
         find_cluster(f"{BASE}+start.skew=late+nccl.version=new+nccl.channels=65", 1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("plan", ["nccl-2.22.3", "pytorch-2.15", "ncclx-2025"])
 def test_a_skewed_start_is_computed_without_ranks_and_equals_events(
     plan: str, monkeypatch: pytest.MonkeyPatch

@@ -22,7 +22,7 @@ def answer(result: ProjectResult, label: str) -> str:
     return " ".join(statement.text for statement in verdict(result) if statement.label == label)
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("plan", "skew", "reason"),
     [

@@ -43,7 +43,7 @@ def answer_of(result: ProjectResult) -> dict[str, str]:
     }
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "version", "has_setting"),
     [
@@ -131,6 +131,7 @@ def test_an_upgrade_names_the_wheels_of_both_cudas() -> None:
     assert not any("upgrade" in advice.change for advice in has_the_gains.advice)
 
 
+@pytest.mark.ci
 def test_the_answer_names_the_gloo_groups_that_it_leaves_out() -> None:
     def left_out(groups: str) -> str:
         return answer_of(projected(plan="pytorch-2.13", groups=groups))["left out"]

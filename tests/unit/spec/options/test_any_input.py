@@ -119,6 +119,7 @@ def usage_error(parse: Callable[[Any], object], given: object) -> str | None:
     return None
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("parse", TYPED, ids=lambda parse: parse.__name__)
 def test_valid_texts_parse_and_long_ones_fail_quickly(
     parse: Callable[[str], object],

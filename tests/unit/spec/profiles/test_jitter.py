@@ -11,7 +11,7 @@ from emucoll.harness.spec.profiles.jitter import SHAPES, Jitter
 MEAN_S, COUNT = 4e-6, 400_000
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("shape", SHAPES)
 def test_single_and_vectorized_samples_agree(shape: str) -> None:
     jitter = Jitter(MEAN_S, shape)

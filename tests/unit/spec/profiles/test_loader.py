@@ -121,7 +121,7 @@ def test_the_longest_chain() -> None:
         assert refusal(f"{length}.toml").endswith("at most 16 files may extend each other")
 
 
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize("name", [*bundled_names("clusters"), "site/racks.toml+hosts=3"])
 def test_any_line_of_a_template_may_be_uncommented(name: str) -> None:
     write(f'{BASE}hosts_per_rack = 2\nrelease = "5.4"\nbandwidth = "3MiB"', "site/racks.toml")

@@ -129,6 +129,7 @@ def test_the_text_has_the_verdict_and_names_what_it_cannot_see() -> None:
         assert "left the cache" in words and "run -np 98304 --library 'my nccl.a'" in words
 
 
+@pytest.mark.ci
 def test_the_short_answer_names_the_function_its_caller_and_the_remedy() -> None:
     result = profile_of(five_sizes())
     words = " ".join(render_summary(build_report(result)).split())
@@ -138,6 +139,7 @@ def test_the_short_answer_names_the_function_its_caller_and_the_remedy() -> None
     assert "which ncclTopoPostset calls. It grows as n²" in result.verdict.text
 
 
+@pytest.mark.ci
 def test_without_samples_the_verdict_is_a_timer() -> None:
     result = profile_of(with_stacks(five_sizes(), lambda _: None))
     assert result.verdict is not None and result.prediction is not None
@@ -146,6 +148,7 @@ def test_without_samples_the_verdict_is_a_timer() -> None:
     assert all(figure.function is None for figure in result.figures)
 
 
+@pytest.mark.ci
 def test_without_the_kernel_its_time_is_a_part_of_its_own() -> None:
     runs = with_stacks(five_sizes(), lambda stack: None if stack[-1] == KERNEL else stack)
     result = profile_of(runs)
@@ -155,6 +158,7 @@ def test_without_the_kernel_its_time_is_a_part_of_its_own() -> None:
     assert parts_s == pytest.approx(runs[8192][0].library.cpu_s)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("frame", "code"), [("without a symbol", "no-symbols"), (NO_CALLER, "no-callers")]
 )
