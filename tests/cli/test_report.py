@@ -90,7 +90,6 @@ def check_page(tmp_path: Path, directory: Path) -> None:
         assert page.requests == []
 
 
-@pytest.mark.ci
 def test_a_run_and_its_report(emucoll: Commands, tmp_path: Path) -> None:
     out = tmp_path / "kept"
     assert emucoll("run", "-np", 64, "--workers", 2, "--out", out).exit_code == 0

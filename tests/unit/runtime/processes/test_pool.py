@@ -35,7 +35,6 @@ def functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return import_module("pooled_functions")
 
 
-@pytest.mark.ci
 def test_results_are_in_the_order_of_the_requests(functions: ModuleType) -> None:
     counts: list[int] = []
     with ProcessPool(2) as pool:
@@ -44,14 +43,12 @@ def test_results_are_in_the_order_of_the_requests(functions: ModuleType) -> None
     assert counts == [1, 2, 3]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("error", [UsageError, HarnessError])
 def test_an_error_is_raised_in_the_caller(functions: ModuleType, error: type[Exception]) -> None:
     with ProcessPool(1) as pool, pytest.raises(error, match=r"^as requested$"):
         pool.map(functions.fail, [error is UsageError], lambda *_: None)
 
 
-@pytest.mark.ci
 def test_the_keys_of_a_dict_keep_their_type(functions: ModuleType) -> None:
     """A start skew has such a dict of ranks."""
     with ProcessPool(1) as pool:
