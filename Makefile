@@ -43,6 +43,7 @@ IF_ANY = test $$? -eq 5
 SELF_CONTAINED_TESTS := tests --ignore tests/interop --ignore tests/cluster --ignore tests/install
 QUICK_TESTS := $(SELF_CONTAINED_TESTS) --ignore tests/scale
 SLOW_TIERS = $(if $(filter ci,$(SCALE)),ci and not full,ci or full)
+DISTRIBUTION = --dist worksteal
 CC ?= cc
 CFLAGS ?= -O2
 WARNINGS := -std=gnu11 -Wall -Wextra
@@ -89,13 +90,16 @@ demo-nccl: $(VENV)/.installed
 define run_tests
 @failed=0; \
 $(PYTEST) -m "($(2)) and alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
-$(PYTEST) -n 4 --dist worksteal -m "($(2)) and not alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
+$(PYTEST) -n 4 $(DISTRIBUTION) -m "($(2)) and not alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
 exit $$failed
 endef
 
 test: $(VENV)/.compiled
 	$(PYTEST) -n 3 --dist worksteal -m "not ci and not full" $(QUICK_TESTS) $(PYTEST_ARGS) || $(IF_ANY)
 
+# With a file in one process, the runs that its tests share are made only once. The full tier has
+# files that are too long for that.
+test-ci: DISTRIBUTION = --dist loadfile --no-loadscope-reorder
 test-ci: $(VENV)/.compiled $(VENV)/.installed-ray
 	$(call run_tests,tests,ci and not full)
 

@@ -35,6 +35,8 @@ LONGEST_TESTS = (
     "tests/scale/test_planted.py",
     "tests/scale/test_slow_examples.py",
     "tests/install/",
+    "tests/interop/",
+    "tests/unit/scaling/profile/",
 )
 SAMPLE_STEP = 5
 """Few parameters have five values, so the sample of a product varies all of its parameters."""
