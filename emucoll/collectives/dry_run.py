@@ -269,7 +269,7 @@ class DryRun:
             if comm._received is not None and not comm._inbox:
                 # It has received all that was sent to it, so a sender has left the blocks out.
                 line = line_of(comm._received[-1])
-                evidence[0] = f"no rank sent it more; its last message came from {_quote(line)}"
+                evidence[0] = f"it received all its messages, and the last came from {_quote(line)}"
             text = f"returns without {everything - comm.have}"
             raise self._mistake(comm.rank, text, line, "\n".join(evidence))
         for comm in self.comms:

@@ -16,7 +16,10 @@ from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.scaling.profile.phases import (
     ALGORITHM,
     ALL_PHASES,
+    CONNECT_PEERS,
+    FORM,
     FORMATION,
+    LOOK_UP,
     MERGED_GATHERS,
     SERVER_PHASE,
     GroupPhase,
@@ -38,9 +41,9 @@ _MAX_CALLERS = 4
 MAX_LAWS = 3
 """If more laws than these fit, the exponent says more than a list of them."""
 _STEPS_OF_EMUCOLL = {
-    "form": "the formation of the ring",
-    "look_up": "the exchange of addresses",
-    "connect_peers": "the set-up of the connections to peers",
+    FORM: "the formation of the ring",
+    LOOK_UP: "the exchange of addresses",
+    CONNECT_PEERS: "the set-up of the connections to peers",
 }
 """Words for the operations that are named after emucoll's functions, which no user calls."""
 _MAX_UNCHANGED = 0.999

@@ -27,7 +27,6 @@ from emucoll.harness.scaling.profile.causes.corrections import SURPRISING_SHARE
 from emucoll.harness.scaling.profile.causes.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.loads import fit_reparsing
 from emucoll.harness.scaling.profile.causes.memory import Allocation
-from emucoll.harness.scaling.profile.causes.traced_formation import CONNECT_PEERS, FORM, LOOK_UP
 from emucoll.harness.scaling.profile.causes.traced_run import CONNECT, LISTEN, Trace
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.costs import (
@@ -38,7 +37,7 @@ from emucoll.harness.scaling.profile.costs import (
     Quantity,
 )
 from emucoll.harness.scaling.profile.known_bottlenecks import Bottleneck
-from emucoll.harness.scaling.profile.phases import ALL_PHASES
+from emucoll.harness.scaling.profile.phases import ALL_PHASES, CONNECT_PEERS, FORM, LOOK_UP
 from emucoll.harness.scaling.profile.program_lines import Line as CountedLine
 from emucoll.harness.scaling.profile.program_lines import Traffic
 from emucoll.harness.scaling.profile.ranking import MIN_FINDING_SHARE

@@ -5,12 +5,7 @@ from emucoll.harness.results.analysis.curves import ONE
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.scaling.profile.causes.breakdown import Impact
 from emucoll.harness.scaling.profile.causes.computation import Computation
-from emucoll.harness.scaling.profile.causes.traced_formation import (
-    CONNECT_PEERS,
-    EXCHANGE,
-    FORM,
-    LOOK_UP,
-)
+from emucoll.harness.scaling.profile.causes.traced_formation import EXCHANGE
 from emucoll.harness.scaling.profile.causes.traced_run import SLEEP
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.known_bottlenecks import (
@@ -18,6 +13,7 @@ from emucoll.harness.scaling.profile.known_bottlenecks import (
     SUPERLINEAR_TRAFFIC,
     Bottleneck,
 )
+from emucoll.harness.scaling.profile.phases import CONNECT_PEERS, FORM, LOOK_UP
 from emucoll.sim.causes.trail import Site
 
 _LOCKING_OPERATIONS = ("compare_set", "add", "queue_pop", "lock")

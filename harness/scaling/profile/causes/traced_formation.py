@@ -21,6 +21,7 @@ from emucoll.harness.scaling.profile.causes.users_lines import (
     owner_of,
     users_stack,
 )
+from emucoll.harness.scaling.profile.phases import CONNECT_PEERS, FORM, LOOK_UP
 from emucoll.loading import is_path
 from emucoll.rank import Rank
 from emucoll.sim.causes.network import TracedNetwork
@@ -28,10 +29,6 @@ from emucoll.sim.causes.trail import Call, Site
 from emucoll.sim.network import VirtualClock
 from emucoll.sim.sleep import sleep_until
 
-FORM, LOOK_UP, CONNECT_PEERS = "form", "look_up", "connect_peers"
-"""The operations that emucoll does without a line of the user's on the stack. Each is the name of
-the function that does it.
-"""
 EXCHANGE = "comm"
 """The operation of an AllGather's sends and receives."""
 
