@@ -104,6 +104,15 @@ def test_runs_over_sockets_are_ranked_as_by_the_printed_command(
     assert "cores that they share" in verdict
 
 
+@pytest.mark.parametrize("is_projected", [True, False])
+def test_a_projected_ranking_explains_the_two_way_ring(is_projected: bool, tmp_path: Path) -> None:
+    """The explanation is about a cluster's links, so it says nothing about the times of runs."""
+    flags = "-np", 4, "--allgather", "ring,ring-bidir", *SMALL
+    switch = "--project" if is_projected else "--no-project"
+    verdict = verdict_of(in_process("sweep", *flags, switch, cwd=tmp_path))
+    assert ("round trip over the slowest link" in verdict) == is_projected
+
+
 def test_a_near_tie_has_no_winner(tmp_path: Path) -> None:
     flags = "-np", 4, "--formation", "nccl-root,nccl-multiroot", *SMALL  # both have one root
     verdict = verdict_of(in_process("sweep", *flags, cwd=tmp_path))

@@ -165,6 +165,15 @@ def largest_finished(result: ProfileResult) -> int:
     return max(*result.spec.n, *result.simulated_sizes, *others, 0)
 
 
+def describe_timed_jobs(result: ProfileResult) -> list[str]:
+    """Return a sentence that explains why the findings name a size that has not finished."""
+    sizes = [finding.largest_size or 0 for finding in result.findings if finding.kind == "measured"]
+    has_finished = result.target_run is not None and result.target_run.outcome == "finished"
+    if has_finished or max(sizes, default=0) <= largest_finished(result):
+        return []
+    return [f"It also timed your code on a few ranks of larger jobs, up to {max(sizes):,} ranks."]
+
+
 def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:
     """Return what the runs have not shown. `command` runs the target."""
     target_run, statements = result.target_run, []

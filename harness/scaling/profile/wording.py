@@ -140,7 +140,11 @@ class Wording:
 
         def with_text(finding: Finding) -> Finding:
             # The code comes last, since a line of source does not end as a sentence does.
-            parts = [*self._explain(finding), *self._prove(finding), *_locate(finding)[:2]]
+            parts = [
+                *self._explain(finding),
+                *self._describe_experiment(finding),
+                *_locate(finding)[:2],
+            ]
             texts = [self._summarize(finding), *(statement.text for statement in parts)]
             return replace(finding, text=" ".join(texts))
 
@@ -168,7 +172,7 @@ class Wording:
                 Statement("verdict", self._summarize(verdict)),
                 *_locate(verdict),
                 *self._explain(verdict),
-                *self._prove(verdict),
+                *self._describe_experiment(verdict),
             ]
             if verdict.largest_size is None:  # an earlier release has other facts only in its text
                 statements.append(Statement("details", verdict.text))
@@ -258,24 +262,21 @@ class Wording:
         amount = format_amount(finding.at_largest_size, UNITS.get(finding.resource))
         return f"At {finding.largest_size:,} ranks, it is {amount}{share}."
 
-    def _prove(self, finding: Finding) -> list[Statement]:
+    def _describe_experiment(self, finding: Finding) -> list[Statement]:
         """Return what the job gains without the finding's cost, if an experiment has shown that."""
         experiment, target, statements = finding.experiment, self._spec.target, []
         if experiment is not None:
             subject = "this line" if finding.source_line else "this cost"
             without, before = _distinct_durations(experiment.without_s, experiment.with_s)
-            text = (
-                f"With {experiment.n:,} ranks, {subject} does not matter yet, and the job takes "
-                f"about {before} with it and without it (simulated)."
-            )
+            text = f"emucoll simulated {experiment.n:,} ranks again without {subject}, and "
             if experiment.without_s < _MAX_UNCHANGED * experiment.with_s:
-                text = (
-                    f"Without {subject}, {experiment.n:,} ranks would start in {without} instead "
-                    f"of {before} (simulated)."
-                )
+                text += f"they started in {without} instead of {before}."
+            else:
+                text += f"they still took about {before}, so it does not matter yet at that size."
             if finding.saves_s is not None and experiment.n != target:
-                text += f" At {target:,} ranks, removing it would save {_describe_saving(finding)}."
-            statements.append(Statement("proof", text))
+                saving = _describe_saving(finding)
+                text = f"At {target:,} ranks, removing {subject} would save {saving}. {text}"
+            statements.append(Statement("saving", text))
         if finding.hides is not None:
             text = f"The cost at {finding.hides} would take its place, so both have to go."
             if finding.saves_with_hidden_s is not None:

@@ -128,10 +128,10 @@ def _compare_allgathers(result: ProjectResult, main: ProjectedPlan) -> list[Stat
         ratio = float(f"{own_s[fastest[1]] / own_s[fastest[0]]:.3g}")
         text += f" {fastest[0]} is {ratio:,g} times as fast as {fastest[1]}."
         text += " The totals can differ by less, since an AllGather overlaps with the formation."
-    return [Statement("gather", text), *labelled("why", _explain_two_way_rings(own_s))]
+    return [Statement("gather", text), *labelled("why", explain_two_way_rings(own_s))]
 
 
-def _explain_two_way_rings(compared: Collection[str]) -> list[str]:
+def explain_two_way_rings(compared: Collection[str]) -> list[str]:
     """Say why neither two-way ring takes half the time of the one-way ring, if they are compared.
     docs/topics/algorithms.md has the calculation.
     """

@@ -5,9 +5,9 @@ from itertools import groupby
 
 from emucoll.harness.formatting import format_duration, join_words, pluralize
 from emucoll.harness.report.model import Row, Statement, Table, labelled
-from emucoll.harness.scaling.project.verdict import ERROR_ON_CLUSTERS
+from emucoll.harness.scaling.project.verdict import ERROR_ON_CLUSTERS, explain_two_way_rings
 from emucoll.harness.scaling.sweep.schema import Standing, SweepResult
-from emucoll.harness.scaling.sweep.spec import SweepSpec
+from emucoll.harness.scaling.sweep.spec import SweepSpec, list_combinations
 from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY
 
 _NOT_PROJECTED = ("steps", "inject", "store", "root", "hop_delay", "restarts", "plan_revision")
@@ -43,6 +43,14 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
         Statement("ranking", text, table=table, keeps_table=True),
         *labelled("avoid", failures),
     ]
+
+
+def explain_ranking(result: SweepResult, spec: SweepSpec) -> list[Statement]:
+    """Give the reasons that `project` gives for the order of the rings, which surprises people."""
+    projected = {standing.of for standing in result.ranking if standing.allgather_s is not None}
+    runs = [run for name, run in list_combinations(spec).items() if name in projected]
+    allgathers = {run.allgather for run in runs if run.allgather is not None}
+    return labelled("why", explain_two_way_rings(allgathers))
 
 
 def describe_target(

@@ -11,7 +11,7 @@ from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.runtime.failure.injected_faults import REMOVE_FAULTS
-from emucoll.harness.scaling.sweep.choice import describe_choice, describe_target
+from emucoll.harness.scaling.sweep.choice import describe_choice, describe_target, explain_ranking
 from emucoll.harness.scaling.sweep.growth import format_growth
 from emucoll.harness.scaling.sweep.ranking import rank_runs
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
@@ -37,6 +37,7 @@ def build_verdict(
         by_runs = rank_runs(spec, runs)
         findings = [
             *describe_choice(result, by_runs),
+            *explain_ranking(result, spec),
             *describe_target(result, spec, by_runs),
             Statement("growth", _describe_growth(result, spec)),
         ]

@@ -81,7 +81,12 @@ from emucoll.harness.scaling.profile.spec import (
     check_profile,
     is_release,
 )
-from emucoll.harness.scaling.profile.verdict import describe_groups, describe_sizes, describe_total
+from emucoll.harness.scaling.profile.verdict import (
+    describe_groups,
+    describe_sizes,
+    describe_timed_jobs,
+    describe_total,
+)
 from emucoll.harness.scaling.profile.wording import has_warning
 from emucoll.harness.scaling.project.assemble import list_inputs
 from emucoll.harness.scaling.project.uncertainty import with_values
@@ -156,6 +161,7 @@ class EmulatedProfiler(Profiler):
             ran += f" It simulated {simulated}."
             if spec.chooses_sizes:
                 ran = f"emucoll simulated {spec.label} at {simulated}."
+            ran = " ".join([ran, *describe_timed_jobs(result)])
         return [*describe_groups(result), describe_total(result, spec), Statement("ran", ran)]
 
 

@@ -7,7 +7,13 @@ from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.scaling.profile import known_bottlenecks as known
 from emucoll.harness.scaling.profile.report import build_report
-from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, ProfileResult
+from emucoll.harness.scaling.profile.schema import (
+    Experiment,
+    Finding,
+    GrowthFigure,
+    ProfileResult,
+    SizeRun,
+)
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.wording import Wording, describe_growth
 
@@ -118,3 +124,41 @@ def test_a_line_at_a_target_that_was_not_simulated() -> None:
 )
 def test_growth_in_words(laws: list[str], exponent: float | None, words: str) -> None:
     assert describe_growth(replace(STAGGER, laws=laws, exponent=exponent)) == words
+
+
+@pytest.mark.parametrize(
+    ("phase", "words"),
+    [
+        ("formation.form", "in the formation of the ring."),
+        ("algorithm.connect_peers", "in the set-up of the connections to peers."),
+        ("algorithm.sendrecv", "in the algorithm's calls of sendrecv."),
+        ("program.form", "in the program's calls of form."),
+    ],
+)
+def test_only_operations_that_users_call_are_named(phase: str, words: str) -> None:
+    result = replace(PROFILE, verdict=replace(STAGGER, phase=phase))
+    assert words in verdict_of(result)["verdict"]
+
+
+@pytest.mark.parametrize(
+    ("without_s", "outcome"),
+    [(1.5, "they started in 1.5 s instead of 2 s."), (2.0, "it does not matter yet at that size.")],
+)
+def test_the_saving_at_the_target_comes_before_the_small_experiment(
+    without_s: float, outcome: str
+) -> None:
+    experiment = Experiment(n=256, with_s=2.0, without_s=without_s)
+    result = replace(PROFILE, verdict=replace(STAGGER, experiment=experiment, saves_s=90.0))
+    text = verdict_of(result)["saving"]
+    assert text.startswith("At 98,304 ranks, removing this cost would save 90 s (projected).")
+    assert "simulated 256 ranks again" in text and text.endswith(outcome)
+
+
+def test_a_size_that_only_a_few_ranks_ran_is_explained() -> None:
+    timed = replace(STAGGER, kind="measured", resource="cpu", largest_size=65536)
+    stopped = SizeRun(n=98304, outcome="too-slow", reason="It took too long.")
+    result = replace(PROFILE, findings=[timed], simulated_sizes=[64, 256], target_run=stopped)
+    assert "a few ranks of larger jobs, up to 65,536 ranks." in verdict_of(result)["ran"]
+    finished = replace(result, target_run=SizeRun(n=98304, outcome="finished"))
+    small = replace(result, findings=[replace(timed, largest_size=256)])
+    assert all("a few ranks" not in verdict_of(other)["ran"] for other in (finished, small))
