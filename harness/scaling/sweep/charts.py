@@ -8,7 +8,7 @@ from emucoll.harness.formatting import format_bytes, format_duration, format_sec
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Report, Section, Text
 from emucoll.harness.results.phases import AFTER_LAST
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import MetricKind, RunResult
 from emucoll.harness.scaling.sweep.choice import describe_times, format_time
 from emucoll.harness.scaling.sweep.growth import fit_metric
 from emucoll.harness.scaling.sweep.ranking import group_repeats, rank_runs
@@ -87,16 +87,22 @@ def _allgather_fits(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> list[La
     """
     steps: dict[str, dict[int, list[float]]] = {}
     seconds: dict[str, dict[int, list[float]]] = {}
+    kinds: dict[str, MetricKind] = {}
     for (series, nranks), repeats in group_repeats(spec, runs).items():
         for run in repeats:
             if not (run.ok and run.allgathers):
                 continue
+            if run.kind == "measured":
+                kinds[series] = "time"
             count = sum(gather.steps or 0 for gather in run.allgathers)
             steps.setdefault(series, {}).setdefault(nranks, []).append(count)
             seconds.setdefault(series, {}).setdefault(nranks, []).append(_allgather_s(run))
     return [
-        *(fit_metric(series, "rounds", "", steps[series], is_count=True) for series in steps),
-        *(fit_metric(series, _ALLGATHER_TIME, "s", seconds[series]) for series in seconds),
+        *(fit_metric(series, "rounds", "", steps[series], kind="exact") for series in steps),
+        *(
+            fit_metric(series, _ALLGATHER_TIME, "s", seconds[series], kinds.get(series))
+            for series in seconds
+        ),
     ]
 
 

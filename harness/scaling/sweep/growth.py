@@ -6,7 +6,15 @@ from statistics import median
 from msgspec.structs import replace
 
 from emucoll.harness.results.analysis.curves import ALL_ZERO, CONSTANT
-from emucoll.harness.results.analysis.growth import MEASURED, MIN_SIZES, fit_growth, noise_of_count
+from emucoll.harness.results.analysis.growth import (
+    CPU_TIME,
+    MEASURED,
+    MIN_SIZES,
+    Noise,
+    fit_growth,
+    noise_of_count,
+)
+from emucoll.harness.results.schema import MetricKind
 from emucoll.harness.scaling.sweep.schema import Law
 
 
@@ -15,17 +23,24 @@ def fit_metric(
     metric: str,
     unit: str,
     by_size: Mapping[int, Sequence[float]],
-    is_count: bool = False,
+    kind: MetricKind | None = None,
 ) -> Law:
     """Fit how a metric grows with the number of ranks, and return its law and its exponent.
     `by_size` has one or several values for each number of ranks; `series` names the runs.
+    `kind` says how noisy the values are, if they are a metric of runs.
     """
     sizes = sorted(by_size)
     medians = [median(by_size[n]) for n in sizes]
     unfitted = Law(
         of=series, metric=metric, law="not enough evidence", unit=unit, sizes=sizes, values=medians
     )
-    growth = fit_growth(by_size, noise_of_count(by_size) if is_count else MEASURED)
+    noise: Noise | None = MEASURED
+    if kind == "exact":
+        noise = noise_of_count(by_size)
+    elif kind in ("time", "cpu"):
+        # Ranks share a few cores, so the time of a run scatters and drifts like CPU time.
+        noise = CPU_TIME
+    growth = fit_growth(by_size, noise)
     if sizes and growth.law == ALL_ZERO:
         return replace(unfitted, law="nothing")
     if len(sizes) < MIN_SIZES:

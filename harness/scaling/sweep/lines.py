@@ -39,7 +39,7 @@ def fit_lines(series: str, results: Sequence[RunResult]) -> list[LineLaw]:
             same_line = calls.get((call.location, call.operation), ())
             by_size.setdefault(nranks, []).append(sum(map(quantity.of, same_line)))
         return LineLaw(
-            **asdict(fit_metric(series, quantity.name, quantity.unit, by_size, is_count=True)),
+            **asdict(fit_metric(series, quantity.name, quantity.unit, by_size, kind="exact")),
             location=call.location,
             function=call.function,
             operation=call.operation,

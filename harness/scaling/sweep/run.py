@@ -288,7 +288,7 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
             by_size.setdefault(point.spec.nranks, []).append(metrics[name].value)
             latest[name] = metrics[name]
     return [
-        fit_metric(series, metric, latest[metric].unit, by_size, latest[metric].kind == "exact")
+        fit_metric(series, metric, latest[metric].unit, by_size, latest[metric].kind)
         for (series, metric), by_size in values_by_series_and_metric.items()
         if len(by_size) > 1
     ]
@@ -342,4 +342,4 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
             raise UsageError(f"{workload.noun} has no {metric}. Its time is {main}.")
         latest = metrics.get(metric, latest._replace(value=0.0))
         by_size.setdefault(result.spec.nranks, []).append(latest.value)
-    return fit_metric("", metric, latest.unit, by_size, latest.kind == "exact")
+    return fit_metric("", metric, latest.unit, by_size, latest.kind)
