@@ -14,6 +14,7 @@ from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec, check_profile
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from tests.cases import in_full_tier
 
 TARGET = 2048
 
@@ -49,7 +50,8 @@ def test_the_widest_leaf_of_nccl_2_22_is_its_sleep_of_a_millisecond_for_each_ran
 @pytest.mark.parametrize(
     "options",
     [
-        *({"plan": plan} for plan in ("nccl-2.22.3", "nccl-2.28.9", "ncclx-2025", "pytorch-2.13")),
+        *({"plan": plan} for plan in ("nccl-2.22.3", "nccl-2.28.9")),
+        *in_full_tier({"plan": "ncclx-2025"}, {"plan": "pytorch-2.13"}),
         *({"formation": formation} for formation in ("nccl-root", "tcpstore")),
     ],
     ids=lambda options: next(iter(options.values())),
