@@ -105,12 +105,15 @@ def test_runs_over_sockets_are_ranked_as_by_the_printed_command(
 
 
 @pytest.mark.parametrize("is_projected", [True, False])
-def test_a_projected_ranking_explains_the_two_way_ring(is_projected: bool, tmp_path: Path) -> None:
-    """The explanation is about a cluster's links, so it says nothing about the times of runs."""
-    flags = "-np", 4, "--allgather", "ring,ring-bidir", *SMALL
+def test_a_projected_ranking_explains_why_fewer_steps_may_lose(
+    is_projected: bool, tmp_path: Path
+) -> None:
+    """The explanations are about the model, so they say nothing about the times of runs."""
+    flags = "-np", 4, "--allgather", "ring,ring-bidir,bruck", *SMALL
     switch = "--project" if is_projected else "--no-project"
     verdict = verdict_of(in_process("sweep", *flags, switch, cwd=tmp_path))
     assert ("round trip over the slowest link" in verdict) == is_projected
+    assert ("With bruck, ranks must first get the addresses" in verdict) == is_projected
 
 
 def test_a_near_tie_has_no_winner(tmp_path: Path) -> None:

@@ -79,7 +79,10 @@ def _describe_files(result: ProfileResult, spec: ProfileSpec) -> str:
 
 
 def _describe_setup(result: ProfileResult, spec: ProfileSpec) -> Block:
-    lines = [f"The sizes were {', '.join(map(str, spec.n))} ranks."]
+    sizes = list(spec.n)
+    if spec.chooses_sizes and result.simulated_sizes:
+        sizes = result.simulated_sizes  # they include the uneven ones, as the verdict does
+    lines = [f"The sizes were {', '.join(map(str, sizes))} ranks."]
     if spec.groups is not None:
         lines.append(f"The layout of the process groups was {spec.groups}.")
     if spec.ranks_per_host is not None:

@@ -154,7 +154,7 @@ def describe_unfinished(run: SizeRun) -> str:
     if run.location is None:
         return text
     if run.is_expected:
-        return f"{text} It was busy at {run.location}."
+        return f"{text} It had reached {run.location}."
     return f"{text} The line {run.location} needs far more than it does in small jobs."
 
 

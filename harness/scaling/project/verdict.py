@@ -149,8 +149,8 @@ def explain_two_way_rings(compared: Collection[str]) -> list[str]:
         reasons.append(
             "Meta's ring-bidir-headerless halves the steps, which is the factor of 2 that its "
             "authors report. It also sends no sizes, which halves the model's time again for small "
-            "records. The ratio can exceed 4 because these times are means over ranks that began "
-            "at different times."
+            "records. The AllGather alone can be more than 4 times as fast as ring, because these "
+            "times are means over ranks that began at different times."
         )
     elif reasons:
         reasons.append(

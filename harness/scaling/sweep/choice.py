@@ -9,6 +9,7 @@ from emucoll.harness.scaling.project.verdict import ERROR_ON_CLUSTERS, explain_t
 from emucoll.harness.scaling.sweep.schema import Standing, SweepResult
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_combinations
 from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY
+from emucoll.harness.spec.resolved import resolve
 
 _NOT_PROJECTED = ("steps", "inject", "store", "root", "hop_delay", "restarts", "plan_revision")
 """The options that change what the ranks of a run do, and that a projection does not have."""
@@ -46,11 +47,24 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
 
 
 def explain_ranking(result: SweepResult, spec: SweepSpec) -> list[Statement]:
-    """Give the reasons that `project` gives for the order of the rings, which surprises people."""
-    projected = {standing.of for standing in result.ranking if standing.allgather_s is not None}
-    runs = [run for name, run in list_combinations(spec).items() if name in projected]
-    allgathers = {run.allgather for run in runs if run.allgather is not None}
-    return labelled("why", explain_two_way_rings(allgathers))
+    """Say why AllGathers with fewer steps do not always win a projected ranking."""
+    combinations = list_combinations(spec)
+    is_ring: dict[str, bool] = {}
+    for standing in result.ranking:
+        run = combinations.get(standing.of)
+        if run is None or run.allgather is None or standing.allgather_s is None:
+            continue
+        gathers = resolve(run).plan.gathers
+        is_ring[run.allgather] = not any(gather.has_peers(standing.nranks) for gather in gathers)
+    reasons = explain_two_way_rings(is_ring.keys())
+    others = [name for name in is_ring if not is_ring[name]]
+    if others:
+        reasons.append(
+            f"With {join_words(others)}, ranks must first get the addresses of their peers, which "
+            "a ring does not need. The projected time includes that, but the time of the AllGather "
+            "alone does not."
+        )
+    return labelled("why", reasons)
 
 
 def describe_target(

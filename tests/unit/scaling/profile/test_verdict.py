@@ -154,6 +154,14 @@ def test_the_saving_at_the_target_comes_before_the_small_experiment(
     assert "simulated 256 ranks again" in text and text.endswith(outcome)
 
 
+def test_the_header_lists_the_sizes_that_the_verdict_counts() -> None:
+    assert PROFILE.spec is not None
+    spec = replace(PROFILE.spec, chooses_sizes=True)
+    result = replace(PROFILE, spec=spec, simulated_sizes=[20, 64, 128])
+    assert "3 sizes from 20 to 128 ranks" in verdict_of(result)["ran"]
+    assert "The sizes were 20, 64, 128 ranks." in render_full(build_report(result))
+
+
 def test_a_size_that_only_a_few_ranks_ran_is_explained() -> None:
     timed = replace(STAGGER, kind="measured", resource="cpu", largest_size=65536)
     stopped = SizeRun(n=98304, outcome="too-slow", reason="It took too long.")
