@@ -18,13 +18,17 @@ from tests.unit.runtime.layer.folders import contents, make, options_for_child, 
 
 pytestmark = pytest.mark.usefixtures("either_way")
 OPERATIONS = Path(__file__).with_name("random_operations.py")
+WORK = "work"
+"""The operations run in this subfolder of the job. They can move a link to `../b` up into it, and
+that must still lead to a place that the overlay covers, and that the twin does not share.
+"""
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(4, 60))]
 
 
 def observe(folder: Path, seed: str, count: int, *layers: Layer, **options: Any) -> list[str]:
     command = [sys.executable, OPERATIONS, seed, str(count), *(layer.folder for layer in layers)]
     done = subprocess.run(
-        command, cwd=folder, stdout=subprocess.PIPE, text=True, check=True, **options
+        command, cwd=folder / WORK, stdout=subprocess.PIPE, text=True, check=True, **options
     )
     return done.stdout.splitlines()
 
@@ -44,6 +48,8 @@ def test_random_operations_observe_what_the_kernel_shows(
     an overlay, some operations go straight to the kernel, as those of native code do.
     """
     plan = OverlayPlan((str(job),) if either_way == "confined" else ())
+    os.mkdir(WORK)
+    os.chdir(WORK)
     make("a/a/a", "a/a/b", "a/b", "b/a/c", "b/c", "c")
     os.symlink("../b", "a/c")
     observe(job, f"start {seed}", 20)
