@@ -182,7 +182,13 @@ def checked(clone: Path, edit: Edit) -> dict[str, Any]:
     return document
 
 
-@pytest.mark.parametrize("name", REGRESSIONS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.alone] if metric.endswith(".cpu_s") else [])
+        for name, (_, metric) in REGRESSIONS.items()
+    ],
+)
 def test_a_regression_is_caught(clone: Path, name: str) -> None:
     edit, metric = REGRESSIONS[name]
     document = checked(clone, edit)
@@ -195,9 +201,10 @@ def test_a_regression_is_caught(clone: Path, name: str) -> None:
 def assert_passes(clone: Path, name: str) -> None:
     document = checked(clone, HARMLESS[name])
     not_passed = [gate for gate in document["gates"] if gate["verdict"] != "pass"]
-    assert document["verdict"] == "pass", not_passed
+    assert document["verdict"] == "pass", json.dumps(not_passed, indent=1)
 
 
+@pytest.mark.alone  # beside other tests, noise can leave the gates on CPU time inconclusive
 @pytest.mark.parametrize("name", ["an address packed before", "an import more"])
 def test_a_harmless_change_passes(clone: Path, name: str) -> None:
     """The study `harmless-changes` checks each of them ten times."""
