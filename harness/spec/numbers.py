@@ -228,13 +228,17 @@ def parse_counts(text: str, expects_large: bool = False) -> tuple[int, ...]:
     """Return the whole numbers of a list such as `8192,98304` or `128..2048`, in their order.
     `expects_large` is as for `split_numbers`. Raises UsageError.
     """
-    try:
-        parts = split_numbers(text, expects_large)
-        counts = tuple(parse_count(number) for part in parts for number in expand_series(part))
-    except UsageError as error:
-        raise UsageError(
-            f"{quoted(text)}: expected whole numbers, as in 16384,98304 or 32..512: {error}"
-        ) from None
+
+    def parse(number: str) -> int:
+        try:
+            return parse_count(number)
+        except UsageError as error:
+            raise UsageError(
+                f"{quoted(text)}: expected whole numbers, as in 16384,98304 or 32..512: {error}"
+            ) from None
+
+    parts = split_numbers(text, expects_large)
+    counts = tuple(parse(number) for part in parts for number in expand_series(part, parse))
     reject_duplicates(text, counts)
     return counts
 

@@ -8,9 +8,11 @@ import pytest
 
 from emucoll import api
 from emucoll.errors import HarnessError
-from emucoll.harness.results.schema import RunFailed
+from emucoll.harness.results.schema import Kind, RunFailed
 from emucoll.harness.scaling.sweep import target
-from emucoll.harness.scaling.sweep.schema import SweepResult
+from emucoll.harness.scaling.sweep.choice import _describe_lead
+from emucoll.harness.scaling.sweep.ranking import _is_within_noise, rank
+from emucoll.harness.scaling.sweep.schema import Standing, SweepResult
 from tests.cli.command import CHECKOUT, Commands, Ended
 from tests.cli.in_process import in_process
 from tests.unit.report.html.test_page import read
@@ -207,6 +209,24 @@ def test_options_that_a_projection_lacks_are_compared_by_the_runs(tmp_path: Path
     verdict = verdict_of(in_process("sweep", "grid.toml", cwd=tmp_path))
     assert "differ only in options" in verdict
     assert "In the runs of 4 ranks (simulated)" in verdict and "too close to call" in verdict
+
+
+@pytest.mark.parametrize(
+    ("kind", "spread_s", "warns"),
+    [("measured", 0.0, True), ("measured", 0.1, False), ("simulated", 0.0, False)],
+)
+def test_a_lead_in_single_measured_runs_may_be_noise(
+    kind: Kind, spread_s: float, warns: bool
+) -> None:
+    standings = [
+        Standing(
+            of=name, comparison=0, kind=kind, nranks=8, seconds=s, low_s=s, high_s=s + spread_s
+        )
+        for name, s in [("few", 1.0), ("many", 2.0)]
+    ]
+    lead = _describe_lead(rank(standings, _is_within_noise))
+    assert "The next, many, needs 2 times as long." in lead
+    assert ("--repeat" in lead) == warns
 
 
 @pytest.mark.parametrize(

@@ -154,6 +154,8 @@ def _describe_lead(comparison: Sequence[Standing]) -> str:
     second = comparison[1]
     if second.failure is None and second.seconds and first.seconds:
         text += f" The next, {second.of}, needs {second.seconds / first.seconds:.3g} times as long."
+        if first.kind == "measured" and any(one.low_s == one.high_s for one in (first, second)):
+            text += " A single run can be slow by chance, so confirm this with --repeat 4."
     return text
 
 

@@ -75,6 +75,11 @@ def test_invalid_numbers_are_usage_errors(
         parse(text)
 
 
+def test_a_descending_series_is_not_blamed_on_its_numbers() -> None:
+    with pytest.raises(UsageError, match=r"^'256\.\.16' is not a series"):
+        parse_counts("8,256..16")
+
+
 def test_a_rank_named_twice_among_very_many_is_found_at_once() -> None:
     ranges = ",".join(f"{n}0000-{n}9999" for n in range(1, 61))
     with pytest.raises(UsageError, match="rank 609999 is named twice"):
