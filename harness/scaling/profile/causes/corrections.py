@@ -119,7 +119,12 @@ class Corrections:
         new_lines_s = {line: seconds for line, seconds in sampled_s.items() if self._is_new(line)}
         observed_s = waiting_s - sum(new_lines_s.values())
         is_negligible = abs(observed_s - projected_s) < MIN_FINDING_SHARE * run.reached_s
-        breakdown.is_confirmed = is_negligible or _agree(observed_s, projected_s, TOTAL_TOLERANCE)
+        # Ranks that compute while others wait take samples from the waiting, but do not shorten it.
+        with_computation_s = run.reached_s - sum(new_lines_s.values())
+        breakdown.is_confirmed = is_negligible or any(
+            _agree(seconds, projected_s, TOTAL_TOLERANCE)
+            for seconds in (observed_s, with_computation_s)
+        )
 
         if breakdown.is_confirmed and projected_s:
             # The model divides the waiting better than samples do, so only rescale its shares.

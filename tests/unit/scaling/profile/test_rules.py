@@ -133,6 +133,23 @@ def test_a_new_line_does_not_refute_the_projection_of_the_others(projection: Pro
     assert breakdown.is_confirmed
 
 
+@pytest.mark.parametrize(("total", "is_confirmed"), [(1.0, True), (0.5, False)])
+def test_computation_during_a_wait_does_not_refute_its_projection(
+    projection: Projection, total: float, is_confirmed: bool
+) -> None:
+    """A fifth of the samples go to ranks that compute, although the job takes no longer for it."""
+    breakdown, corrections = projection
+    sleep, total_s = longest(breakdown).cause.site.line, total * STAGGER_S
+    times = [
+        TimeOfStack((sleep,), False, 0.8 * total_s),
+        TimeOfStack((NEW_LINE,), True, 0.2 * total_s),
+    ]
+    run = Observation(n=TARGET, ending="finished", times=times, reached_s=total_s)
+    corrections.use_finished(breakdown, run)
+    assert breakdown.is_confirmed == is_confirmed
+    assert sum(impact.seconds for impact in breakdown.impacts) == pytest.approx(total_s)
+
+
 @pytest.mark.parametrize(("reached_s", "refutes"), [(STAGGER_S, False), (3 * STAGGER_S, True)])
 def test_a_stopped_run_refutes_a_projection_that_it_has_outlasted(
     projection: Projection, reached_s: float, refutes: bool
