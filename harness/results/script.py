@@ -18,6 +18,8 @@ FILES_CHANGED = "files-changed"
 """The code of the warning that says what `FileChanges` does, for a command that has none."""
 REAL_FILES_CHANGED, NOT_CONFINED = "real-files-changed", "not-confined"
 """The codes of the warnings that other real files have changed, and that native code can do so."""
+READ_ONLY = "read-only"
+"""The code of the warning that native code cannot write in a folder of the job."""
 
 
 class ScriptLine(msgspec.Struct, frozen=True, kw_only=True):

@@ -128,13 +128,10 @@ class RealFiles:
         `study.db-wal` into `study.db`, and RocksDB its numbered logs.
         """
         folder, name = os.path.split(path)
+        owners = [f"{folder}/{name[:end]}" for end in range(1, len(name)) if name[end] in "-."]
         if name.removesuffix(".log").isdigit() and name.endswith(".log"):
-            owners = [f"{folder}/CURRENT"]
-        elif has_log_name(path):
-            owners = []
-        else:
-            owners = [f"{folder}/{name[:end]}" for end in range(1, len(name)) if name[end] in "-."]
-        return any(os.path.isfile(owner) and self.is_data(owner) for owner in owners)
+            owners.append(f"{folder}/CURRENT")
+        return any(os.path.isfile(owner) and not self.is_emulated(owner) for owner in owners)
 
     def checkpoints_below(self, folder: str) -> Iterator[str]:
         """Yield the files of checkpoints at any depth."""

@@ -1,28 +1,35 @@
-"""Chooses the folders that overlays cover, and says why native code is not confined elsewhere."""
+"""Divides the file system into folders that get an overlay, and the rest, which is read-only.
+
+No real file depends on these choices. They only decide where native code can write at all.
+"""
 
 import errno
 import os
 import re
-import tempfile
+import sys
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from emucoll.harness.formatting import name_some
 from emucoll.harness.results.state import STATE_VARIABLE
 from emucoll.harness.runtime.layer.checkpoints import MAX_ENTRIES, MAX_ENTRIES_OF_FOLDER
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.mounts import is_within, is_within_any
-from emucoll.harness.runtime.layer.overlay import OverlayPlan, try_overlays
+from emucoll.harness.runtime.layer.mounts import is_within_any
+from emucoll.harness.runtime.layer.overlay import try_overlays
+from emucoll.harness.runtime.layer.places import nearest_folder, scratch_folders
+from emucoll.harness.runtime.layer.view import Confinement, is_foreign
 
 CONFINE_VARIABLE = "EMUCOLL_CONFINE"
 """With the value `off`, nothing is mounted."""
 _MAX_FOLDERS = 64
-"""Each mount takes about a millisecond in every run."""
-_SYSTEM = re.compile(r"/$|/(proc|sys|run|etc|usr|s?bin|lib|lib64|var/run)(/|$)|/dev(?!/shm/)(/|$)")
-"""A script names these folders to read them, or for their sockets, which an overlay would hide."""
+"""Each overlay takes about a millisecond in every run."""
+_LOCAL = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
+"""Other file systems are left alone unless the job uses them, since a dead server blocks a call."""
+_NEVER = re.compile(r"/$|/(proc|sys)(/|$)|/dev(?!/shm/)(/|$)|/run(?!/media/)(/|$)")
+"""Processes need the devices and the sockets in these folders."""
+_SYSTEM = re.compile(rf"{_NEVER.pattern}|/(boot|etc|usr|s?bin|lib|lib64)(/|$)")
 _NOT_SURVEYED = ("site-packages", "node_modules", "__pycache__", ".git")
 _NO_NAMESPACE = (
     "this system does not allow a mount namespace ({}). To confine it, allow user namespaces, or "
@@ -30,132 +37,123 @@ _NO_NAMESPACE = (
 )
 _OLD_KERNEL = "this kernel lacks what that needs ({}). To confine it, use Linux 5.12 or newer"
 _BAD_STATE = (
-    "the state directory cannot hold an overlay ({}). To confine it, set "
-    f"{STATE_VARIABLE} to a folder on a local file system such as ext4 or XFS"
+    "the state directory cannot hold an overlay ({}). "
+    f"Set {STATE_VARIABLE} to a folder on a local file system such as ext4 or XFS"
 )
-_REFUSED = (
-    "the kernel refuses an overlay there ({}). To confine it, keep that folder and "
-    f"{STATE_VARIABLE} on local file systems"
-)
+_LEFT_OUT = "it has no overlay. To get one, name the folder in the script or in an argument"
 
 
-def choose_overlays(
-    paths: Iterable[str], bypasses: Iterable[str], trial: Layer, obstacle: str | None = None
-) -> tuple[OverlayPlan, str | None]:
-    """Return what can be mounted for a job with these files and folders, and a sentence about the
-    rest. The first bypass holds the layers. `trial` is an empty layer that is used up.
-    An `obstacle` is the caller's reason to mount nothing.
+class NotConfined(Exception):
+    """There can be no namespace. The message gives the cause."""
+
+
+def plan_confinement(
+    paths: Sequence[str], bypasses: Sequence[str], trials: str, covers_rest: bool
+) -> Confinement:
+    """Return what can be mounted for a job that may use these paths, and with `covers_rest` any
+    other. `trials` is an empty folder in the state folder. Raises NotConfined.
     """
-    bypasses = tuple(bypasses)
-    named = [folder for folder in map(_nearest_folder, paths) if not _SYSTEM.match(folder)]
-    linked, foreign = _survey([os.getcwd(), *(f for f in named if not _is_scratch(f))], bypasses)
-    wanted = [
-        folder
-        for folder in dict.fromkeys([os.getcwd(), *named, *linked])
-        if not is_within_any(folder, bypasses) and not os.statvfs(folder).f_flag & os.ST_RDONLY
-    ]
-    obstacles = _find_obstacles(bypasses[0])
-    candidates = dict.fromkeys(_candidates(wanted, obstacles))
-    folders = sorted(islice((c for c in candidates if not _obstacle(c, obstacles)), _MAX_FOLDERS))
-    mounted, reasons = _try(trial, OverlayPlan(tuple(folders), (), bypasses), obstacle)
-
-    foreign = [folder for folder in foreign if is_within_any(folder, mounted)]
-    plan = OverlayPlan(tuple(mounted), _with_parents([*foreign, *wanted], mounted), bypasses)
-    exposed = [f for f in wanted if not is_within_any(f, mounted) and _is_worth_a_warning(f)]
-    if not exposed:
-        return plan, None
-    reason = reasons.get("") or _obstacle(exposed[0], obstacles) or reasons.get(exposed[0])
-    reason = reason or f"emucoll covers at most {_MAX_FOLDERS} folders. To confine it, name fewer"
-    place = "" if "" in reasons else f" in {name_some(exposed)}"
-    return plan, f"Native code is not confined{place} and can change your files, because {reason}."
-
-
-def _try(trial: Layer, plan: OverlayPlan, obstacle: str | None) -> tuple[list[str], dict[str, str]]:
-    """Return the folders that the kernel takes, and why it refuses others. "" stands for all."""
     if os.environ.get(CONFINE_VARIABLE, "").strip().lower() in ("off", "0", "no", "false"):
-        return [], {"": f"{CONFINE_VARIABLE} is off. To confine it, unset that variable"}
-    if obstacle is not None:
-        return [], {"": obstacle}
+        raise NotConfined(f"{CONFINE_VARIABLE} is off. To confine it, unset that variable")
+    named = [folder for folder in map(nearest_folder, paths) if not _NEVER.match(folder)]
+    tops = [os.getcwd(), *(f for f in named if not (_SYSTEM.match(f) or f in scratch_folders()))]
+    linked, foreign = _survey(tops, bypasses)
+    # Libraries fill caches in the home directory, and Python writes bytecode beside its modules.
+    usual = map(nearest_folder, [os.path.expanduser("~"), *scratch_folders(), *sys.path])
+    on_the_way = _with_parents([*tops, *named, *linked, *foreign, *usual])
+
+    def is_needed(folder: str) -> bool:
+        return folder in on_the_way or is_within_any(folder, [*tops, *linked])
+
+    # Only root may cover a folder that has mounts below it, and not in every container.
+    for may_divide in (False, True) if os.geteuid() == 0 else (True,):
+        tree = _MountTree(on_the_way, may_divide)
+        reasons = {path: why for path, why in tree.parts() if not is_within_any(path, bypasses)}
+        possible = sorted(
+            (p for p in reasons if reasons[p] == _LEFT_OUT), key=lambda p: p.count("/")
+        )
+        chosen = list(filter(is_needed, possible))
+        if covers_rest:
+            chosen += (p for p in possible if tree.is_local(p) and not _SYSTEM.match(p))
+        chosen.sort(key=lambda folder: folder not in on_the_way)
+        usable = (f for f in dict.fromkeys(chosen) if os.access(f"{f}/.", os.X_OK))
+        refusals = _try(f"{trials}/{may_divide}", sorted(islice(usable, _MAX_FOLDERS)))
+        if not any(refusals[folder] for folder in refusals if folder in tree.inner_mount):
+            break
+    folders = tuple(folder for folder in refusals if not refusals[folder])
+    read_only = tuple(item for item in (reasons | refusals).items() if item[0] not in folders)
+    plan = Confinement(folders, read_only, bypasses=tuple(bypasses))
+    covered = (path for path in on_the_way - {*folders} if plan.why_read_only(path) is None)
+    return plan._replace(foreign=tuple(sorted(filter(is_foreign, covered))))
+
+
+def _try(trial_folder: str, folders: list[str]) -> dict[str, str]:
+    """Return why the kernel refuses each folder, or "" if it does not. Raises NotConfined."""
+    trial, refusals = Layer(trial_folder), {}
+    trial.create()
     try:
         os.setxattr(trial.folder, "user.emucoll", b"")  # an overlay needs such attributes
     except OSError as error:
-        return [], {"": _BAD_STATE.format(error.strerror)}
+        folders, refusals = [], dict.fromkeys(folders, _BAD_STATE.format(error.strerror))
     try:
-        errors = try_overlays(trial, plan)
+        errors = try_overlays(trial, Confinement(tuple(folders)))
     except OSError as error:
         text = _OLD_KERNEL if error.errno == errno.ENOSYS else _NO_NAMESPACE
         # This is how the kernel says that the limit of namespaces is 0.
         cause = "its limit is reached" if error.errno == errno.ENOSPC else error.strerror
-        return [], {"": text.format(cause)}
-    reasons = {folder: _REFUSED.format(os.strerror(n)) for folder, n in errors.items() if n}
-    return [folder for folder in errors if folder not in reasons], reasons
+        raise NotConfined(text.format(cause)) from None
+    for folder, number in errors.items():
+        text = f"the kernel refuses an overlay there ({os.strerror(number)})"
+        advice = f"Keep that folder and {STATE_VARIABLE} on local file systems"
+        refusals[folder] = f"{text}. {advice}" if number else ""
+    return refusals
 
 
-def _nearest_folder(path: str) -> str:
-    path = os.path.realpath(path)
-    while not os.path.isdir(path):
-        path = os.path.dirname(path)
-    return path
+class _MountTree:
+    """The mounts of this process. No file system but that of a divided folder is touched."""
 
+    def __init__(self, on_the_way: set[str], may_divide: bool) -> None:
+        self._on_the_way, self._may_divide = on_the_way, may_divide
+        self._kinds: dict[str, str] = {}
+        self._read_only: dict[str, bool] = {}
+        for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
+            fields = line.split(b" ")
+            point = os.fsdecode(
+                re.sub(rb"\\([0-7]{3})", lambda m: bytes([int(m[1], 8)]), fields[4])
+            )
+            self._kinds[point] = os.fsdecode(fields[fields.index(b"-") + 1])
+            self._read_only[point] = b"ro" in (fields[5][:2], fields[-1][:2])
+        self.inner_mount = {str(f): point for point in self._kinds for f in Path(point).parents}
+        """A mount for each folder that has any below it."""
 
-def _is_worth_a_warning(folder: str) -> bool:
-    return os.access(folder, os.W_OK) and not _is_scratch(folder)
+    def is_local(self, folder: str) -> bool:
+        """Return whether a folder is on a file system that answers at once."""
+        while folder not in self._kinds and folder != "/":
+            folder = os.path.dirname(folder)
+        return self._kinds.get(folder) in _LOCAL
 
+    def parts(self) -> Iterator[tuple[str, str]]:
+        """Yield folders that make up the whole tree, each with the reason for being read-only."""
+        for point in {"/": "", **self._kinds}:
+            if self._read_only.get(point):
+                yield point, ""
+            else:
+                yield from self._divide(point)
 
-def _is_scratch(folder: str) -> bool:
-    """Scripts name the temporary folder for their scratch files, and the rest is not theirs."""
-    return folder in ("/tmp", tempfile.gettempdir()) and folder != os.getcwd()
-
-
-def _find_obstacles(layers: str) -> dict[str, str]:
-    """Return the paths above which no overlay can be, each with the reason."""
-    obstacles = {}
-    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
-        unescaped = re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), line.split()[4])
-        point = os.fsdecode(unescaped)
-        obstacles[point] = (
-            f"{point} is mounted within that folder. To confine it, use another folder"
-        )
-    advice = f"To confine it, set {STATE_VARIABLE} to a folder elsewhere"
-    return {
-        f"{layers}/running": f"that folder holds emucoll's state directory. {advice}",
-        **obstacles,
-    }
-
-
-def _obstacle(folder: str, obstacles: dict[str, str]) -> str | None:
-    within = (path for path in obstacles if path != folder and is_within(path, folder))
-    return next((obstacles[path] for path in within), None)
-
-
-def _candidates(wanted: list[str], obstacles: dict[str, str]) -> Iterator[str]:
-    """Yield the folders to cover, the most important first."""
-    for folder in wanted:
-        if not is_within_any(os.path.dirname(folder), wanted) or _obstacle(folder, obstacles):
-            yield folder
-    yield from _folders_of_git()
-    for folder in filter(_is_worth_a_warning, wanted):
-        parent = os.path.dirname(folder)
-        if _obstacle(folder, obstacles):
-            inner = [entry.path for entry in _entries(folder) if not entry.name.startswith(".")]
-            inner = [path for path in inner if not _SYSTEM.match(path)]
-            yield from (path for path in inner if os.path.isdir(path) and not os.path.islink(path))
-        elif not (is_within(folder, os.getcwd()) or _SYSTEM.match(parent)):
-            # The top of a mount can be neither renamed nor removed, as checkpoints often are.
-            yield parent if os.access(parent, os.W_OK) else folder
-        yield folder
-
-
-def _folders_of_git() -> Iterator[str]:
-    """git acts on its whole checkout and on the repository, which a linked checkout only names."""
-    for top in (Path.cwd(), *Path.cwd().parents):
-        if os.path.exists(top / ".git"):
-            yield str(top)
-            with suppress(OSError, ValueError):  # it is a folder
-                named = top / (top / ".git").read_text().removeprefix("gitdir:").strip()
-                repository = named.parent.parent if named.parent.name == "worktrees" else named
-                yield str(repository.resolve(strict=True))
+    def _divide(self, folder: str) -> Iterator[tuple[str, str]]:
+        if folder in self.inner_mount and (self._may_divide or folder == "/"):
+            yield folder, f"{self.inner_mount[folder]} is mounted within it. Use a subfolder"
+        elif _NEVER.match(folder) and folder != os.getcwd():
+            yield folder, "it belongs to the system"
+        else:
+            yield folder, _LEFT_OUT
             return
+        # A folder that the user may not list can still lead to one of theirs.
+        children = {path for path in self._on_the_way if os.path.dirname(path) == folder}
+        if folder in self._on_the_way or (self.is_local(folder) and not _SYSTEM.match(folder)):
+            children.update(e.path for e in _entries(folder) if e.is_dir(follow_symlinks=False))
+        for child in sorted(children - {folder, *self._kinds}):
+            yield from self._divide(child)
 
 
 def _entries(folder: str) -> list[os.DirEntry[str]]:
@@ -164,8 +162,8 @@ def _entries(folder: str) -> list[os.DirEntry[str]]:
     return []
 
 
-def _survey(tops: list[str], bypasses: tuple[str, ...]) -> tuple[list[str], list[str]]:
-    """Return the folders to which links lead, and the writable ones that are not the user's."""
+def _survey(tops: list[str], bypasses: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the folders to which links lead, and the foreign ones that the user may write to."""
     pending, seen, count = deque(tops), set(), 0
     linked, writable = [], []
     while pending and count < MAX_ENTRIES:
@@ -173,7 +171,7 @@ def _survey(tops: list[str], bypasses: tuple[str, ...]) -> tuple[list[str], list
         if folder in seen or is_within_any(folder, bypasses):
             continue
         seen.add(folder)
-        if _is_foreign(folder) and os.access(folder, os.W_OK):
+        if is_foreign(folder) and os.access(folder, os.W_OK):
             writable.append(folder)
         entries = _entries(folder)
         if any(entry.name in ("pyvenv.cfg", "conda-meta") for entry in entries):
@@ -181,7 +179,7 @@ def _survey(tops: list[str], bypasses: tuple[str, ...]) -> tuple[list[str], list
         for entry in entries:
             count += 1
             if entry.is_symlink():
-                if not _SYSTEM.match(target := _nearest_folder(entry.path)):
+                if not _SYSTEM.match(target := nearest_folder(entry.path)):
                     linked.append(target)
                     pending.append(target)
             elif entry.is_dir() and entry.name not in _NOT_SURVEYED:
@@ -189,16 +187,5 @@ def _survey(tops: list[str], bypasses: tuple[str, ...]) -> tuple[list[str], list
     return linked, writable
 
 
-def _is_foreign(folder: str) -> bool:
-    """Only root knows all owners and groups in its namespace."""
-    with suppress(OSError):
-        status = os.stat(folder)
-        return os.geteuid() != 0 and (status.st_uid, status.st_gid) != (os.geteuid(), os.getegid())
-    return False
-
-
-def _with_parents(folders: list[str], mounted: list[str]) -> tuple[str, ...]:
-    """Return the foreign ones among these folders and those between them and their mounts."""
-    chains = {str(path) for folder in folders for path in (Path(folder), *Path(folder).parents)}
-    inner = (path for path in chains if is_within_any(os.path.dirname(path), mounted))
-    return tuple(sorted(filter(_is_foreign, inner)))
+def _with_parents(folders: list[str]) -> set[str]:
+    return {str(path) for folder in set(folders) for path in (Path(folder), *Path(folder).parents)}

@@ -12,6 +12,7 @@ from contextlib import suppress
 from emucoll.harness.runtime.layer.checkpoints import stamp_of
 from emucoll.harness.runtime.layer.copying import copy_whole, make_folders
 from emucoll.harness.runtime.layer.journal import Journal, Record
+from emucoll.harness.runtime.layer.mounts import REAL_MOUNT
 from emucoll.harness.runtime.layer.names import has_log_name
 from emucoll.harness.runtime.layer.opens import triggered_watches, watch_opens
 from emucoll.harness.runtime.layer.view import REAL, Entry, View, visible_path
@@ -34,14 +35,15 @@ class ExposedFiles:
         self._outdated: list[str] = []
 
     def _is_exposed(self, location: str) -> bool:
-        return visible_path(location) == location and not self._view.is_mounted(location)
+        path = location.removeprefix(REAL_MOUNT)
+        return visible_path(path) == path and not self._view.is_mounted(path)
 
     def save_original(self, location: str, scratch: str) -> None:
         """Copy a file that the layer has under a new name. The old name is then free, so native
         code may write there, and would destroy the only copy. `scratch` is an unused name.
         """
         originals = self._view.confinement.originals
-        if originals is None or not self._is_exposed(location):
+        if not originals or self._view.confinement.has_namespace or not self._is_exposed(location):
             return
         copy = originals + location
         if not posix.access(copy, os.F_OK) and stat.S_ISREG(posix.lstat(location).st_mode):
@@ -51,9 +53,10 @@ class ExposedFiles:
 
     def note_use(self, entry: Entry) -> None:
         """Remember the state of a path that the script lists, or gives to another program. That may
-        move a file from there into an overlay, where it would be discarded.
+        move a file from there into the layer, where it would be discarded.
         """
-        if entry.is_real and self._is_exposed(entry.path) and not self._view.is_direct(entry.path):
+        is_guarded = self._view.confinement.has_namespace or self._view.is_direct(entry.path)
+        if entry.is_real and not is_guarded:
             self._journal.note(Record("exposed", entry.path, 0, *state_of(entry.path)))
 
     def note_outdated(self, entry: Entry) -> None:
@@ -75,7 +78,7 @@ class ExposedFiles:
         if self._view.confinement.opens is None or not self._is_exposed(entry.location):
             return
         if entry.is_elsewhere or entry.path in self._view.earlier:
-            self._journal.note(Record("reopen", entry.location))
+            self._journal.note(Record("reopen", entry.location.removeprefix(REAL_MOUNT)))
 
     def opened_while_outdated(self) -> list[str]:
         """Return the files that native code has opened in place of the layer's versions."""

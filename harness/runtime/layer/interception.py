@@ -152,12 +152,15 @@ class Calls:
         except OSError as failure:
             # The user's other groups have no numbers in a user namespace.
             is_unknown_group = name.endswith("chown") and failure.errno == errno.EINVAL
-            if not (is_unknown_group and self._layer.confinement.folders):
+            if not (is_unknown_group and self._layer.confinement.has_namespace):
                 raise
 
     def access(self, path: Any, mode: int, **options: Any) -> bool:
         try:
-            return bool(self.inspect("access", path, mode, **options))
+            if mode & os.W_OK:  # a folder that is read-only for native code is not so for Python
+                entry = self._layer.require(_path_of(path, options.get("dir_fd")))
+                self._layer.require_writable(entry)
+            return bool(self.inspect("access", path, mode & ~os.W_OK, **options))
         except OSError:
             return False
 
@@ -265,6 +268,8 @@ class Calls:
                 if self._layer.view.is_mounted(entry.path):
                     return word
                 self._layer.exposed.note_use(entry)
+                if "/" in text:
+                    self._layer.note_look("given", entry.path)
                 if not entry.location and "/" in text:
                     return self._location_for_new(entry) or word
                 return entry.location if entry.location and not entry.is_real else word

@@ -6,7 +6,7 @@ from io import FileIO
 from typing import Literal, NamedTuple
 
 Kind = Literal[
-    "change", "append", "stand-in", "read", "miss", "list", "outdated", "reopen", "exposed"
+    "change", "append", "stand-in", "read", "miss", "list", "outdated", "reopen", "exposed", "given"
 ]
 
 

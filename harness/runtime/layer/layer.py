@@ -28,7 +28,7 @@ from emucoll.harness.runtime.layer.copying import (
 )
 from emucoll.harness.runtime.layer.exposed import ExposedFiles
 from emucoll.harness.runtime.layer.journal import Journal, Kind, Record
-from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, is_within
+from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, call_libc, is_within
 from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX, without_numbers
 from emucoll.harness.runtime.layer.view import (
     GONE,
@@ -42,6 +42,8 @@ from emucoll.harness.runtime.layer.view import (
     Entry,
     View,
     error,
+    is_whiteout,
+    opacity_of,
     visible_path,
 )
 
@@ -99,7 +101,7 @@ class Layer:
         """Tell the layer what is mounted over it."""
         self.confinement = confinement
         for view in (self.before, self.now, self.view):
-            view.confinement = confinement
+            view.confine(confinement)
 
     def create(self) -> None:
         """Make the folder of a new layer. An existing one keeps its files, but not its past."""
@@ -173,11 +175,12 @@ class Layer:
         """Return the name by which to give an existing entry to the kernel. That is its own path if
         an overlay shows it there, so that Python and native code share its locks and its folder.
         """
-        if entry.is_elsewhere or not self.now.is_mounted(entry.path):
+        if entry.is_elsewhere or not self.confinement.has_namespace:
             return entry.location
-        is_special = not (entry.is_folder or stat.S_ISREG(entry.mode) or stat.S_ISLNK(entry.mode))
-        if entry.is_real and is_special:
-            return entry.location  # a pipe in an overlay is not connected to the real one
+        if entry.is_real and not _shows(self._in_overlay(entry.path), entry):
+            return entry.location
+        if not (entry.is_real or self.now.is_mounted(entry.path)):
+            return entry.location
         if self.view.earlier:
             current = self.now.at(entry.path)
             if current.location != entry.location and not (current.is_folder and entry.is_folder):
@@ -262,7 +265,7 @@ class Layer:
         is_own = entry.location == self.tree + entry.path
         if size > MAX_COPIED_BYTES and not appends and (not is_own or is_partial(entry)):
             raise TooLarge(entry.path)
-        self._require_writable(entry if entry.location else self._parent(entry))
+        self.require_writable(entry if entry.location else self._parent(entry))
         if appends:
             self.journal.note(Record("append", entry.path, self.clock, size))
             self.exposed.note_outdated(entry)
@@ -270,8 +273,8 @@ class Layer:
             self._note_change(entry)
         if is_own and not is_replaced:
             return posix.open(self.reach(entry), flags, mode)
-        is_plain = not (is_own or entry.is_elsewhere) and size <= MAX_COPIED_BYTES
-        if is_plain and self.now.is_mounted(entry.path):
+        is_shown = not entry.location or self.reach(entry) == self._in_overlay(entry.path)
+        if is_shown and not is_own and size <= MAX_COPIED_BYTES and self.now.is_mounted(entry.path):
             with _unless_overlay_refuses():
                 return posix.open(self._in_overlay(entry.path), flags, mode)
         # Other processes must not see the file before it has its content.
@@ -375,7 +378,7 @@ class Layer:
             raise error(errno.EINVAL)
         if source.path.startswith(f"{target.path}/"):
             raise error(errno.ENOTEMPTY)
-        self._require_writable(self._parent(source))
+        self.require_writable(self._parent(source))
         self._require_replaceable(target, source.is_folder)
         self._note_change(source)
         self._note_change(target)
@@ -416,7 +419,7 @@ class Layer:
         if self.now.is_mounted(path):
             posix.rename(location, self._in_overlay(path))
             return
-        make_folders(self.tree + os.path.dirname(path))
+        self.make_upper_folder(os.path.dirname(path))
         slot = self.tree + path
         is_folder = stat.S_ISDIR(posix.lstat(location).st_mode)
         if is_folder:
@@ -426,9 +429,17 @@ class Layer:
                 remove_tree(slot)
         posix.rename(location, slot)
 
+    def make_upper_folder(self, folder: str) -> None:
+        """Give the tree a folder and those above it."""
+        if self.now.is_mounted(folder):
+            posix.chown(self._in_overlay(folder), -1, -1)  # the kernel has to do that itself
+        elif not posix.access(self.tree + folder, os.F_OK):
+            self.make_upper_folder(os.path.dirname(folder))
+            make_folders(self.tree + folder)
+
     def erase(self, path: str) -> None:
         """Make a resolved path disappear. Only without an overlay may there be more below it."""
-        if self._holds_mount(path):
+        if self._holds_mount(path) or (self.now.is_mounted(path) and self._holds_marker(path)):
             posix.setxattr(self.tree + path, OPAQUE_ATTRIBUTE, GONE.encode())
         elif self.now.is_mounted(path):
             (posix.rmdir if self.now.at(path).is_folder else posix.unlink)(self._in_overlay(path))
@@ -463,21 +474,22 @@ class Layer:
     def _parent(self, entry: Entry) -> Entry:
         return self.now.at(os.path.dirname(entry.path))
 
-    def _require_writable(self, entry: Entry) -> None:
+    def require_writable(self, entry: Entry) -> None:
         """Refuse what the real file system would refuse."""
-        location = self.reach(entry)
-        # The namespace's view of the real files is read-only, whatever they are themselves.
-        if not location.startswith(REAL_MOUNT) and not posix.access(location, os.W_OK):
-            is_read_only = posix.statvfs(location).f_flag & os.ST_RDONLY
-            raise error(errno.EROFS if is_read_only else errno.EACCES)
+        try:
+            call_libc("access", os.fsencode(self.reach(entry)), os.W_OK)
+        except OSError as failure:
+            # The kernel tests the modes first, so only the namespace may be in the way.
+            if failure.errno != errno.EROFS or self.confinement.why_read_only(entry.path) == "":
+                raise
 
     def _require_new(self, entry: Entry) -> None:
         if entry.location:
             raise error(errno.EEXIST)
-        self._require_writable(self._parent(entry))
+        self.require_writable(self._parent(entry))
 
     def _require_replaceable(self, entry: Entry, by_folder: bool) -> None:
-        self._require_writable(self._parent(entry))
+        self.require_writable(self._parent(entry))
         if entry.location and entry.is_folder != by_folder:
             raise error(errno.EISDIR if entry.is_folder else errno.ENOTDIR)
         if entry.is_folder and self.now.children(entry):
@@ -498,6 +510,13 @@ class Layer:
     def _holds_mount(self, path: str) -> bool:
         return any(is_within(folder, path) for folder in self.confinement.folders)
 
+    def _holds_marker(self, path: str) -> bool:
+        """A folder that seems empty may have the marker of a foreign one, unknown to the kernel."""
+        entry = self.now.at(path)
+        is_upper = entry.is_folder and self.tree in entry.trees
+        names = posix.listdir(self.tree + path) if is_upper else ()
+        return not all(is_whiteout(posix.lstat(f"{self.tree}{path}/{name}")) for name in names)
+
     def scratch(self, path: str | None = None) -> str:
         """Return an unused name, from which `put` can move something to this path."""
         name = os.urandom(8).hex()
@@ -512,7 +531,7 @@ class Layer:
         self.put(new, path)
 
     def _put_folder(self, path: str, mode: int) -> None:
-        if self._holds_mount(path):  # it has stayed, and is empty
+        if opacity_of(self.tree + path) == GONE:  # it has stayed, and is empty
             posix.removexattr(self.tree + path, OPAQUE_ATTRIBUTE)
         elif self.now.is_mounted(path):
             posix.mkdir(self._in_overlay(path), mode | stat.S_IRWXU)
@@ -533,7 +552,7 @@ class Layer:
     def _lift(self, entry: Entry) -> None:
         """Give the tree everything at and below an entry, so that it can be moved there."""
         if entry.is_folder:
-            make_folders(self.tree + entry.path)
+            self.make_upper_folder(entry.path)
             for child in self.now.children(entry):
                 self._lift(child)
         elif entry.trees != (self.tree,):
@@ -557,6 +576,22 @@ class Layer:
             self.exposed.save_original(entry.location, self.scratch())
             marker = REAL_MOUNT if self.now.is_mounted(path) else MOVED_FROM
             self._put_link(marker + entry.location.removeprefix(REAL_MOUNT), path)
+
+
+def _shows(path: str, real: Entry) -> bool:
+    """Return whether a path in the namespace leads to a real entry. An overlay remembers what it
+    has looked up, even if another program has replaced or created that since. Its pipes are not
+    connected to the real ones.
+    """
+    try:
+        shown, status = posix.lstat(path), posix.lstat(real.location)
+    except OSError:
+        return False
+    if real.is_folder:
+        return stat.S_ISDIR(shown.st_mode)
+    same = ("st_mode", "st_nlink", "st_size", "st_mtime_ns", "st_ctime_ns")
+    is_plain = stat.S_ISREG(real.mode) or stat.S_ISLNK(real.mode)
+    return is_plain and all(getattr(shown, name) == getattr(status, name) for name in same)
 
 
 @contextmanager

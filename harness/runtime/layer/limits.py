@@ -1,38 +1,70 @@
-"""Recognizes the errors that native code may get from an overlay, but not from a real folder."""
+"""Recognizes the errors that native code may get in the namespace, but not from a real folder."""
 
 import errno
 import os
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 
 from emucoll.harness.results.state import STATE_VARIABLE
-from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
+from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE, nearest_folder
+from emucoll.harness.runtime.layer.view import Confinement
 
 OVERLAY_ADVICE = f"To let native code change a folder directly, name it in {DIRECT_VARIABLE}."
 _FULL = f"It writes into the state directory, whose disk is full. {STATE_VARIABLE} moves that."
+_READ_ONLY, _FOREIGN = os.strerror(errno.EROFS), os.strerror(errno.EOVERFLOW)
 _LIMITS = {
-    os.strerror(errno.EOVERFLOW): "It cannot change a file of another owner or group.",
+    _READ_ONLY: "It shows a large renamed file only for reading.",
+    _FOREIGN: "It cannot change a file of another owner or group, nor anything below such a "
+    "folder unless the script or an argument names the place.",
     os.strerror(errno.EXDEV): "It cannot rename an earlier folder, or move a file to another one.",
     os.strerror(errno.EBUSY): "Its own top folder cannot be renamed or removed.",
-    os.strerror(errno.EROFS): "It shows a large renamed file only for reading.",
+    os.strerror(errno.ELOOP): "It lacks what an automounter has added since, so run this again.",
     os.strerror(errno.ENOSPC): _FULL,
     os.strerror(errno.EDQUOT): _FULL,
 }
 _ANY_LIMIT = re.compile("|".join(map(re.escape, _LIMITS)))
+_PATH = re.compile(r"(?<=['\"\u2018])[^'\"\u2019:,]*/[^'\"\u2019]*|[^\s'\"\u2018]*/[^\s'\":,]*")
 _FULL_BYTES = 1 << 16
 """A file system refuses writes a few blocks before it has none left."""
 
 
-def find_overlay_limit(text: str) -> str | None:
-    """Return why the failure with this message or output need not be the fault of the code."""
-    if (found := _ANY_LIMIT.search(text)) is None:
-        return None
-    limit = _LIMITS[found[0]]
-    return f'The error "{found[0]}" may come from the overlay that guards your files. {limit}'
+def lines_with_limits(text: str) -> list[str]:
+    """Return the lines of a message or of output that `explain_limit` may have to explain."""
+    return list(filter(_ANY_LIMIT.search, text.splitlines()))
+
+
+def explain_limit(lines: Iterable[str], confinement: Confinement, has_failed: bool) -> str | None:
+    """Return why the outcome may differ from that of a real job. Unless the code has failed, only a
+    refused write counts, because programs get around the other errors.
+    """
+    for line in lines:
+        error = _ANY_LIMIT.findall(line)[0]
+        doubt = f'The error "{error}" may come from the overlay that guards your files.'
+        if error in (_READ_ONLY, _FOREIGN):
+            # A message may begin with its program's path, and names a source before its target.
+            paths = _PATH.findall(re.sub(r"^\S+: ", "", line)) or ["."]
+            if error == _READ_ONLY and confinement.why_read_only(os.path.realpath(paths[-1])) == "":
+                continue  # a real job cannot write there either
+            if sentence := explain_read_only(paths[::-1], confinement):
+                return f"A write was refused. {sentence}"
+            return f"A write in {nearest_folder(paths[-1])} was refused. {doubt} {_LIMITS[error]}"
+        if has_failed:
+            return f"{doubt} {_LIMITS[error]}"
+    return None
+
+
+def explain_read_only(paths: Iterable[str], confinement: Confinement) -> str | None:
+    """Return a sentence about the first path where only the namespace prevents writing."""
+    for path in paths:
+        folder, reason = nearest_folder(path), confinement.why_read_only(os.path.realpath(path))
+        if reason and os.access(folder, os.W_OK):
+            return f"To guard your files, {folder} is read-only for native code, because {reason}."
+    return None
 
 
 def find_full_disk(layer_folder: str) -> str | None:
-    """Return the same if a layer has no room left, which a program need not say when it fails."""
+    """Return a sentence if a layer has no room left, which a program need not say when it fails."""
     with suppress(OSError):
         disk = os.statvfs(layer_folder)
         if disk.f_bavail * disk.f_frsize < _FULL_BYTES:

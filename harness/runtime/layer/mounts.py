@@ -1,4 +1,5 @@
-"""Gives the calling thread a mount namespace of its own, in which overlays cover some folders.
+"""Gives the calling thread a mount namespace of its own, in which all files are read-only, apart
+from those beneath an overlay and a few writable folders.
 
 It needs Linux 5.12, and no privileges where users may create namespaces. The mounts vanish with the
 last process or descriptor that refers to the namespace, so even `kill -9` leaves none behind.
@@ -13,7 +14,7 @@ import os
 import posix
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from io import FileIO
 from typing import NamedTuple
 
@@ -22,8 +23,11 @@ REAL_MOUNT = "/proc/tty"
 it, and neither `tar` nor `rm -r` of a job's folders leads into it.
 """
 _CLONE_FS, _CLONE_NEWNS, _CLONE_NEWUSER = 0x200, 0x20000, 0x10000000
-_MS_BIND, _MS_REC, _MS_PRIVATE, _MS_SLAVE = 0x1000, 0x4000, 0x40000, 0x80000
-_SYS_MOUNT_SETATTR, _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = 442, -100, 0x8000, 1
+_OPEN_TREE, _MOVE_MOUNT, _FSOPEN, _FSCONFIG, _FSMOUNT, _MOUNT_SETATTR = *range(428, 433), 442
+"""The system calls for mounts, which have these numbers on all architectures."""
+_AT_FDCWD, _AT_NO_FOLLOWING, _AT_RECURSIVE, _MS_PRIVATE = -100, 0x900, 0x8000, 0x40000
+_CLONE = _CLOEXEC = _READ_ONLY = 1
+_FROM_DESCRIPTOR, _SET_FLAG, _SET_STRING, _CREATE = 4, 0, 1, 6
 _CAPABILITY_VERSION = 0x20080522
 _libc = ctypes.CDLL(None, use_errno=True)
 _has_user_namespace = False
@@ -113,63 +117,91 @@ def gain_right_to_mount() -> None:
     _set_capabilities(are_effective=False)
 
 
-def mount_overlays(overlays: list[Overlay], bypasses: list[str]) -> dict[str, int]:
-    """Return 0 or the kernel's error for each folder that is not within a mounted one. Outer
-    folders have to come first. The `bypasses` stay real. Raises OSError without a namespace.
+def mount_all(overlays: list[Overlay], writable: list[str], guarded: list[str]) -> dict[str, int]:
+    """Return 0 or the kernel's error for each overlay. The `writable` paths stay real. The
+    `guarded` ones are shown read-only, even within one of the others. Raises OSError.
     """
     working_folder = posix.getcwd()
-    with _using_capabilities():
+    with _using_capabilities(), ExitStack() as stack:
         call_libc("unshare", _CLONE_NEWNS)
-        _mount(None, "/", _MS_REC | _MS_SLAVE)  # what an automounter adds later still arrives
-        _mount("/", REAL_MOUNT, _MS_BIND | _MS_REC)
-        attributes = (ctypes.c_uint64 * 4)(_MOUNT_ATTR_RDONLY, 0, _MS_PRIVATE, 0)
-        place = _AT_FDCWD, os.fsencode(REAL_MOUNT), _AT_RECURSIVE
-        call_libc("syscall", _SYS_MOUNT_SETATTR, *place, attributes, ctypes.c_size_t(32))
-
-        errors: dict[str, int] = {}
-        mounted: list[str] = []
-        with _opened(bypasses) as real_folders:
-            for overlay in overlays:
-                if not is_within_any(overlay.folder, mounted):
-                    errors[overlay.folder] = _try_overlay(overlay)
-                    if not errors[overlay.folder]:
-                        mounted.append(overlay.folder)
-            for path, real_folder in zip(bypasses, real_folders, strict=True):
-                if is_within_any(path, mounted):
-                    _mount(real_folder, path, _MS_BIND | _MS_REC)
+        _set_everywhere(propagation=_MS_PRIVATE)  # a mount that arrived later would be writable
+        detached = {path: _clone(path, stack) for path in ("/proc", *writable)}
+        errors = {overlay.folder: 0 for overlay in overlays}
+        # The kernel logs a warning if an upper folder is within one that is in use.
+        for overlay in sorted(overlays, reverse=True):
+            try:
+                detached[overlay.folder] = _make_overlay(overlay, stack)
+            except OSError as error:
+                errors[overlay.folder] = error.errno or errno.EINVAL
+        _set_everywhere(attributes=_READ_ONLY)
+        real_files = _clone("/", stack)
+        _attach(detached.pop("/proc"), "/proc")
+        _attach(real_files, REAL_MOUNT)
+        for path in sorted({*detached, *errors, *guarded}):  # outer paths come first
+            with ExitStack() as closing, _ignoring_unreachable_paths():
+                _attach(detached.get(path) or _clone(REAL_MOUNT + path, closing), path)
     posix.chdir(working_folder)  # until now, it was the folder beneath the mount
     return errors
 
 
-def _try_overlay(overlay: Overlay) -> int:
-    lower_folders = filter(None, (overlay.between, overlay.folder))
-    try:
-        with _opened([overlay.upper, overlay.work, *lower_folders]) as (upper, work, *lower):
-            # Without `volatile`, the end of a run would flush the state folder's whole file system.
-            options = f"upperdir={upper},workdir={work},lowerdir={':'.join(lower)},volatile"
-            _mount("emucoll", overlay.folder, 0, "overlay", f"{options},userxattr")
-    except OSError as error:
-        return error.errno or errno.EINVAL
-    is_read_only = posix.statvfs(overlay.folder).f_flag & os.ST_RDONLY
-    return errno.EROFS if is_read_only else 0  # the kernel could not write to `work`
+def _make_overlay(overlay: Overlay, stack: ExitStack) -> int:
+    """Return a mount that is not attached yet."""
+    folder, upper, work, between = overlay
+    lower = [folder] if between is None else [between, folder]
+    if between is not None and is_within(between, folder):
+        # A lower folder must not be within another one, but an upper one may.
+        inner = _make_overlay(Overlay(folder, between, f"{work}-between", None), stack)
+        _attach(inner, between)
+        lower = [between]
+    posix.mkdir(work)
+    # Without `volatile`, the end of a run would flush the state folder's whole file system.
+    options = {"source": "emucoll", "index": "off", "volatile": "", "userxattr": ""}
+    for key, folders in {"upperdir": [upper], "workdir": [work], "lowerdir": lower}.items():
+        # These names need no quoting.
+        opened = (_closing(posix.open(path, os.O_PATH), stack) for path in folders)
+        options[key] = ":".join(f"/proc/self/fd/{descriptor}" for descriptor in opened)
+    context = _closing(_syscall(_FSOPEN, b"overlay", _CLOEXEC), stack)
+    for key, value in options.items():
+        command = _SET_STRING if value else _SET_FLAG
+        _syscall(_FSCONFIG, context, command, key.encode(), value.encode() or None, 0)
+    _syscall(_FSCONFIG, context, _CREATE, None, None, 0)
+    mount = _closing(_syscall(_FSMOUNT, context, _CLOEXEC, 0), stack)
+    if posix.fstatvfs(mount).f_flag & os.ST_RDONLY:  # the kernel could not write to `work`
+        raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+    return mount
 
 
 @contextmanager
-def _opened(folders: list[str]) -> Iterator[list[str]]:
-    """Yield names for folders that need no quoting, and that a later mount does not hide."""
-    descriptors = []
+def _ignoring_unreachable_paths() -> Iterator[None]:
+    """A path may have gone, or be on a dead server. The user's code cannot change it either."""
     try:
-        for folder in folders:
-            descriptors.append(posix.open(folder, os.O_PATH))
-        yield [f"/proc/self/fd/{descriptor}" for descriptor in descriptors]
-    finally:
-        for descriptor in descriptors:
-            posix.close(descriptor)
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.ENOMEM, errno.EMFILE):
+            raise
 
 
-def _mount(source: str | None, target: str, flags: int, kind: str = "", options: str = "") -> None:
-    texts = (os.fsencode(text) if text else None for text in (source, target, kind))
-    call_libc("mount", *texts, ctypes.c_ulong(flags), options.encode() or None)
+def _clone(path: str, stack: ExitStack) -> int:
+    flags = _CLONE | os.O_CLOEXEC | _AT_RECURSIVE | _AT_NO_FOLLOWING
+    return _closing(_syscall(_OPEN_TREE, _AT_FDCWD, os.fsencode(path), flags), stack)
+
+
+def _attach(mount: int, path: str) -> None:
+    _syscall(_MOVE_MOUNT, mount, b"", _AT_FDCWD, os.fsencode(path), _FROM_DESCRIPTOR)
+
+
+def _set_everywhere(attributes: int = 0, propagation: int = 0) -> None:
+    fields = (ctypes.c_uint64 * 4)(attributes, 0, propagation, 0)
+    _syscall(_MOUNT_SETATTR, _AT_FDCWD, b"/", _AT_RECURSIVE, fields, ctypes.c_size_t(32))
+
+
+def _syscall(number: int, *arguments: object) -> int:
+    return call_libc("syscall", number, *arguments)
+
+
+def _closing(descriptor: int, stack: ExitStack) -> int:
+    stack.callback(posix.close, descriptor)
+    return descriptor
 
 
 @contextmanager
@@ -195,11 +227,11 @@ def _set_capabilities(are_effective: bool) -> None:
 
 def _serve() -> None:
     """Mount what the first line of the input asks for, answer, and wait for the input's end."""
-    overlays, bypasses = json.loads(sys.stdin.readline())
+    overlays, writable, guarded = json.loads(sys.stdin.readline())
     answer: dict[str, int] | int | None
     try:
         gain_right_to_mount()
-        answer = mount_overlays([Overlay(*fields) for fields in overlays], bypasses)
+        answer = mount_all([Overlay(*fields) for fields in overlays], writable, guarded)
         Namespace.of("self").join("/")  # as the ranks will, which takes one more right
     except OSError as error:
         answer = error.errno

@@ -21,7 +21,8 @@ _CHECKPOINT_WORD = re.compile(
     r"|^(global_?)?(step|iter|iteration|epoch)[-_=]?[0-9]"
 )
 _SOURCE_SUFFIXES = (".py", ".pyc", ".pyi", ".so", ".sh", ".md", ".ipynb")
-_LOG_SUFFIXES = (".log", ".out", ".err", ".png", ".jpg", ".svg", ".gif", ".pdf", ".html", ".wav")
+_BINARY_LOG_SUFFIXES = (".png", ".jpg", ".gif", ".pdf", ".wav", ".wandb")
+_LOG_SUFFIXES = (".log", ".out", ".err", ".svg", ".html", *_BINARY_LOG_SUFFIXES)
 _LOG_WORD = re.compile(r"(?<![a-z])(logs?|metrics|tfevents|wandb|stdout|stderr)(?![a-z])")
 DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3", ".mdb", ".hdf5", ".npy", ".dat")
 """C libraries change such files in place, and a job may keep its state in them."""
@@ -52,10 +53,15 @@ def has_checkpoint_name(path: str) -> bool:
     return name.endswith(_STATE_SUFFIXES) or _CHECKPOINT_WORD.search(name) is not None
 
 
+def has_binary_log_name(path: str) -> bool:
+    """Return whether a file is named like a picture, or like one of the logs that are no text."""
+    return path.lower().endswith(_BINARY_LOG_SUFFIXES) or ".tfevents." in os.path.basename(path)
+
+
 def has_log_name(path: str) -> bool:
     """Return whether a file is named like a log or a picture, from which no job resumes."""
     folder, name = os.path.split(path.lower())
-    if has_checkpoint_name(name):
+    if has_checkpoint_name(name) or name.endswith(DATABASE_SUFFIXES):
         return False
     is_text_among_logs = name.endswith((".txt", *TABLE_SUFFIXES)) and folder.endswith("logs")
     return name.endswith(_LOG_SUFFIXES) or is_text_among_logs or bool(_LOG_WORD.search(name))

@@ -6,8 +6,9 @@ Two rules protect the user's files:
 - If it is a log, it grows by what the script has appended.
 
 What remains is whether something new may appear. It may not if a real job could resume from it in
-place of its own checkpoint. For that there is only evidence: the names, and what the script has
-read or looked for. A wrong guess in one direction merely keeps an ordinary file apart.
+place of its own checkpoint, or if it may belong to a file that is kept apart. For that there is
+only evidence: the names, the folders, and what the script has read or looked for. A wrong guess in
+one direction merely keeps an ordinary file apart.
 """
 
 import errno
@@ -16,15 +17,18 @@ import shutil
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import filterfalse
 from typing import NamedTuple
 
 from emucoll.harness.runtime.layer.checkpoints import RealFiles, stamp_of
 from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES, is_partial, remove_tree
 from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.mounts import is_within_any
 from emucoll.harness.runtime.layer.names import (
     TABLE_SUFFIXES,
     TENSOR_SUFFIXES,
     UNFINISHED_PREFIX,
+    has_binary_log_name,
     has_checkpoint_name,
     has_log_name,
     is_hidden,
@@ -33,6 +37,8 @@ from emucoll.harness.runtime.layer.names import (
 from emucoll.harness.runtime.layer.view import REAL, REMOVED, Entry, View
 
 _REAL_FILES = View((REAL,))
+_SAMPLE_BYTES = 8000
+"""git looks at as many to tell text from other data."""
 
 
 class Change(NamedTuple):
@@ -43,6 +49,16 @@ class Change(NamedTuple):
     after: Entry
     appended_at: int | None
     """The position from which the file is new, if the script has only appended to it."""
+
+    @property
+    def folder(self) -> str:
+        """The folder in which this has happened."""
+        return os.path.dirname(self.path)
+
+    @property
+    def is_folder(self) -> bool:
+        """True if a whole folder was added, replaced or removed."""
+        return self.before.is_folder or self.after.is_folder
 
     @property
     def is_hidden(self) -> bool:
@@ -125,22 +141,25 @@ class Sorter:
         self._listed = {record.path for record in records if record.kind == "list"}
         self._has_resumed = any(map(real.is_checkpoint, self._read))
 
-    def kept_apart(self, changes: list[Change]) -> list[Change]:
-        """Return the changes that must not reach the real files."""
+    def kept_apart(self, changes: list[Change], earlier: list[Change]) -> list[Change]:
+        """Return the changes that must not reach the real files, given those of `earlier` runs."""
         # Where the script removes the user's data, it is rotating checkpoints of some form.
-        removed = (change.path for change in changes if not change.after.location)
-        rotated = {os.path.dirname(path) for path in removed if self._real.has_data(path)}
+        removed = (change for change in changes if not change.after.location)
+        rotated = {change.folder for change in removed if self._real.has_data(change.path)}
         apart = {change for change in changes if self._concerns_real_checkpoint(change, rotated)}
-        if apart:  # the other parts of the new checkpoint, and pointers to it, may be anywhere
-            apart.update(filter(self._may_be_state, changes))
+        has_checkpoint = bool(apart)  # its other parts, and pointers to it, may be anywhere
         apart.update(filter(self._cannot_be_applied, changes))
         apart.update(self._with_renamed_copies(changes))
-        paths = {change.path for change in apart}
-        folders = set(map(os.path.dirname, paths))
+        folders = {change.folder for change in (*apart, *earlier)}
+        related = (change for change in changes if has_checkpoint or change.folder in folders)
+        apart.update(filterfalse(self._is_only_logs, related))
+        # Even what looks like a log may be the journal of a file beside it, or of one above it.
+        beside_files = {change.folder for change in (*apart, *earlier) if not change.is_folder}
+        folders.update(change.folder for change in apart)
+        special = list(filterfalse(self._real.is_general, folders))
         for change in changes:
-            describes_them = change.is_hidden and os.path.dirname(change.path) in folders
-            is_backup = os.path.splitext(change.path)[0] in paths  # such as train.log.1
-            if describes_them or is_backup:
+            is_near = change.folder in (folders if change.is_hidden else beside_files)
+            if is_near or is_within_any(change.path, special):
                 apart.add(change)
         return [change for change in changes if change in apart]
 
@@ -157,7 +176,7 @@ class Sorter:
                 yield change
 
     def _cannot_be_applied(self, change: Change) -> bool:
-        if not _REAL_FILES.at(os.path.dirname(change.path)).is_folder:
+        if not _REAL_FILES.at(change.folder).is_folder:
             return True  # its folder has been kept apart
         real = _REAL_FILES.at(change.path)
         if real.location != change.before.location or len(change.before.trees) > 1:
@@ -177,7 +196,7 @@ class Sorter:
         return self._real.is_emulated(real.path) and all(map(self._is_emulated, children))
 
     def _concerns_real_checkpoint(self, change: Change, rotated: set[str]) -> bool:
-        real, path, folder = self._real, change.path, os.path.dirname(change.path)
+        real, path, folder = self._real, change.path, change.folder
         if change.is_hidden:
             return False
         for file in _REAL_FILES.files(_REAL_FILES.at(path)):
@@ -208,13 +227,13 @@ class Sorter:
         """
         if not has_weights(self._layer, change):
             return is_sought
-        folder = os.path.dirname(change.path)
+        folder = change.folder
         is_in_listed = folder in self._listed and not self._real.is_general(folder)
         return is_in_listed or any(f"{f}/".startswith(f"{change.path}/") for f in self._listed)
 
     def _has_read_alike(self, change: Change) -> bool:
         """Return whether the script has read a real entry of the same folder and the same kind."""
-        folder, suffix = os.path.dirname(change.path), os.path.splitext(change.path)[1]
+        folder, suffix = change.folder, os.path.splitext(change.path)[1]
         for file in self._read:
             if file.startswith(f"{folder}/") and self._real.is_data(file):
                 if change.after.is_folder:
@@ -233,24 +252,33 @@ class Sorter:
         def within_sibling(path: str) -> str:
             return without_numbers(os.path.relpath(path, folder).partition("/")[2])
 
-        folder = os.path.dirname(change.path)
+        folder = change.folder
         own = {within_sibling(file) for file in files if has_checkpoint_name(file)} - {""}
         others = self._real.checkpoints_below(folder) if own else ()
         return any(within_sibling(other) in own for other in others)
 
-    def _may_be_state(self, change: Change) -> bool:
-        files = [file for file in self._files(change) if not self._is_log(file)]
-        if has_checkpoint_name(change.path) or any(map(has_checkpoint_name, files)):
-            return True
-        pattern = without_numbers(change.path)
+    def _is_only_logs(self, change: Change) -> bool:
+        if has_checkpoint_name(change.path) or stat.S_ISLNK(change.after.mode):
+            return False
+        pattern, files = without_numbers(change.path), self._files(change)
         is_sought = pattern in self._missed and files == [change.path]
         # A table among the logs may be where the script looks up its latest checkpoint.
         is_read = pattern in self._read_patterns and not has_log_name(os.path.basename(change.path))
-        return stat.S_ISLNK(change.after.mode) or is_sought or is_read
+        return all(map(self._is_log, files)) and not (is_sought or is_read)
 
     def _is_log(self, file: str) -> bool:
         is_table = file.endswith(TABLE_SUFFIXES) and not has_checkpoint_name(file)
-        return has_log_name(file) or (is_table and without_numbers(file) not in self._read_patterns)
+        if not (
+            has_log_name(file) or (is_table and without_numbers(file) not in self._read_patterns)
+        ):
+            return False
+        # A database may be called `metrics.db`, and its journal `000007.log`.
+        entry = self._layer.now.at(file)
+        if has_binary_log_name(file) or not stat.S_ISREG(entry.mode) or is_partial(entry):
+            return True
+        with suppress(OSError), open(entry.location, "rb") as content:
+            return b"\0" not in content.read(_SAMPLE_BYTES)
+        return False
 
     def _files(self, change: Change) -> list[str]:
         """Return the paths of the files that a change adds or removes."""
@@ -298,12 +326,14 @@ def apply_to_real_files(layer: Layer, change: Change) -> None:
         return
     _drop_markers(own)
     try:
+        _inherit_group(own, os.stat(change.folder))
         _rename(own, change)
     except OSError as error:
-        if error.errno != errno.EXDEV:
+        # A copy gets the folder's group even if the user is not a member of it.
+        if error.errno not in (errno.EXDEV, errno.EPERM, errno.EINVAL):
             raise
         # A real job must not find half of a file or of a folder.
-        unfinished = f"{os.path.dirname(change.path)}/{UNFINISHED_PREFIX}{os.urandom(4).hex()}"
+        unfinished = f"{change.folder}/{UNFINISHED_PREFIX}{os.urandom(4).hex()}"
         try:
             if change.after.is_folder:
                 shutil.copytree(own, unfinished, symlinks=True)
@@ -312,6 +342,17 @@ def apply_to_real_files(layer: Layer, change: Change) -> None:
             _rename(unfinished, change)
         finally:
             remove_tree(unfinished)
+
+
+def _inherit_group(location: str, folder: os.stat_result) -> None:
+    """Do what the kernel would have done, had this been made in a folder with the setgid bit."""
+    status = os.lstat(location)
+    if folder.st_mode & stat.S_ISGID and status.st_gid in (os.getegid(), folder.st_gid):
+        if stat.S_ISDIR(status.st_mode):
+            os.chmod(location, status.st_mode | stat.S_ISGID)
+            for name in os.listdir(location):
+                _inherit_group(f"{location}/{name}", folder)
+        os.lchown(location, -1, folder.st_gid)
 
 
 def _rename(source: str, change: Change) -> None:

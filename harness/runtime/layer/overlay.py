@@ -15,16 +15,16 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import takewhile
-from typing import NamedTuple
 
 from emucoll.harness.runtime.layer import mounts
 from emucoll.harness.runtime.layer.copying import make_folders, remove_tree
 from emucoll.harness.runtime.layer.journal import Record
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, Namespace, Overlay
+from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, Namespace, Overlay, is_within_any
 from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX, has_log_name
 from emucoll.harness.runtime.layer.opens import READ, triggered_watches, watch_opens, watching_opens
 from emucoll.harness.runtime.layer.outputs import find_changes, has_grown
+from emucoll.harness.runtime.layer.places import nearest_folder, open_sockets, scratch_folders
 from emucoll.harness.runtime.layer.view import (
     GONE,
     MOVED_FROM,
@@ -35,6 +35,7 @@ from emucoll.harness.runtime.layer.view import (
     Entry,
     View,
     error,
+    is_foreign,
     is_whiteout,
     moved_from,
     opacity_of,
@@ -42,43 +43,31 @@ from emucoll.harness.runtime.layer.view import (
 )
 
 
-class OverlayPlan(NamedTuple):
-    """What the runs of a command mount. It passes to the processes of a search as JSON."""
-
-    folders: tuple[str, ...] = ()
-    foreign: tuple[str, ...] = ()
-    """The folders within them whose owner or group is unknown in a user namespace."""
-    bypasses: tuple[str, ...] = ()
-    originals: str | None = None
-    """See `Confinement`."""
-
-
-def try_overlays(layer: Layer, plan: OverlayPlan) -> dict[str, int]:
-    """Return 0 or the kernel's error for each outermost folder that it takes, and for those that it
-    refuses. The layer is only for this trial. Raises OSError if there can be no namespace.
+def try_overlays(layer: Layer, plan: Confinement) -> dict[str, int]:
+    """Return 0 or the kernel's error for each folder. The layer is only for this trial. Raises
+    OSError if there can be no namespace.
     """
-    errors, namespace = _mount_in_helper(_prepare(layer, plan), plan)
+    errors, namespace = _mount_in_helper(layer, plan)
     namespace.close()
     return errors
 
 
 @contextmanager
 def confining(
-    layer: Layer, plan: OverlayPlan, opens: int | None = None
+    layer: Layer, plan: Confinement, opens: int | None = None
 ) -> Iterator[Namespace | None]:
-    """Yield the namespace that the user's code has to join, or None if nothing is mounted. All its
+    """Yield the namespace that the user's code has to join, or None if there is none. All its
     processes must have ended by the end of the block. Raises OSError.
     """
-    confinement = Confinement(plan.folders, "", plan.originals, opens)
-    if not plan.folders:
-        layer.confine(confinement)
+    if not plan.has_namespace:
+        layer.confine(plan._replace(opens=opens))
         yield None
         return
-    errors, namespace = _mount_in_helper(_prepare(layer, plan), plan)
+    errors, namespace = _mount_in_helper(layer, plan)
     try:
         with closing(namespace):
             _require_all(errors)
-            layer.confine(confinement._replace(root=f"/proc/self/fd/{namespace.root}"))
+            layer.confine(plan._replace(root=f"/proc/self/fd/{namespace.root}", opens=opens))
             yield namespace
     finally:
         layer.confine(Confinement())
@@ -86,13 +75,13 @@ def confining(
 
 
 @contextmanager
-def confining_this_thread(layer: Layer, plan: OverlayPlan) -> Iterator[None]:
-    """Run the block over the overlays, after `gain_right_to_mount`. Raises OSError."""
+def confining_this_thread(layer: Layer, plan: Confinement) -> Iterator[None]:
+    """Run the block in a namespace, after `gain_right_to_mount`. Raises OSError."""
     working_folder = os.getcwd()
     with closing(Namespace.of("thread-self")) as outside:
         try:
-            _require_all(mounts.mount_overlays(_prepare(layer, plan), _existing(plan.bypasses)))
-            layer.confine(Confinement(plan.folders, "", plan.originals))
+            _require_all(mounts.mount_all(_prepare(layer, plan), *_real_paths(plan)))
+            layer.confine(plan)
             yield
         finally:
             outside.join(working_folder)
@@ -145,19 +134,32 @@ def _require_all(errors: dict[str, int]) -> None:
         raise error(number)
 
 
-def _existing(folders: tuple[str, ...]) -> list[str]:
-    return sorted(filter(os.path.isdir, folders))
+def _real_paths(plan: Confinement) -> tuple[list[str], list[str]]:
+    """Return the paths that stay writable, and those that have to be shown read-only on top."""
+    for folder in plan.bypasses:
+        if plan.why_read_only(folder) or is_foreign(nearest_folder(folder)):
+            with suppress(OSError):  # a cache could not be begun later
+                os.makedirs(folder, exist_ok=True)
+    writable = list(filter(os.path.exists, plan.bypasses))
+    hidden = (*dict(plan.read_only), *open_sockets())
+    guarded = [path for path in hidden if is_within_any(path, plan.folders)]
+    # Processes need new files there. A mount on each earlier one keeps it from being removed, too.
+    for folder in scratch_folders():
+        if plan.why_read_only(folder) and not is_within_any(folder, writable):
+            with suppress(OSError):
+                guarded += [f"{folder}/{name}" for name in os.listdir(folder)]
+                writable.append(folder)
+    return writable, guarded
 
 
-def _mount_in_helper(
-    overlays: list[Overlay], plan: OverlayPlan
-) -> tuple[dict[str, int], Namespace]:
+def _mount_in_helper(layer: Layer, plan: Confinement) -> tuple[dict[str, int], Namespace]:
     """The caller stays outside, where it sees and finally changes the real files."""
+    request = json.dumps([_prepare(layer, plan), *_real_paths(plan)])
     command = [sys.executable, "-I", "-S", mounts.__file__]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, start_new_session=True) as helper:
         assert helper.stdin and helper.stdout
-        helper.stdin.write(json.dumps([overlays, _existing(plan.bypasses)]).encode() + b"\n")
+        helper.stdin.write(request.encode() + b"\n")
         helper.stdin.flush()
         # A filter of system calls may kill the helper instead of refusing.
         answer = json.loads(helper.stdout.readline() or str(errno.EPERM))
@@ -166,11 +168,11 @@ def _mount_in_helper(
         return answer, Namespace.of(str(helper.pid))
 
 
-def _prepare(layer: Layer, plan: OverlayPlan) -> list[Overlay]:
+def _prepare(layer: Layer, plan: Confinement) -> list[Overlay]:
     overlays = []
     for number, folder in enumerate(plan.folders):
         _make_upper_folder(layer, folder)
-        os.mkdir(work := f"{layer.folder}/work-{number}")
+        work = f"{layer.folder}/work-{number}"
         between, entry = None, layer.before.at(folder)
         if entry.trees != (REAL,):
             between = f"{layer.folder}/between-{number}"

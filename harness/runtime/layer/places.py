@@ -40,7 +40,7 @@ def _caches() -> Iterator[str]:
     hugging_face = variables.get("HF_HOME") or f"{cache}/huggingface"
     yield from (f"{hugging_face}/{name}" for name in ("hub", "datasets", "modules", "xet"))
     yield f"{variables.get('TORCH_HOME') or f'{cache}/torch'}/hub"
-    yield from (f"{cache}/torch_extensions", "~/.triton")
+    yield from (f"{cache}/torch_extensions", "~/.triton", f"{cache}/emucoll")
     with suppress(KeyError, OSError):  # a container's user may have no name
         yield f"{tempfile.gettempdir()}/torchinductor_{getpass.getuser()}"
     yield from filter(None, map(variables.get, _CACHE_VARIABLES))
@@ -48,6 +48,29 @@ def _caches() -> Iterator[str]:
 
 def _resolve(path: str) -> str:
     return os.path.realpath(os.path.expanduser(path))
+
+
+def nearest_folder(path: str) -> str:
+    """Return the resolved path if it is a folder, or else the nearest one above it."""
+    path = os.path.realpath(path)
+    while not os.path.isdir(path):
+        path = os.path.dirname(path)
+    return path
+
+
+def scratch_folders() -> list[str]:
+    """Return the folders for temporary files and for shared memory."""
+    return list(dict.fromkeys(map(_resolve, (tempfile.gettempdir(), "/tmp", "/dev/shm"))))
+
+
+def open_sockets() -> list[str]:
+    """Return the paths at which other programs listen. An overlay would disconnect them."""
+    with suppress(OSError):
+        names = re.findall(
+            rb"(?m) 00010000 \w+ \w+ +\d+ (/.*)$", Path("/proc/net/unix").read_bytes()
+        )
+        return [os.path.realpath(os.fsdecode(name)) for name in names]
+    return []
 
 
 def direct_folders(job_paths: Iterable[str], state: str) -> list[str]:
@@ -63,11 +86,10 @@ def direct_paths(job_paths: Iterable[str], state: str, mark: str) -> re.Pattern[
     """Return a pattern for all paths that bypass the layer. Temporary names with `mark` in them are
     unique, so they are private anyway.
     """
-    temporary = map(_resolve, (tempfile.gettempdir(), "/tmp", "/dev/shm"))
     patterns = [
         _SYSTEM.pattern,
         *(f"{re.escape(folder.rstrip('/'))}(/|$)" for folder in direct_folders(job_paths, state)),
-        *(f"{re.escape(folder.rstrip('/'))}/[^/]*{mark}" for folder in temporary),
+        *(f"{re.escape(folder.rstrip('/'))}/[^/]*{mark}" for folder in scratch_folders()),
     ]
     return re.compile("|".join(patterns))
 

@@ -18,7 +18,7 @@ import stat
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, is_within_any
+from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, is_within
 
 REAL = ""
 """The tree that is the real file system."""
@@ -39,16 +39,37 @@ _MAX_LINKS = 40
 
 
 class Confinement(NamedTuple):
-    """What keeps native code from harming the real files during a run."""
+    """What keeps native code from harming the real files. It passes to other processes as JSON."""
 
     folders: tuple[str, ...] = ()
     """The folders that an overlay covers. Their part of the layer changes only through that."""
+    read_only: tuple[tuple[str, str], ...] = ()
+    """The folders and mounts without an overlay, each with the reason. One that is read-only
+    outside of the namespace, too, has none. Without a namespace, this is empty.
+    """
+    foreign: tuple[str, ...] = ()
+    """Foreign folders whose upper folders emucoll makes, because the kernel cannot."""
+    bypasses: tuple[str, ...] = ()
+    originals: str | None = None
+    """The folder for copies of the real files that are renamed where there is no namespace."""
     root: str = ""
     """How a process outside the namespace reaches its root folder. It is empty within."""
-    originals: str | None = None
-    """The folder for copies of the real files that are renamed where there is no overlay."""
     opens: int | None = None
-    """An inotify descriptor, which watches the real files that are outdated there."""
+    """An inotify descriptor, which watches the real files that are outdated without an overlay."""
+
+    @property
+    def has_namespace(self) -> bool:
+        """True if native code cannot change the real files."""
+        return bool(self.read_only)
+
+    def without_namespace(self) -> "Confinement":
+        """Return what is left for a process that cannot enter one."""
+        return Confinement(originals=self.originals)
+
+    def why_read_only(self, path: str) -> str | None:
+        """Return the reason for a resolved path, or None if it is beneath an overlay."""
+        reasons = {"/": "", **dict(self.read_only), **dict.fromkeys(self.folders)}
+        return reasons[max((top for top in reasons if is_within(path, top)), key=len)]
 
 
 class Entry(NamedTuple):
@@ -115,6 +136,17 @@ def is_stand_in(mode: int) -> bool:
     return stat.S_ISDIR(mode) and mode & (stat.S_ISVTX | 0o022) == stat.S_ISVTX
 
 
+def is_foreign(folder: str) -> bool:
+    """Return whether a folder's owner or group is unknown in the namespace, so that an overlay can
+    change nothing below it. Unknown owners look like the user `nobody`, who may be the caller.
+    """
+    try:  # only the owner and root may use the last flag
+        posix.close(posix.open(folder, os.O_DIRECTORY | os.O_NOFOLLOW | os.O_NOATIME))
+        return posix.geteuid() != 0 and posix.stat(folder).st_gid != posix.getegid()
+    except OSError as failure:
+        return isinstance(failure, PermissionError)
+
+
 def _is_unused_stand_in(path: str) -> bool:
     if not is_stand_in(posix.lstat(path).st_mode):
         return False
@@ -127,24 +159,35 @@ class View:
     def __init__(self, trees: tuple[str, ...], direct: re.Pattern[str] | None = None) -> None:
         """Paths that match `direct` are always the real ones."""
         self.trees, self._direct = trees, direct
-        self.confinement = Confinement()
+        self.confine(Confinement())
         self.earlier: dict[str, str | None] = {}
         """The paths for which the highest tree is ignored. Each has the location of an earlier
         version of its file, or None if the lower trees decide.
         """
+
+    def confine(self, confinement: Confinement) -> None:
+        """Tell the view what is mounted."""
+        self.confinement = confinement
+        self._is_covered = dict.fromkeys(("/", *dict(confinement.read_only)), False)
+        self._is_covered |= dict.fromkeys((*confinement.folders, *confinement.foreign), True)
 
     def is_direct(self, path: str) -> bool:
         """Return whether a resolved path bypasses the layers."""
         return self._direct is not None and self._direct.match(path) is not None
 
     def is_mounted(self, path: str) -> bool:
-        """Return whether native code finds a resolved path in an overlay."""
-        return is_within_any(path, self.confinement.folders) and not self.is_direct(path)
+        """Return whether native code can change a resolved path, in an overlay."""
+        if not self.confinement.folders or not path.startswith("/") or self.is_direct(path):
+            return False
+        if path not in self._is_covered:
+            is_in_overlay = self.is_mounted(os.path.dirname(path))
+            self._is_covered[path] = is_in_overlay and not is_foreign(self.real_location(path))
+        return self._is_covered[path]
 
     def real_location(self, path: str) -> str:
         """Return where a real file is. Within the namespace, its path may lead to an overlay."""
-        is_hidden = not self.confinement.root and self.is_mounted(path)
-        return REAL_MOUNT + path if is_hidden else path
+        is_inside = self.confinement.has_namespace and not self.confinement.root
+        return REAL_MOUNT + path if is_inside and not self.is_direct(path) else path
 
     def _location(self, tree: str, path: str) -> str:
         return self.real_location(path) if tree == REAL else tree + path

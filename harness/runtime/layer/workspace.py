@@ -28,6 +28,7 @@ from emucoll.harness.results.script import (
     CHECKPOINT_CHANGED,
     FILES_CHANGED,
     NOT_CONFINED,
+    READ_ONLY,
     REAL_FILES_CHANGED,
     FileChanges,
     describe_file_changes,
@@ -40,8 +41,9 @@ from emucoll.harness.runtime.layer.checkpoints import (
     stamp_of,
 )
 from emucoll.harness.runtime.layer.copying import remove_tree
-from emucoll.harness.runtime.layer.coverage import choose_overlays
+from emucoll.harness.runtime.layer.coverage import NotConfined, plan_confinement
 from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.limits import explain_read_only
 from emucoll.harness.runtime.layer.mounts import is_within_any
 from emucoll.harness.runtime.layer.names import has_checkpoint_name, has_log_name, without_numbers
 from emucoll.harness.runtime.layer.outputs import (
@@ -55,7 +57,6 @@ from emucoll.harness.runtime.layer.outputs import (
     find_changes,
     has_weights,
 )
-from emucoll.harness.runtime.layer.overlay import OverlayPlan
 from emucoll.harness.runtime.layer.places import direct_folders
 from emucoll.harness.runtime.layer.rescue import (
     ORIGINALS,
@@ -64,7 +65,7 @@ from emucoll.harness.runtime.layer.rescue import (
     may_have_lost_files,
     rescue,
 )
-from emucoll.harness.runtime.layer.view import REAL, View
+from emucoll.harness.runtime.layer.view import REAL, Confinement, View
 from emucoll.harness.runtime.processes.signals import postpone_signals
 from emucoll.harness.spec.options.remarks import remark
 
@@ -83,7 +84,7 @@ class Workspace:
         self.warnings: list[RunWarning] = []
         self.root = self.home = ""
         """The folder for all working folders, and that for this one. The first run sets them."""
-        self.overlays = OverlayPlan()
+        self.confinement = Confinement()
         """What the current run has to mount."""
         self._chosen_for: object = None
         self._changed_for_real: set[str] = set()
@@ -107,8 +108,8 @@ class Workspace:
         self, paths: Sequence[str], mentioned: Sequence[str] = (), obstacle: str | None = None
     ) -> Iterator[None]:
         """Enclose one run, and warn if a real file changes meanwhile. It has to be at or below one
-        of the `paths`, or be read by the script. The overlays also cover the `mentioned` paths,
-        unless the caller has an `obstacle` to mounting them. Raises UsageError.
+        of the `paths`, or be read by the script. The `mentioned` paths, too, are the first to get
+        overlays, unless the caller has an `obstacle` to mounting any. Raises UsageError.
         """
         self.make_room()
         if not self.root:
@@ -117,7 +118,7 @@ class Workspace:
         if self._chosen_for != (paths, mentioned):
             self._chosen_for = paths, mentioned
             with explaining_errors(self.root):
-                self._choose_overlays(paths, mentioned, obstacle)
+                self._plan_confinement(paths, mentioned, obstacle)
         self._watch, self._earlier_layers = FileWatch(self.real_files(), paths), len(self._layers)
         try:
             yield
@@ -125,19 +126,23 @@ class Workspace:
             with postpone_signals(), explaining_errors(self.root):
                 self._report_real_changes()
 
-    def _choose_overlays(
+    def _plan_confinement(
         self, paths: Sequence[str], mentioned: Sequence[str], obstacle: str | None
     ) -> None:
-        trial = Layer(tempfile.mkdtemp(dir=self._folder))
-        trial.create()
-        bypasses = direct_folders(paths, self.root)
-        plan, warning = choose_overlays([*paths, *mentioned], bypasses, trial, obstacle)
-        remove_tree(trial.folder)
-        originals = f"{self._folder}/{ORIGINALS}"
-        self.overlays = plan._replace(originals=originals)
-        if warning is not None:
-            os.makedirs(originals, exist_ok=True)  # for `may_have_lost_files`
-            self._warn(warning, NOT_CONFINED)
+        bypasses, trials = direct_folders(paths, self.root), tempfile.mkdtemp(dir=self._folder)
+        try:
+            if obstacle is not None:
+                raise NotConfined(obstacle)
+            plan = plan_confinement([*paths, *mentioned], bypasses, trials, True)
+        except NotConfined as cause:
+            plan = Confinement(bypasses=tuple(bypasses))
+            os.makedirs(f"{self._folder}/{ORIGINALS}", exist_ok=True)  # for `may_have_lost_files`
+            text = f"Native code is not confined and can change your files, because {cause}."
+            self._warn(text, NOT_CONFINED)
+        remove_tree(trials)
+        self.confinement = plan._replace(originals=f"{self._folder}/{ORIGINALS}")
+        if sentence := explain_read_only([os.getcwd(), *paths], plan):
+            self._warn(sentence, READ_ONLY)
 
     def _report_real_changes(self) -> None:
         real, watch = self.real_files(), self._watch
@@ -147,8 +152,10 @@ class Workspace:
                     watch.stamps.setdefault(read.path, (read.size, read.mtime_ns))
         checkpoints = set(watch.changed_checkpoints(real))
         checkpoints.update(filter(real.is_data, lost_originals(self._folder)))
-        # Beneath an overlay, only other programs change a file, such as the user's editor.
-        expected = (*self.overlays.folders, *self.overlays.bypasses, _real_state_folder())
+        expected = [*self.confinement.bypasses, os.path.realpath(state_folder())]
+        cause = "Native code that was not confined, or another program, has done this."
+        if self.confinement.has_namespace:  # it is no news that the user's editor changes a file
+            expected, cause = ["/"], "Another program has done this."
         others = {*watch.changed_files(), *harmed_paths(self._folder)} - checkpoints
         others -= set(map(os.path.dirname, checkpoints | others))  # its files say more
         others = {path for path in others if not is_within_any(path, expected)}
@@ -157,7 +164,6 @@ class Workspace:
         may_be_lost = (path for path in new if not is_within_any(path, expected))
         needs_rescue = lost_originals(self._folder) or not all(map(has_log_name, may_be_lost))
         rescued = self._rescue(self._folder) if needs_rescue else ""
-        cause = "Native code that was not confined, or another program, has done this."
         if names := name_some(sorted(map(shorten, checkpoints & new))):
             self._warn(
                 f"{names} changed during the run, and a real job may resume from that. {cause} "
@@ -316,7 +322,9 @@ class Workspace:
 
     def _apply(self, layer: Layer) -> FileChanges:
         real, changes = self.real_files(), find_changes(layer)
-        apart = Sorter(layer, real).kept_apart(changes)
+        has_kept = self.kept is not None and os.path.isdir(self.kept)
+        kept = find_changes(Layer(str(self.kept))) if has_kept else []
+        apart = Sorter(layer, real).kept_apart(changes, kept)
         earlier = [file for change in changes for file in earlier_files(layer, change)]
         saved = []
         if self.kept is not None:
@@ -338,8 +346,11 @@ class Workspace:
 
     def _publish(self, layer: Layer, changes: list[Change], real: RealFiles) -> list[Change]:
         """Apply changes to the real files, and return those for which that has failed."""
-        written, failed = read_written(self.home), []
+        written, failed = read_written(self.home), list[Change]()
         for change in changes:
+            if any(change.folder == other.folder for other in failed):
+                failed.append(change)  # it may belong to that file
+                continue
             is_emulated = change.appended_at is None or real.is_emulated(change.path)
             paths = list(_paths_in(layer.now, change.path)) if is_emulated else []
             try:
@@ -411,10 +422,6 @@ def discarded_files() -> Iterator[Workspace]:
 def shorten(path: str) -> str:
     """Return a path from the working folder, if it is below that."""
     return path.removeprefix(os.getcwd().rstrip("/") + "/")
-
-
-def _real_state_folder() -> str:
-    return os.path.realpath(state_folder())
 
 
 def _paths_in(view: View, path: str) -> Iterator[str]:

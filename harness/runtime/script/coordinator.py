@@ -9,7 +9,7 @@ from functools import partial
 from multiprocessing.connection import wait
 
 from emucoll.harness.report.progress import DRAW_INTERVAL_S, Progress
-from emucoll.harness.runtime.layer.limits import find_overlay_limit
+from emucoll.harness.runtime.layer.limits import lines_with_limits
 from emucoll.harness.runtime.script import failure
 from emucoll.harness.runtime.script.agreement import require_same_splits
 from emucoll.harness.runtime.script.collectives import Collectives
@@ -110,8 +110,7 @@ class Coordinator:
             text = (
                 line.rstrip(b"\r").rpartition(b"\r")[2][:_MAX_LINE_BYTES].decode(errors="replace")
             )
-            if limit := find_overlay_limit(text):
-                self._recording.overlay_limit = limit
+            self._recording.lines_with_limits.extend(lines_with_limits(text))
             if count <= _MAX_PRINTED_LINES:
                 self._progress.show_output(f"[rank {rank}] {text}")
             elif count == _MAX_PRINTED_LINES + 1:

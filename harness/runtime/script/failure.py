@@ -11,6 +11,7 @@ from emucoll.harness.formatting import format_bytes, format_duration, name_some
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.results.state import STATE_VARIABLE, state_folder
+from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE
 from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.script.lines import describe_line, name_caller, name_place
 from emucoll.harness.runtime.script.messages import (
@@ -190,8 +191,21 @@ class RankFailed(ScriptStopped):
         return replace(error, next=advice), exit_code
 
 
+class WriteRefused(ScriptStopped):
+    """The script has gone on after the namespace refused a write, which a real job would allow."""
+
+    def __init__(self, cause: str) -> None:
+        error = RunError(
+            code=ErrorCode.UNDECIDED,
+            what="emucoll cannot tell whether the script works, because it could not write a file.",
+            cause=cause,
+            next=OVERLAY_ADVICE,
+        )
+        super().__init__(error, UNDECIDED)
+
+
 class OutdatedFilesOpened(ScriptStopped):
-    """Unconfined native code has used real files in place of the script's versions."""
+    """Without an overlay, native code has used real files in place of the script's versions."""
 
     def __init__(self, paths: list[str]) -> None:
         self.cause = (
@@ -199,7 +213,7 @@ class OutdatedFilesOpened(ScriptStopped):
             "script had changed only in emucoll's private layer."
         )
         self.advice = (
-            "Let emucoll confine native code there. If no warning says how, name that folder in an "
+            "Let emucoll mount an overlay there. If no warning says how, name that folder in an "
             f"argument. To let the script change it directly, name it in {DIRECT_VARIABLE}."
         )
         error = RunError(

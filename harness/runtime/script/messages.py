@@ -471,8 +471,8 @@ class Failed:
     misses_hosts_file: bool = False
     """True if a file or shared memory is missing, which another rank of the host may create."""
     overflow: Stack | None = None
-    overlay_limit: str | None = None
-    """A sentence about an error that an overlay may have caused."""
+    lines_with_limits: list[str] = field(default_factory=list)
+    """The lines of the error that the namespace may have caused."""
 
 
 class Fork(NamedTuple):

@@ -3,6 +3,7 @@
 import os
 import pickle
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -123,10 +124,13 @@ class _Interpreter:
         if hash_seed is not None:
             variables["PYTHONHASHSEED"] = str(hash_seed)
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        inherited = theirs.fileno(), job.layer.confinement.opens
-        with theirs:
+        # With the mounts of a large machine, a job is too long for a message.
+        with theirs, open(create_memory_file("job"), "w+b") as job_file:
+            pickle.dump(job, job_file)
+            job_file.seek(0)
+            inherited = theirs.fileno(), job_file.fileno(), job.layer.confinement.opens
             self._server = subprocess.Popen(
-                [sys.executable, "-P", "-c", _SERVE, str(theirs.fileno()), folder],
+                [sys.executable, "-P", "-c", _SERVE, str(inherited[0]), folder, str(inherited[1])],
                 stdin=subprocess.DEVNULL,
                 stdout=self._errors,
                 stderr=self._errors,
@@ -135,7 +139,6 @@ class _Interpreter:
                 env=variables,
                 start_new_session=True,  # Ctrl-C is for the coordinator
             )
-        self._control.send(pickle.dumps(job))
 
     def ask(self, request: Fork | Reap, descriptors: list[int]) -> Any:
         """Return the reply to a request. Raises UsageError if the process has failed."""
@@ -174,7 +177,7 @@ class ForkServer:
     """
 
     def __init__(self, job: Job, namespace: Namespace | None = None) -> None:
-        self.job = job
+        self.job, self._namespace = job, namespace
         self.ranks: dict[int, RankProcess] = {}
         is_short = len(os.fsencode(tempfile.gettempdir())) <= _LONGEST_SOCKET_PARENT
         self._folder = tempfile.mkdtemp(
@@ -212,6 +215,8 @@ class ForkServer:
         """End all processes, including those that the script has started."""
         for interpreter in self._interpreters:
             interpreter.close(_EXIT_WAIT_S if self.ranks else 0)
+        if self._namespace is not None:  # or its copy in the overlay would be taken for a cache
+            shutil.rmtree(f"/proc/self/fd/{self._namespace.root}{self._folder}", ignore_errors=True)
         remove_temporary_files(self._folder)  # if the server could not
         for process in self.ranks.values():
             process.close()

@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from emucoll.harness.results.script import Overwrite
@@ -120,8 +120,8 @@ class Recording:
     """A sentence for each condition that an absent rank may take the other way."""
     attempts: int = 1
     """How often the script was started, including this time."""
-    overlay_limit: str | None = None
-    """A sentence about an error in a rank's output that an overlay may have caused."""
+    lines_with_limits: deque[str] = field(default_factory=lambda: deque(maxlen=100))
+    """The latest lines of the ranks' output with an error that the namespace may have caused."""
 
     @property
     def has_absent_ranks(self) -> bool:

@@ -22,11 +22,15 @@ from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.runtime.layer.journal import Journal
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, find_full_disk
+from emucoll.harness.runtime.layer.limits import (
+    OVERLAY_ADVICE,
+    explain_limit,
+    explain_read_only,
+    find_full_disk,
+)
 from emucoll.harness.runtime.layer.mounts import Namespace
 from emucoll.harness.runtime.layer.opens import watching_opens
 from emucoll.harness.runtime.layer.overlay import (
-    OverlayPlan,
     confining,
     protect_from_kept_changes,
     watching_reads,
@@ -36,6 +40,7 @@ from emucoll.harness.runtime.layer.places import (
     likely_checkpoint_paths,
     mentioned_paths,
 )
+from emucoll.harness.runtime.layer.view import Confinement
 from emucoll.harness.runtime.layer.workspace import (
     Workspace,
     explaining_errors,
@@ -50,6 +55,7 @@ from emucoll.harness.runtime.script.failure import (
     OutdatedFilesOpened,
     RankFailed,
     ScriptStopped,
+    WriteRefused,
 )
 from emucoll.harness.runtime.script.fit.population import JobShape
 from emucoll.harness.runtime.script.import_cache import CACHE_VARIABLE, INPUTS_JOURNAL
@@ -121,13 +127,13 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
             # The runs of a check overlap, and inotify does not say who has opened a file.
             opens = None if files.is_discarded else stack.enter_context(watching_opens())
             with explaining_errors(files.root):
-                namespace = stack.enter_context(confining(layer, files.overlays, opens))
+                namespace = stack.enter_context(confining(layer, files.confinement, opens))
                 protect_from_kept_changes(layer)
             outcome = _attempt(spec, job, ranks, numbers, layer, namespace, progress)
             _report_inputs(layer)
             return outcome
 
-    with private_files() as files, files.watching(paths, paths_to_guard(spec, source)):
+    with private_files() as files, files.watching(paths, paths_of_job(spec, source)):
         return _attempt_until_settled(spec, attempt, files, progress)
 
 
@@ -141,7 +147,7 @@ def _report_inputs(layer: Layer) -> None:
                     inputs.note(entry)
 
 
-def paths_to_guard(spec: Spec, source: ast.Module | None) -> list[str]:
+def paths_of_job(spec: Spec, source: ast.Module | None) -> list[str]:
     """Return the script's own file, and the paths that it or its arguments may mean."""
     own = [] if source is None else [os.path.abspath(spec.label)]
     return [*own, *mentioned_paths(source, spec.script_args)]
@@ -153,7 +159,7 @@ def record_saves(
     folder: str,
     below: str | None,
     log: SaveLogSpec,
-    overlays: OverlayPlan,
+    confinement: Confinement,
 ) -> tuple[Outcome, set[str]]:
     """Run the script for `ft fuzz`, silently and with a layer in `folder` that is never applied.
     Also return the files of the layer `below` that were read through an overlay.
@@ -167,7 +173,7 @@ def record_saves(
     numbers = _numbers_in(source, spec.script_args)
     with ExitStack() as stack:
         with explaining_errors(search_folder):
-            namespace = stack.enter_context(confining(layer, overlays))
+            namespace = stack.enter_context(confining(layer, confinement))
             reads = stack.enter_context(watching_reads(layer))
         silent = Progress(enabled=False)
         return _attempt(spec, job, first_ranks(spec), numbers, layer, namespace, silent), reads
@@ -255,15 +261,30 @@ def _attempt(
         stopped = reason
     finally:
         files.finish()
-    if stopped is not None and namespace is not None:
-        own = stopped.failed.overlay_limit if isinstance(stopped, RankFailed) else None
-        if limit := own or recording.overlay_limit or find_full_disk(layer.folder):
-            stopped.add_doubt(limit, OVERLAY_ADVICE)
+    if namespace is not None:
+        stopped = _consider_confinement(stopped, recording, layer)
     if paths := layer.exposed.opened_while_outdated():
         outdated = OutdatedFilesOpened([*map(shorten, paths)])
         stopped = stopped or outdated
         stopped.add_doubt(outdated.cause, outdated.advice)
     return Outcome(recording, stopped)
+
+
+def _consider_confinement(
+    stopped: ScriptStopped | None, recording: Recording, layer: Layer
+) -> ScriptStopped | None:
+    """Make a run undecided if the namespace has refused a write, or may have caused a failure."""
+    own = stopped.failed.lines_with_limits if isinstance(stopped, RankFailed) else ()
+    lines = [*own, *recording.lines_with_limits]
+    limit = explain_limit(lines, layer.confinement, has_failed=stopped is not None)
+    if stopped is None:
+        return None if limit is None else WriteRefused(limit)
+    # Another program need not say why it has failed, or may say so in another language.
+    given = (record.path for record in layer.journal.records() if record.kind == "given")
+    limit = limit or explain_read_only(given, layer.confinement) or find_full_disk(layer.folder)
+    if limit is not None:
+        stopped.add_doubt(limit, OVERLAY_ADVICE)
+    return stopped
 
 
 def _ranks_for_another_attempt(spec: Spec, outcome: Outcome) -> dict[int, str]:

@@ -31,12 +31,22 @@ from traceback import walk_stack
 from types import FrameType, ModuleType
 from typing import Any
 
-from emucoll.harness.results.script import NOT_CONFINED
+from msgspec.structs import replace
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.results.schema import RunError
+from emucoll.harness.results.script import NOT_CONFINED, READ_ONLY
 from emucoll.harness.runtime.layer import interception
 from emucoll.harness.runtime.layer.layer import Layer, TooLarge
+from emucoll.harness.runtime.layer.limits import (
+    OVERLAY_ADVICE,
+    explain_limit,
+    find_full_disk,
+    lines_with_limits,
+)
 from emucoll.harness.runtime.layer.mounts import can_gain_right_to_mount, gain_right_to_mount
 from emucoll.harness.runtime.layer.observed import HALF_WRITE, WRITE, ObservedLayer
-from emucoll.harness.runtime.layer.overlay import OverlayPlan, confining_this_thread
+from emucoll.harness.runtime.layer.overlay import confining_this_thread
 from emucoll.harness.runtime.layer.places import direct_paths, mentioned_paths
 from emucoll.harness.runtime.layer.view import Confinement, visible_path
 from emucoll.harness.runtime.layer.workspace import (
@@ -150,10 +160,10 @@ class _Writer:
 class ProgramFiles:
     """The files of one run. A method that gets an `original` function replaces that function."""
 
-    def __init__(self, folder: str, overlays: OverlayPlan) -> None:
+    def __init__(self, folder: str, confinement: Confinement) -> None:
         """`folder` is an empty one in a workspace."""
         tempfile.gettempdir()  # its test of the folder must be a real one
-        self._folder, self._overlays = folder, overlays
+        self._folder, self._confinement = folder, confinement
         self._lock_holders: dict[int, EmulatedProcess] = {}
         self._thread = threading.get_ident()
         self._is_shown_to_all = False
@@ -166,7 +176,7 @@ class ProgramFiles:
         direct = Context().run(direct_paths, [posix.getcwd()], self._folder, secrets.token_hex(8))
         layer = ObservedLayer(_point, self._folder, None, direct)
         Context().run(layer.create)
-        layer.confine(Confinement(originals=self._overlays.originals))
+        layer.confine(self._confinement.without_namespace())
         self._is_shown_to_all = was_shown
         return layer
 
@@ -180,10 +190,10 @@ class ProgramFiles:
 
     def confining(self) -> AbstractContextManager[None]:
         """Enclose the user's code. Native code announces no write, so this cannot wait for one."""
-        if not self._overlays.folders:
+        if not self._confinement.has_namespace:
             return nullcontext()
         gain_right_to_mount()
-        return confining_this_thread(self._layer, self._overlays)
+        return confining_this_thread(self._layer, self._confinement)
 
     def applies_to_caller(self) -> bool:
         """Return whether the running code is to see the layer, and not the real files."""
@@ -466,9 +476,9 @@ def patch_files() -> Patches:
 
 
 @contextmanager
-def using_files(folder: str, overlays: OverlayPlan) -> Iterator[ProgramFiles]:
+def using_files(folder: str, confinement: Confinement) -> Iterator[ProgramFiles]:
     """Let the ranks that run within the block use a new layer, after `patch_files`."""
-    files = ProgramFiles(folder, overlays)
+    files = ProgramFiles(folder, confinement)
     with ExitStack() as stack:
         with explaining_errors(folder):
             stack.enter_context(files.confining())
@@ -493,9 +503,9 @@ def _activating(files: ProgramFiles) -> Iterator[ProgramFiles]:
         _active = None
 
 
-def import_privately(program: str, folder: str, overlays: OverlayPlan) -> None:
+def import_privately(program: str, folder: str, confinement: Confinement) -> None:
     """Import a program without letting that change the real files. Raises UsageError."""
-    with patch_files(), using_files(tempfile.mkdtemp(dir=folder), overlays):
+    with patch_files(), using_files(tempfile.mkdtemp(dir=folder), confinement):
         loaded = find_program(program)
     abandon(loaded)  # a command then ends without the finalizers of its objects
 
@@ -503,10 +513,28 @@ def import_privately(program: str, folder: str, overlays: OverlayPlan) -> None:
 def import_before_run(program: str) -> None:
     """Do `import_privately` in a workspace of its own, and say what that has changed."""
     with workspace_for(program, obstacle_to_mounting()) as workspace:
-        import_privately(program, workspace.new_folder(), workspace.overlays)
+        import_privately(program, workspace.new_folder(), workspace.confinement)
     for warning in workspace.warnings:
-        if warning.code != NOT_CONFINED:  # the run will say that
+        if warning.code not in (NOT_CONFINED, READ_ONLY):  # the run will say that
             remark(warning.text, warning.code)
+
+
+def error_of_confinement(
+    failure: RunError | None, printed: str, confinement: Confinement, folder: str
+) -> RunError | None:
+    """Return the error of a run that is undecided, because its namespace has refused a write or may
+    have caused the `failure`. `folder` is that of the layers.
+    """
+    if not confinement.has_namespace:
+        return None
+    lines = lines_with_limits(printed if failure is None else f"{failure.what}\n{printed}")
+    limit = explain_limit(lines, confinement, has_failed=failure is not None)
+    if limit is None and failure is not None:
+        limit = find_full_disk(folder)
+    if limit is None:
+        return None
+    error = failure or RunError(what="The program could not write a file.")
+    return replace(error, code=ErrorCode.UNDECIDED, evidence=limit, next=OVERLAY_ADVICE)
 
 
 def obstacle_to_mounting() -> str | None:

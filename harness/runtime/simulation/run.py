@@ -8,7 +8,7 @@ from collections.abc import Callable
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.exit_codes import INTERRUPTED
+from emucoll.harness.exit_codes import INTERRUPTED, UNDECIDED
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.saving import lock_directory
@@ -175,7 +175,7 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
             program_files.workspace_for(str(spec.program), obstacle) as workspace,
             program_files.patch_files(),
             program_files.using_files(
-                workspace.new_folder(), workspace.overlays
+                workspace.new_folder(), workspace.confinement
             ) as simulator.files,
         ):
             outcome = simulator.run()
@@ -196,12 +196,20 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
         warnings=warnings,
         charges=simulator.charges,
     )
+
+    def adapt(result: RunResult) -> None:
+        _mark_as_simulated(result, simulator, simulation)
+        if spec.private_files:
+            confinement, folder = workspace.confinement, workspace.root
+            if error := program_files.error_of_confinement(result.error, "", confinement, folder):
+                result.error, result.exit_code = error, UNDECIDED
+
     return finish_run(
         resolved,
         Placement(shares=(range(spec.nranks),), window=None),  # as if one worker ran all ranks
         outcome,
         measured,
-        adapt=lambda result: _mark_as_simulated(result, simulator, simulation),
+        adapt,
     )
 
 

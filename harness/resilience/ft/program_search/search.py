@@ -81,9 +81,9 @@ def search(spec: SearchSpec, progress: Progress) -> tuple[FuzzResult, int]:
     # Two processes have different seeds for their hashes, which shows a program that depends on it.
     processes = max(2, len(os.sched_getaffinity(0)))
     with workspace_for(spec.program) as workspace, ProcessPool(processes) as pool:
-        overlays = workspace.overlays
+        confinement = workspace.confinement
         # The trials are confined in any case, since they have processes of their own.
-        for_import = overlays._replace(folders=()) if obstacle_to_mounting() else overlays
+        for_import = confinement.without_namespace() if obstacle_to_mounting() else confinement
         import_privately(spec.program, workspace.new_folder(), for_import)
         job = _job_without_faults(spec)
         result, exit_code = _Search(spec, job, pool, workspace, progress).run(known)
@@ -96,7 +96,7 @@ class _Search:
         self, spec: SearchSpec, job: Spec, pool: ProcessPool, files: Workspace, progress: Progress
     ) -> None:
         self._spec, self._job, self._pool = spec, job, pool
-        self._folder, self._overlays = files.new_folder(), files.overlays
+        self._folder, self._confinement = files.new_folder(), files.confinement
         self._progress = progress
         self._began_s = time.monotonic()
         self._search_path = own_search_path()
@@ -164,7 +164,7 @@ class _Search:
             spec=spec,
             search_path=self._search_path,
             folder=self._folder,
-            overlays=self._overlays,
+            confinement=self._confinement,
             max_cpu_s=self._max_cpu_s,
         )
 

@@ -27,19 +27,19 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
-from emucoll.errors import Deadlock, ErrorCode, HarnessError
+from emucoll.errors import Deadlock, HarnessError
 from emucoll.harness.exit_codes import UNDECIDED
 from emucoll.harness.resilience.ft.program_search.gaps import statements_to_mark
 from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.layer.copying import remove_tree
-from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, find_full_disk, find_overlay_limit
 from emucoll.harness.runtime.layer.mounts import can_gain_right_to_mount
-from emucoll.harness.runtime.layer.overlay import OverlayPlan
+from emucoll.harness.runtime.layer.view import Confinement
 from emucoll.harness.runtime.simulation.call_history import Call
 from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
 from emucoll.harness.runtime.simulation.program_files import (
+    error_of_confinement,
     import_privately,
     patch_files,
     using_files,
@@ -83,7 +83,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     """The folders in which the user's modules are looked for."""
     folder: str
     """Where the layers of files are."""
-    overlays: OverlayPlan
+    confinement: Confinement
     max_cpu_s: float
     not_after: float = float("inf")
     """The time on the monotonic clock after which the trial is skipped."""
@@ -124,7 +124,7 @@ def run_trial(trial: Trial) -> Outcome | None:
     look_in(os.getcwd(), *trial.search_path)
     _executed_statements()
     without_faults = msgspec.structs.replace(trial.spec, inject=(), deadline_s=1.0)
-    resolved, setting = _prepare(without_faults, trial.folder, trial.overlays)
+    resolved, setting = _prepare(without_faults, trial.folder, trial.confinement)
     reading, writing = os.pipe()
     folder = tempfile.mkdtemp(dir=trial.folder)
     printed_before = os.fstat(2).st_size  # a pool's process has a file as its stderr
@@ -148,22 +148,12 @@ def run_trial(trial: Trial) -> Outcome | None:
             f"the process that simulated {trial.spec.program} with {faults} {ending}"
         )
     outcome = msgspec.json.decode(reply, type=Outcome)
-    if outcome.error is not None and trial.overlays.folders:
-        _consider_overlay(outcome, os.pread(2, _MAX_PRINTED_BYTES, printed_before), trial.folder)
+    printed = os.pread(2, _MAX_PRINTED_BYTES, printed_before).decode(errors="replace")
+    if error := error_of_confinement(outcome.error, printed, trial.confinement, trial.folder):
+        outcome.error, outcome.exit_code = error, UNDECIDED
     if trial.preloads and (missing := set(outcome.imported) - _preloaded):
         _preload(str(trial.spec.program), [name for name in outcome.imported if name in missing])
     return outcome
-
-
-def _consider_overlay(outcome: Outcome, printed: bytes, folder: str) -> None:
-    """Leave a failure undecided if it may come from a limit of the overlay."""
-    assert outcome.error is not None
-    text = f"{outcome.error.what} {printed.decode(errors='replace')}"
-    if limit := find_overlay_limit(text) or find_full_disk(folder):
-        outcome.exit_code = UNDECIDED
-        outcome.error = msgspec.structs.replace(
-            outcome.error, code=ErrorCode.UNDECIDED, evidence=limit, next=OVERLAY_ADVICE
-        )
 
 
 @cache
@@ -173,10 +163,10 @@ def _executed_statements() -> set[tuple[str, int]]:
 
 
 @cache
-def _prepare(spec: Spec, folder: str, overlays: OverlayPlan) -> tuple[Resolved, Setting]:
+def _prepare(spec: Spec, folder: str, confinement: Confinement) -> tuple[Resolved, Setting]:
     # This runs last of the exit handlers, so no finalizer of the program sees the real files.
     atexit.register(_exit, 0)
-    for_import = overlays if can_gain_right_to_mount() else overlays._replace(folders=())
+    for_import = confinement if can_gain_right_to_mount() else confinement.without_namespace()
     import_privately(str(spec.program), folder, for_import)
     prepared = prepare(spec)
     if spec.invariant is not None:
@@ -213,7 +203,7 @@ class _TrialRun(VirtualRun):
             _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
             signal.signal(signal.SIGPROF, self._stop)
             signal.setitimer(signal.ITIMER_PROF, trial.max_cpu_s)
-            with using_files(folder, trial.overlays) as self.files:
+            with using_files(folder, trial.confinement) as self.files:
                 self.run()
         except BaseException:
             traceback.print_exc()

@@ -10,7 +10,7 @@ from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.resilience.ft.script_search.states import Tree, rebuild
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.layer.copying import remove_tree
-from emucoll.harness.runtime.layer.overlay import OverlayPlan
+from emucoll.harness.runtime.layer.view import Confinement
 from emucoll.harness.runtime.script.failure import RankFailed
 from emucoll.harness.runtime.script.import_cache import CACHE_VARIABLE
 from emucoll.harness.runtime.script.lines import describe_caller, name_caller
@@ -26,7 +26,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     spec: Spec
     folder: str
     """The folder of the search, which has the first run's log."""
-    overlays: OverlayPlan
+    confinement: Confinement
     tree: Tree | None = None
     """The files that a crash has left. It is None for the first run."""
 
@@ -67,7 +67,7 @@ def run_script(request: Request) -> Run:
     events = Path(log.folder, EVENTS_FILE)
     events.touch()
     (recording, stopped), reads = record_saves(
-        request.spec, request.folder, own_folder, below, log, request.overlays
+        request.spec, request.folder, own_folder, below, log, request.confinement
     )
     # The end of the run may have cut the last line off.
     *lines, _ = events.read_bytes().split(b"\n")

@@ -47,7 +47,7 @@ from emucoll.harness.runtime.layer.workspace import Workspace, discarded_files, 
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.script.fit.population import JobShape, Population
 from emucoll.harness.runtime.script.fit.search import FEWEST_SAMPLES, HELD_OUT
-from emucoll.harness.runtime.script.run import parse_script, paths_to_guard
+from emucoll.harness.runtime.script.run import parse_script, paths_of_job
 from emucoll.harness.runtime.script.save_log import MAX_BYTES
 from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.run import Spec
@@ -82,7 +82,7 @@ def search(spec: ScriptSearchSpec, progress: Progress) -> tuple[FuzzResult, int]
     source = parse_script(job := _job_of(spec))
     paths = likely_checkpoint_paths(source, spec.script_args)
     installed_torch()
-    with discarded_files() as files, files.watching(paths, paths_to_guard(job, source)):
+    with discarded_files() as files, files.watching(paths, paths_of_job(job, source)):
         may_add_ranks = not (spec.real or spec.real_ranks)
         while True:
             try:
@@ -128,7 +128,7 @@ class _Search:
         may_add_ranks: bool,
     ) -> None:
         self._spec, self._known, self._folder = spec, known, files.new_folder()
-        self._overlays, self._may_add_ranks = files.overlays, may_add_ranks
+        self._confinement, self._may_add_ranks = files.confinement, may_add_ranks
         self._began_s, self._progress = began_s, progress
         self._job = _job_of(spec)
         cores = len(os.sched_getaffinity(0))
@@ -255,7 +255,9 @@ class _Search:
         return self._began_s + self._spec.budget_s - time.monotonic()
 
     def _request(self, tree: Tree | None) -> Request:
-        return Request(spec=self._job, folder=self._folder, overlays=self._overlays, tree=tree)
+        return Request(
+            spec=self._job, folder=self._folder, confinement=self._confinement, tree=tree
+        )
 
     def _run_all(self, requests: Sequence[Request]) -> list[Run]:
         return self._pool.map(run_script, requests, lambda *_: None)

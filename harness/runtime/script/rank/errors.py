@@ -13,7 +13,7 @@ from typing import Literal
 import torch.distributed as dist
 
 from emucoll.harness.runtime.layer.layer import TooLarge
-from emucoll.harness.runtime.layer.limits import find_overlay_limit
+from emucoll.harness.runtime.layer.limits import lines_with_limits
 from emucoll.harness.runtime.layer.names import has_checkpoint_name
 from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.script.lines import OWN_FOLDERS, is_worth_naming
@@ -170,7 +170,8 @@ def _may_miss_private_file(error: BaseException) -> bool:
 
 def _with_output(error: BaseException) -> str:
     """Return an exception's text, and what a child process has printed into it."""
-    return f"{error} {getattr(error, 'stderr', '')} {getattr(error, 'output', '')}"
+    parts = error, getattr(error, "stderr", ""), getattr(error, "output", "")
+    return "\n".join(os.fsdecode(part) if isinstance(part, bytes) else str(part) for part in parts)
 
 
 def _doubt(error: BaseException) -> str | None:
@@ -275,6 +276,6 @@ def describe_failure(error: BaseException) -> Failed:
         damage=(damage := None if is_refused else FILES.absent.find_damage()),
         misses_hosts_file=damage is None and _misses_hosts_file(error),
         overflow=LINK.overflow,
-        overlay_limit=find_overlay_limit(" ".join(map(_with_output, _chain(error)))),
+        lines_with_limits=lines_with_limits("\n".join(map(_with_output, _chain(error)))),
         placeholder_read=None if is_refused else LINK.placeholder_read,
     )

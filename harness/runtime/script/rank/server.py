@@ -30,7 +30,6 @@ from emucoll.harness.runtime.script.rank.until import Breakpoint
 from emucoll.harness.spec.script import parse_until
 
 _PR_SET_CHILD_SUBREAPER = 36
-_MAX_MESSAGE_BYTES = 1 << 22
 _EXTENSIONS = {
     "torch.distributed.checkpoint.default_planner": ("checkpoint_plans",),
     "torch.distributed.checkpoint.filesystem": ("checkpoint_writes", "checkpoint_reads"),
@@ -78,8 +77,8 @@ def prepare_child(pickled: bytes) -> None:
 
 
 def serve() -> None:
-    """Serve the coordinator's requests. The arguments are the descriptor of the socket, and a
-    temporary folder for multiprocessing.
+    """Serve the coordinator's requests. The arguments are the descriptor of the socket, a
+    temporary folder for multiprocessing, and the descriptor of a file with the job.
     """
     # Each process would otherwise make a folder, which only its exit handlers remove.
     folder = multiprocessing.current_process()._config["tempdir"] = sys.argv[2]  # type: ignore[attr-defined]
@@ -87,7 +86,8 @@ def serve() -> None:
     control.set_inheritable(False)
     # Processes that a rank has started become children of this one when the rank ends.
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    LINK.job = pickle.loads(control.recv(_MAX_MESSAGE_BYTES))
+    with open(int(sys.argv[3]), "rb") as job_file:
+        LINK.job = pickle.load(job_file)
     stop_at = None if LINK.job.until is None else Breakpoint(parse_until(LINK.job.until))
     if LINK.job.hash_seeds:
         del os.environ["PYTHONHASHSEED"]  # torchrun does not set it

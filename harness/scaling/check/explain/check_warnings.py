@@ -11,6 +11,7 @@ from emucoll.harness.results.script import (
     CHECKPOINT_CHANGED,
     FILES_CHANGED,
     NOT_CONFINED,
+    READ_ONLY,
     REAL_FILES_CHANGED,
 )
 from emucoll.harness.runtime.processes.event_loop import LOOP
@@ -131,6 +132,9 @@ def _about_files(found: Findings) -> list[RunWarning]:
         for warning in () if seen.is_kept else seen.result.warnings:
             if warning.code in (CHECKPOINT_CHANGED, REAL_FILES_CHANGED):
                 warnings[warning.text] = warning
-            elif warning.code in (FILES_CHANGED, NOT_CONFINED) and seen.side == "candidate":
+            elif (
+                warning.code in (FILES_CHANGED, NOT_CONFINED, READ_ONLY)
+                and seen.side == "candidate"
+            ):
                 warnings[warning.code] = warning
     return list(warnings.values())

@@ -81,7 +81,7 @@ def run_in(files: Workspace, code: str, *mentioned: str) -> None:
         layer = files.new_layer(direct := direct_paths([os.getcwd()], files.root, "no-mark"))
         arguments = layer.folder, files.kept or "", files.home, direct.pattern
         program = PRELUDE + textwrap.dedent(code)
-        with confining(layer, files.overlays) as namespace:
+        with confining(layer, files.confinement) as namespace:
             protect_from_kept_changes(layer)
             options = options_for_child(layer, namespace)
             subprocess.run([sys.executable, "-c", program, *arguments], check=True, **options)

@@ -13,7 +13,8 @@ from emucoll.harness.runtime.layer.checkpoints import RealFiles
 from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.outputs import apply_to_layer, fetch_renamed, find_changes
-from emucoll.harness.runtime.layer.overlay import OverlayPlan, confining
+from emucoll.harness.runtime.layer.overlay import confining
+from emucoll.harness.runtime.layer.view import Confinement
 from tests.unit.runtime.layer.folders import contents, make, options_for_child, run
 
 pytestmark = pytest.mark.usefixtures("either_way")
@@ -47,7 +48,9 @@ def test_random_operations_observe_what_the_kernel_shows(
     """Three runs follow each other. Each one's changes move into the layer below the next. Beneath
     an overlay, some operations go straight to the kernel, as those of native code do.
     """
-    plan = OverlayPlan((str(job),) if either_way == "confined" else ())
+    plan = Confinement((str(job),), (("/", "a test"),), bypasses=(str(job.parent),))
+    if either_way == "unconfined":
+        plan = Confinement()
     os.mkdir(WORK)
     os.chdir(WORK)
     make("a/a/a", "a/a/b", "a/b", "b/a/c", "b/c", "c")

@@ -188,7 +188,7 @@ def test_a_child_process_adds_to_a_log_while_a_real_job_does() -> None:
     Path("train.log").write_text("step 1\n")
     with private_files() as files, files.watching([os.getcwd()]):
         layer = files.new_layer()
-        with confining(layer, files.overlays) as namespace, open("train.log", "a") as real_log:
+        with confining(layer, files.confinement) as namespace, open("train.log", "a") as real_log:
             options = options_for_child(layer, namespace)
             subprocess.run("echo step 7 >> train.log", shell=True, check=True, **options)
             print("step 2", file=real_log)
