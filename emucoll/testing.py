@@ -15,6 +15,6 @@ test fail, with the reason. `emucoll.check` gates a change, as the command does.
 Saved as `mine.py`, it runs with `pytest mine.py`.
 """
 
-from emucoll.harness.plugin import Emucoll, emucoll, pytest_configure
+from emucoll.harness.plugin import Emucoll, EmucollWarning, emucoll, pytest_configure
 
-__all__ = ["Emucoll", "emucoll", "pytest_configure"]
+__all__ = ["Emucoll", "EmucollWarning", "emucoll", "pytest_configure"]

@@ -9,6 +9,10 @@ pytest loads the plugin wherever emucoll is installed, so it imports the harness
 uses the fixture.
 """
 
+import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal
 
 import pytest
@@ -17,12 +21,35 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from emucoll.harness.api import CheckResult, Function, FuzzResult, Law, Option, RunResult
+    from emucoll.harness.results.schema import Document
+
+_SERIOUS_CODES = {
+    # The user's files were harmed, may be, or are not what the user expects.
+    "checkpoint-changed",
+    "real-files-changed",
+    "not-confined",
+    "kept-apart",
+    # The test passes without having tested what it was written for.
+    "no-process-group",
+    "until-not-reached",
+    "fault-too-late",
+    "no-own-code",
+    "stale-library",
+}
+"""The warnings that pytest shows. The others are routine, and would bury these."""
+
+
+class EmucollWarning(UserWarning):
+    """A serious warning of a run, a search or a check, such as that a real file has changed. Its
+    message begins with the warning's code. A general `-W error` does not turn it into an error, but
+    a filter that names this class or the code does.
+    """
 
 
 class Emucoll:
     """The value of the fixture `emucoll`. A run that fails makes the test fail, with the reason.
     If a limit of emucoll stops a script or a search, the test is skipped instead. A check never
-    skips its test.
+    skips its test. Serious warnings appear in pytest's summary, and Ctrl-C stops pytest.
     """
 
     def run(self, **options: "Option") -> "RunResult":
@@ -47,7 +74,9 @@ class Emucoll:
 
         results = []
         for spec in api.specs(**options):
-            result = api.run(spec)
+            with _reporting() as reported:
+                result = api.run(spec)
+                reported.append(result)
             if has_met_limit(result):
                 pytest.skip(render_failure(result))
             if not result.ok:
@@ -66,7 +95,9 @@ class Emucoll:
         from emucoll.harness.report.text import render_full
         from emucoll.harness.resilience.ft.program_search.report import build_search_report
 
-        result = api.fuzz(program, np, None, **options)
+        with _reporting() as reported:
+            result = api.fuzz(program, np, None, **options)
+            reported.append(result)
         if result.search is None:
             pytest.fail(render_failure(result), pytrace=False)
         if result.violations:
@@ -97,7 +128,12 @@ class Emucoll:
 
         if inconclusive not in (None, "pass", "fail"):
             raise api.UsageError(f"inconclusive is {inconclusive!r}: expected 'pass' or 'fail'")
-        result = api.check(file, base, force, None, exact_base, **options)
+        try:
+            with _reporting() as reported:
+                result = api.check(file, base, force, None, exact_base, **options)
+                reported.append(result)
+        except api.Undecided as error:
+            raise pytest.fail.Exception(f"UNCLEAR: {error}", pytrace=False) from None
         conclude(result, inconclusive)
         if not result.ok:
             pytest.fail(render_full(build_report(result)), pytrace=False)
@@ -112,6 +148,79 @@ class Emucoll:
         from emucoll.harness import api
 
         return api.law(metric, runs)
+
+
+@contextmanager
+def _reporting() -> "Iterator[list[Document]]":
+    """Yield a list for the result of the block. Show its serious warnings, or those given so far if
+    the block raises an exception, and pass on a Ctrl-C that has only ended the run.
+    """
+    from emucoll.errors import ErrorCode
+    from emucoll.harness.spec.options.remarks import collecting_remarks
+
+    results: list[Document] = []
+    with collecting_remarks() as remarks:
+        try:
+            yield results
+        finally:
+            messages = [f"{code}: {text}" for code, text in remarks if code in _SERIOUS_CODES]
+            for result in results:
+                messages += _serious_messages(result)
+            errors = [message for message in dict.fromkeys(messages) if _warn(message)]
+    if any(result.error and result.error.code == ErrorCode.INTERRUPTED for result in results):
+        raise KeyboardInterrupt
+    if errors:
+        pytest.fail("\n".join(errors), pytrace=False)
+
+
+def _serious_messages(result: "Document") -> Iterator[str]:
+    """Yield what the user has to know about a result, even if the test passes."""
+    from emucoll.harness.formatting import join_words
+    from emucoll.harness.results.schema import RunResult
+    from emucoll.harness.results.script import (
+        FILES_CHANGED,
+        REAL_FILES_CHANGED,
+        FileChanges,
+        describe_file_changes,
+    )
+
+    serious = [warning for warning in result.warnings if warning.code in _SERIOUS_CODES]
+    for warning in serious:
+        yield f"{warning.code}: {warning.text}"
+    if not isinstance(result, RunResult) or result.script is None:
+        return
+    changes = result.script.file_changes or FileChanges()
+    # A warning abbreviates a long list of files.
+    words = {word.removesuffix(",") for warning in serious for word in warning.text.split()}
+    if not words.issuperset(changes.changed_for_real):
+        names = join_words(changes.changed_for_real)
+        yield f"{REAL_FILES_CHANGED}: These are all the real files that have changed: {names}."
+    # The command line says this in its verdict, which a test does not print.
+    saved = FileChanges(emulated_checkpoints=changes.emulated_checkpoints)
+    for text in describe_file_changes(saved):
+        yield f"{FILES_CHANGED}: {text}"
+
+
+def _warn(message: str) -> bool:
+    """Give a warning at the test's line, and return whether the user wants it to be an error.
+
+    Many test suites turn all warnings into errors. These would then fail on every machine that
+    forbids namespaces, as most CI runners do, so only a filter that is meant for emucoll counts.
+    """
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__") in (__name__, "contextlib"):
+        frame = frame.f_back
+    place, module = (frame.f_code.co_filename, frame.f_lineno), frame.f_globals.get("__name__", "")
+    try:
+        warnings.warn_explicit(message, EmucollWarning, *place, module)
+    except EmucollWarning as warning:
+        warnings.showwarning(warning, EmucollWarning, *place)
+        for action, pattern, category, *_ in warnings.filters:
+            if action == "error" and issubclass(EmucollWarning, category):
+                is_named = pattern.match(message) if pattern else category is EmucollWarning
+                if is_named:
+                    return True
+    return False
 
 
 @pytest.fixture(scope="session")

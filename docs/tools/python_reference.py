@@ -34,6 +34,7 @@ SECTIONS: dict[str, dict[str, str]] = {
     "Testing with pytest": {
         "emucoll.testing": "",
         "emucoll.testing:Emucoll": "run runs fuzz check law",
+        "emucoll.testing:EmucollWarning": "",
     },
     "Formations": {
         "emucoll.formation.base:Formation": "server windowable unformed_descriptors "

@@ -6,6 +6,8 @@ of the command's document.
 
 import contextlib
 import sys
+from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import NamedTuple
 
 import click
@@ -25,10 +27,26 @@ class Remark(NamedTuple):
     text: str
 
 
+_collected: ContextVar[list[Remark] | None] = ContextVar("remarks", default=None)
+
+
+@contextlib.contextmanager
+def collecting_remarks() -> Iterator[list[Remark]]:
+    """Yield a list that gets the remarks made during the block, also outside a command."""
+    collected: list[Remark] = []
+    token = _collected.set(collected)
+    try:
+        yield collected
+    finally:
+        _collected.reset(token)
+
+
 def remark(text: str, code: str = READING) -> None:
     """Print a warning about the running command on stderr, once, and keep it for the command's
-    result. Outside a command, as when called from Python, this does nothing.
+    result. Outside a command, as when called from Python, only `collecting_remarks` gets it.
     """
+    if (collected := _collected.get()) is not None:
+        collected.append(Remark(code, text))
     context = click.get_current_context(silent=True)
     if context is None:
         return
