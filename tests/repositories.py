@@ -1,9 +1,13 @@
 """A user's git repository with a package `myboot`, and real installations of it by pip."""
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+needs_lfs = pytest.mark.skipif(not shutil.which("git-lfs"), reason="git-lfs is not installed")
 PROJECT = """
 [build-system]
 requires = ["hatchling"]
@@ -56,6 +60,19 @@ def commit(top: Path, files: dict[str, str]) -> None:
     git(top, "init", "-q", "-b", "main")
     git(top, "add", "-A")
     git(top, "commit", "-q", "-m", "a change")
+
+
+def add_submodule(top: Path, source: Path) -> None:
+    """Commit the repository `source` as a submodule with its name, and check out those in it."""
+    allowed = "-c", "protocol.file.allow=always"
+    git(top, *allowed, "submodule", "add", str(source))
+    git(top, *allowed, "submodule", "update", "--init", "--recursive")
+    git(top, "commit", "-q", "-m", "a submodule")
+
+
+def track_with_lfs(top: Path, pattern: str) -> None:
+    git(top, "lfs", "install", "--local")
+    git(top, "lfs", "track", pattern)
 
 
 def pip_install(*words: object) -> None:

@@ -112,7 +112,8 @@ def check(
     The exit code is 1 if a gate fails, a run fails, or the working tree does not build. It is 2 if
     the base does not build, or if either version cannot load its own code. It is 4 if the check is
     inconclusive, because the measurements were too noisy, there was nothing to compare, emucoll
-    could not finish a run, or changed code needs a size that did not run.
+    could not finish a run, changed code needs a size that did not run, or a run has read a Git LFS
+    pointer.
 
     For a guide, see docs/guides/gate-pull-requests.md.
     """

@@ -11,7 +11,16 @@ import pytest
 
 from tests.cli.command import PATIENCE_S, Commands, send
 from tests.cli.in_process import in_process, refusal
-from tests.repositories import commit, contents, git, write, write_hook
+from tests.repositories import (
+    add_submodule,
+    commit,
+    contents,
+    git,
+    needs_lfs,
+    track_with_lfs,
+    write,
+    write_hook,
+)
 
 PROGRAM = """
 import os
@@ -184,3 +193,37 @@ def test_a_repository_of_another_owner_is_checked_once_it_is_trusted(
     monkeypatch.setenv("GIT_CONFIG_KEY_0", "safe.directory")
     monkeypatch.setenv("GIT_CONFIG_VALUE_0", str(top))
     subprocess.run(guarded(top), shell=True, cwd=top, check=True)
+
+
+@pytest.mark.ci
+@needs_lfs
+def test_a_run_that_reads_an_lfs_pointer_gives_no_verdict(
+    emucoll: Commands, top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    track_with_lfs(top, "*.txt")
+    commit(top, {"sub/shards.txt": "a\n" * 50, "unused.txt": "b"})
+    monkeypatch.setenv("GIT_LFS_SKIP_SMUDGE", "1")
+    git(tmp_path, "clone", top.as_uri(), "clone")
+    folder, check = tmp_path / "clone" / "sub", ("check", "tiny.toml", "--base", "HEAD", "--json")
+    unread = emucoll(*check, cwd=folder)
+    assert unread.exit_code == 0
+    assert "pointers for sub/shards.txt and unused.txt" in " ".join(unread.document["not_checked"])
+
+    # The pointer makes the program fail, for which the change is not to blame.
+    write(folder, {"hello.py": f"{PROGRAM}    assert len(open('shards.txt').readlines()) == 50\n"})
+    read = emucoll(*check, "--inconclusive", "pass", cwd=folder)
+    assert (read.exit_code, read.document["error"]["code"]) == (4, "no-evidence")
+    assert "has read sub/shards.txt, of which the working tree" in read.document["error"]["what"]
+
+
+@pytest.mark.ci
+def test_the_base_imports_an_unchanged_submodule_and_its_built_files(
+    emucoll: Commands, top: Path, tmp_path: Path
+) -> None:
+    commit(tmp_path / "library", {".gitignore": "built.py", "keys.py": "import built"})
+    add_submodule(top, tmp_path / "library")
+    imports = "import sys\nsys.path.insert(0, __file__.replace('sub/hello.py', 'library'))\n"
+    commit(top, {"sub/hello.py": f"{imports}import keys{PROGRAM}"})
+    write(top, {"library/built.py": "", "settings.yaml": ""})
+    ended = emucoll("check", "tiny.toml", "--base", "HEAD", "--json", cwd=top / "sub")
+    assert (ended.exit_code, ended.document["left_out"]) == (0, 0)

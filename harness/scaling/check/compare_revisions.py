@@ -47,8 +47,8 @@ def run_revisions(
     pairs: list[dict[Tree, RunResult]] = []
     # `here` is the working tree. It only identifies the repository, and does not run.
     with (
-        temporary_worktree(here, base) as old_tree,
-        temporary_worktree(here, candidate) as new_tree,
+        temporary_worktree(here, base, copies_unchanged=False) as old_tree,
+        temporary_worktree(here, candidate, copies_unchanged=False) as new_tree,
         SideBySide(here, [old_tree, new_tree], runs) as side_by_side,
     ):
         libraries = Libraries(runs, side_by_side.trees)

@@ -58,7 +58,7 @@ def check(
     target, the result has the other gates, and `was_interrupted` is true for it.
 
     Raises UsageError for a base that cannot be checked out or built, for runs that neither tree can
-    make, and if a tree cannot run its own code.
+    make, and if a tree cannot run its own code. Raises Undecided if a run reads a Git LFS pointer.
     """
     began, here, evidence = time.monotonic(), working_tree(), _no_evidence(spec)
     trees, borrowed, watch = [here], None, None

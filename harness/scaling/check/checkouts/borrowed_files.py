@@ -14,8 +14,13 @@ from emucoll import torch_checkout
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.formatting import name_some
 from emucoll.harness.scaling.check.checkouts.builds import named_files
-from emucoll.harness.scaling.check.checkouts.diff import PROSE_ENDINGS, FileDiff
-from emucoll.harness.scaling.check.checkouts.git import list_files
+from emucoll.harness.scaling.check.checkouts.diff import PROSE_ENDINGS, FileDiff, has_changed
+from emucoll.harness.scaling.check.checkouts.git import (
+    has_commit,
+    list_files,
+    list_submodules,
+    nested_checkouts,
+)
 from emucoll.harness.scaling.check.checkouts.import_hook import VERSION_MODULES, is_inside
 from emucoll.harness.scaling.check.checkouts.worktrees import Tree
 from emucoll.harness.scaling.check.spec import CheckSpec
@@ -47,7 +52,9 @@ class BorrowedFiles:
             return  # the base must not find the candidate's objects, or it would not build its own
         if spec.has_default_gates:  # a check file may list new code beside old
             self._drivers = self._lend(self._find_drivers(spec))
-        self._generated = self._lend(self._find_generated())
+        self._lend(self._find_generated_in_submodules())
+        self._has_library = False  # the change cannot be a source of those libraries
+        self._generated = self._lend(self._find_generated(here.top))
         self._uses_wheel = torch_checkout.is_unbuilt(here.top / "torch")
         if self._uses_wheel:
             try:
@@ -75,16 +82,30 @@ class BorrowedFiles:
         }
         return (file for file in files if file not in renamed and file.parent not in with_removals)
 
-    def _find_generated(self) -> Iterator[Path]:
-        """Yield the ignored modules and packages, and all that is ignored within a package."""
-        top = self._here.top
+    def _find_generated(self, top: Path) -> Iterator[Path]:
+        """Yield the ignored modules and packages, and all that is ignored within a package. `top`
+        is the working tree or one of its submodules.
+        """
+        tracked, in_base = set(list_files(top)), self._base.top / top.relative_to(self._here.top)
         for name in list_files(top, "--others", "--ignored", "--exclude-standard", "--directory"):
             path = top / name
-            if path.name == "__pycache__" or not (self._base.top / name).parent.is_dir():
+            if path.name == "__pycache__" or not (in_base / name).parent.is_dir():
                 continue
             is_module = _CODE.search(name) or (path / "__init__.py").exists()
-            if is_module or (self._is_in_package(name) and not _is_bulk_data(path)):
+            is_in_package = any(f"{folder}/__init__.py" in tracked for folder in Path(name).parents)
+            if is_module or (is_in_package and not _is_bulk_data(path)):
                 yield path
+
+    def _find_generated_in_submodules(self) -> Iterator[Path]:
+        """Yield the same for the unchanged submodules, which would generate the same files in the
+        base.
+        """
+        top, revision = self._here.top, self._base.revision
+        assert revision is not None
+        for submodule in list_submodules(top):
+            if has_commit(submodule, "HEAD") and not has_changed(top, submodule, revision):
+                for checkout in nested_checkouts(submodule):
+                    yield from self._find_generated(checkout)
 
     def _lend(self, paths: Iterator[Path]) -> list[str]:
         """Copy those paths that git and the base both lack, and return their names."""
@@ -173,9 +194,6 @@ class BorrowedFiles:
             is_inside(file, self._generated) and Path(file).stem not in VERSION_MODULES
             for file in loaded
         )
-
-    def _is_in_package(self, name: str) -> bool:
-        return any(f"{folder}/__init__.py" in self._tracked for folder in Path(name).parents)
 
 
 def _build_scripts(spec: CheckSpec, here: Tree) -> Iterator[Path]:

@@ -63,12 +63,20 @@ def list_differing_paths(revision: str, top: Path) -> tuple[list[str], list[str]
     """Return all tracked paths that differ from a revision, including links and submodules, and
     then the untracked files that git does not ignore.
     """
-    listing = diff_working_tree(top, "--name-only", "--no-renames", "-z", revision, "--")
+    # Without the last option, a setting in `.gitmodules` could hide a changed submodule.
+    options = "--name-only", "--no-renames", "-z", "--ignore-submodules=untracked"
+    listing = diff_working_tree(top, *options, revision, "--")
     others = list_files(top, "--others", "--exclude-standard")
     untracked = [
         name for name in others if "__pycache__" not in name and not _is_in_environment(top, name)
     ]
     return list(filter(None, listing.split("\0"))), untracked
+
+
+def has_changed(top: Path, submodule: Path, revision: str) -> bool:
+    """Return whether a submodule has another commit than in a revision, or has edited files."""
+    options = "--name-only", "--ignore-submodules=untracked"
+    return bool(diff_working_tree(top, *options, revision, "--", str(submodule)))
 
 
 def _changed_names(

@@ -1,8 +1,10 @@
 """Runs git for checks and comparisons of revisions."""
 
+import os
 import shutil
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from emucoll.errors import UsageError
@@ -10,6 +12,7 @@ from emucoll.harness.formatting import printable_lines
 from emucoll.harness.scaling.check.checkouts.scratch_folders import scratch_folder
 from emucoll.harness.scaling.git_environment import git_environment
 
+SUBMODULE_MODE = "160000"
 _LINES_SHOWN = 20
 """How many of git's last lines an error shows. A full disk gives a line for each file."""
 
@@ -20,6 +23,7 @@ def git(
     *arguments: str,
     settings: Sequence[str] = (),
     variables: Mapping[str, str | Path] | None = None,
+    stdin: str = "",
 ) -> str:
     """Return the output of a git command, with these `settings` for `-c` and these `variables` in
     its environment. Raises UsageError with git's own error message, including its hints.
@@ -32,7 +36,7 @@ def git(
             env={**git_environment(folder), **(variables or {})},
             capture_output=True,
             check=False,
-            stdin=subprocess.DEVNULL,
+            input=os.fsencode(stdin),
         )
     except FileNotFoundError:
         raise UsageError("git is not installed, but a check against a base needs it") from None
@@ -40,6 +44,8 @@ def git(
         lines = completed.stderr.decode(errors="replace").expandtabs(4).splitlines()
         reason = "\n".join([line for line in lines if line.strip()][-_LINES_SHOWN:])
         raise UsageError(f"git {command}: {printable_lines(reason)}")
+    if "-z" in arguments:  # these are names of files, which may have any bytes
+        return os.fsdecode(completed.stdout)
     return completed.stdout.decode(errors="replace").strip()
 
 
@@ -67,7 +73,12 @@ def diff_working_tree(top: Path, *arguments: str) -> str:
             pass  # git takes a missing index for an empty one
         except OSError as error:
             raise UsageError(f"cannot copy {index} to {folder}: {error.strerror}") from None
-        return git(top, "diff", *arguments, variables={"GIT_INDEX_FILE": folder / "index"})
+        settings = [
+            "diff.autoRefreshIndex=true",  # otherwise a file with a new time counts as changed
+            f"lfs.storage={folder}",  # Git LFS stores each file that git compares
+        ]
+        variables = {"GIT_INDEX_FILE": folder / "index"}
+        return git(top, "diff", *arguments, settings=settings, variables=variables)
 
 
 def list_files(top: Path, *options: str) -> list[str]:
@@ -75,6 +86,31 @@ def list_files(top: Path, *options: str) -> list[str]:
     folder is `top`.
     """
     return [entry for entry in git(top, "ls-files", "-z", *options).split("\0") if entry]
+
+
+def list_submodules(top: Path) -> list[Path]:
+    """Return the folders of a checkout's own submodules, whether or not they are checked out."""
+    if not (top / ".gitmodules").exists():
+        return []
+    # Each entry is "MODE HASH STAGE<tab>PATH".
+    entries = (entry for entry in list_files(top, "--stage") if entry.startswith(SUBMODULE_MODE))
+    return [top / entry.partition("\t")[2] for entry in entries]
+
+
+def has_commit(top: Path, commit: str) -> bool:
+    """Return whether `top` is the top folder of a checkout in which git knows this commit."""
+    if (top / ".git").exists():  # otherwise git would answer for a repository further up
+        with suppress(UsageError):
+            return bool(git(top, "rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"))
+    return False
+
+
+def nested_checkouts(top: Path) -> Iterator[Path]:
+    """Yield `top`, and the submodules at any depth that are checked out in it."""
+    yield top
+    for submodule in list_submodules(top):
+        if has_commit(submodule, "HEAD"):
+            yield from nested_checkouts(submodule)
 
 
 def last_line(text: bytes) -> str:

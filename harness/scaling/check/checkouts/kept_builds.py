@@ -15,6 +15,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.runtime.library.build import file_digest, new_file
 from emucoll.harness.runtime.library.symbols import is_archive
 from emucoll.harness.scaling.check.checkouts.builds import named_files
+from emucoll.harness.scaling.check.checkouts.temporary_checkout import fingerprint_checkout
 from emucoll.harness.scaling.check.checkouts.worktrees import Tree
 
 _KEPT = 4
@@ -57,7 +58,9 @@ class KeptBuild:
 
 
 def _surroundings(base: Tree, commands: Sequence[str]) -> list[object]:
-    """Return what a build depends on apart from its revision: scripts, variables and compilers."""
+    """Return what a build depends on apart from its revision: the state of the checkout, scripts,
+    variables and compilers.
+    """
     files = [file for command in commands for file in named_files(command, base.folder)]
     texts = [*commands, *(file.read_text(errors="replace") for file in files)]
     used = set(re.findall(r"\$[{(]?(\w+)", " ".join(texts)))
@@ -67,4 +70,5 @@ def _surroundings(base: Tree, commands: Sequence[str]) -> list[object]:
         if name in used or _BUILD_VARIABLE.fullmatch(name)
     }
     tools = filter(None, map(shutil.which, _TOOLS))
-    return [variables, *(file_digest(str(file)) for file in (*files, *tools))]
+    digests = [file_digest(str(file)) for file in (*files, *tools)]
+    return [fingerprint_checkout(base.top), variables, *digests]

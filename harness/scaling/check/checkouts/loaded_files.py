@@ -56,6 +56,8 @@ class ImportAudit:
         """The paths outside the checkout that were imported, or that a script has looked at.
         Those of Python and of installed packages are left out.
         """
+        self.read_by_script: set[str] = set()
+        """The checkout's files that a script has read through Python, relative to its top."""
         self.missing: set[str] = set()
         """The modules that could not be imported because they are only outside this checkout."""
         self.hosts_started = 0
@@ -89,8 +91,11 @@ class ImportAudit:
             for line in lines:
                 self.record(*json.loads(line))
         with suppress(FileNotFoundError):
-            paths = {record.path for record in Journal(str(folder / INPUTS_JOURNAL)).records()}
-            self.outside_inputs |= {path for path in paths if not self.rules.is_in_checkout(path)}
+            for record in Journal(str(folder / INPUTS_JOURNAL)).records():
+                if not self.rules.is_in_checkout(record.path):
+                    self.outside_inputs.add(record.path)
+                elif record.kind == "read":
+                    self.read_by_script.add(os.path.relpath(record.path, self.rules.top))
 
     def record(self, event: Event, module: str, file: str) -> None:
         """Record one event of the import hook. Raises UsageError if it shows that the checkout's
@@ -144,8 +149,8 @@ class ImportAudit:
         if is_inside(file, self._repository.changed_submodules):
             raise UsageError(
                 f"{self._name} imports {module} from a submodule that differs between the two "
-                f"sides, and submodules are not checked out: {file}\n"
-                f"Run the check inside the submodule. {_USE_BASELINE}"
+                f"sides, and has no version of its own: {file}\nRun `git fetch` in the submodule "
+                f"if it lacks the base's commit, or run the check there. {_USE_BASELINE}"
             )
         is_installed_copy = rules.copies.get(module) == file
         if is_installed_copy:

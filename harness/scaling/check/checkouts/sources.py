@@ -15,7 +15,8 @@ from importlib import metadata
 from pathlib import Path, PurePosixPath
 from urllib.parse import unquote, urlparse
 
-from emucoll.harness.scaling.check.checkouts.git import diff_working_tree, list_files
+from emucoll.harness.scaling.check.checkouts.diff import has_changed
+from emucoll.harness.scaling.check.checkouts.git import list_files, list_submodules
 from emucoll.harness.scaling.check.checkouts.import_hook import Rules, is_inside
 from emucoll.source_files import installation_folders
 
@@ -30,7 +31,6 @@ not searched as a whole.
 """
 _MODULE_FILE = re.compile(r"(?P<module>(\w+/)*?\w+)(/__init__)?(\.py|(\.[\w-]+)?\.so)")
 _NAME_IN_SETUP = re.compile(r"""\bname\s*=\s*["']?(?P<name>[\w.-]+)["']?\s*[,)\n]""")
-_SUBMODULE_MODE = "160000"
 
 
 class Checkout:
@@ -297,25 +297,19 @@ class Repository:
         ]
 
     def _split_submodules(self) -> tuple[list[str], list[str]]:
-        """Return the submodules that are the same in all checkouts, and those that are not. A
-        temporary checkout has no submodules, so only the former can be used, from the working tree.
+        """Return the submodules that are the same in all checkouts, and those that are not. The
+        former count as third-party code, which may be installed from the working tree.
         """
         tree = self._working_tree
-        if tree.revision is None or not (tree.top / ".gitmodules").exists():
+        if tree.revision is None:
             return [], []
         other_checkouts = self._checkouts[1:]  # the first is the working tree
         commits = [other.revision for other in other_checkouts if other.revision]
         unchanged: list[str] = []
         changed: list[str] = []
-        # Each entry is "MODE HASH STAGE<tab>PATH".
-        for entry in list_files(tree.top, "--stage"):
-            if entry.startswith(_SUBMODULE_MODE):
-                path = entry.partition("\t")[2]
-                options = "--name-only", "--ignore-submodules=untracked"
-                differs = any(
-                    diff_working_tree(tree.top, *options, commit, "--", path) for commit in commits
-                )
-                (changed if differs else unchanged).append(str(tree.top / path))
+        for submodule in list_submodules(tree.top):
+            differs = any(has_changed(tree.top, submodule, commit) for commit in commits)
+            (changed if differs else unchanged).append(str(submodule))
         return unchanged, changed
 
     def _ignored_paths(self) -> list[str]:

@@ -23,6 +23,7 @@ from emucoll.harness.report.progress import last_step
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.script import CHECKPOINT_CHANGED, REAL_FILES_CHANGED
 from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE
 from emucoll.harness.runtime.processes.compiled_loops import load_engine
@@ -40,6 +41,7 @@ from emucoll.harness.scaling.check.checkouts.diff import SOURCE_ENDINGS, list_di
 from emucoll.harness.scaling.check.checkouts.forkserver_client import ForkServer
 from emucoll.harness.scaling.check.checkouts.git import git, last_line, raise_if_refused
 from emucoll.harness.scaling.check.checkouts.loaded_files import ImportAudit
+from emucoll.harness.scaling.check.checkouts.missing_content import MissingContent
 from emucoll.harness.scaling.check.checkouts.scratch_folders import scratch_folder
 from emucoll.harness.scaling.check.checkouts.script_sources import with_located_script
 from emucoll.harness.scaling.check.checkouts.sources import Checkout, Repository
@@ -49,6 +51,7 @@ from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.git_environment import git_environment
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
 from emucoll.harness.scaling.profile.schema import ProfileResult
+from emucoll.harness.spec.options.remarks import remark
 from emucoll.harness.spec.workloads import workload_of
 from emucoll.source_files import IMPORT_HOOK_PREFIX
 
@@ -85,6 +88,10 @@ class Tree:
     def checkout(self) -> Checkout:
         """Return the tree's Python files and projects."""
         return Checkout(self.top, self.folder, self.revision)
+
+    def missing_content(self) -> MissingContent:
+        """Return the tree's pointers of Git LFS and its empty submodules."""
+        return MissingContent(self.name, self.top, is_in_git=self.revision is not None)
 
 
 OnProgress: TypeAlias = Callable[[Tree, str, float], None]
@@ -181,6 +188,7 @@ class SideBySide:
             tree: ImportAudit(tree.name, repository, checkouts[tree], modules) for tree in trees
         }
         """What each tree has imported so far."""
+        self.missing_content = {tree: tree.missing_content() for tree in trees}
         self._hook_folders: dict[Tree, Path] = {}
         self._servers: dict[Tree, list[ForkServer]] = {}
         self._cleanup = ExitStack()
@@ -215,7 +223,7 @@ class SideBySide:
         """Make all runs, each a tree and the arguments of `emucoll run`, at the same time, and
         return their results in order. The runs exchange their cores, so that the machine's speed
         and other load affect all of them equally. Raises UsageError if a tree has not run its own
-        code.
+        code, and Undecided if it has read a pointer of Git LFS.
         """
         commands = [(tree, ("run", *words)) for tree, words in runs]
         results = self._execute(commands, RunResult, on_progress)
@@ -261,6 +269,8 @@ class SideBySide:
     ) -> list[Result]:
         trees = [tree for tree, _ in runs]
         with ExitStack() as stack:
+            for tree in dict.fromkeys(trees):
+                stack.enter_context(self.missing_content[tree].refusing_pointers())
             pending = []
             servers, core_sets = self._idle_servers(trees), partition_cores(len(runs))
             for server, cores, (tree, arguments) in zip(servers, core_sets, runs, strict=True):
@@ -280,7 +290,12 @@ class SideBySide:
             interval_s = LONG_INTERVAL_S if is_long else ROTATION_INTERVAL_S
             on_tick = report_slowest_run if on_progress else None
             rotate_cores(servers, interval_s, on_tick, core_sets)
-            return [run.result(kind) for run in pending]
+            results = [run.result(kind) for run in pending]
+            for result in results:
+                for warning in result.warnings:
+                    if warning.code in (CHECKPOINT_CHANGED, REAL_FILES_CHANGED):
+                        remark(warning.text, warning.code)  # in case the command ends early
+            return results
 
     def _audit_imports(self, trees: Sequence[Tree], results: Sequence[RunResult]) -> None:
         """Read what the import hooks have logged during the runs that gave `results`, one run for
@@ -299,6 +314,8 @@ class SideBySide:
         for tree, expected in expected_hosts.items():
             audit = self.imports[tree]
             audit.read_logs(self._hook_folders[tree])
+            # On older kernels, inotify misses what a script reads through an overlay.
+            self.missing_content[tree].refuse_pointers(audit.read_by_script)
             # If the runs load no file of the repository, the hook makes no difference.
             if audit.files and audit.hosts_started < expected:
                 raise UsageError(
@@ -380,7 +397,8 @@ def importing_from_working_tree() -> Iterator[None]:
     here = working_tree()
     checkout = here.checkout()
     repository = Repository(working_tree=checkout, checkouts=[])  # no other revision is involved
-    with ImportAudit(here.name, repository, checkout).in_this_process():
+    audit = ImportAudit(here.name, repository, checkout)
+    with here.missing_content().refusing_pointers(), audit.in_this_process():
         yield
 
 
@@ -438,13 +456,16 @@ def find_commit(here: Tree, revision: str) -> str:
 
 
 @contextmanager
-def temporary_worktree(here: Tree, revision: str, name: str | None = None) -> Iterator[Tree]:
+def temporary_worktree(
+    here: Tree, revision: str, name: str | None = None, copies_unchanged: bool = True
+) -> Iterator[Tree]:
     """Check `revision` out of the repository that holds the working tree `here`, and remove the
-    checkout at the end of the block. Raises UsageError if the revision cannot be checked out.
+    checkout at the end of the block. With `copies_unchanged`, the files that the two have in common
+    are those of the working tree. Raises UsageError if the revision cannot be checked out.
     """
     commit = find_commit(here, revision)
     name = name or f"{revision} ({commit[:10]})"
-    with temporary_checkout(here.top, commit) as top:
+    with temporary_checkout(here.top, commit, copies_unchanged) as top:
         # Commands start in the same subfolder as they do in the working tree.
         folder = top / here.folder.relative_to(here.top)
         if not folder.is_dir():

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.script import CHECKPOINT_CHANGED, REAL_FILES_CHANGED
 from emucoll.harness.scaling.check.checkouts.libraries import Libraries
 from emucoll.harness.scaling.check.checkouts.script_sources import check_same_stop
 from emucoll.harness.scaling.check.checkouts.worktrees import SideBySide, Tree
@@ -22,7 +21,6 @@ from emucoll.harness.scaling.check.evidence import (
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.spec.named_files import named_files
-from emucoll.harness.spec.options.remarks import remark
 from emucoll.harness.spec.workloads import workload_of
 
 Progress: TypeAlias = Callable[[str, float], None]
@@ -120,9 +118,6 @@ class Collector:
     def _inspect(self, side: Side, run: Run, result: RunResult) -> None:
         """Raise UsageError if a run has not tested what it should."""
         self.libraries.verify(self.trees[side], run, result)
-        for warning in result.warnings:
-            if warning.code in (CHECKPOINT_CHANGED, REAL_FILES_CHANGED):
-                remark(warning.text, warning.code)  # in case the check ends early
         bases, candidates = (self.evidence.results(name, run) for name in BOTH_SIDES)
         if bases and candidates and run in self.evidence.spec.runs:
             check_same_stop(

@@ -21,8 +21,12 @@ from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.library.build import new_file
 from emucoll.harness.runtime.processes.event_loop import LOOP
-from emucoll.harness.scaling.check.checkouts.git import list_files
+from emucoll.harness.scaling.check.checkouts.git import list_files, nested_checkouts
 from emucoll.harness.scaling.check.checkouts.libraries import Libraries
+from emucoll.harness.scaling.check.checkouts.temporary_checkout import (
+    MAX_HASHED_BYTES,
+    fingerprint_checkout,
+)
 from emucoll.harness.scaling.check.checkouts.worktrees import SideBySide
 from emucoll.harness.scaling.check.evidence import CheckEvidence, Command, Observation
 from emucoll.harness.scaling.check.spec import Run
@@ -30,8 +34,6 @@ from emucoll.harness.scaling.profile.schema import ProfileResult
 
 _KEPT = 64
 """A check keeps up to five results, of about a megabyte at most."""
-_MAX_HASHED_BYTES = 1 << 20
-"""A larger file is identified by its size and its time."""
 _MAX_FILES = 100_000
 """Looking at this many files takes seconds. A data set may have millions."""
 _ABSOLUTE_PATH = re.compile(r"""["'](~?/(?!proc/|sys/|dev/)[\w./-]+)["']""")
@@ -147,9 +149,11 @@ class KeptResults:
             files.add(os.path.realpath(Path(code_cache.__file__).parent / package))
         # The other products of a library's build are absent if its archive was kept.
         if not self._libraries.digests[base]:
-            files.update(list_files(base.top, "--others"))
+            for checkout in nested_checkouts(base.top):
+                files.update(str(checkout / name) for name in list_files(checkout, "--others"))
         return [
             (base.revision, base.folder.relative_to(base.top), self._libraries.digests[base]),
+            fingerprint_checkout(base.top),
             (sys.version, machine.cpu_model, machine.cores, machine.kernel),
             sorted({f"{package.name} {package.version}" for package in metadata.distributions()}),
             sorted(job_variables().items()),
@@ -183,7 +187,7 @@ def _fingerprints(paths: Iterable[Path]) -> list[str]:
             with suppress(OSError):
                 if file.is_file() and "__pycache__" not in file.parts:
                     status = file.stat()
-                    if is_job_data or status.st_size > _MAX_HASHED_BYTES:
+                    if is_job_data or status.st_size > MAX_HASHED_BYTES:
                         content = f"{status.st_size} {status.st_mtime_ns}"
                     else:
                         content = hashlib.sha256(file.read_bytes()).hexdigest()

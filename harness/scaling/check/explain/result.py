@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.checkouts.builds import BuildFailed
+from emucoll.harness.scaling.check.checkouts.missing_content import describe_missing_content
 from emucoll.harness.scaling.check.collect.change import Change
 from emucoll.harness.scaling.check.collect.change_watch import ChangeWatch
 from emucoll.harness.scaling.check.collect.collector import Collector
@@ -28,6 +29,8 @@ def build_result(found: Findings, collector: Collector, watch: ChangeWatch | Non
     for profiles in found.profiles:
         gates = [blame_cause(gate, profiles) for gate in gates]
     shared_files = [*collector.build_notes, *collector.kept.describe_use()]
+    missing = list(collector.side_by_side.missing_content.values())
+    shared_files += describe_missing_content(missing[0], missing[-1])
     if watch is not None:
         gates = list(_with_changed_lines(gates, spec, watch.change))
         shared_files += watch.borrowed.describe()

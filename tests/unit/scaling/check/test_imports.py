@@ -15,7 +15,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.scaling.check.checkouts.loaded_files import ImportAudit
 from emucoll.harness.scaling.check.checkouts.sources import Repository
 from emucoll.harness.scaling.check.checkouts.worktrees import temporary_worktree, working_tree
-from tests.repositories import commit, git, pip_install, project_file, write
+from tests.repositories import add_submodule, commit, pip_install, project_file, write
 
 PROBE = """
 import importlib, sys
@@ -204,12 +204,12 @@ def test_a_copy_of_unknown_origin_is_refused(top: Path, tmp_path: Path) -> None:
 def test_a_submodule_is_shared_only_while_it_is_unchanged(top: Path, tmp_path: Path) -> None:
     commit(tmp_path / "library", {"helper.py": OLD})
     commit(top, {"README": ""})
-    git(top, "-c", "protocol.file.allow=always", "submodule", "add", str(tmp_path / "library"))
-    commit(top, {})
+    add_submodule(top, tmp_path / "library")
     assert words("helper", top / "library") == ["old", "old"]
-    write(top, {"library/helper.py": NEW})
+    write(top, {"library/helper.py": NEW, "library/built.py": NEW})
+    assert words("helper", top / "library") == ["old", "new"]
     with pytest.raises(UsageError, match="from a submodule that differs"):
-        words("helper", top / "library")
+        words("built", top / "library")
 
 
 @pytest.mark.ci

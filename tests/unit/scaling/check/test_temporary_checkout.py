@@ -1,6 +1,7 @@
 """Checking out and comparing a base changes no file of the repository, whatever kind it is."""
 
 import os
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable
@@ -10,13 +11,24 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.scaling.check.checkouts.diff import read_diff
+from emucoll.harness.scaling.check.checkouts.missing_content import is_pointer
+from emucoll.harness.scaling.check.checkouts.temporary_checkout import fingerprint_checkout
 from emucoll.harness.scaling.check.checkouts.worktrees import (
     count_changed_files,
     temporary_worktree,
     working_tree,
 )
 from emucoll.harness.scaling.git_environment import git_environment
-from tests.repositories import commit, contents, git, write, write_hook
+from tests.repositories import (
+    add_submodule,
+    commit,
+    contents,
+    git,
+    needs_lfs,
+    track_with_lfs,
+    write,
+    write_hook,
+)
 
 FILES = {"mine.py": "one\nold\n", "same.py": "", "sub/other.py": "", "far/away.py": ""}
 
@@ -217,14 +229,98 @@ def test_the_base_has_links_and_filtered_files(top: Path) -> None:
     git(top, "config", "core.symlinks", "false")
     write(top / ".git", {"filters": '[filter "upper"]\nsmudge = tr a-z A-Z\n'})
     git(top, "config", f"includeIf.gitdir:{top}/.path", "filters")
+    write(top, {"mine.py": "changed"})
+    (top / "link.py").unlink()
     with temporary_worktree(working_tree(), "HEAD") as base:
         assert (base.top / "link.py").read_text() == "ONE\nOLD\n"
+
+
+def test_unchanged_files_are_those_of_the_working_tree(top: Path, tmp_path: Path) -> None:
+    """The settings have changed since the working tree was checked out."""
+    odd_name = os.fsdecode(b" \xff.txt")
+    write(tmp_path, {"beside/data.txt": "data"})
+    (top / "data").symlink_to("../beside")
+    (top / "link.py").symlink_to("mine.py")
+    commit(top, {".gitattributes": "secret filter=lost", "secret": "plain", odd_name: "a\nb\n"})
+    git(top, "config", "core.autocrlf", "true")
+    git(top, "config", "filter.lost.clean", "cat")
+    git(top, "config", "filter.lost.smudge", "false")
+    git(top, "config", "filter.lost.required", "true")
+    write(top, {"mine.py": "changed"})
+    with temporary_worktree(working_tree(), "HEAD") as base:
+        assert (base.top / odd_name).read_bytes() == b"a\nb\n"
+        assert (base.top / "secret").read_text() == "plain"
+        assert (base.top / "data/data.txt").read_text() == "data"
+        assert (base.top / "link.py").read_text() == "one\nold\n"
+
+
+@pytest.mark.ci
+def test_the_base_has_each_submodule_at_its_own_commit(top: Path, tmp_path: Path) -> None:
+    for name in ("inner", "same", "moved", "edited", "absent"):
+        commit(tmp_path / name, {"word": "old"})
+    add_submodule(tmp_path / "same", tmp_path / "inner")
+    for name in ("same", "moved", "edited", "absent"):
+        add_submodule(top, tmp_path / name)
+    with temporary_worktree(working_tree(), "HEAD") as base:
+        complete = fingerprint_checkout(base.top)
+    git(top, "submodule", "deinit", "absent")
+    commit(top / "moved", {"word": "new"})
+    write(top, {"edited/word": "new"})
+    before = contents(top)
+    with temporary_worktree(working_tree(), "HEAD") as base:
+        words = {
+            str(file.relative_to(base.top)): file.read_text() for file in base.top.rglob("word")
+        }
+        assert base.missing_content().empty_submodules == {"absent"}
+        assert fingerprint_checkout(base.top) != complete
+    assert words == {f"{name}/word": "old" for name in ("same", "same/inner", "moved", "edited")}
+    assert contents(top) == before
+
+
+@pytest.mark.ci
+@needs_lfs
+def test_git_lfs_gives_the_base_what_the_working_tree_has(
+    top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def base_of(clone: Path, revision: str) -> tuple[str, str, str]:
+        monkeypatch.chdir(clone)
+        before = contents(clone)
+        with temporary_worktree(working_tree(), revision) as base:
+            files = base.top / "same.bin", base.top / "edited.bin"
+            same, edited = ("pointer" if is_pointer(file) else file.read_text() for file in files)
+            fingerprint = fingerprint_checkout(base.top)
+        assert contents(clone) == before
+        return same, edited, fingerprint
+
+    track_with_lfs(top, "*.bin")
+    commit(top, {"same.bin": "same", "edited.bin": "old"})
+    commit(top, {"edited.bin": "new"})
+    monkeypatch.setenv("GIT_LFS_SKIP_SMUDGE", "1")
+    git(tmp_path, "clone", top.as_uri(), "clone")
+    write(top, {"edited.bin": "not in any store"})
+    *words, with_content = base_of(top, "HEAD~")
+    assert words == ["same", "old"]
+
+    monkeypatch.delenv("GIT_LFS_SKIP_SMUDGE")
+    clone = tmp_path / "clone"
+    git(clone, "lfs", "install", "--local")
+    *words, with_pointers = base_of(clone, "HEAD~")
+    assert words == ["pointer", "pointer"] and with_pointers != with_content
+    git(clone, "lfs", "install", "--local", "--skip-smudge")
+    git(clone, "lfs", "pull")
+    git(clone, "lfs", "fetch", "origin", "HEAD~")
+    shutil.rmtree(top / ".git" / "lfs")
+    assert base_of(clone, "HEAD~") == ("same", "old", with_content)
+    shutil.rmtree(clone / ".git" / "lfs")
+    assert base_of(clone, "HEAD~")[:2] == ("same", "pointer")
 
 
 def test_a_failed_checkout_gives_the_reason_and_leaves_nothing(top: Path, tmp_path: Path) -> None:
     commit(top, {".gitattributes": "mine.py filter=broken"})
     git(top, "config", "filter.broken.smudge", "echo the key is missing >&2; false")
+    git(top, "config", "filter.broken.clean", "cat")
     git(top, "config", "filter.broken.required", "true")
+    write(top, {"mine.py": "changed"})
     before = contents(tmp_path)
     with (
         pytest.raises(UsageError, match="git read-tree: the key is missing"),
