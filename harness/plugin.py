@@ -28,6 +28,7 @@ _SERIOUS_CODES = {
     "checkpoint-changed",
     "real-files-changed",
     "not-confined",
+    "read-only",
     "kept-apart",
     # The test passes without having tested what it was written for.
     "no-process-group",
@@ -175,26 +176,15 @@ def _reporting() -> "Iterator[list[Document]]":
 
 def _serious_messages(result: "Document") -> Iterator[str]:
     """Yield what the user has to know about a result, even if the test passes."""
-    from emucoll.harness.formatting import join_words
     from emucoll.harness.results.schema import RunResult
-    from emucoll.harness.results.script import (
-        FILES_CHANGED,
-        REAL_FILES_CHANGED,
-        FileChanges,
-        describe_file_changes,
-    )
+    from emucoll.harness.results.script import FILES_CHANGED, FileChanges, describe_file_changes
 
-    serious = [warning for warning in result.warnings if warning.code in _SERIOUS_CODES]
-    for warning in serious:
-        yield f"{warning.code}: {warning.text}"
+    for warning in result.warnings:
+        if warning.code in _SERIOUS_CODES:
+            yield f"{warning.code}: {warning.text}"
     if not isinstance(result, RunResult) or result.script is None:
         return
     changes = result.script.file_changes or FileChanges()
-    # A warning abbreviates a long list of files.
-    words = {word.removesuffix(",") for warning in serious for word in warning.text.split()}
-    if not words.issuperset(changes.changed_for_real):
-        names = join_words(changes.changed_for_real)
-        yield f"{REAL_FILES_CHANGED}: These are all the real files that have changed: {names}."
     # The command line says this in its verdict, which a test does not print.
     saved = FileChanges(emulated_checkpoints=changes.emulated_checkpoints)
     for text in describe_file_changes(saved):

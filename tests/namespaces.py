@@ -1,5 +1,6 @@
 """Commands that run another one as an ordinary user, or where namespaces are forbidden."""
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -13,6 +14,12 @@ WITHOUT_NAMESPACES = (
     "sh",
 )
 """The limit holds only within that new user namespace."""
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can set this up")
+
+
+def with_mounts(commands: str) -> tuple[str, ...]:
+    """Return a prefix that first runs these shell commands as root of a private namespace."""
+    return "unshare", "--map-root-user", "--mount", "sh", "-c", f'{commands} && exec "$@"', "sh"
 
 
 def require_overlays(folder: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 from tests.cli.command import Ended
 from tests.interop.fetch import FetchError, fetch_file_libraries
 from tests.interop.script_runs import Scripts, torch_environment
-from tests.namespaces import AS_ORDINARY_USER, WITHOUT_NAMESPACES, require_overlays
+from tests.namespaces import AS_ORDINARY_USER, WITHOUT_NAMESPACES, require_overlays, with_mounts
 from tests.unit.runtime.layer.folders import contents
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
@@ -174,6 +174,38 @@ def test_a_limit_of_the_overlay_is_not_the_scripts_failure(
     assert (ended.exit_code, foreign.read_text()) == (exit_code, "real")
 
 
+UNCOVERED = (
+    "cd .. && mkdir a one two volume && mount -t tmpfs none volume && cd volume && "
+    "mkdir lower upper work upper2 work2 && "
+    "mount -t overlay -o userxattr,lowerdir=lower,upperdir=upper,workdir=work none ../one && "
+    "mount -t overlay -o userxattr,lowerdir=../one,upperdir=upper2,workdir=work2 none ../two && "
+    "mount -t tmpfs -o ro none ../a && cd ../work && echo real > ../two/model.h5"
+)
+"""The kernel stacks at most two overlays, so it refuses a third on `two`. `a` is read-only."""
+
+
+@pytest.mark.parametrize(
+    ("body", "exit_code"),
+    [
+        ("os.system(f'echo new > {two}/model.h5')", 4),
+        pytest.param("import h5py; h5py.File(f'{two}/model.h5', 'w')", 4, marks=full),
+        pytest.param("assert os.system(f'rm {two}/model.h5 2> /dev/null') == 0", 4, marks=full),
+        pytest.param("torch.save({}, f'{two}/model.h5')", 0, marks=full),
+        pytest.param("subprocess.run(['touch', '../a/new'], check=True)", 1, marks=full),
+    ],
+)
+def test_a_refused_write_is_undecided_unless_a_real_job_could_not_write_either(
+    body: str, exit_code: int, tmp_path: Path
+) -> None:
+    job = Job(tmp_path, "as it is")
+    job.prefix = with_mounts(UNCOVERED)
+    ended = job.run(f"two = os.path.abspath(os.pardir + os.sep + 'owt'[::-1])\n{body}")
+    assert ended.exit_code == exit_code
+    if exit_code == 4:
+        assert f"{tmp_path}/two is read-only" in ended.error["cause"]
+        assert "refuses an overlay" in ended.error["cause"]
+
+
 @full
 def test_native_code_that_misses_the_file_of_an_absent_rank_is_not_blamed(tmp_path: Path) -> None:
     body = """
@@ -188,9 +220,8 @@ def test_native_code_that_misses_the_file_of_an_absent_rank_is_not_blamed(tmp_pa
 @full
 def test_a_full_disk_is_not_the_scripts_failure(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
-    mount = 'mount -t tmpfs -o size=4m none ../state && exec "$@"'
     job = Job(tmp_path, "as it is")
-    job.prefix = "unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"
+    job.prefix = with_mounts("mount -t tmpfs -o size=4m none ../state")
     ended = job.run('assert os.system("head -c 9M /dev/zero > big 2> /dev/null") == 0')
     assert ended.exit_code in (2, 4) and "EMUCOLL_STATE" in str(ended.error)
 

@@ -48,7 +48,8 @@ def read_written(home: str) -> dict[str, Stamp]:
     return {}
 
 
-def _entries(folder: str, limit: int | None = None) -> list[os.DirEntry[str]]:
+def entries_of(folder: str, limit: int | None = None) -> list[os.DirEntry[str]]:
+    """Return the entries of a folder without emucoll's own, or none if it cannot be read."""
     with suppress(OSError), posix.scandir(folder) as entries:
         return [e for e in islice(entries, limit) if not is_hidden(e.name)]
     return []
@@ -67,7 +68,7 @@ def search(tops: Iterable[str]) -> Iterator[str]:
             yield path
         elif (status.st_dev, status.st_ino) not in seen:
             seen.add((status.st_dev, status.st_ino))
-            for entry in _entries(path, MAX_ENTRIES_OF_FOLDER):
+            for entry in entries_of(path, MAX_ENTRIES_OF_FOLDER):
                 count += 1
                 if entry.is_file(follow_symlinks=False):
                     yield entry.path
@@ -108,7 +109,7 @@ class RealFiles:
     def paths_in(self, folder: str) -> list[str]:
         """Return the entries of a folder."""
         if folder not in self._paths:
-            self._paths[folder] = [entry.path for entry in _entries(folder)]
+            self._paths[folder] = [entry.path for entry in entries_of(folder)]
         return self._paths[folder]
 
     def holds_checkpoint(self, folder: str) -> bool:

@@ -9,16 +9,15 @@ import re
 import sys
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
 from emucoll.harness.results.state import STATE_VARIABLE
-from emucoll.harness.runtime.layer.checkpoints import MAX_ENTRIES, MAX_ENTRIES_OF_FOLDER
+from emucoll.harness.runtime.layer.checkpoints import MAX_ENTRIES, MAX_ENTRIES_OF_FOLDER, entries_of
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.mounts import is_within_any
 from emucoll.harness.runtime.layer.overlay import try_overlays
-from emucoll.harness.runtime.layer.places import nearest_folder, scratch_folders
+from emucoll.harness.runtime.layer.places import nearest_folder, scratch_folders, with_parents
 from emucoll.harness.runtime.layer.view import Confinement, is_foreign
 
 CONFINE_VARIABLE = "EMUCOLL_CONFINE"
@@ -48,9 +47,9 @@ class NotConfined(Exception):
 
 
 def plan_confinement(
-    paths: Sequence[str], bypasses: Sequence[str], trials: str, covers_rest: bool
+    paths: Sequence[str], bypasses: Sequence[str], trials: str, is_sparing: bool
 ) -> Confinement:
-    """Return what can be mounted for a job that may use these paths, and with `covers_rest` any
+    """Return what can be mounted for a job that may use these paths, and unless `is_sparing` any
     other. `trials` is an empty folder in the state folder. Raises NotConfined.
     """
     if os.environ.get(CONFINE_VARIABLE, "").strip().lower() in ("off", "0", "no", "false"):
@@ -59,8 +58,9 @@ def plan_confinement(
     tops = [os.getcwd(), *(f for f in named if not (_SYSTEM.match(f) or f in scratch_folders()))]
     linked, foreign = _survey(tops, bypasses)
     # Libraries fill caches in the home directory, and Python writes bytecode beside its modules.
-    usual = map(nearest_folder, [os.path.expanduser("~"), *scratch_folders(), *sys.path])
-    on_the_way = _with_parents([*tops, *named, *linked, *foreign, *usual])
+    modules = () if is_sparing else sys.path
+    usual = map(nearest_folder, [os.path.expanduser("~"), *scratch_folders(), *modules])
+    on_the_way = with_parents([*tops, *named, *linked, *foreign, *usual])
 
     def is_needed(folder: str) -> bool:
         return folder in on_the_way or is_within_any(folder, [*tops, *linked])
@@ -73,40 +73,33 @@ def plan_confinement(
             (p for p in reasons if reasons[p] == _LEFT_OUT), key=lambda p: p.count("/")
         )
         chosen = list(filter(is_needed, possible))
-        if covers_rest:
+        if not is_sparing:
             chosen += (p for p in possible if tree.is_local(p) and not _SYSTEM.match(p))
         chosen.sort(key=lambda folder: folder not in on_the_way)
         usable = (f for f in dict.fromkeys(chosen) if os.access(f"{f}/.", os.X_OK))
-        refusals = _try(f"{trials}/{may_divide}", sorted(islice(usable, _MAX_FOLDERS)))
-        if not any(refusals[folder] for folder in refusals if folder in tree.inner_mount):
+        folders = tuple(sorted(islice(usable, _MAX_FOLDERS)))
+        read_only = tuple(item for item in reasons.items() if item[0] not in folders)
+        plan = _try(Layer(f"{trials}/{may_divide}"), Confinement(folders, read_only))
+        if not any(plan.why_read_only(folder) for folder in folders if folder in tree.inner_mount):
             break
-    folders = tuple(folder for folder in refusals if not refusals[folder])
-    read_only = tuple(item for item in (reasons | refusals).items() if item[0] not in folders)
-    plan = Confinement(folders, read_only, bypasses=tuple(bypasses))
-    covered = (path for path in on_the_way - {*folders} if plan.why_read_only(path) is None)
-    return plan._replace(foreign=tuple(sorted(filter(is_foreign, covered))))
+    covered = (path for path in on_the_way - {*plan.folders} if plan.why_read_only(path) is None)
+    return plan._replace(foreign=tuple(sorted(filter(is_foreign, covered))), bypasses=(*bypasses,))
 
 
-def _try(trial_folder: str, folders: list[str]) -> dict[str, str]:
-    """Return why the kernel refuses each folder, or "" if it does not. Raises NotConfined."""
-    trial, refusals = Layer(trial_folder), {}
+def _try(trial: Layer, plan: Confinement) -> Confinement:
+    """Return the part of a plan that the kernel allows. Raises NotConfined."""
     trial.create()
     try:
         os.setxattr(trial.folder, "user.emucoll", b"")  # an overlay needs such attributes
     except OSError as error:
-        folders, refusals = [], dict.fromkeys(folders, _BAD_STATE.format(error.strerror))
+        plan = plan.without_overlays(dict.fromkeys(plan.folders, _BAD_STATE.format(error.strerror)))
     try:
-        errors = try_overlays(trial, Confinement(tuple(folders)))
+        return try_overlays(trial, plan)
     except OSError as error:
         text = _OLD_KERNEL if error.errno == errno.ENOSYS else _NO_NAMESPACE
         # This is how the kernel says that the limit of namespaces is 0.
         cause = "its limit is reached" if error.errno == errno.ENOSPC else error.strerror
         raise NotConfined(text.format(cause)) from None
-    for folder, number in errors.items():
-        text = f"the kernel refuses an overlay there ({os.strerror(number)})"
-        advice = f"Keep that folder and {STATE_VARIABLE} on local file systems"
-        refusals[folder] = f"{text}. {advice}" if number else ""
-    return refusals
 
 
 class _MountTree:
@@ -151,15 +144,13 @@ class _MountTree:
         # A folder that the user may not list can still lead to one of theirs.
         children = {path for path in self._on_the_way if os.path.dirname(path) == folder}
         if folder in self._on_the_way or (self.is_local(folder) and not _SYSTEM.match(folder)):
-            children.update(e.path for e in _entries(folder) if e.is_dir(follow_symlinks=False))
+            children.update(
+                e.path
+                for e in entries_of(folder, MAX_ENTRIES_OF_FOLDER)
+                if e.is_dir(follow_symlinks=False)
+            )
         for child in sorted(children - {folder, *self._kinds}):
             yield from self._divide(child)
-
-
-def _entries(folder: str) -> list[os.DirEntry[str]]:
-    with suppress(OSError), os.scandir(folder) as entries:
-        return list(islice(entries, MAX_ENTRIES_OF_FOLDER))
-    return []
 
 
 def _survey(tops: list[str], bypasses: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -173,7 +164,7 @@ def _survey(tops: list[str], bypasses: Sequence[str]) -> tuple[list[str], list[s
         seen.add(folder)
         if is_foreign(folder) and os.access(folder, os.W_OK):
             writable.append(folder)
-        entries = _entries(folder)
+        entries = entries_of(folder, MAX_ENTRIES_OF_FOLDER)
         if any(entry.name in ("pyvenv.cfg", "conda-meta") for entry in entries):
             entries = [entry for entry in entries if entry.name != "bin"]  # it links to Python
         for entry in entries:
@@ -185,7 +176,3 @@ def _survey(tops: list[str], bypasses: Sequence[str]) -> tuple[list[str], list[s
             elif entry.is_dir() and entry.name not in _NOT_SURVEYED:
                 pending.append(entry.path)
     return linked, writable
-
-
-def _with_parents(folders: list[str]) -> set[str]:
-    return {str(path) for folder in set(folders) for path in (Path(folder), *Path(folder).parents)}

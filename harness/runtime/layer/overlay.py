@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import takewhile
 
+from emucoll.harness.results.state import STATE_VARIABLE
 from emucoll.harness.runtime.layer import mounts
 from emucoll.harness.runtime.layer.copying import make_folders, remove_tree
 from emucoll.harness.runtime.layer.journal import Record
@@ -24,7 +25,12 @@ from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, Namespace, Overlay,
 from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX, has_log_name
 from emucoll.harness.runtime.layer.opens import READ, triggered_watches, watch_opens, watching_opens
 from emucoll.harness.runtime.layer.outputs import find_changes, has_grown
-from emucoll.harness.runtime.layer.places import nearest_folder, open_sockets, scratch_folders
+from emucoll.harness.runtime.layer.places import (
+    nearest_folder,
+    open_sockets,
+    scratch_folders,
+    with_parents,
+)
 from emucoll.harness.runtime.layer.view import (
     GONE,
     MOVED_FROM,
@@ -42,14 +48,19 @@ from emucoll.harness.runtime.layer.view import (
     visible_path,
 )
 
+_REFUSED = (
+    "the kernel refuses an overlay there ({}). "
+    f"Keep that folder and {STATE_VARIABLE} on local file systems"
+)
 
-def try_overlays(layer: Layer, plan: Confinement) -> dict[str, int]:
-    """Return 0 or the kernel's error for each folder. The layer is only for this trial. Raises
-    OSError if there can be no namespace.
+
+def try_overlays(layer: Layer, plan: Confinement) -> Confinement:
+    """Return the plan without the overlays that the kernel refuses. The layer is only for this
+    trial. Raises OSError if there can be no namespace.
     """
-    errors, namespace = _mount_in_helper(layer, plan)
+    mounted, namespace = _mount_in_helper(layer, plan)
     namespace.close()
-    return errors
+    return mounted
 
 
 @contextmanager
@@ -63,15 +74,14 @@ def confining(
         layer.confine(plan._replace(opens=opens))
         yield None
         return
-    errors, namespace = _mount_in_helper(layer, plan)
+    mounted, namespace = _mount_in_helper(layer, plan)
     try:
         with closing(namespace):
-            _require_all(errors)
-            layer.confine(plan._replace(root=f"/proc/self/fd/{namespace.root}", opens=opens))
+            layer.confine(mounted._replace(root=f"/proc/self/fd/{namespace.root}", opens=opens))
             yield namespace
     finally:
         layer.confine(Confinement())
-        settle(layer)
+        settle(layer, plan)
 
 
 @contextmanager
@@ -80,13 +90,13 @@ def confining_this_thread(layer: Layer, plan: Confinement) -> Iterator[None]:
     working_folder = os.getcwd()
     with closing(Namespace.of("thread-self")) as outside:
         try:
-            _require_all(mounts.mount_all(_prepare(layer, plan), *_real_paths(plan)))
-            layer.confine(plan)
+            errors = mounts.mount_all(_prepare(layer, plan), *_real_paths(plan))
+            layer.confine(plan.without_overlays(_explain_refusals(errors)))
             yield
         finally:
             outside.join(working_folder)
             layer.confine(Confinement())
-    settle(layer)
+    settle(layer, plan)
 
 
 def protect_from_kept_changes(layer: Layer) -> None:
@@ -128,10 +138,8 @@ def _files_below(layer: Layer) -> Iterator[Entry]:
         yield from (layer.before.at(visible_path(f"{folder}/{name}")) for name in names)
 
 
-def _require_all(errors: dict[str, int]) -> None:
-    """A command has said what it confines, so it must not go on with less."""
-    for number in filter(None, errors.values()):
-        raise error(number)
+def _explain_refusals(errors: dict[str, int]) -> dict[str, str]:
+    return {folder: _REFUSED.format(os.strerror(n)) for folder, n in errors.items() if n}
 
 
 def _real_paths(plan: Confinement) -> tuple[list[str], list[str]]:
@@ -152,7 +160,7 @@ def _real_paths(plan: Confinement) -> tuple[list[str], list[str]]:
     return writable, guarded
 
 
-def _mount_in_helper(layer: Layer, plan: Confinement) -> tuple[dict[str, int], Namespace]:
+def _mount_in_helper(layer: Layer, plan: Confinement) -> tuple[Confinement, Namespace]:
     """The caller stays outside, where it sees and finally changes the real files."""
     request = json.dumps([_prepare(layer, plan), *_real_paths(plan)])
     command = [sys.executable, "-I", "-S", mounts.__file__]
@@ -165,7 +173,7 @@ def _mount_in_helper(layer: Layer, plan: Confinement) -> tuple[dict[str, int], N
         answer = json.loads(helper.stdout.readline() or str(errno.EPERM))
         if isinstance(answer, int):
             raise error(answer)
-        return answer, Namespace.of(str(helper.pid))
+        return plan.without_overlays(_explain_refusals(answer)), Namespace.of(str(helper.pid))
 
 
 def _prepare(layer: Layer, plan: Confinement) -> list[Overlay]:
@@ -237,12 +245,16 @@ def is_incidental(layer: Layer, path: str) -> bool:
     return False
 
 
-def settle(layer: Layer) -> None:
+def settle(layer: Layer, plan: Confinement) -> None:
     """Leave a tree as the layer alone would have made it."""
     with suppress(OSError):  # the layer was removed, which its command reports
         noted = {record.path for record in layer.journal.records() if record.kind == "change"}
         for name in os.listdir(layer.tree):
             _settle_path(layer, f"/{name}", noted)
+        # An unused upper folder would bring back a real one that another program has removed.
+        for folder in sorted(with_parents(plan.folders + plan.foreign) - noted - {"/"})[::-1]:
+            with suppress(OSError):
+                os.rmdir(layer.tree + folder)
 
 
 def _settle_path(layer: Layer, path: str, noted: set[str]) -> None:

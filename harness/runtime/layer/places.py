@@ -58,6 +58,11 @@ def nearest_folder(path: str) -> str:
     return path
 
 
+def with_parents(folders: Iterable[str]) -> set[str]:
+    """Return these folders and all that are above them."""
+    return {str(path) for folder in set(folders) for path in (Path(folder), *Path(folder).parents)}
+
+
 def scratch_folders() -> list[str]:
     """Return the folders for temporary files and for shared memory."""
     return list(dict.fromkeys(map(_resolve, (tempfile.gettempdir(), "/tmp", "/dev/shm"))))

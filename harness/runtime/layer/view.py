@@ -66,6 +66,12 @@ class Confinement(NamedTuple):
         """Return what is left for a process that cannot enter one."""
         return Confinement(originals=self.originals)
 
+    def without_overlays(self, reasons: dict[str, str]) -> "Confinement":
+        """Return the same with these folders read-only."""
+        folders = tuple(folder for folder in self.folders if folder not in reasons)
+        rest = self._replace(folders=folders, read_only=(*self.read_only, *reasons.items()))
+        return rest._replace(foreign=tuple(f for f in self.foreign if not rest.why_read_only(f)))
+
     def why_read_only(self, path: str) -> str | None:
         """Return the reason for a resolved path, or None if it is beneath an overlay."""
         reasons = {"/": "", **dict(self.read_only), **dict.fromkeys(self.folders)}

@@ -22,7 +22,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from emucoll.errors import UsageError
-from emucoll.harness.formatting import name_some
+from emucoll.harness.formatting import join_words
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.script import (
     CHECKPOINT_CHANGED,
@@ -79,6 +79,8 @@ class Workspace:
 
     def __init__(self, keeps_apart: bool, is_discarded: bool = False) -> None:
         """`keeps_apart` says whether later commands see the changes that may not appear."""
+        self.has_short_runs = False
+        """If True, only the folders that the job seems to use get overlays, which take time."""
         self.changes: FileChanges | None = None
         """What the last run has changed. It is known once the command has ended."""
         self.warnings: list[RunWarning] = []
@@ -133,7 +135,7 @@ class Workspace:
         try:
             if obstacle is not None:
                 raise NotConfined(obstacle)
-            plan = plan_confinement([*paths, *mentioned], bypasses, trials, True)
+            plan = plan_confinement([*paths, *mentioned], bypasses, trials, self.has_short_runs)
         except NotConfined as cause:
             plan = Confinement(bypasses=tuple(bypasses))
             os.makedirs(f"{self._folder}/{ORIGINALS}", exist_ok=True)  # for `may_have_lost_files`
@@ -164,14 +166,14 @@ class Workspace:
         may_be_lost = (path for path in new if not is_within_any(path, expected))
         needs_rescue = lost_originals(self._folder) or not all(map(has_log_name, may_be_lost))
         rescued = self._rescue(self._folder) if needs_rescue else ""
-        if names := name_some(sorted(map(shorten, checkpoints & new))):
+        if names := join_words(sorted(map(shorten, checkpoints & new))):
             self._warn(
                 f"{names} changed during the run, and a real job may resume from that. {cause} "
                 f"Check your checkpoint before you use it.{rescued}",
                 CHECKPOINT_CHANGED,
             )
             rescued = ""
-        if names := name_some(sorted(map(shorten, others & new))):
+        if names := join_words(sorted(map(shorten, others & new))):
             self._warn(f"{names} changed during the run. {cause}{rescued}", REAL_FILES_CHANGED)
 
     def _rescue(self, folder: str) -> str:
@@ -413,10 +415,14 @@ def private_files(keeps_apart: bool = False) -> Iterator[Workspace]:
 def discarded_files() -> Iterator[Workspace]:
     """Yield a workspace that starts from the real files alone, and leaves nothing."""
     workspace = Workspace(keeps_apart=False, is_discarded=True)
+    has_result = False
     try:
         yield workspace
+        has_result = True
     finally:
         workspace.close(is_complete=True)
+        for warning in () if has_result else workspace.warnings:
+            remark(warning.text, warning.code)
 
 
 def shorten(path: str) -> str:

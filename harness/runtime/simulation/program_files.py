@@ -552,8 +552,10 @@ def workspace_for(program: str, obstacle: str | None = None) -> Iterator[Workspa
     file meanwhile.
     """
     mentioned = mentioned_paths(_parse_program(program), ())
-    with discarded_files() as workspace, workspace.watching([os.getcwd()], mentioned, obstacle):
-        yield workspace
+    with discarded_files() as workspace:
+        workspace.has_short_runs = True
+        with workspace.watching([os.getcwd()], mentioned, obstacle):
+            yield workspace
 
 
 def _parse_program(program: str) -> ast.Module | None:

@@ -15,6 +15,7 @@ from emucoll.harness.runtime.layer.mounts import Namespace
 from emucoll.harness.runtime.layer.overlay import confining, protect_from_kept_changes
 from emucoll.harness.runtime.layer.places import direct_paths
 from emucoll.harness.runtime.layer.workspace import Workspace, private_files
+from tests.cli.command import CHECKOUT
 
 PRELUDE = """\
 import glob, json, os, re, shutil, subprocess, sys
@@ -92,3 +93,18 @@ def run(code: str, *mentioned: str) -> Workspace:
     with private_files(keeps_apart=True) as files:
         run_in(files, code, *mentioned)
     return files
+
+
+def shell(command: str) -> str:
+    """Return code whose shell hides its paths from anything but the kernel."""
+    return f"subprocess.run(['sh'], input={command.encode()!r}, check=True)\n"
+
+
+def run_command(prefix: tuple[str, ...], code: str, check: bool = True) -> str:
+    """Run test code in a process that `prefix` starts, and return what it prints."""
+    program = "from tests.unit.runtime.layer.folders import *\n" + textwrap.dedent(code)
+    environment = os.environ | {"PYTHONPATH": str(CHECKOUT)}
+    command = [*prefix, sys.executable, "-c", program]
+    return subprocess.run(
+        command, env=environment, check=check, stdout=subprocess.PIPE, text=True
+    ).stdout

@@ -16,6 +16,7 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE, private_files
 from tests.cli.command import CHECKOUT
+from tests.namespaces import needs_root
 from tests.unit.runtime.layer.folders import contents, make, run, run_in, warnings_of
 
 pytestmark = pytest.mark.usefixtures("either_way")
@@ -60,6 +61,15 @@ NEVER_APPLIED = {
         "os.remove('train.log'); write('train.log'); write('train.log.1')",
     ),
     "log of a database": ("index/CURRENT index/000003.log", "write('index/000007.log')"),
+    "journal beside it": ("table", "write('table'); write('wal.log')"),
+    "appended journal": ("table wal.log", "write('table'); write('wal.log', mode='a')"),
+    "journal below it": ("kv/table kv/logs/1.txt", "write('kv/table'); write('kv/logs/2.txt')"),
+    "binary journal elsewhere": (
+        "ck/5.pt logs/a.txt",
+        "write('ck/6.pt'); write('logs/7.log', '\\0')",
+    ),
+    "binary file that grows": ("metrics.arrow", "write('metrics.arrow', '\\0', 'a')"),
+    "index elsewhere": ("ck/5.pt meta/a.txt", "write('ck/6.pt'); write('meta/contents.json')"),
     "appended index": ("ck/5.pt ck/index", "write('ck/index', mode='a')"),
     "whole folder": ("out/a/weights out/train.log", "shutil.rmtree('out'); write('out/b')"),
     "rewritten log": ("train.log", "write('train.log')"),
@@ -93,6 +103,39 @@ def test_ordinary_outputs_appear_beside_a_real_checkpoint() -> None:
     """)
     assert contents() == expected
     assert files.changes and (files.changes.kept_apart, files.changes.overwritten) == (None, [])
+
+
+def test_logs_in_other_folders_appear_although_a_checkpoint_is_kept_apart() -> None:
+    make("ck/5.pt", "train.log")
+    run(r"write('ck/6.pt'); write('train.log', '+', 'a'); write('plots/loss.png', '\0')")
+    assert contents() == {"ck/5.pt": b"real", "train.log": b"real+", "plots/loss.png": b"\0"}
+
+
+def test_a_new_file_shares_the_fate_of_what_an_earlier_run_has_kept_apart() -> None:
+    make("kv/table")
+    run("write('kv/table')")
+    run("write('kv/wal.log')")
+    assert contents() == {"kv/table": b"real"}
+
+
+@needs_root
+@pytest.mark.parametrize("state", ["the same file system", "another one"])
+def test_new_files_get_the_group_and_the_modes_that_the_kernel_would_give_them(
+    state: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code = "os.makedirs('{0}/a/b'); open('{0}/a/b/c', 'w').close(); os.symlink('a', '{0}/d')"
+    for folder in ("emulated", "twin"):
+        os.mkdir(folder)
+        os.chown(folder, -1, 4321)
+        os.chmod(folder, 0o2775)
+    subprocess.run([sys.executable, "-c", "import os; " + code.format("twin")], check=True)
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as elsewhere:
+        if state == "another one":
+            monkeypatch.setenv("EMUCOLL_STATE", elsewhere)
+        run(code.format("emulated"))
+    listing = "find . -printf '%p %G %m\\n' | sort"
+    found = [subprocess.check_output(listing, shell=True, cwd=top) for top in ("emulated", "twin")]
+    assert found[0] == found[1] and b"./a/b/c 4321" in found[0]
 
 
 def test_a_link_into_a_real_checkpoint_protects_it_too(job: Path) -> None:

@@ -3,8 +3,6 @@
 import os
 import sqlite3
 import subprocess
-import sys
-import textwrap
 from contextlib import closing
 from pathlib import Path
 
@@ -14,36 +12,21 @@ from emucoll.harness.results.script import describe_file_changes
 from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
 from emucoll.harness.runtime.layer.overlay import confining
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE, private_files
-from tests.cli.command import CHECKOUT
-from tests.namespaces import AS_ORDINARY_USER, WITHOUT_NAMESPACES
+from tests.namespaces import AS_ORDINARY_USER, WITHOUT_NAMESPACES, needs_root, with_mounts
 from tests.repositories import commit, git
 from tests.unit.runtime.layer.folders import (
     contents,
     make,
     options_for_child,
     run,
+    run_command,
     run_in,
+    shell,
     warnings_of,
 )
 
 with_overlays = pytest.mark.usefixtures("confined")
 without_overlays = pytest.mark.usefixtures("unconfined")
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can set this up")
-
-
-def shell(command: str) -> str:
-    """Return code whose shell hides its paths from anything but the kernel."""
-    return f"subprocess.run(['sh'], input={command.encode()!r}, check=True)\n"
-
-
-def run_command(prefix: tuple[str, ...], code: str, check: bool = True) -> str:
-    """Run test code in a process that `prefix` starts, and return what it prints."""
-    program = "from tests.unit.runtime.layer.test_overlay import *\n" + textwrap.dedent(code)
-    environment = os.environ | {"PYTHONPATH": str(CHECKOUT)}
-    command = [*prefix, sys.executable, "-c", program]
-    return subprocess.run(
-        command, env=environment, check=check, stdout=subprocess.PIPE, text=True
-    ).stdout
 
 
 HARMFUL = {
@@ -127,16 +110,17 @@ def test_a_named_folder_can_be_replaced_as_a_whole(job: Path) -> None:
 
 @with_overlays
 def test_python_can_remove_and_replace_the_top_of_a_mount(job: Path) -> None:
-    """Its parent holds the state directory, so the folder is mounted by itself."""
+    """Its parent holds a mount, so an ordinary user gets an overlay for the folder by itself."""
     make("../ck/5.pt")
     folder = str(job.parent / "ck")
-    run(f"shutil.rmtree({folder!r}); assert not os.path.exists({folder!r})", folder)
+    remove = f"shutil.rmtree({folder!r}); assert not os.path.exists({folder!r})"
     replace = f"""
         assert not os.path.exists({folder!r})
         write("new/6.pt"); os.rename("new", {folder!r})
         assert subprocess.check_output(["sh"], input=b"ls {folder}") == b"6.pt\\n"
     """
-    run(replace, folder)
+    prefix = *with_mounts("mkdir ../volume && mount -t tmpfs none ../volume"), *AS_ORDINARY_USER
+    run_command(prefix, f"for code in {remove, replace}: run(code, {folder!r})")
     assert contents(job.parent / "ck") == {"5.pt": b"real"}
 
 
@@ -169,17 +153,27 @@ def test_git_changes_nothing_of_the_repository_of_a_linked_checkout(job: Path) -
     assert contents(main) == before
 
 
-def test_an_unfinished_transaction_never_reaches_the_real_database(either_way: str) -> None:
-    with closing(sqlite3.connect("study.db")) as database:
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", ["study.db", "metrics.db", "logs/metrics", "train.log"])
+@pytest.mark.parametrize("rows", [1, 1500])  # SQLite copies its journal into the file after 1,000
+def test_an_unfinished_journal_never_reaches_the_real_database(
+    name: str, rows: int, either_way: str
+) -> None:
+    os.mkdir("logs")
+    with closing(sqlite3.connect(name)) as database:
         database.executescript(
             "pragma journal_mode=wal; create table t(x); insert into t values(1)"
         )
-    run("""
+    before = contents()
+    run(f"""
         import sqlite3
-        (database := sqlite3.connect("study.db")).executescript("delete from t")
+        (database := sqlite3.connect("{name}")).execute("pragma synchronous=off")
+        for _ in range({rows}):
+            database.executescript("insert into t values(2)")
         os._exit(0)
     """)
-    with closing(sqlite3.connect("study.db")) as database:
+    assert contents() == before
+    with closing(sqlite3.connect(name)) as database:
         assert database.execute("select x from t").fetchall() == [(1,)]
 
 
@@ -195,21 +189,20 @@ def test_a_child_process_adds_to_a_log_while_a_real_job_does() -> None:
     assert Path("train.log").read_text() == "step 1\nstep 2\nstep 7\n"
 
 
-@with_overlays
+@without_overlays
 @pytest.mark.parametrize(
     "move",
     [
-        "subprocess.run(['mv', '../inbox/shard', 'data'], check=True)",
-        "list_folder('../inbox')\n" + shell("mv ../inbox/* data"),
+        "subprocess.run(['mv', '../inbox/shard', 'data/shard'], check=True)",
+        "list_folder('../inbox'); os.system('mv ../inbox/* data/shard')",
     ],
 )
-def test_a_file_that_is_moved_into_an_overlay_from_elsewhere_is_not_discarded(
+def test_a_file_that_is_moved_into_the_layer_from_elsewhere_is_not_discarded(
     move: str, job: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make("../inbox/shard")
-    os.mkdir("data")
     monkeypatch.setenv(DISCARD_VARIABLE, "1")
-    said = " ".join(warning.text for warning in run(move).warnings)
+    said = " ".join(warning.text for warning in run(f"write('data/shard'); {move}").warnings)
     (rescued,) = files_with(b"real", job.parent)
     assert "inbox" in said and str(rescued).removesuffix(f"{job}/data/shard") in said
 
@@ -224,14 +217,14 @@ def test_direct_folders_stay_real(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @with_overlays
-def test_a_folder_that_holds_the_state_directory_has_its_other_folders_covered(
+def test_a_folder_that_holds_the_state_directory_is_covered_and_shows_what_was_kept_apart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    make("ck/5.pt")
+    make("5.pt")
     monkeypatch.setenv("EMUCOLL_STATE", ".local/state")
-    (warning,) = run(shell("rm ck/5.pt")).warnings
-    assert warning.code == "not-confined" and "set EMUCOLL_STATE" in warning.text
-    assert Path("ck/5.pt").exists()
+    assert not run(shell("rm 5.pt && echo emulated > 6.pt")).warnings
+    assert not run(shell("test ! -e 5.pt && test $(cat 6.pt) = emulated && echo > 6.pt")).warnings
+    assert sorted(os.listdir()) == [".local", "5.pt"]
 
 
 @with_overlays
@@ -258,30 +251,6 @@ def test_python_can_change_the_files_of_another_owner_which_a_group_shares() -> 
     run_command(AS_ORDINARY_USER, f"run({code!r})")
     real = {"team/ck/latest": b"real", "team/ck/5.pt": b"real", "team/train.log": b"real+"}
     assert contents() == real
-
-
-@pytest.mark.sampled
-@with_overlays
-@pytest.mark.parametrize(
-    ("mount", "cause"),
-    [
-        ("mount -t ramfs none ../state", "state directory cannot hold an overlay"),
-        ("mount -t tmpfs none volume", "volume is mounted within that folder"),
-        # The kernel stacks at most two overlays.
-        (
-            "mount -t tmpfs none .. && cd $(dirname $PWD) && mkdir a b c job state && "
-            "mount -t overlay -o lowerdir=a:b none c && mount -t overlay -o lowerdir=c:a none job "
-            "&& cd job",
-            None,
-        ),
-    ],
-)
-def test_a_file_system_that_cannot_be_covered_gets_its_cause(mount: str, cause: str | None) -> None:
-    for folder in ("../state", "volume"):
-        os.mkdir(folder)
-    prefix = "unshare", "--map-root-user", "--mount", "sh", "-c", f'{mount} && exec "$@"', "sh"
-    printed = run_command(prefix, "print(*run('pass').warnings)")
-    assert cause in printed if cause else printed == "\n"  # a read-only one needs no guard
 
 
 @with_overlays
