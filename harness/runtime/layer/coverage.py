@@ -61,22 +61,19 @@ def plan_confinement(
     modules = () if is_sparing else sys.path
     usual = map(nearest_folder, [os.path.expanduser("~"), *scratch_folders(), *modules])
     on_the_way = with_parents([*tops, *named, *linked, *foreign, *usual])
-
-    def is_needed(folder: str) -> bool:
-        return folder in on_the_way or is_within_any(folder, [*tops, *linked])
+    used = {*tops, *linked}
 
     # Only root may cover a folder that has mounts below it, and not in every container.
     for may_divide in (False, True) if os.geteuid() == 0 else (True,):
         tree = _MountTree(on_the_way, may_divide)
         reasons = {path: why for path, why in tree.parts() if not is_within_any(path, bypasses)}
-        possible = sorted(
-            (p for p in reasons if reasons[p] == _LEFT_OUT), key=lambda p: p.count("/")
-        )
-        chosen = list(filter(is_needed, possible))
+        possible = [path for path, why in reasons.items() if why == _LEFT_OUT]
+        possible.sort(key=lambda path: path.count("/"))
+        wanted = [path for path in possible if path in on_the_way]
+        wanted += (path for path in possible if is_within_any(path, used))
         if not is_sparing:
-            chosen += (p for p in possible if tree.is_local(p) and not _SYSTEM.match(p))
-        chosen.sort(key=lambda folder: folder not in on_the_way)
-        usable = (f for f in dict.fromkeys(chosen) if os.access(f"{f}/.", os.X_OK))
+            wanted += (path for path in possible if tree.is_local(path) and not _SYSTEM.match(path))
+        usable = (path for path in dict.fromkeys(wanted) if os.access(f"{path}/.", os.X_OK))
         folders = tuple(sorted(islice(usable, _MAX_FOLDERS)))
         read_only = tuple(item for item in reasons.items() if item[0] not in folders)
         plan = _try(Layer(f"{trials}/{may_divide}"), Confinement(folders, read_only))
@@ -111,9 +108,8 @@ class _MountTree:
         self._read_only: dict[str, bool] = {}
         for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
             fields = line.split(b" ")
-            point = os.fsdecode(
-                re.sub(rb"\\([0-7]{3})", lambda m: bytes([int(m[1], 8)]), fields[4])
-            )
+            unescaped = re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), fields[4])
+            point = os.fsdecode(unescaped)
             self._kinds[point] = os.fsdecode(fields[fields.index(b"-") + 1])
             self._read_only[point] = b"ro" in (fields[5][:2], fields[-1][:2])
         self.inner_mount = {str(f): point for point in self._kinds for f in Path(point).parents}
@@ -144,11 +140,8 @@ class _MountTree:
         # A folder that the user may not list can still lead to one of theirs.
         children = {path for path in self._on_the_way if os.path.dirname(path) == folder}
         if folder in self._on_the_way or (self.is_local(folder) and not _SYSTEM.match(folder)):
-            children.update(
-                e.path
-                for e in entries_of(folder, MAX_ENTRIES_OF_FOLDER)
-                if e.is_dir(follow_symlinks=False)
-            )
+            entries = entries_of(folder, MAX_ENTRIES_OF_FOLDER)
+            children.update(entry.path for entry in entries if entry.is_dir(follow_symlinks=False))
         for child in sorted(children - {folder, *self._kinds}):
             yield from self._divide(child)
 

@@ -19,6 +19,8 @@ _CACHE_VARIABLES = (
     *("HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "TORCH_EXTENSIONS_DIR"),
     *("TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR"),
 )
+_CACHE_NAME = re.compile(r"(?i)cache|triton|inductor|extensions|hub|hugging|^hf|modules")
+"""Such a variable may also name a whole scratch space, which has to be protected like any other."""
 _SETTINGS_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".env", ".sh")
 _MAX_SETTINGS_BYTES = 1 << 16
 """A larger file is data, such as a tokenizer's vocabulary."""
@@ -43,7 +45,9 @@ def _caches() -> Iterator[str]:
     yield from (f"{cache}/torch_extensions", "~/.triton", f"{cache}/emucoll")
     with suppress(KeyError, OSError):  # a container's user may have no name
         yield f"{tempfile.gettempdir()}/torchinductor_{getpass.getuser()}"
-    yield from filter(None, map(variables.get, _CACHE_VARIABLES))
+    for folder in filter(None, map(variables.get, _CACHE_VARIABLES)):
+        if _CACHE_NAME.search(os.path.basename(_resolve(folder))):
+            yield folder
 
 
 def _resolve(path: str) -> str:
@@ -80,7 +84,7 @@ def open_sockets() -> list[str]:
 
 def direct_folders(job_paths: Iterable[str], state: str) -> list[str]:
     """Return the folders that bypass the layer, beginning with `state`, which has the layers."""
-    # A variable for a cache may name a whole scratch space, which also has the job.
+    # Even a folder that is called a cache may hold the job's own files.
     of_job = [_resolve(path) for path in job_paths]
     caches = (c for c in map(_resolve, _caches()) if not any(is_within(p, c) for p in of_job))
     chosen = filter(None, os.environ.get(DIRECT_VARIABLE, "").split(os.pathsep))

@@ -18,7 +18,7 @@ import stat
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, is_within
+from emucoll.harness.runtime.layer.mounts import REAL_MOUNT
 
 REAL = ""
 """The tree that is the real file system."""
@@ -75,7 +75,9 @@ class Confinement(NamedTuple):
     def why_read_only(self, path: str) -> str | None:
         """Return the reason for a resolved path, or None if it is beneath an overlay."""
         reasons = {"/": "", **dict(self.read_only), **dict.fromkeys(self.folders)}
-        return reasons[max((top for top in reasons if is_within(path, top)), key=len)]
+        while path not in reasons:
+            path = path.rpartition("/")[0] or "/"
+        return reasons[path]
 
 
 class Entry(NamedTuple):

@@ -17,6 +17,8 @@ from emucoll.harness.runtime.layer.places import direct_paths
         ("/cache/huggingface/hub/model", True),
         ("/cache/my-trainer/5.pt", False),
         ("/scratch/ck/5.pt", False),  # although a cache's variable names /scratch
+        ("/storage/ck/5.pt", False),  # the same, and nothing shows that the job uses it
+        ("/fast/inductor/kernel.so", True),
     ],
 )
 def test_only_devices_caches_and_unique_names_are_direct(
@@ -25,4 +27,6 @@ def test_only_devices_caches_and_unique_names_are_direct(
     monkeypatch.delenv("HF_HOME", raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", "/cache")
     monkeypatch.setenv("TRITON_CACHE_DIR", "/scratch")
+    monkeypatch.setenv("HF_DATASETS_CACHE", "/storage")
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", "/fast/inductor")
     assert bool(direct_paths(["/scratch/job"], "/state", "MARK").match(path)) == is_direct
