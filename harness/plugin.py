@@ -186,7 +186,9 @@ def _serious_messages(result: "Document") -> Iterator[str]:
         return
     changes = result.script.file_changes or FileChanges()
     # The command line says this in its verdict, which a test does not print.
-    saved = FileChanges(emulated_checkpoints=changes.emulated_checkpoints)
+    saved = FileChanges(
+        emulated_checkpoints=changes.emulated_checkpoints, appended=changes.appended
+    )
     for text in describe_file_changes(saved):
         yield f"{FILES_CHANGED}: {text}"
 

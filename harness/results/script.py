@@ -252,6 +252,8 @@ class FileChanges(msgspec.Struct, frozen=True, kw_only=True):
     """The files and folders whose changes this run has kept apart, including new ones."""
     emulated_checkpoints: list[str] = []
     """The checkpoints that the script has saved where no real one is. They are among your files."""
+    appended: list[str] = []
+    """Your tables and text files that were taken for logs, and now have the script's new lines."""
     changed_for_real: list[str] = []
     """The real files that unconfined native code or another program has changed during the run."""
 
@@ -269,6 +271,9 @@ def describe_file_changes(changes: FileChanges, is_kept: bool = True) -> list[st
         texts.append(f"emucoll {what}.")
     elif texts:
         texts.append("Emulated runs had written these files.")
+    if changes.appended:
+        paths = name_some(changes.appended)
+        texts.append(f"emucoll took {paths} for logs, so the script's lines were really appended.")
     if changes.emulated_checkpoints:
         paths = name_some(changes.emulated_checkpoints, most=3)
         texts.append(

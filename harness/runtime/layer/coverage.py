@@ -8,7 +8,7 @@ import os
 import re
 import sys
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -46,6 +46,11 @@ class NotConfined(Exception):
     """There can be no namespace. The message gives the cause."""
 
 
+def without_system_paths(paths: Iterable[str]) -> list[str]:
+    """Leave out the paths that a job only names to read them, or that are no paths at all."""
+    return [path for path in paths if not _SYSTEM.match(nearest_folder(path))]
+
+
 def plan_confinement(
     paths: Sequence[str], bypasses: Sequence[str], trials: str, is_sparing: bool
 ) -> Confinement:
@@ -55,7 +60,7 @@ def plan_confinement(
     if os.environ.get(CONFINE_VARIABLE, "").strip().lower() in ("off", "0", "no", "false"):
         raise NotConfined(f"{CONFINE_VARIABLE} is off. To confine it, unset that variable")
     named = [folder for folder in map(nearest_folder, paths) if not _NEVER.match(folder)]
-    tops = [os.getcwd(), *(f for f in named if not (_SYSTEM.match(f) or f in scratch_folders()))]
+    tops = [os.getcwd(), *(f for f in without_system_paths(named) if f not in scratch_folders())]
     linked, foreign = _survey(tops, bypasses)
     # Libraries fill caches in the home directory, and Python writes bytecode beside its modules.
     modules = () if is_sparing else sys.path
@@ -80,7 +85,11 @@ def plan_confinement(
         if not any(plan.why_read_only(folder) for folder in folders if folder in tree.inner_mount):
             break
     covered = (path for path in on_the_way - {*plan.folders} if plan.why_read_only(path) is None)
-    return plan._replace(foreign=tuple(sorted(filter(is_foreign, covered))), bypasses=(*bypasses,))
+    return plan._replace(
+        foreign=tuple(sorted(filter(is_foreign, covered))),
+        bypasses=tuple(bypasses),
+        scratch=tuple(folder for folder in scratch_folders() if plan.why_read_only(folder)),
+    )
 
 
 def _try(trial: Layer, plan: Confinement) -> Confinement:

@@ -20,6 +20,7 @@ _LIMITS = {
     os.strerror(errno.EXDEV): "It cannot rename an earlier folder, or move a file to another one.",
     os.strerror(errno.EBUSY): "Its own top folder cannot be renamed or removed.",
     os.strerror(errno.ELOOP): "It lacks what an automounter has added since, so run this again.",
+    "hardlink different from source": "git cannot link files in it, so clone with --no-hardlinks.",
     os.strerror(errno.ENOSPC): _FULL,
     os.strerror(errno.EDQUOT): _FULL,
 }

@@ -28,7 +28,6 @@ from emucoll.harness.runtime.layer.outputs import find_changes, has_grown
 from emucoll.harness.runtime.layer.places import (
     nearest_folder,
     open_sockets,
-    scratch_folders,
     with_parents,
 )
 from emucoll.harness.runtime.layer.view import (
@@ -152,8 +151,8 @@ def _real_paths(plan: Confinement) -> tuple[list[str], list[str]]:
     hidden = (*dict(plan.read_only), *open_sockets())
     guarded = [path for path in hidden if is_within_any(path, plan.folders)]
     # Processes need new files there. A mount on each earlier one keeps it from being removed, too.
-    for folder in scratch_folders():
-        if plan.why_read_only(folder) and not is_within_any(folder, writable):
+    for folder in plan.scratch:
+        if not is_within_any(folder, writable):
             with suppress(OSError):
                 guarded += [f"{folder}/{name}" for name in os.listdir(folder)]
                 writable.append(folder)

@@ -16,6 +16,7 @@ import posix
 import re
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from emucoll.harness.runtime.layer.mounts import REAL_MOUNT
@@ -50,6 +51,8 @@ class Confinement(NamedTuple):
     foreign: tuple[str, ...] = ()
     """Foreign folders whose upper folders emucoll makes, because the kernel cannot."""
     bypasses: tuple[str, ...] = ()
+    scratch: tuple[str, ...] = ()
+    """The folders without an overlay in which native code can make real, new files."""
     originals: str | None = None
     """The folder for copies of the real files that are renamed where there is no namespace."""
     root: str = ""
@@ -181,7 +184,20 @@ class View:
 
     def is_direct(self, path: str) -> bool:
         """Return whether a resolved path bypasses the layers."""
-        return self._direct is not None and self._direct.match(path) is not None
+        if self._direct is not None and self._direct.match(path) is not None:
+            return True
+        for folder in () if self.confinement.root else self.confinement.scratch:
+            if path.startswith(f"{folder}/"):
+                return self._is_native_scratch(f"{folder}/{path[len(folder) :].split('/')[1]}")
+        return False
+
+    def _is_native_scratch(self, top: str) -> bool:
+        """Python has to share what native code has made there. Earlier entries are mounts."""
+        if top in self.confinement.folders or not posix.access(top, os.W_OK, follow_symlinks=False):
+            return False
+        with suppress(OSError):
+            return not is_stand_in(posix.lstat(top).st_mode)
+        return False
 
     def is_mounted(self, path: str) -> bool:
         """Return whether native code can change a resolved path, in an overlay."""

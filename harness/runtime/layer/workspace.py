@@ -41,7 +41,11 @@ from emucoll.harness.runtime.layer.checkpoints import (
     stamp_of,
 )
 from emucoll.harness.runtime.layer.copying import remove_tree
-from emucoll.harness.runtime.layer.coverage import NotConfined, plan_confinement
+from emucoll.harness.runtime.layer.coverage import (
+    NotConfined,
+    plan_confinement,
+    without_system_paths,
+)
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.limits import explain_read_only
 from emucoll.harness.runtime.layer.mounts import is_within_any
@@ -143,7 +147,7 @@ class Workspace:
             self._warn(text, NOT_CONFINED)
         remove_tree(trials)
         self.confinement = plan._replace(originals=f"{self._folder}/{ORIGINALS}")
-        if sentence := explain_read_only([os.getcwd(), *paths], plan):
+        if sentence := explain_read_only([os.getcwd(), *without_system_paths(paths)], plan):
             self._warn(sentence, READ_ONLY)
 
     def _report_real_changes(self) -> None:
@@ -328,12 +332,16 @@ class Workspace:
         kept = find_changes(Layer(str(self.kept))) if has_kept else []
         apart = Sorter(layer, real).kept_apart(changes, kept)
         earlier = [file for change in changes for file in earlier_files(layer, change)]
-        saved = []
+        saved, grown = [], []
         if self.kept is not None:
             for change in changes:
                 fetch_renamed(layer, change, real)
             applied = sorted(set(changes).difference(apart))
             saved = [change.path for change in applied if has_weights(layer, change)]
+            appended = (change.path for change in applied if change.appended_at is not None)
+            grown = [
+                path for path in appended if not (has_log_name(path) or real.is_emulated(path))
+            ]
             apart += self._publish(layer, applied, real)
             if apart and self._keeps_apart:
                 self._keep(layer, apart, Layer(self.kept))
@@ -342,6 +350,7 @@ class Workspace:
             overwritten=sorted(shorten(path) for path, is_there in earlier if is_there),
             removed=sorted(shorten(path) for path, is_there in earlier if not is_there),
             emulated_checkpoints=sorted(map(shorten, saved)),
+            appended=sorted(map(shorten, grown)),
             not_applied=sorted(shorten(change.path) for change in apart if not change.is_hidden),
             changed_for_real=sorted(map(shorten, self._changed_for_real)),
         )

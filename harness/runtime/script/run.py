@@ -20,6 +20,7 @@ from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import prepare_directory, save
+from emucoll.harness.runtime.layer.coverage import without_system_paths
 from emucoll.harness.runtime.layer.journal import Journal
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.limits import (
@@ -280,7 +281,7 @@ def _consider_confinement(
     if stopped is None:
         return None if limit is None else WriteRefused(limit)
     # Another program need not say why it has failed, or may say so in another language.
-    given = (record.path for record in layer.journal.records() if record.kind == "given")
+    given = without_system_paths(r.path for r in layer.journal.records() if r.kind == "given")
     limit = limit or explain_read_only(given, layer.confinement) or find_full_disk(layer.folder)
     if limit is not None:
         stopped.add_doubt(limit, OVERLAY_ADVICE)

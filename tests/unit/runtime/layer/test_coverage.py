@@ -66,6 +66,23 @@ def test_processes_get_temporary_files_and_shared_memory_but_harm_no_earlier_one
         assert Path(segment.name).read_text() == (outside / "earlier").read_text() == "real"
 
 
+def test_python_removes_the_shared_memory_that_native_code_has_made() -> None:
+    folder = f"/dev/shm/{os.urandom(8).hex()}"
+    code = shell(f"mkdir {folder} && printf staged > {folder}/data")
+    code += f"assert read('{folder}/data') == 'staged'; shutil.rmtree('{folder}')"
+    try:
+        files = run(code)
+        assert not (os.path.exists(folder) or files.warnings)
+        assert files.changes and not files.changes.not_applied
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def test_strings_that_only_look_like_paths_of_a_job_get_no_warning() -> None:
+    with private_files() as files, files.watching([os.getcwd(), "/no-such-folder", "/dev/shm"]):
+        assert not files.warnings
+
+
 @pytest.mark.parametrize("has_overlay", [True, False])
 def test_libraries_fill_their_caches_in_the_home_directory(
     has_overlay: bool, outside: Path, monkeypatch: pytest.MonkeyPatch

@@ -103,6 +103,7 @@ def test_ordinary_outputs_appear_beside_a_real_checkpoint() -> None:
     """)
     assert contents() == expected
     assert files.changes and (files.changes.kept_apart, files.changes.overwritten) == (None, [])
+    assert files.changes.appended == ["scores.csv"]
 
 
 def test_logs_in_other_folders_appear_although_a_checkpoint_is_kept_apart() -> None:
