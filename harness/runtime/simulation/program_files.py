@@ -533,7 +533,9 @@ def error_of_confinement(
         limit = find_full_disk(folder)
     if limit is None:
         return None
-    error = failure or RunError(what="The program could not write a file.")
+    error = failure or RunError(
+        code=ErrorCode.UNDECIDED, what="The program could not write a file."
+    )
     return replace(error, code=ErrorCode.UNDECIDED, evidence=limit, next=OVERLAY_ADVICE)
 
 
