@@ -71,6 +71,12 @@ def bruck_memory(by_limit: Figure, by_base: Figure) -> None:
     by_limit.pairs.append((now["simulation"]["peak_rss_bytes"] / 2**30, 4.0))
 
 
+def dry_run(by_floor: Figure) -> None:
+    """Add the CPU seconds of the dry run of Bruck's algorithm, and of a bare driver."""
+    seconds = figures_of(sys.executable, "-m", "benchmarks.bare_dry_run", "98304")
+    by_floor.pairs.append((seconds["dry_run_s"], seconds["bare_s"]))
+
+
 def event_rate(by_simpy: Figure, by_base: Figure) -> None:
     """Add the CPU seconds in which emucoll and SimPy simulate the root's formation."""
     ours = simulation_cost("-np 98304 --formation nccl-root --allgather none", "cpu_s", by_base)
@@ -119,6 +125,7 @@ LONG_COMMANDS: Benchmarks = {
         Figure("virtual bruck, 98,304: peak memory ÷ 4 GiB", "<= 1", "GiB"),
         Figure(f"virtual bruck, 98,304: peak memory ÷ {BASE}", NO_WORSE, "bytes"),
     ],
+    dry_run: [Figure("dry run of bruck, 98,304: CPU ÷ a bare driver", "<= 2.5", "s")],
     event_rate: [
         Figure("virtual nccl-root, 98,304: CPU ÷ SimPy", "", "s"),
         Figure(f"virtual nccl-root, 98,304: CPU ÷ {BASE}", NO_WORSE, "s"),

@@ -158,11 +158,12 @@ def sweep(
     target: int | None = None,
     cluster: str | None = None,
     project: bool | None = None,
+    budget_s: float | None = None,
 ) -> SweepResult:
     """Run each of `specs` `repeat` times, as `emucoll sweep` does, and save every run in the
     directory `out`. With `resume`, runs that are already stored there are skipped. `seed` decides
-    the order of the runs. `target`, `cluster` and `project` are the command's options for the
-    result's `ranking`. Raises RunFailed if the sweep was interrupted.
+    the order of the runs. `target`, `cluster`, `project` and `budget_s` are the command's options
+    for the result's `ranking`. Raises RunFailed if the sweep was interrupted.
 
         result = sweep(specs(np="4..64", steps=1), out="out/sizes", repeat=2)
         for growth in result.laws:
@@ -181,6 +182,7 @@ def sweep(
         target=target,
         cluster=cluster,
         project=project,
+        budget_s=budget_s,
     )
     reporter = Callback(progress)
 

@@ -85,7 +85,13 @@ class Blocks:
 
     def __le__(self, other: BlocksLike) -> bool:
         """Return whether all blocks are in `other`."""
-        return not (self - other).bounds
+        inner, outer = self.bounds, _bounds_of(other)
+        for index in range(0, len(inner), 2):
+            # Starts and stops alternate, so an odd position lies within a range.
+            position = bisect_right(outer, inner[index])
+            if position % 2 == 0 or outer[position] < inner[index + 1]:
+                return False
+        return True
 
     def __eq__(self, other: object) -> bool:
         """Return whether another set, or a range, has the same blocks."""
@@ -128,6 +134,9 @@ def _bounds_of(blocks: BlocksLike) -> tuple[int, ...]:
         )
     bounds: list[int] = []
     for part in blocks:
+        if type(part) is int and (not bounds or part > bounds[-1]):
+            bounds += part, part + 1  # long lists of numbers are mostly ascending
+            continue
         _overwrite(bounds, _bounds_of(part), present=True)
     return tuple(bounds)
 

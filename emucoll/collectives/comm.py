@@ -85,8 +85,15 @@ class Comm:
         if blocks.step != 1:
             return Blocks(block % n for block in blocks)
         start = blocks.start % n
-        stop = start + min(len(blocks), n)
-        return Blocks((range(start, min(stop, n)), range(stop - n)))
+        stop = start + blocks.stop - blocks.start
+        wrapped = object.__new__(Blocks)  # a dry run calls this a million times
+        if start < stop <= n:
+            wrapped.bounds = start, stop
+        elif stop - start >= n:
+            wrapped.bounds = 0, n
+        else:
+            wrapped.bounds = (0, stop - n, start, n) if stop > n else ()
+        return wrapped
 
     def send(self, peer: int, blocks: BlocksLike) -> Awaitable[object]:
         """Send blocks that this rank has to `peer`, as one message. This never waits for `peer` to
@@ -113,9 +120,13 @@ class Comm:
         # A dry run makes a million calls, so the usual arguments pass without further calls.
         if type(peer) is not int or peer == self.rank or not 0 <= peer < self.nranks:
             peer = self._checked_peer(peer)
-        source = peer if source is None else self._checked_peer(source)
-        checked = self._have if blocks is self._have else self._checked_blocks(blocks)
-        call = self._unawaited = self._exchange(peer, checked, source)
+        if source is None:
+            source = peer
+        elif type(source) is not int or source == self.rank or not 0 <= source < self.nranks:
+            source = self._checked_peer(source)
+        if type(blocks) is not Blocks or blocks.bounds != self._have.bounds:
+            blocks = self._checked_blocks(blocks)
+        call = self._unawaited = self._exchange(peer, blocks, source)
         return call
 
     # -- for subclasses
@@ -169,10 +180,11 @@ class Comm:
         if given is self._have:
             return self._have
         try:
-            blocks = Blocks(given)
+            blocks = given if type(given) is Blocks else Blocks(given)
         except TypeError as error:
             raise CommMisuse(f"sends something that is not a block: {error}", self._line) from None
-        if (lacking := blocks - self._have).bounds:
+        if not blocks <= self._have:
+            lacking = blocks - self._have
             if (outside := lacking - range(self.nranks)).bounds:
                 text = f"sends {outside}, but there are only {Blocks(range(self.nranks))}"
             else:

@@ -59,7 +59,9 @@ class CoroutineAllGather:
         return _script(self, n)
 
     def estimate_messages(self, n: int) -> float:
-        """Extrapolate the number of messages of `n` ranks from two small sizes; 0 if that fails."""
+        """Extrapolate the number of messages of `n` ranks from two small sizes; 0 if that fails. A
+        message with many ranges of blocks counts as several, as it does for the limit.
+        """
         small = max(_ESTIMATE_MIN_RANKS, _ESTIMATE_HOSTS * max(host_sizes(self.ranks_per_host)))
         if 2 * small > _MIN_RANKS_TO_ESTIMATE // 4:
             return 0.0
@@ -95,6 +97,7 @@ def _dry_run(allgather: CoroutineAllGather, n: int) -> Script:
 @lru_cache(maxsize=32)
 def _count_messages(allgather: CoroutineAllGather, n: int) -> int:
     try:
-        return len(_dry_run(allgather, n).sizes)
+        script = _dry_run(allgather, n)
     except AlgorithmError:  # the function need not be right for sizes that were not requested
         return 0
+    return max(len(script.senders), len(script.bounds) // 4)

@@ -307,7 +307,7 @@ class DryRun:
         """Return the error for a mistake of `rank`, which `text` describes."""
         what = f"AllGather {self._name}: rank {rank} of {self.nranks} {text}"
         return AlgorithmError(
-            what, evidence or _quote(line), _name_line(line), rank, peer, self.nranks
+            what, evidence or _quote(line), name_line(line), rank, peer, self.nranks
         )
 
     def _last_line(self, comm: Comm) -> SourceLine:
@@ -352,11 +352,11 @@ def _traceback(error: BaseException) -> str:
     return "".join(lines + traceback.format_exception_only(error)).rstrip()
 
 
-def _name_line(line: SourceLine) -> str:
+def name_line(line: SourceLine) -> str:
     """Return `FILE:LINE`, with the file relative to the working folder if it lies there."""
     return f"{line[0].removeprefix(os.getcwd() + os.sep)}:{line[1]}"
 
 
 def _quote(line: SourceLine) -> str:
     """Return `FILE:LINE: CODE`."""
-    return f"{_name_line(line)}: {linecache.getline(*line).strip()}".removesuffix(": ")
+    return f"{name_line(line)}: {linecache.getline(*line).strip()}".removesuffix(": ")

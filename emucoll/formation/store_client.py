@@ -36,6 +36,8 @@ Pauses = Callable[[random.Random], Iterator[float]]
 """A function that yields the seconds to wait before each further try."""
 READ_BYTES = 256 * 1024
 """The most bytes of a long answer that are read at once."""
+_FEW_KEYS = 32
+"""Up to about so many values, slicing is quicker than setting up NumPy's arrays."""
 
 
 def ncclx_pauses(jitter: random.Random) -> Iterator[float]:
@@ -85,8 +87,14 @@ class _MultiGet:
         """Return the values without their lengths. Raises RemoteProtocolError if a value has
         another length than expected.
         """
+        prefix = self.value_bytes.to_bytes(LENGTH_BYTES, "little")
+        row_bytes = LENGTH_BYTES + self.value_bytes
+        if len(self.keys) <= _FEW_KEYS:
+            parts = [answer[at : at + row_bytes] for at in range(0, len(answer), row_bytes)]
+            if all(part.startswith(prefix) for part in parts):
+                return b"".join(part[LENGTH_BYTES:] for part in parts)
         rows = np.frombuffer(answer, dtype=np.uint8).reshape(len(self.keys), -1)
-        expected = np.frombuffer(self.value_bytes.to_bytes(LENGTH_BYTES, "little"), dtype=np.uint8)
+        expected = np.frombuffer(prefix, dtype=np.uint8)
         wrong = np.flatnonzero((rows[:, :LENGTH_BYTES] != expected).any(axis=1))
         if len(wrong):
             its = value_length(rows[wrong[0], :LENGTH_BYTES].tobytes())

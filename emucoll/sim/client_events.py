@@ -187,7 +187,9 @@ def _send_request(server: Record, events: Heap, asks: Records, client: Record) -
     if client.request == server.awaiting and client.tells_bytes > 0:
         _spend_cpu(server, client, server.prepare_s)
         _send_to_server(server, events, client, client.tells_bytes, TOLD)
-    _send_to_server(server, events, client, asks[client.index][client.request].request_bytes, ASKED)
+    request_bytes = asks[client.index][client.request].request_bytes
+    if request_bytes > 0:
+        _send_to_server(server, events, client, request_bytes, ASKED)
 
 
 def _begin_read(server: Record, events: Heap, client: Record) -> None:
@@ -219,7 +221,7 @@ def _handle(
     if client.has_asked:
         client.has_asked = False
         following = clients[(client.index + 1) % len(clients)]
-        is_published = following.is_heard if server.awaits_next else server.untold == 0
+        is_published = following.is_heard if server.awaits_next else server.untold <= 0
         if is_published or client.request != server.awaiting:
             _answer(server, events, asks, client)
         elif server.awaits_next:

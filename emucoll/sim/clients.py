@@ -26,7 +26,7 @@ class Ask(NamedTuple):
     """A request that every client makes, and its answer."""
 
     request_bytes: int | Sequence[int] | npt.NDArray[np.int64]
-    """One size for all clients, or one for each."""
+    """One size for all clients, or one for each. A client stops at a request of no bytes."""
     answer_bytes: int | Sequence[int]
     """One size for all clients, or one for each."""
     reads: int = 1
@@ -37,7 +37,7 @@ class Answers(NamedTuple):
     """The result of `ask_all`."""
 
     times_s: Seconds
-    """When each client has each answer, as `[ask, client]`."""
+    """When each client has each answer, as `[ask, client]`; 0 if it has not asked."""
     server_cpu_s: float
     """How long the server's CPU has worked."""
 
@@ -52,6 +52,7 @@ def ask_all(
     backlog: int,
     *,
     awaits_next: bool = False,
+    awaits_nobody: bool = False,
     prepare_s: float = 0.0,
     starts_s: Seconds | float = 0.0,
 ) -> Answers | None:
@@ -60,11 +61,11 @@ def ask_all(
 
     `published` has, by client, the bytes that it sends the server before it makes the request
     `awaiting`; the server answers that request only after it has read the data of all these
-    clients, or with `awaits_next` that of the next client in a ring. A client works for `prepare_s`
-    before it publishes. `latency_s` is that from each client to the server, which listens with that
-    `backlog`. Returns None where this simulation would not be exact: for costs of zero, which leave
-    the order of events open, for answers larger than half the window, and when a client gives up
-    connecting.
+    clients, or with `awaits_next` that of the next client in a ring, or with `awaits_nobody` at
+    once. A client works for `prepare_s` before it publishes. `latency_s` is that from each client
+    to the server, which listens with that `backlog`. Returns None where this simulation would not
+    be exact: for costs of zero, which leave the order of events open, for answers larger than half
+    the window, and when a client gives up connecting.
     """
     widest = max(int(np.max(ask.answer_bytes)) for ask in asks)
     if not (costs.send_s and costs.recv_s and costs.accept_s) or widest > costs.window_bytes // 2:
@@ -84,7 +85,7 @@ def ask_all(
         backlog=min(backlog, costs.somaxconn),
         awaiting=awaiting,
         awaits_next=awaits_next,
-        untold=int(np.count_nonzero(clients["tells_bytes"])),
+        untold=0 if awaits_nobody else int(np.count_nonzero(clients["tells_bytes"])),
         serve_s=costs.recv_s if costs.store_read_s is None else costs.store_read_s,
         prepare_s=prepare_s,
         **{name: getattr(costs, name) for name in prices},
@@ -93,7 +94,7 @@ def ask_all(
     for number, ask in enumerate(asks):
         for field, value in ask._asdict().items():
             asks_by_client[field][:, number] = value
-    ends = np.empty((len(asks), len(order)))
+    ends = np.zeros((len(asks), len(order)))
     established, held = np.zeros((2, len(order)), dtype=np.int64)
     all_through = _ASK.run(
         store,

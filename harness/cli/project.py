@@ -34,8 +34,8 @@ def project(invocation: Invocation, **options: Any) -> Output:
             --script train.py --until train_step -- --tp 8
 
     The exit code is 0 even if the job would fail to start. It is 1 if your own AllGather delivers
-    wrong data, and 3 if the simulation failed. It is 4 if a plan uses an algorithm that
-    `emucoll validate` has not checked. A script that fails gives the exit code of `emucoll run`.
+    wrong data, and 3 if the simulation failed. A script that fails gives the exit code of
+    `emucoll run`.
 
     For a guide, see docs/guides/predict-your-start-up.md.
     """

@@ -16,7 +16,7 @@ from emucoll.harness.scaling.sweep.spec import SweepSpec
 from emucoll.harness.scaling.sweep.store import DEFAULT_FOLDER
 from emucoll.harness.spec import launch
 from emucoll.harness.spec.options.grids import GRID_OPTIONS, make_specs, read_sweep_file
-from emucoll.harness.spec.options.option import COUNT, Option
+from emucoll.harness.spec.options.option import COUNT, TIME, Option
 from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS_BY_KEY, common_groups_first
 from emucoll.harness.spec.run import Spec, on_hosts
 from emucoll.harness.spec.workloads import workload_type
@@ -39,7 +39,15 @@ _OPTIONS = {
         Option(
             "--project/--no-project",
             "Whether to rank the combinations by their projected times at the target. By default, "
-            "the sweep does so if that takes only seconds, and otherwise prints a command for it.",
+            "the sweep does so if there are several.",
+            default=None,
+        ),
+        Option(
+            "--budget T",
+            "CPU time for each simulation of the target. A combination that needs more is "
+            "extrapolated, or is listed with the line that it was busy with. Default: 2min.",
+            TIME,
+            dest="budget_s",
             default=None,
         ),
     ],
@@ -67,6 +75,7 @@ def sweep(
     resume: bool,
     target: int | None,
     project: bool | None,
+    budget_s: float | None,
     **options: Any,
 ) -> Output:
     """Run many sizes and algorithms, and rank them for a large job.
@@ -78,9 +87,8 @@ def sweep(
 
         emucoll sweep -np 16..256 --formation tcpstore,nccl-root
 
-    The verdict ranks all combinations by the time that `emucoll project` predicts for them at the
-    target. That takes longer for process groups and for AllGathers that are not rings, so it then
-    ranks them by their runs, unless you add --project. For your own code, it gives the command.
+    The verdict ranks all combinations, including your own formations, AllGathers and programs, by
+    their simulated time at the target. Scripts and libraries are ranked only by their runs.
 
     You can also describe the runs in a TOML FILE. Each `[[runs]]` table in the file has options as
     its keys, such as `np = [256, 1024]`.
@@ -123,6 +131,7 @@ def sweep(
         target=target,
         cluster=cluster,
         project=project,
+        budget_s=budget_s,
     )
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     check_writable(out)

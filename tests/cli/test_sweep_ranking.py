@@ -21,6 +21,7 @@ SMALL = "--world", "virtual", "--cluster", "ethernet-64"
 """This cluster limits the target to 64 ranks."""
 GRID = "-np", "4,8", "--formation", "nccl-root,tcpstore", "--allgather", "ring-bidir,ring-pipelined"
 OWN = """
+from emucoll.formation.nccl import NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
 
 class Mine(TcpStoreRing):
@@ -30,6 +31,47 @@ class FailsFromEight(TcpStoreRing):
     async def form(self, rank, job):
         assert job.nranks < 8
         return await super().form(rank, job)
+
+class Rooted(NcclRoot):
+    pass
+
+def compute(nranks):
+    while nranks >= 64: pass
+
+class Computes(TcpStoreRing):
+    async def form(self, rank, job):
+        compute(job.nranks)
+        return await super().form(rank, job)
+
+async def star(comm, root=0):
+    others = [rank for rank in range(comm.nranks) if rank != root]
+    if comm.rank != root:
+        await comm.sendrecv(root, comm.have)
+        return
+    for peer in others:
+        await comm.recv(peer)
+    for peer in others:
+        await comm.send(peer, comm.have)
+
+async def last_is_root(comm):
+    await star(comm, comm.nranks - 1)
+
+async def refuses(comm):
+    assert comm.nranks < 64, "too many ranks"
+    await star(comm)
+
+async def hangs(comm):
+    if comm.nranks >= 64:
+        await comm.recv((comm.rank + 1) % comm.nranks)
+    await star(comm)
+
+async def computes(comm):
+    compute(comm.nranks)
+    await star(comm)
+
+def writes(store, rank, world_size):
+    open(f"rank-{rank}", "w").close()
+    few(store, rank, world_size)
 
 def few(store, rank, world_size):
     store.set(str(rank), "x")
@@ -157,50 +199,82 @@ def test_record_sizes_do_not_compete(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(
-    ("flags", "says"),
-    [
-        (("--allgather", "ring,bruck"), "not a ring"),
-        (("--allgather", "ring"), "only one combination"),
-        (("--record-bytes", "8,32KiB"), "Large records"),
-        (("--plan", "pytorch-2.13,pytorch-2.15", "--groups", "tp=2,dp=*"), "Process groups"),
-        pytest.param(
-            ("--record-bytes", ",".join(map(str, range(1, 18)))),
-            "More than 16",
-            marks=pytest.mark.ci,
-        ),
-    ],
-)
-def test_a_slow_projection_is_made_only_on_request(
-    tmp_path: Path, flags: tuple[str, ...], says: str
-) -> None:
-    command = "sweep", "-np", 4, *flags, *SMALL, "--resume"
+def test_a_single_combination_is_projected_only_on_request(tmp_path: Path) -> None:
+    command = "sweep", "-np", 4, *SMALL, "--resume"
     verdict = verdict_of(in_process(*command, cwd=tmp_path))
-    assert says in verdict and "Nothing was projected" in verdict and "Choose" not in verdict
+    assert "only one combination" in verdict and "Nothing was projected" in verdict
     assert "run: emucoll project" in verdict
-    forced = in_process(*command, "--project", "--target", 8, "--json", cwd=tmp_path).document
+    forced = in_process(*command, "--project", "--json", cwd=tmp_path).document
     assert {standing["kind"] for standing in forced["ranking"]} == {"projected"}
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("flags", "commands"),
+    "flags",
     [
-        (("--formation", "own:Mine,nccl-root"), ["project", "run"]),
-        pytest.param(("--program", "own:many,own:few"), 2 * ["profile"], marks=pytest.mark.full),
+        ("--allgather", "ring,bruck", "--record-bytes", "32KiB"),
+        ("--plan", "pytorch-2.13,pytorch-2.15", "--groups", "tp=2,dp=*"),
     ],
 )
-def test_own_code_gets_commands_that_work(
-    emucoll: Commands, tmp_path: Path, flags: tuple[str, ...], commands: list[str]
+def test_peers_and_groups_are_projected_unasked(tmp_path: Path, flags: tuple[str, ...]) -> None:
+    document = in_process("sweep", "-np", 4, *flags, *SMALL, "--json", cwd=tmp_path).document
+    assert [(each["kind"], each["nranks"]) for each in document["ranking"]] == 2 * [
+        ("projected", 64)
+    ]
+
+
+@pytest.mark.ci
+def test_own_algorithms_get_the_times_of_full_simulations(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    """`run` simulates each formation and each lookup of addresses event by event."""
+    (tmp_path / "own.py").write_text(OWN)
+    algorithms = "--formation", "own:Mine,own:Rooted,nccl-root", "--world", "virtual"
+    algorithms += "--allgather", "ring-pipelined,own:star,own:last_is_root"
+    flags = "-np", 4, *algorithms, "--target", 600
+    document = emucoll("sweep", *flags, "--json", cwd=tmp_path).document
+    in_full = "-np", 600, *algorithms, "--no-project", "--out", "full"
+    at_target = emucoll("sweep", *in_full, "--json", cwd=tmp_path)
+    expected = {each["of"]: each["seconds"] for each in at_target.document["ranking"]}
+    projected = {each["of"]: each["seconds"] for each in document["ranking"]}
+    assert len(projected) == 9 and projected == pytest.approx(expected, rel=1e-3)
+    assert in_process("report", tmp_path / "out" / "sweep").exit_code == 0
+    words = " ".join(read(tmp_path / "out" / "sweep").words)
+    assert "to form the ring" in words and "leave out what your code computes" in words
+    command = "emucoll project --formation own:Mine -np 16 --draws 0 --no-advice"
+    warnings = run_command(command, emucoll, tmp_path)["warnings"]
+    assert "validation-borrowed" in {warning["code"] for warning in warnings}
+
+
+@pytest.mark.ci
+def test_programs_are_ranked_at_the_target_and_leave_no_files_of_it(
+    emucoll: Commands, tmp_path: Path
 ) -> None:
     (tmp_path / "own.py").write_text(OWN)
-    document = emucoll("sweep", "-np", "4,8", *flags, *SMALL, "--json", cwd=tmp_path).document
-    at_eight = sorted(run["total_s"] for run in document["points"] if run["nranks"] == 8)
-    assert [standing["seconds"] for standing in document["ranking"]] == at_eight
-    assert [command.split()[1] for command in document["target"]["commands"]] == commands
-    for command in document["target"]["commands"]:
-        run_command(command, emucoll, tmp_path)
+    flags = "-np", 4, "--program", "own:many,own:few,own:writes", *SMALL
+    ranking = emucoll("sweep", *flags, "--json", cwd=tmp_path).document["ranking"]
+    run = emucoll("run", "-np", 64, "--program", "own:many", *SMALL, "--json", cwd=tmp_path)
+    assert (ranking[-1]["of"], ranking[-1]["nranks"]) == ("own:many", 64)
+    assert ranking[-1]["seconds"] == pytest.approx(run.document["total_s"], rel=0.02)
+    assert all(each["seconds"] for each in ranking) and len(list(tmp_path.glob("rank-*"))) == 4
+
+
+@pytest.mark.ci
+def test_what_fails_or_does_not_finish_at_the_target_keeps_nothing_else_from_being_ranked(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    (tmp_path / "own.py").write_text(OWN)
+    allgathers = "own:star,own:refuses,own:hangs,own:computes"
+    flags = "-np", 4, "--formation", "tcpstore,own:Computes", "--allgather", allgathers, *SMALL
+    ended = emucoll("sweep", *flags, "--budget", "2s", "--json", cwd=tmp_path)
+    standings = {each["of"]: each for each in ended.document["ranking"]}
+    assert ended.exit_code == 0 and standings["tcpstore own:star"]["is_best"]
+    assert "too many ranks" in standings["tcpstore own:refuses"]["failure"]
+    assert "deadlock" in standings["tcpstore own:hangs"]["failure"]
+    for name in ("tcpstore own:computes", "own:Computes own:star"):
+        line = OWN.splitlines().index("    while nranks >= 64: pass") + 1
+        assert f"busy with own.py:{line}" in standings[name]["unfinished"]
+        assert not (standings[name]["failure"] or standings[name]["is_best"])
 
 
 def test_options_that_a_projection_lacks_are_compared_by_the_runs(tmp_path: Path) -> None:
@@ -248,17 +322,6 @@ def test_an_impossible_target_is_refused_before_any_run(
     assert not list(tmp_path.glob("out/sweep/runs/*"))
 
 
-@pytest.mark.ci
-def test_a_projection_that_takes_too_long_is_given_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(target, "TIME_LIMIT_S", 0.0)
-    result = sweep_rings(tmp_path)
-    assert result.ok and result.target is not None
-    assert "was stopped" in str(result.target.why_not_projected)
-    assert {standing.kind for standing in result.ranking} == {"simulated"}
-
-
 def test_the_runs_outlive_a_failed_or_interrupted_projection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -267,7 +330,7 @@ def test_the_runs_outlive_a_failed_or_interrupted_projection(
     def fail(*_: object) -> None:
         raise errors.pop()
 
-    monkeypatch.setattr(target, "estimate_start_ups", fail)
+    monkeypatch.setattr(target, "estimate_all", fail)
     with pytest.raises(RunFailed) as interrupted:
         sweep_rings(tmp_path)
     assert "saved 2 runs" in str(interrupted.value.result.error)

@@ -41,12 +41,9 @@ ResultT = TypeVar("ResultT")
 class ProcessPool(ExitStack):
     """Processes that start when there is work for them, and end with the `with` block."""
 
-    def __init__(self, processes: int | None = None, time_limit_s: float | None = None) -> None:
-        """Use at most `processes` processes; by default one for each available core. `map` raises
-        TimeoutError if a process works on a request for longer than `time_limit_s`.
-        """
+    def __init__(self, processes: int | None = None) -> None:
+        """Use at most `processes` processes; by default one for each available core."""
         super().__init__()
-        self.time_limit_s = time_limit_s
         self.max_processes = len(os.sched_getaffinity(0)) if processes is None else processes
         self._helpers: list[Helper] = []
 
@@ -76,16 +73,11 @@ class ProcessPool(ExitStack):
             idle.put(helper)
         result_type: type[ResultT] = get_type_hints(function)["return"]
 
-        def receive(helper: Helper) -> Any:
-            if self.time_limit_s is not None and not helper.has_output_within(self.time_limit_s):
-                raise TimeoutError
-            return helper.receive(REQUEST_TIMEOUT_S)
-
         def call_in_idle_process(request: RequestT) -> ResultT:
             helper = idle.get()
             try:
                 helper.send(_to_json_value(request))
-                while (reply := receive(helper)) == _COMPILING:
+                while (reply := helper.receive(REQUEST_TIMEOUT_S)) == _COMPILING:
                     compiling.announce()
             finally:
                 idle.put(helper)

@@ -130,6 +130,8 @@ class SimulatedCluster:
         """The number of ranks that have finished, or that a program has lost for good."""
         self.formed = 0
         """The number of ranks that have formed the ring."""
+        self.formed_at_s = array("d", [0.0]) * spec.nranks
+        """When each rank that runs has formed it."""
         self._ring_check = VirtualRingCheck(spec.nranks)
         self._failed: asyncio.Future[None] = self.loop.create_future()
 
@@ -137,9 +139,7 @@ class SimulatedCluster:
         """Return whether the ranks need to be created only if they turn out to run. Creating them
         takes longer than computing their times.
         """
-        spec = self.spec
-        has_peers = any(gather.has_peers(spec.nranks) for gather in self.plan.gathers)
-        needs_ranks = has_peers or spec.groups or self.world.path is not None
+        needs_ranks = self.spec.groups or self.world.path is not None
         return self.setting.times_only and self.resolved.workload.forms_ring and not needs_ranks
 
     def create_ranks(self) -> None:
@@ -198,6 +198,8 @@ class SimulatedCluster:
             roots=unique_ids,
             check_in=self.plan.formation.check_in if self.roots else None,
         )
+        if self.setting.times_only and not self.plan.gathers:
+            job = replace(job, keeps_store=True)  # a lookup may be continued from this simulation
         # A formation of the user's own keeps its retries.
         formation = self.plan.formation
         if type(formation) in (NcclRoot, NcclMultiRoot, NcclRoot222, TcpStoreRing):

@@ -264,7 +264,7 @@ class VectorizedInitialization(Initialization):
             times = ends_s
         if self.plan.listeners:
             trace.phase("bootstrap.listen")  # only registered: opening a listener is no wait
-        return times
+        return times if computed.ends_s is None else computed.ends_s
 
     async def _publish_addresses(self, rank: Rank) -> None:
         """Check the ring of a rank that has formed, write its listeners' addresses into the
@@ -279,6 +279,7 @@ class VectorizedInitialization(Initialization):
                 for listener_name, offset in gather.addresses:
                     listener = listeners[self.plan.published.index(listener_name)]
                     table.put(rank.rank, offset, pack_address(listener.address))
+        self._cluster.formed_at_s[rank.slot] = self._cluster.loop.time()
         self._cluster.note_formed()  # the rank goes on at once, as in NCCL
         if self.plan.has_lookup:
             # Only a ring AllGather shows that all have formed. Without one, a rank that still

@@ -192,7 +192,8 @@ class VirtualRun(SimulatedCluster):
     def watches_calls(self) -> bool:
         """Return whether a program's calls and results are needed, for faults or an invariant."""
         has_faults = any(isinstance(fault, STOPPING_FAULTS) for fault in self.spec.inject)
-        return has_faults or self.spec.invariant is not None or self.spec.private_files
+        is_replay = self.spec.private_files and not self.setting.times_only
+        return has_faults or self.spec.invariant is not None or is_replay
 
     def _prepare_program(self, job: Job) -> None:
         """Patch this process for the user's code, if the ranks run any, until the end."""

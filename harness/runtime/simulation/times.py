@@ -9,6 +9,7 @@ import msgspec
 import numpy as np
 
 from emucoll.errors import ErrorCode, HarnessError
+from emucoll.formation.store_client import StoreClient
 from emucoll.harness.runtime.failure.wrong_ring import as_exception
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.result.assemble import OUTSIDE
@@ -17,9 +18,10 @@ from emucoll.harness.runtime.simulation.run import run_on_cluster
 from emucoll.harness.runtime.simulation.script_job import ScriptJob
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.spec.calibrated import with_calibrated_phases
-from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, Setting
+from emucoll.harness.spec.profiles.clusters import Cluster, Formed, Hosts, Setting
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.plans.steps import Lookup
 
 DEADLINE_S = 1e9
 """The deadline of simulated runs, in virtual seconds: so long that none reaches it."""
@@ -46,6 +48,16 @@ class Times(NamedTuple):
     """Without a plan, a rank's mean time in the AllGather after the last rank has begun it."""
     extrapolated_from: tuple[int, ...] = ()
     """See `Task.extrapolate_from`."""
+    formation_s: float | None = None
+    """The time until the last rank has formed the ring."""
+    lookup_s: float = 0.0
+    """The time from then until the last rank has the addresses of its peers."""
+    formed: Formed | None = None
+    """Where other simulations can begin, if this was one of a formation alone."""
+    error: str | None = None
+    """Why the job fails. A simulation that `has_failed` without this was stopped by its budget."""
+    busy_with: str | None = None
+    """The user's line at which the budget was used up."""
 
 
 class Task(NamedTuple):
@@ -65,6 +77,10 @@ class Task(NamedTuple):
     """About how many times the work of this task its process has to do in all."""
     needs_leads: bool = False
     """Whether `Times.leads_s` is needed although `spec` has no groups."""
+    formation: Times | None = None
+    """The times of the formation alone, if `setting.formed` comes from them."""
+    budget_s: float | None = None
+    """The CPU time after which the simulation is given up."""
 
 
 def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
@@ -96,13 +112,16 @@ def time_all_ranks(task: Task) -> Times:
     spec = msgspec.structs.replace(task.spec, groups=(), group_init=None)
     resolved = with_calibrated_phases(resolve(spec), task.setting.init_s)
     leads_s: list[float] = []
-    allgather_s = None
+    allgather_s, formed = None, None
 
     def note_ends(simulator: VirtualRun) -> None:
-        nonlocal allgather_s
+        nonlocal allgather_s, formed
         if task.spec.groups or task.needs_leads:
             ends_s = simulator.ends_s()
             leads_s.extend((ends_s.max() - ends_s).tolist())
+        if resolved.has_users_formation and not resolved.plan.gathers and simulator.ranks:
+            kept = (map(type, rank.kept) for rank in simulator.ranks)
+            formed = Formed(tuple(simulator.formed_at_s), sum(StoreClient in each for each in kept))
         if resolved.workload.supports("allgather") and resolved.plan.gathers:
             allgather_s = _time_after_last_start(simulator, resolved.plan.gathers[-1].phase)
 
@@ -121,13 +140,19 @@ def time_all_ranks(task: Task) -> Times:
         for phase in result.phases
         if phase.within != OUTSIDE or phase.name == START_SKEW
     ]
+    earlier = task.formation or Times(0.0, {}, {})
+    longest_s = {**earlier.longest_s, **{phase.name: phase.max_s or 0.0 for phase in phases}}
+    lookups = (step.phase for step in resolved.plan.steps if isinstance(step, Lookup))
     return Times(
         total_s=result.total_s,
-        phases={phase.name: phase.mean_s or 0.0 for phase in phases},
-        within={phase.name: phase.within for phase in phases},
-        longest_s={phase.name: phase.max_s or 0.0 for phase in phases},
+        phases=earlier.phases | {phase.name: phase.mean_s or 0.0 for phase in phases},
+        within=earlier.within | {phase.name: phase.within for phase in phases},
+        longest_s=longest_s,
         leads_s=leads_s,
         allgather_s=allgather_s,
+        formation_s=result.formation.seconds if result.formation else None,
+        lookup_s=sum(longest_s.get(phase, 0.0) for phase in lookups),
+        formed=formed,
     )
 
 

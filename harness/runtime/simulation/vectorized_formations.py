@@ -45,6 +45,8 @@ class ComputedFormation(NamedTuple):
     """The store's answers otherwise."""
     path: PathOfRank | None = None
     """The path to a rank's end of the formation, if the critical path is recorded."""
+    ends_s: Times | None = None
+    """When each rank has formed, if that is known without the phases."""
 
 
 def compute_formation(
@@ -53,6 +55,8 @@ def compute_formation(
     """Return when each rank ends each phase of the formation, which it begins at `starts`. Return
     None if the formation must be simulated event by event.
     """
+    if cluster.setting.formed is not None:
+        return ComputedFormation({}, ends_s=np.array(cluster.setting.formed.ends_s))
     costs = cluster.world.costs
     # The computation would not be exact if an operation cost nothing (it is then no event, and
     # happens in another order), or if a message could fill the TCP window.

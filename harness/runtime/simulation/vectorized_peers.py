@@ -20,6 +20,7 @@ from emucoll.harness.spec.faults import HostSlow, RankSlow
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import LISTEN_BACKLOG
+from emucoll.net.kernel_limits import STORE_BACKLOG
 from emucoll.p2p import opening_frames
 from emucoll.plans.steps import Gather, Lookup
 from emucoll.rank import Job
@@ -55,7 +56,7 @@ class VectorizedPeers:
             starts,
             cluster.setting.hosts,
             cluster.world.costs,
-            [network.cpu.slow for network in cluster.networks],
+            [network.cpu.slow for network in cluster.networks] or [1.0] * len(starts),
             self._frames,
             cluster.world.jitter,
         )
@@ -77,7 +78,8 @@ class VectorizedPeers:
         simulation.connect(new_pairs)
         simulation.exchange(script, record_bytes)
         cluster.on_rounds(script.rounds)
-
+        if not cluster.networks:  # no rank runs, and only times are wanted
+            return
         for network, busy_s in zip(cluster.networks, simulation.busy_s.tolist(), strict=True):
             network.cpu.busy_s += busy_s
         senders, sizes = np.asarray(script.senders), script.sizes
@@ -101,10 +103,12 @@ class VectorizedPeers:
 
         messages = messages_of(gather.formulas, n, rounds, gather.record_bytes)
         # The sums go on from the CPU time so far, so that they are rounded as those of events.
-        simulation.busy_s[:] = [network.cpu.busy_s for network in cluster.networks]
+        simulation.busy_s[:] = [network.cpu.busy_s for network in cluster.networks] or 0.0
         held = simulation.run_schedule(
             messages, gather.record_bytes, keeps_connections(gather.formulas), report_progress
         )
+        if not cluster.networks:
+            return
         for network, busy_s in zip(cluster.networks, simulation.busy_s.tolist(), strict=True):
             network.cpu.busy_s = busy_s
         self._book(
@@ -163,47 +167,60 @@ def is_worth_computing(spec: Spec, setting: Setting, gather: Gather) -> bool:
 
 def compute_lookup(cluster: SimulatedCluster, job: Job) -> Times | None:
     """Return how many seconds each rank spends in `look_up_addresses`, if all begin at once, in
-    ascending order, over kept connections. Return None if it must be simulated event by event.
+    ascending order. Return None if it must be simulated event by event.
+
+    Where ranks first publish their addresses, no WAIT is held back. A rank asks only for lower
+    ranks, which are ahead of it unless they had to connect again. So those times are not exact.
     """
     plan, n = cluster.plan, job.nranks
+    costs = replace(cluster.world.costs, listen_s=0.0)  # the store is running already
     lookups = [index for index, step in enumerate(plan.steps) if isinstance(step, Lookup)]
-    if lookups != [0] or plan.front is not None or not leaves_addresses_in_store(plan.formation):
+    connections = _kept_store_connections(cluster)
+    if lookups != [0] or plan.front is not None or connections not in (0, n):
         return None
     ranks, peers = np.divmod(all_pairs(plan.scripts(n).values()), n)
     if not len(ranks):
         return None
-    clients, key_counts = np.unique(ranks, return_counts=True)  # the others ask for nothing
+    publishes = not leaves_addresses_in_store(plan.formation)
+    comm = f"{job.comm}-peer" if publishes else job.comm
+    key_bytes = np.array([len(address_key(comm, rank)) for rank in range(n)])
+    key_counts = np.bincount(ranks, minlength=n)
+    clients = np.arange(n) if publishes else np.flatnonzero(key_counts)
     # WAIT and MULTI_GET have the same form: a header, and then each key with its length.
-    header_bytes = len(tcpstore.wait_request(()))
-    key_bytes = np.array(
-        [len(tcpstore.wait_request((address_key(job.comm, rank),))) for rank in range(n)]
-    )
-    all_keys_bytes = np.bincount(ranks, weights=key_bytes[peers] - header_bytes)[clients]
-    request_bytes = (header_bytes + all_keys_bytes.astype(np.int64)).tolist()
-    answer_bytes = (key_counts * (tcpstore.LENGTH_BYTES + ADDRESS_BYTES)).tolist()
-    # The ranks are connected already, so connecting is free. Only a cost of zero is not accepted.
-    costs = replace(
-        cluster.world.costs,
-        connect_s=0.0,
-        listen_s=0.0,
-        handshake_latency_s=0.0,
-        accept_s=sys.float_info.min,
-        somaxconn=n,
-    )
+    all_keys_bytes = np.bincount(ranks, key_bytes[peers] + tcpstore.LENGTH_BYTES, minlength=n)
+    header_bytes = np.where(key_counts > 0, len(tcpstore.wait_request(())), 0)
+    request_bytes = (header_bytes + all_keys_bytes.astype(np.int64))[clients]
+    answer_bytes = (key_counts[clients] * (tcpstore.LENGTH_BYTES + ADDRESS_BYTES)).tolist()
+    asks = [Ask(request_bytes, answer_bytes=1), Ask(request_bytes, answer_bytes)]
+    if connections:  # connecting is free, but a cost of zero is not accepted
+        costs = replace(
+            costs, connect_s=0.0, handshake_latency_s=0.0, accept_s=sys.float_info.min, somaxconn=n
+        )
+    else:
+        asks.insert(0, Ask(len(tcpstore.validate() + tcpstore.ping(0)), tcpstore.NONCE_BYTES))
+    set_bytes = len(tcpstore.set_request(b"", bytes(ADDRESS_BYTES))) + key_bytes
     answered = ask_all(
-        [
-            Ask(request_bytes, answer_bytes=1),
-            Ask(request_bytes, answer_bytes),
-        ],
-        published={},  # all keys are there already
-        awaiting=0,
+        asks,
+        published=dict(enumerate(set_bytes.tolist())) if publishes else {},
+        awaiting=len(asks) - 2,
         order=range(len(clients)),
         latency_s=cluster.store_latencies_s()[clients],
         costs=costs,
-        backlog=n,
+        backlog=n if connections else STORE_BACKLOG,
+        awaits_nobody=True,
     )
     if answered is None:
         return None
     seconds = np.zeros(n)
-    seconds[clients] = answered.times_s[-1]
+    seconds[clients] = answered.times_s.max(axis=0)
     return seconds
+
+
+def _kept_store_connections(cluster: SimulatedCluster) -> int | None:
+    """Return how many ranks are connected to the store once they have formed, if that is known."""
+    if cluster.setting.formed is not None:
+        return cluster.setting.formed.store_connections
+    if leaves_addresses_in_store(cluster.plan.formation):
+        return cluster.spec.nranks
+    may_use_store = cluster.plan.formation.server == "store" or cluster.resolved.has_users_formation
+    return None if may_use_store else 0

@@ -14,6 +14,7 @@ from emucoll.collectives.dry_run import MAX_MESSAGES
 from emucoll.harness.results.analysis.growth import growth_factor
 from emucoll.harness.results.phases import AFTER_LAST, WAIT_FOR_LAST
 from emucoll.harness.runtime.simulation.times import Task, Times
+from emucoll.harness.scaling.project.shared_formations import only_formation
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
@@ -26,7 +27,6 @@ _MIN_REACH = 8
 simulations for the interval small.
 """
 _SIZES = 4
-_NO_ALLGATHER = "none"
 
 
 def has_too_many_messages(run: Spec, limit: int = MAX_MESSAGES) -> bool:
@@ -39,6 +39,12 @@ def has_too_many_messages(run: Spec, limit: int = MAX_MESSAGES) -> bool:
         for schedule in schedules
         if isinstance(schedule, CoroutineAllGather)
     )
+
+
+def is_coroutine(run: Spec) -> bool:
+    """Return whether the run's only AllGather is one whose time can be extrapolated."""
+    gathers = resolve(run).plan.gathers if workload_of(run).supports("allgather") else ()
+    return any(gather.is_coroutine for gather in gathers)
 
 
 def sizes_to_extrapolate_from(run: Spec) -> tuple[int, ...]:
@@ -61,13 +67,13 @@ def extrapolate(task: Task, simulate: Callable[[Task], Times]) -> Times:
     for size in task.extrapolate_from:
         small = _resized(task, size)
         times = simulate(small)
-        added_s[size] = times.total_s - simulate(_only_formation(small)).total_s
+        added_s[size] = times.total_s - simulate(only_formation(small)).total_s
         own_s[size] = times.allgather_s or 0.0
     largest = task.extrapolate_from[-1]
     allgather_s = own_s[largest] * growth_factor(own_s)(n)
     # Besides its own time, the AllGather adds the lookups of its peers' addresses.
     extra_s = max(allgather_s, added_s[largest] * growth_factor(added_s)(n))
-    formed = simulate(_only_formation(task))
+    formed = simulate(only_formation(task))
     total_s = formed.total_s + extra_s
     mean_formed_s = sum(s for name, s in formed.phases.items() if formed.within[name] is None)
     # The AllGather's phase gets all that follows the formation, and so does the phase around it.
@@ -82,6 +88,7 @@ def extrapolate(task: Task, simulate: Callable[[Task], Times]) -> Times:
         phases=phases,
         within=formed.within | {phase: outer} | dict.fromkeys(parts_s, phase),
         allgather_s=allgather_s,
+        lookup_s=extra_s - allgather_s,
         extrapolated_from=task.extrapolate_from,
     )
 
@@ -89,8 +96,4 @@ def extrapolate(task: Task, simulate: Callable[[Task], Times]) -> Times:
 def _resized(task: Task, n: int) -> Task:
     """Return the task with its first `n` ranks, which start together and have a single root."""
     spec = msgspec.structs.replace(task.spec, nranks=n, start_skew=None, roots=None)
-    return Task(spec, replace(task.setting, hosts=task.setting.hosts[:n]))
-
-
-def _only_formation(task: Task) -> Task:
-    return Task(msgspec.structs.replace(task.spec, allgather=_NO_ALLGATHER), task.setting)
+    return Task(spec, replace(task.setting, hosts=task.setting.hosts[:n], formed=None))

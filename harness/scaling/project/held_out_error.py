@@ -22,6 +22,7 @@ from emucoll.collectives import (
 from emucoll.errors import Undecided, UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation
+from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.formatting import join_words
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.schema import RunWarning
@@ -72,32 +73,32 @@ def plan_parts(plan: Plan) -> list[str]:
     return list(dict.fromkeys((formation_part(plan.formation), *schedules)))
 
 
-def _coroutine_parts(plan: Plan) -> list[str]:
-    """Return the names of a plan's AllGathers that are written as coroutines."""
-    return [allgather_part(gather.schedule) for gather in plan.gathers if gather.is_coroutine]
+def _stand_ins(plan: Plan) -> dict[str, str]:
+    """Return for each part of a plan the built-in one whose runs count if it has none of its own.
+    All algorithms are simulated with the same connections and messages.
+    """
+    stand_ins = dict.fromkeys(plan_parts(plan), BRUCK.name)
+    return stand_ins | {formation_part(plan.formation): TcpStoreRing.name}
 
 
 def evidence_parts(spec: ProjectSpec, name: str, evidence: Sequence[Evidence]) -> list[str]:
     """Return the parts of `evidence` on which the projection of one of `spec.names` rests."""
-    plan, checked = spec.plan_of(name), {entry.part for entry in evidence}
-    is_any_unchecked = not checked.issuperset(_coroutine_parts(plan))
-    return plan_parts(plan) + ([BRUCK.name] if is_any_unchecked else [])
+    checked, stand_ins = {entry.part for entry in evidence}, _stand_ins(spec.plan_of(name))
+    return [part if part in checked else stand_in for part, stand_in in stand_ins.items()]
 
 
 def find_evidence(spec: ProjectSpec) -> ModelEvidence:
     """Return the model's error in held-out runs for each part (formation or AllGather) of the
-    plans. Raises Undecided if a part was never checked, and UsageError if a file is not a result of
-    `emucoll validate`.
+    plans. Raises UsageError if a file is not a result of `emucoll validate`.
     """
     plans = {name: spec.plan_of(name) for name in spec.names}
-    parts = [part for plan in plans.values() for part in plan_parts(plan)]
+    stand_ins = {part: other for plan in plans.values() for part, other in _stand_ins(plan).items()}
     given = {name: _read_validation(name) for name in spec.validation}
     results = [*_bundled_validations(), *given.values()]
-    # All coroutines have one model, which consists of the same connections and messages between
-    # peers as Bruck's. So its runs stand in for those of a coroutine that has none.
-    coroutines = dict.fromkeys(part for plan in plans.values() for part in _coroutine_parts(plan))
-    unchecked = [part for part in coroutines if not _evidence_points(part, results)]
-    parts = list(dict.fromkeys(BRUCK.name if part in unchecked else part for part in parts))
+    unchecked = [part for part in stand_ins if not _evidence_points(part, results)]
+    parts = list(
+        dict.fromkeys(stand_ins[part] if part in unchecked else part for part in stand_ins)
+    )
     trusted = [result for result in results if _describe_doubt(result) is None]
     trusted_parts = [part for part in parts if _evidence_points(part, trusted)]
     warnings = [
@@ -106,25 +107,21 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
         if (warning := _validation_warning(name, result, parts, trusted_parts)) is not None
     ]
     if unchecked:
+        others = join_words(list(dict.fromkeys(stand_ins[part] for part in unchecked)))
+        option = "--allgather NAME"
+        if stand_ins[unchecked[0]] == TcpStoreRing.name:
+            option = f"--formation {unchecked[0]}"
         text = (
             f"The simulation of {join_words(unchecked)} has not been compared with real runs. It "
-            f"is assumed to be as accurate as that of {BRUCK.name}, whose connections and messages "
+            f"is assumed to be as accurate as that of {others}, whose connections and messages "
             "are modelled in the same way. To check it, run `emucoll validate --regime "
-            "latency-bound --allgather NAME --out FILE`, and then add --validation FILE."
+            f"latency-bound {option} --out FILE`, and then add --validation FILE."
         )
         warnings.append(RunWarning(code="validation-borrowed", text=text))
     evidence = []
     for part in parts:
         # A doubtful validation counts only for a part that no trusted one has checked.
         points = _evidence_points(part, trusted) or _evidence_points(part, results)
-        if not points:
-            names = [name for name, plan in plans.items() if part in plan_parts(plan)]
-            raise Undecided(
-                f"emucoll cannot project {join_words(names)}, because its model of {part} was "
-                "never checked against a run. Run `emucoll validate --regime latency-bound "
-                f"{_validate_option_for(part, plans[names[0]])} --out FILE`, and then add "
-                "--validation FILE." + "".join(f" {warning.text}" for warning in warnings)
-            )
         evidence.append(
             Evidence(
                 part=part,
@@ -135,6 +132,22 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
             )
         )
     return ModelEvidence(evidence, warnings)
+
+
+def require_evidence(spec: ProjectSpec) -> None:
+    """Raise Undecided if a formation or a schedule was never checked. This is for the commands that
+    only use a projected time, and do not show on what it rests.
+    """
+    checked = {entry.part for entry in find_evidence(spec).evidence}
+    for name in spec.names:
+        plan = spec.plan_of(name)
+        coroutines = {allgather_part(each.schedule) for each in plan.gathers if each.is_coroutine}
+        for part in set(plan_parts(plan)) - checked - coroutines:
+            raise Undecided(
+                f"emucoll cannot use the time of {name}, because its model of {part} was never "
+                "checked against a run. Check that with `emucoll validate --regime latency-bound "
+                "--out FILE`, and then add --validation FILE."
+            )
 
 
 def _evidence_points(part: str, results: Sequence[ValidateResult]) -> list[ValidatedPoint]:
@@ -184,14 +197,6 @@ def _validation_warning(
     reason = doubt or f"has no latency-bound run of {' or '.join(parts)}"
     text = f"The validation {name} {reason}, so it is not used."
     return RunWarning(code="validation-unused", text=text)
-
-
-def _validate_option_for(part: str, plan: Plan) -> str:
-    """Return the option with which `emucoll validate` checks a part of `plan`."""
-    if formation_part(plan.formation) == part:
-        return f"--formation {part}"
-    # The import path of a user's own AllGather is not known here, so it gets a placeholder.
-    return f"--allgather {part if part in ALL_ALLGATHERS else 'MODULE:NAME'}"
 
 
 def _bundled_validations() -> list[ValidateResult]:

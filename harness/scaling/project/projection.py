@@ -12,9 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -43,6 +42,7 @@ from emucoll.harness.scaling.project.carried import (
 from emucoll.harness.scaling.project.held_out_error import (
     ModelEvidence,
     find_evidence,
+    require_evidence,
 )
 from emucoll.harness.scaling.project.limits import failure_warnings, find_failures
 from emucoll.harness.scaling.project.published import published_points
@@ -66,7 +66,6 @@ from emucoll.harness.scaling.project.tasks import (
     with_retries_enforced,
 )
 from emucoll.harness.scaling.project.uncertainty import (
-    Array,
     PhaseFactors,
     is_uncertain,
     phase_factors,
@@ -91,7 +90,7 @@ requested one.
 """
 MIN_SIZES_TO_FIT = 5
 """The number of sizes that are simulated at least, to fit complexities."""
-_MIN_SAMPLES = 20
+MIN_SAMPLES = 20
 """The fewest samples for which one is expected to fall beyond each end of the interval."""
 _VALUE_CHANGE = 0.02
 """The relative change of a value with which its influence is measured."""
@@ -101,7 +100,7 @@ _MIN_ELASTICITY_SHOWN = 0.01
 
 def projection_warnings(spec: ProjectSpec) -> list[RunWarning]:
     """Return the warnings that the projection of `spec` would have, without projecting. Raises
-    UsageError, Undecided.
+    UsageError.
     """
     return _warnings(spec, find_cluster(spec.cluster, max(spec.n)), find_evidence(spec))
 
@@ -117,7 +116,7 @@ def simulate_start_up(spec: ProjectSpec) -> Times:
     """Simulate the one plan of `spec` at its one size. Raises UsageError, Undecided."""
     (plan,), (n,) = spec.names, spec.n
     check(spec)
-    find_evidence(spec)  # only to raise Undecided if a part of the plan was never validated
+    require_evidence(spec)
     cluster = find_cluster(spec.cluster, n)
     check_runs(spec, cluster)
     return simulate(with_retries_enforced(make_task(plan, n, spec, cluster)))
@@ -132,49 +131,6 @@ def start_up_failures(spec: ProjectSpec, times: Times) -> list[Failure]:
     return [failure for failure in failures if failure.from_n <= n]
 
 
-class Estimate(NamedTuple):
-    """The projection of one plan at one size, without the phases' growth and without advice."""
-
-    times: Times
-    sampled_s: Array
-    """The total time on each sample of the cluster."""
-    held_out_error: float
-    failures: list[Failure]
-
-
-def estimate_start_ups(
-    jobs: Sequence[ProjectSpec], progress: Callable[[float], None], time_limit_s: float | None
-) -> list[Estimate]:
-    """Project jobs that have one plan and one size each, and may differ in any option. Jobs on the
-    same cluster get the same samples of it, and only as few as an interval needs.
-
-    `progress` receives the share that is done. Raises UsageError, Undecided, HarnessError, and
-    TimeoutError if a simulation takes longer than `time_limit_s`.
-    """
-    full_tasks, small_tasks, errors = [], [], []
-    for job in jobs:
-        (plan,), (n,) = job.names, job.n
-        cluster = find_cluster(job.cluster, n)
-        errors.append(max(part.error for part in find_evidence(job).evidence))
-        check_runs(job, cluster)
-        full_tasks.append(make_task(plan, n, job, cluster))
-        for variant in (cluster, *sample_clusters(cluster, _MIN_SAMPLES, jobs[0].seed)):
-            small_tasks.append(make_task(plan, _sampling_size(n, job.groups), job, variant))
-    tasks = [*full_tasks, *small_tasks]
-    ranks_done = np.cumsum([task.spec.nranks for task in tasks])
-    with Simulators(time_limit_s=time_limit_s) as simulators:
-        results = simulators.simulate_all(
-            tasks, lambda count: progress(float(ranks_done[count - 1] / ranks_done[-1]))
-        )
-    small_results = iter(results[len(jobs) :])
-    estimates = []
-    for job, times, error in zip(jobs, results[: len(jobs)], errors, strict=True):
-        unchanged, *varied = islice(small_results, 1 + _MIN_SAMPLES)
-        sampled_s = total_time_per_sample(times, phase_factors(unchanged, varied))
-        estimates.append(Estimate(times, sampled_s, error, start_up_failures(job, times)))
-    return estimates
-
-
 def project(
     spec: ProjectSpec,
     progress: Callable[[str, float], None] = lambda *_: None,
@@ -186,7 +142,7 @@ def project(
 
     `progress` receives the current stage and the share of it that is done, from 0 to 1. With
     `detailed` False, the extra simulations for complexities, sensitivities and advice are skipped.
-    `script_progress` shows the runs of a script. Raises UsageError, Undecided, and RunFailed if a
+    `script_progress` shows the runs of a script. Raises UsageError, and RunFailed if a
     script fails.
     """
     spec = with_default_plan(spec)
@@ -286,7 +242,7 @@ def _explain_other_sizes(spec: ProjectSpec) -> Iterator[None]:
         raise
 
 
-def _sampling_size(n: int, groups: Grouping) -> int:
+def sampling_size(n: int, groups: Grouping) -> int:
     """Return the number of ranks with which samples of the cluster's values are simulated for a
     projection to `n` ranks.
     """
@@ -347,7 +303,7 @@ class _Simulations:
         )
         raised = self._raise_each_value() if spec.draws and detailed else {}
         # Large sizes take the factors of a smaller one, which is cheaper to simulate.
-        stand_ins = {n: _sampling_size(n, spec.groups) for n in spec.n} if spec.draws else {}
+        stand_ins = {n: sampling_size(n, spec.groups) for n in spec.n} if spec.draws else {}
         clusters = {n: [self.cluster] for n in {*sizes, *stand_ins.values()}}
         for n in set(stand_ins.values()):
             clusters[n] += samples
@@ -392,7 +348,7 @@ class _Simulations:
         by_size = {n: times for (plan, n), times in nominal.items() if plan == first}
         if (script := self.script_of_size(max(spec.n))) is not None and not script.connections:
             return []  # it needs neither the store nor NCCL
-        simulated_ranks = sum(by_size) + spec.draws * _sampling_size(max(spec.n), spec.groups)
+        simulated_ranks = sum(by_size) + spec.draws * sampling_size(max(spec.n), spec.groups)
         task_of_size = partial(make_task, first, spec=spec, cluster=self.cluster)
         # Searching for the sizes may add a fifth to the ranks that are simulated anyway.
         return find_failures(spec, self.cluster, by_size, task_of_size, simulated_ranks // 5)
@@ -456,10 +412,10 @@ def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -
             "and for the framework's start-up were not checked at all."
         )
         warnings.append(RunWarning(code="extrapolated", text=text))
-    if 0 < spec.draws < _MIN_SAMPLES:
+    if 0 < spec.draws < MIN_SAMPLES:
         text = (
             f"--draws {spec.draws} gives too few samples for a reliable 90% interval. Use "
-            f"--draws {_MIN_SAMPLES} or more."
+            f"--draws {MIN_SAMPLES} or more."
         )
         warnings.append(RunWarning(code="few-draws", text=text))
     assumed = [key for key, value in cluster.profile.values.items() if value.source is None]

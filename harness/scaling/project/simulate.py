@@ -2,14 +2,21 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
-from emucoll.errors import EmucollError
+from emucoll.errors import AlgorithmError, EmucollError, TooManyMessages
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.runtime.simulation.groups import GroupProjection
 from emucoll.harness.runtime.simulation.script_times import time_script
 from emucoll.harness.runtime.simulation.times import Task, Times, group_phases, time_all_ranks
-from emucoll.harness.scaling.project.extrapolation import extrapolate
+from emucoll.harness.scaling.project.budget import OverBudget, within_budget
+from emucoll.harness.scaling.project.extrapolation import (
+    extrapolate,
+    is_coroutine,
+    sizes_to_extrapolate_from,
+)
+from emucoll.harness.scaling.project.shared_formations import with_shared_formations
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.resolved import resolve
 from emucoll.sim.kernels import expect_repeats
@@ -29,12 +36,16 @@ class Simulators(ProcessPool):
 
         Raises HarnessError if a run fails, and UsageError if one is invalid.
         """
+        tasks = with_shared_formations(tasks, partial(self._simulate_each, done=lambda _: None))
+        return self._simulate_each(tasks, done)
+
+    def _simulate_each(self, tasks: Sequence[Task], done: Callable[[int], None]) -> list[Times]:
         all_ranks = sum(task.spec.nranks for task in tasks)
         is_small = len(tasks) < 2 or all_ranks <= MAX_RANKS_IN_PROCESS
         # Small tasks would be over before a helper process has started, unless some run already.
-        # Only a helper can be stopped at a time limit, so a limit needs one even on a single core.
-        has_no_helper = self.max_processes == 1 and self.time_limit_s is None
-        if has_no_helper or not tasks or (is_small and not self._helpers):
+        is_quicker_here = self.max_processes == 1 or (is_small and not self._helpers)
+        # A budget needs signals, which the caller's process may use for something else.
+        if not tasks or (is_quicker_here and all(task.budget_s is None for task in tasks)):
             times = []
             for task in tasks:
                 times.append(simulate(task._replace(repeats=all_ranks / task.spec.nranks)))
@@ -54,23 +65,43 @@ class Simulators(ProcessPool):
 
 
 def simulate(task: Task) -> Times:
-    """Simulate one run: the communicator of all ranks, then its process groups. Raises
-    HarnessError if it fails, unless the task may.
+    """Return a job's times: those of its formation and AllGather, its plan, or its program, and
+    then those of its process groups. Raises HarnessError if it fails, unless the task may.
+
+    A task that uses up its budget gets another one for extrapolating its AllGather. If that is
+    impossible, the result `has_failed` without an error.
     """
     try:
-        with expect_repeats(task.repeats):
+        with expect_repeats(task.repeats), within_budget(task.budget_s):
             return _simulate(task)
-    except EmucollError:
-        if task.may_fail:
-            return Times(0.0, {}, {}, has_failed=True)
-        raise
+    except (OverBudget, TooManyMessages) as stop:
+        if task.budget_s is None:
+            raise
+        line = stop.line if isinstance(stop, OverBudget) else None
+    except EmucollError as error:
+        if not task.may_fail:
+            raise
+        return failed_with(error)
+    if is_coroutine(task.spec) and not task.extrapolate_from:
+        times = simulate(task._replace(extrapolate_from=sizes_to_extrapolate_from(task.spec)))
+        if not times.has_failed:
+            return times._replace(busy_with=line)
+    return Times(0.0, {}, {}, has_failed=True, busy_with=line)
+
+
+def failed_with(error: EmucollError) -> Times:
+    """Return the result of a job that fails."""
+    text = str(error).partition("\n")[0]
+    if isinstance(error, AlgorithmError):
+        text = f"{error.what}, at {error.line}"
+    return Times(0.0, {}, {}, has_failed=True, error=text)
 
 
 def _simulate(task: Task) -> Times:
     if task.script is not None:
         return time_script(task, task.script)
     times = task.all_ranks or simulate_all_ranks(task)
-    if not task.spec.groups:
+    if not task.spec.groups or times.has_failed:
         return times
     with pause_gc():
         resolved = with_calibrated_phases(resolve(task.spec), task.setting.init_s)

@@ -67,7 +67,7 @@ def _ranking_section(ranking: Sequence[Standing]) -> Section | None:
             words += f" (AllGather {format_duration(standing.allgather_s)})"
         if standing.failure is not None:
             words, colour = f"ruled out, {words}", charts.BAD
-        elif standing.is_best:
+        elif standing.is_best and standing.kind != "measured":  # that says little about a cluster
             colour = charts.PALETTE[0]
         bars.append((standing.of, standing.seconds or 0.0, words))
         colours.append(colour)

@@ -10,6 +10,7 @@ from emucoll.harness.scaling.sweep.schema import Standing, SweepResult
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_combinations
 from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY
 from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.workloads import workload_of
 
 _NOT_PROJECTED = ("steps", "inject", "store", "root", "hop_delay", "restarts", "plan_revision")
 """The options that change what the ranks of a run do, and that a projection does not have."""
@@ -27,6 +28,8 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
         list(group) for _, group in groupby(ranking, lambda standing: standing.comparison)
     ]
     leads = [_describe_lead(comparison) for comparison in comparisons if len(comparison) > 1]
+    if leads and any(standing.kind == "measured" for standing in ranking):
+        leads.append("Times on this machine name no winner for a cluster.")
     text = f"By {describe_times(ranking)}:"
     if len(comparisons) > 1:
         text = (
@@ -41,9 +44,42 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
     )
     return [
         *labelled("best" if is_projected else "fastest", leads),
+        *labelled("time", filter(None, map(_describe_parts, _leaders(comparisons)))),
         Statement("ranking", text, table=table, keeps_table=True),
+        *labelled("limits", (_describe_unfinished(each) for each in ranking if each.unfinished)),
         *labelled("avoid", failures),
     ]
+
+
+def _leaders(comparisons: Sequence[Sequence[Standing]]) -> Iterator[Standing]:
+    """Yield the first two of each comparison that work, which the lead compares."""
+    for comparison in comparisons:
+        yield from (standing for standing in comparison[:2] if standing.failure is None)
+
+
+def _describe_parts(standing: Standing) -> str | None:
+    """Say where the projected time of a formation with an AllGather goes."""
+    if standing.seconds is None or standing.formation_s is None or standing.allgather_s is None:
+        return None
+    lookup_s = standing.lookup_s or 0.0
+    parts = [f"{format_duration(standing.formation_s)} to form the ring"]
+    if lookup_s:
+        parts.append(f"{format_duration(lookup_s)} to look up addresses")
+    rest_s = max(0.0, standing.seconds - standing.formation_s - lookup_s)
+    parts.append(f"{format_duration(rest_s)} more for the AllGather")
+    return f"{standing.of} takes {join_words(parts)}."
+
+
+def _describe_unfinished(standing: Standing) -> str:
+    if standing.seconds is None:
+        return (
+            f"{standing.of} is not ranked: {standing.unfinished}. To wait longer, raise --budget."
+        )
+    first, *_, last = standing.extrapolated_from
+    return (
+        f"The time of {standing.of} is extrapolated from {first:,} to {last:,} ranks, because "
+        f"{standing.unfinished}."
+    )
 
 
 def explain_ranking(result: SweepResult, spec: SweepSpec) -> list[Statement]:
@@ -83,6 +119,8 @@ def describe_target(
             f"The projected times come from a model of {join_words(target.clusters)}. On real "
             f"clusters, the model has missed most published times by {ERROR_ON_CLUSTERS}."
         )
+        if any(workload_of(run).user_modules for run in spec.runs):
+            text += " They leave out what your code computes, which `emucoll profile` measures."
         if flags := list(_flags_left_out(spec)):
             text += f" Unlike the runs, the projection is without {join_words(flags)}."
         text += " For the details, run:"
@@ -116,6 +154,8 @@ def format_time(standing: Standing, ranking: Sequence[Standing] = ()) -> str:
         return "-"
     timed = [standing for standing in ranking if standing.seconds is not None]
     text = format_duration(standing.seconds)
+    if standing.extrapolated_from:
+        text += " (extrapolated)"
     if standing.metric.endswith(".cpu_s"):
         text += " of CPU time per rank"
     if any(other.nranks != standing.nranks for other in timed):
@@ -135,6 +175,8 @@ def _describe_only(standing: Standing) -> str:
 def _describe_lead(comparison: Sequence[Standing]) -> str:
     """Say which of some alternatives is the best, or that there is no clear winner."""
     best = [standing for standing in comparison if standing.is_best]
+    if not best and any(standing.unfinished for standing in comparison):
+        return "emucoll cannot name a winner, because no working combination reached the target."
     if not best:
         return f"None of {join_words([standing.of for standing in comparison])} can be recommended."
     first, size = best[0], pluralize(best[0].nranks, "rank")
@@ -150,7 +192,10 @@ def _describe_lead(comparison: Sequence[Standing]) -> str:
         return f"In the runs of {size} ({first.kind}), {names} were too close to call."
     text = f"In the runs of {size} ({first.kind}), {names} took {format_time(first)}."
     if first.kind == "projected":
-        text = f"Choose {names}. At {size}, it would take {format_time(first)} (projected)."
+        is_complete = all(each.failure or each.seconds is not None for each in comparison)
+        text = f"Choose {names}." if is_complete else f"Of those that were ranked, {names} leads."
+        how = "extrapolated" if first.extrapolated_from else "projected"
+        text += f" At {size}, it would take {format_duration(first.seconds or 0.0)} ({how})."
     second = comparison[1]
     if second.failure is None and second.seconds and first.seconds:
         text += f" The next, {second.of}, needs {second.seconds / first.seconds:.3g} times as long."

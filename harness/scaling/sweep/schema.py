@@ -79,6 +79,14 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     """The upper end of that interval, or else the slowest repeat."""
     allgather_s: float | None = None
     """The AllGather's own projected time, from when the last rank begins it."""
+    formation_s: float | None = None
+    """The projected time until the last rank has formed the ring."""
+    lookup_s: float | None = None
+    """The projected time from then until the last rank has the addresses of its peers."""
+    unfinished: str | None = None
+    """Why the target was not simulated to its end. The times are then extrapolated, or missing."""
+    extrapolated_from: list[int] = []
+    """The sizes from which the time of the AllGather and of its lookup was extrapolated."""
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,7 +94,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
 
     nranks: int
     clusters: list[str] = []
-    """The clusters of the combinations that `emucoll project` takes."""
+    """The clusters on which the combinations are projected."""
     why_not_projected: str | None = None
     """Why the ranking is by the times of the runs. It is None if it is by projected times."""
     commands: list[str] = []

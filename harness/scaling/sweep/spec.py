@@ -45,7 +45,9 @@ class SweepSpec(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str | None = None
     """The cluster of the target, for runs that have none of their own. None: the default."""
     project: bool | None = None
-    """Whether the combinations are projected to the target. None: if that is cheap."""
+    """Whether the combinations are projected to the target. None: if there are several."""
+    budget_s: float | None = None
+    """The CPU time for each simulation of the target. None: the default."""
 
 
 class Point(NamedTuple):
@@ -126,6 +128,8 @@ def check_sweep(sweep: SweepSpec) -> None:
         raise UsageError(f"--repeat is {sweep.repeat}: expected 1 to {MAX_REPEATS}")
     if not 0 <= sweep.seed < 2**63:
         raise UsageError(f"--seed is {sweep.seed}: expected 0 or more")
+    if sweep.budget_s is not None and sweep.budget_s <= 0:
+        raise UsageError(f"--budget is {sweep.budget_s:g} s: expected more than 0")
     check_run_count(len(sweep.runs), sweep.repeat)
     # Runs with the same hash would be saved in the same folder.
     if len({*map(_hash_spec, sweep.runs)}) < len(sweep.runs):

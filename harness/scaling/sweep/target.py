@@ -1,7 +1,7 @@
 """Carries the combinations of a sweep to its target size, with the model of `emucoll project`.
 
-Either all working combinations are projected or none is, since a ranking cannot mix projected times
-with those of the runs. Where none is, the result has the commands that answer the question instead.
+A ranking never mixes projected times with those of the runs. Where the runs' times are all that
+there is, the result has the commands that answer the question instead.
 """
 
 import shlex
@@ -11,12 +11,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from emucoll.errors import EmucollError, UsageError
-from emucoll.harness.formatting import as_sentence
+from emucoll.harness.formatting import as_sentence, format_duration
+from emucoll.harness.results.schema import MIN_RATIO
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
-from emucoll.harness.scaling.project.command_lines import format_run_command, project_command
-from emucoll.harness.scaling.project.held_out_error import find_evidence
-from emucoll.harness.scaling.project.projection import Estimate, estimate_start_ups
-from emucoll.harness.scaling.project.spec import ProjectSpec, check, check_range
+from emucoll.harness.scaling.project.budget import DEFAULT_BUDGET_S
+from emucoll.harness.scaling.project.command_lines import project_command
+from emucoll.harness.scaling.project.estimates import Estimate, estimate_all
+from emucoll.harness.scaling.project.spec import ProjectSpec, check_range
 from emucoll.harness.scaling.project.uncertainty import quantile_interval
 from emucoll.harness.scaling.project.verdict import describe_remedy
 from emucoll.harness.scaling.project.workloads import PROJECTIONS
@@ -29,28 +30,17 @@ from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY, complete_spec
 from emucoll.harness.spec.profiles.clusters import MAX_SIMULATED_RANKS, find_cluster
 from emucoll.harness.spec.profiles.loader import with_change
-from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
 from emucoll.hosts import host_sizes
 
-MAX_CHEAP_COMBINATIONS = 16
-"""The most combinations that are projected unasked. Each takes about a second of CPU time."""
-MAX_CHEAP_RECORD_BYTES = 8192
-"""With much larger records, the network interface sets the pace and every step must be simulated.
-On the default cluster, 32 KiB take a hundred times as long as 8 KiB.
-"""
-TIME_LIMIT_S = 20.0
-"""The longest that one simulation may take without --project. Some sizes and clusters are slow
-for reasons that no rule foresees. A cheap one stays far below this even on a busy machine.
-"""
-_HOW_TO_FORCE = "To project anyway, repeat the sweep with --resume --project."
 _PROJECTED_OPTIONS = (
     *("record_bytes", "channels", "roots", "ranks_per_host", "nvls", "start_skew", "seed"),
     *("uid_stagger_rate", "uid_stagger_threshold", "group_init", "group_callers", "group_barrier"),
     *("used_groups", "script_args", "until"),
 )
 """The options that `project` shares with a run, apart from the workload, groups and cluster."""
+_PROGRAM_OPTIONS = ("ranks_per_host", "start_skew", "seed", "charge_cpu")
 _PROFILED_OPTIONS = ("allgather", "record_bytes", "roots", "ranks_per_host", "seed")
 
 
@@ -100,14 +90,16 @@ def decide(
         if type(workload_of(run)) in PROJECTIONS
     }
     ranking = list(by_runs)
-    reason = _why_impossible(working, jobs) or _why_unwanted(spec, working, nranks)
+    reason = _why_unwanted(spec) or _why_impossible(working, jobs)
     if reason is None:
+        budget_s = spec.budget_s or DEFAULT_BUDGET_S
+        at_target = [
+            jobs.get(name) or _program_of(run, nranks, _cluster_of(run, spec))
+            for name, run in working.items()
+        ]
         try:
-            limit_s = None if spec.project else TIME_LIMIT_S
-            estimates = estimate_start_ups(list(jobs.values()), progress, limit_s)
-            ranking = _rank_estimates(by_runs, dict(zip(jobs, estimates, strict=True)), nranks)
-        except TimeoutError:
-            reason = f"A simulation was stopped after {TIME_LIMIT_S:g} s. {_HOW_TO_FORCE}"
+            estimates = dict(zip(working, estimate_all(at_target, budget_s, progress), strict=True))
+            ranking = _rank_estimates(by_runs, estimates, nranks, budget_s)
         except EmucollError as error:  # the runs are still worth reporting
             reason = as_sentence(f"The projection failed: {error}")
     # The best comes first, because `project` gives advice for the first that it is given.
@@ -115,9 +107,10 @@ def decide(
     for name, run in working.items():
         if name not in jobs:
             commands.append(_profile_command(run, nranks, spec))
+    simulated = (run for name, run in working.items() if name in jobs or reason is None)
     target = Target(
         nranks=nranks,
-        clusters=list(dict.fromkeys(job.cluster for job in jobs.values())),
+        clusters=list(dict.fromkeys(_cluster_of(run, spec) for run in simulated)),
         why_not_projected=reason,
         commands=list(dict.fromkeys(commands)),
     )
@@ -128,10 +121,9 @@ def _why_impossible(working: Mapping[str, Spec], jobs: Mapping[str, ProjectSpec]
     """Return why a sweep cannot project these combinations, as a sentence; None if it can."""
     if not working:
         return "No combination worked at all sizes."
-    for name, run in working.items():
-        workload = workload_of(run)
-        if name not in jobs or workload.user_modules or not workload.uses_workers:
-            return "A sweep does not run your own code at that size, which can take minutes."
+    for run in working.values():
+        if not workload_of(run).uses_workers:
+            return "A sweep does not run a script or a library at that size."
         if run.groups and scalable_layout(_grouping_of(run)) is None:
             return "The groups in the file exist at only one size."
     distinct: list[ProjectSpec] = []  # a start skew cannot be hashed
@@ -142,51 +134,59 @@ def _why_impossible(working: Mapping[str, Spec], jobs: Mapping[str, ProjectSpec]
     return None
 
 
-def _why_unwanted(spec: SweepSpec, working: Mapping[str, Spec], nranks: int) -> str | None:
+def _why_unwanted(spec: SweepSpec) -> str | None:
     """Return why a possible projection is skipped, as a sentence; None if it is made."""
     if spec.project is not None:
         return None if spec.project else "The sweep ran with --no-project."
-    # Rings are computed for all ranks at once, but messages to other peers one by one.
-    gathers = (gather for run in working.values() for gather in resolve(run).plan.gathers)
     if len(list_combinations(spec)) == 1 and spec.target is None:
-        reason = "There is only one combination"
-    elif any(run.groups for run in working.values()):
-        reason = "Process groups are slow to project"
-    elif any(gather.has_peers(nranks) for gather in gathers):
-        reason = "An AllGather that is not a ring is slow to project"
-    elif any((run.record_bytes or 0) > MAX_CHEAP_RECORD_BYTES for run in working.values()):
-        reason = "Large records are slow to project"
-    elif len(working) > MAX_CHEAP_COMBINATIONS:
-        reason = f"More than {MAX_CHEAP_COMBINATIONS} combinations are slow to project"
-    else:
-        return None
-    return f"{reason}. {_HOW_TO_FORCE}"
+        return "There is only one combination. To project it, add --resume --project."
+    return None
 
 
 def _rank_estimates(
-    by_runs: Sequence[Standing], estimates: Mapping[str, Estimate], nranks: int
+    by_runs: Sequence[Standing], estimates: Mapping[str, Estimate], nranks: int, budget_s: float
 ) -> list[Standing]:
     """Return the ranking by projected times. A combination whose runs have failed has none."""
     standings = []
     for old in by_runs:
         standing = Standing(of=old.of, comparison=old.comparison, kind="projected", nranks=nranks)
-        if (estimate := estimates.get(old.of)) is None:
+        if old.of in estimates:
+            standings.append(_with_estimate(standing, estimates[old.of], budget_s))
+        else:
             standings.append(replace(standing, failure=old.failure))
-            continue
-        low_s, high_s = quantile_interval(estimate.sampled_s)
-        standing = replace(
-            standing,
-            seconds=estimate.times.total_s,
-            low_s=low_s,
-            high_s=high_s,
-            allgather_s=estimate.times.allgather_s,
-        )
-        if estimate.failures:
-            first = estimate.failures[0]
-            failure = f"at {nranks:,} ranks, {first.what}. {describe_remedy(first)}"
-            standing = replace(standing, failure=failure.removesuffix("."))
-        standings.append(standing)
     return rank(standings, lambda first, other: is_close(estimates[first.of], estimates[other.of]))
+
+
+def _with_estimate(standing: Standing, estimate: Estimate, budget_s: float) -> Standing:
+    times, size = estimate.times, f"{standing.nranks:,} ranks"
+    if times.error is not None:
+        return replace(standing, failure=times.error.removesuffix("."))
+    if times.has_failed or times.busy_with:
+        unfinished = f"its simulation of {size} did not finish in {format_duration(budget_s)}"
+        if times.busy_with:
+            unfinished += f", and was busy with {times.busy_with}"
+        standing = replace(standing, unfinished=unfinished)
+    elif times.extrapolated_from:
+        standing = replace(standing, unfinished=f"{size} send too many messages to simulate")
+    if times.has_failed:
+        return standing
+    if estimate.failures:
+        first = estimate.failures[0]
+        failure = f"at {size}, {first.what}. {describe_remedy(first)}"
+        standing = replace(standing, failure=failure.removesuffix("."))
+    low_s, high_s = (
+        quantile_interval(estimate.sampled_s) if len(estimate.sampled_s) else (None, None)
+    )
+    return replace(
+        standing,
+        seconds=times.total_s,
+        low_s=low_s,
+        high_s=high_s,
+        formation_s=times.formation_s,
+        lookup_s=times.lookup_s,
+        allgather_s=times.allgather_s,
+        extrapolated_from=list(times.extrapolated_from),
+    )
 
 
 def is_close(fastest: Estimate, other: Estimate) -> bool:
@@ -194,8 +194,12 @@ def is_close(fastest: Estimate, other: Estimate) -> bool:
 
     Both were simulated on the same samples of the cluster, so their times are compared sample by
     sample. Their intervals can overlap even if one job is much faster on every such cluster.
+    Without samples, or for an extrapolated time, the threshold is that of `emucoll compare`.
     """
     error = max(fastest.held_out_error, other.held_out_error)
+    is_simulated = not (fastest.times.extrapolated_from or other.times.extrapolated_from)
+    if not (is_simulated and len(fastest.sampled_s) and len(other.sampled_s)):
+        return other.times.total_s <= max(1 + error, MIN_RATIO["time"]) * fastest.times.total_s
     least_lead_s, _ = quantile_interval(other.sampled_s - (1 + error) * fastest.sampled_s)
     return least_lead_s <= 0
 
@@ -239,15 +243,22 @@ def _job_of(run: Spec, nranks: int, cluster: str) -> ProjectSpec:
     return replace(job, plan=(run.plan,) if run.plan else (), script=run.script)
 
 
+def _program_of(run: Spec, nranks: int, cluster: str) -> Spec:
+    """Return the simulation of a program at the target. Its files are discarded, since nobody
+    expects a sweep of small jobs to leave those of 98,304 ranks.
+    """
+    options = _given_options(run, _PROGRAM_OPTIONS) | {
+        "program": run.program,
+        "private_files": True,
+    }
+    return complete_spec({**options, "nranks": nranks, "world": "virtual", "cluster": cluster})
+
+
 def _project_commands(jobs: Iterable[ProjectSpec]) -> list[str]:
-    """Return as few commands as project all jobs. What `project` refuses is simulated by `run`."""
+    """Return as few commands as project all jobs."""
     merged: dict[str, ProjectSpec] = {}
-    simulations = []
     for job in jobs:
         if job.groups and scalable_layout(job.groups) is None:
-            continue
-        if job.names and not _is_accepted(job):
-            simulations.append(format_run_command(job, total_s=0.0))
             continue
         other_options = project_command(replace(job, plan=(), formation=(), allgather=()))
         earlier = merged.get(other_options, job)
@@ -257,17 +268,7 @@ def _project_commands(jobs: Iterable[ProjectSpec]) -> list[str]:
             formation=tuple(dict.fromkeys(earlier.formation + job.formation)),
             allgather=tuple(dict.fromkeys(earlier.allgather + job.allgather)),
         )
-    return [*map(project_command, merged.values()), *simulations]
-
-
-def _is_accepted(job: ProjectSpec) -> bool:
-    """Return whether `project` takes a job. It refuses algorithms that were never validated."""
-    try:
-        check(job)
-        find_evidence(job)
-    except EmucollError:
-        return False
-    return True
+    return list(map(project_command, merged.values()))
 
 
 def _profile_command(run: Spec, nranks: int, spec: SweepSpec) -> str:

@@ -68,6 +68,16 @@ class Storage(NamedTuple):
     call_time: float = 500e-6
 
 
+@dataclass(frozen=True)
+class Formed:
+    """What an earlier simulation of a formation has left to the steps that follow it."""
+
+    ends_s: tuple[float, ...]
+    """When each rank has formed the ring."""
+    store_connections: int
+    """The number of ranks that have kept their connection to the store."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Setting:
     """The input of a simulation about its cluster: the host of each rank, and what operations
@@ -92,6 +102,8 @@ class Setting:
     times_only: bool = False
     """True if only times are wanted, and neither the traffic nor the use of CPUs."""
     limits: Limits = field(default_factory=Limits)
+    formed: Formed | None = None
+    """If only times are wanted, the simulation may begin from this."""
 
     def new_group_s(self, size: float) -> float:
         """Return the seconds of one call of `new_group` for a group of `size` ranks."""

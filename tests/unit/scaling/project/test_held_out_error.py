@@ -10,7 +10,7 @@ from emucoll.errors import Undecided
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.scaling.project.held_out_error import find_evidence
+from emucoll.harness.scaling.project.held_out_error import find_evidence, require_evidence
 from emucoll.harness.scaling.project.projection import projection_warnings
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.validate_schema import Regime, ValidatedPoint, ValidateResult
@@ -97,5 +97,9 @@ def test_a_validation_without_evidence_is_named(
 ) -> None:
     (warning,) = find_evidence(spec_with(tmp_path, "ncclx", validation)).warnings
     assert warning.code == "validation-unused"
-    with pytest.raises(Undecided, match=f"never checked.*0.json {reason}"):
-        find_evidence(spec_with(tmp_path, OWN_PLAN, validation))
+    own = spec_with(tmp_path, OWN_PLAN, validation)
+    unused, borrowed = find_evidence(own).warnings
+    assert f"0.json {reason}" in unused.text
+    assert borrowed.code == "validation-borrowed" and OWN_FORMATION in borrowed.text
+    with pytest.raises(Undecided, match="never checked"):
+        require_evidence(own)
