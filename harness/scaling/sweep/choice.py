@@ -5,6 +5,7 @@ from itertools import groupby
 
 from emucoll.harness.formatting import format_duration, join_words, pluralize
 from emucoll.harness.report.model import Row, Statement, Table, labelled
+from emucoll.harness.results.schema import MIN_RATIO
 from emucoll.harness.scaling.project.verdict import ERROR_ON_CLUSTERS, explain_two_way_rings
 from emucoll.harness.scaling.sweep.schema import Standing, SweepResult
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_combinations
@@ -44,17 +45,23 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
     )
     return [
         *labelled("best" if is_projected else "fastest", leads),
-        *labelled("time", filter(None, map(_describe_parts, _leaders(comparisons)))),
+        *labelled("time", (text for each in comparisons for text in _describe_leaders(each))),
         Statement("ranking", text, table=table, keeps_table=True),
         *labelled("limits", (_describe_unfinished(each) for each in ranking if each.unfinished)),
         *labelled("avoid", failures),
     ]
 
 
-def _leaders(comparisons: Sequence[Sequence[Standing]]) -> Iterator[Standing]:
-    """Yield the first two of each comparison that work, which the lead compares."""
-    for comparison in comparisons:
-        yield from (standing for standing in comparison[:2] if standing.failure is None)
+def _describe_leaders(comparison: Sequence[Standing]) -> Iterator[str]:
+    """Say where the time of the first two goes, and whether another AllGather is quicker itself."""
+    working = [standing for standing in comparison if standing.failure is None]
+    yield from filter(None, map(_describe_parts, working[:2]))
+    alone_s = {each.of: each.allgather_s for each in working if each.allgather_s is not None}
+    if working and working[0].of in alone_s:
+        quickest = min(alone_s, key=alone_s.__getitem__)
+        if MIN_RATIO["time"] * alone_s[quickest] < alone_s[working[0].of]:
+            seconds = format_duration(alone_s[quickest])
+            yield f"The AllGather alone is quickest in {quickest}, where it takes {seconds}."
 
 
 def _describe_parts(standing: Standing) -> str | None:

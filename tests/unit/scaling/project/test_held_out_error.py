@@ -1,5 +1,6 @@
 """Which of a user's validations count as evidence for a projection, and which cause warnings."""
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -99,7 +100,7 @@ def test_a_validation_without_evidence_is_named(
     assert warning.code == "validation-unused"
     own = spec_with(tmp_path, OWN_PLAN, validation)
     unused, borrowed = find_evidence(own).warnings
-    assert f"0.json {reason}" in unused.text
+    assert re.search(f"0.json {reason}", unused.text)
     assert borrowed.code == "validation-borrowed" and OWN_FORMATION in borrowed.text
     with pytest.raises(Undecided, match="never checked"):
         require_evidence(own)
