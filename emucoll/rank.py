@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple, Protocol
 
+from emucoll.hosts import HostMap, RanksPerHost
 from emucoll.net.base import Address, Channel, Clock, Listener, Network
 from emucoll.net.retries import Backoff
 from emucoll.trace import Span, Trace
@@ -85,6 +86,30 @@ class Job:
     """Returns the pauses between a rank's attempts to reach its root, if a simulated cluster
     overrides the release's defaults.
     """
+    ranks_per_host: RanksPerHost = 1
+    """The number of ranks of each host, or a pattern of such numbers that repeats."""
+
+    @cached_property
+    def hosts(self) -> tuple[range, ...]:
+        """The ranks of each host. Hosts may differ in size."""
+        return tuple(map(self._host_map.ranks_of, range(self._host_map.count)))
+
+    @cached_property
+    def leaders(self) -> tuple[int, ...]:
+        """The first rank of each host."""
+        return tuple(host.start for host in self.hosts)
+
+    def host(self, rank: int) -> int:
+        """Return the index of a rank's host in `hosts` and `leaders`."""
+        return self._host_map.host_of(rank)
+
+    def host_ranks(self, rank: int) -> range:
+        """Return the ranks of a rank's host, including that rank."""
+        return self._host_map.beside(rank)
+
+    @cached_property
+    def _host_map(self) -> HostMap:
+        return HostMap(self.nranks, self.ranks_per_host)
 
     @property
     def root(self) -> UniqueId | None:

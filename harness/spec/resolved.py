@@ -139,6 +139,7 @@ class Resolved:
             handshake_s=spec.handshake_s,
             deadline_s=spec.deadline_s,
             attempt=attempt,
+            ranks_per_host=spec.ranks_per_host,
             keeps_store=self.plan.has_lookup and self.plan.front is None,  # a front keeps its own
         )
 

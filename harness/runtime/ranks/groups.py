@@ -327,12 +327,14 @@ class Groups:
             # The unique ids of this group's roots. A group that forms without a root has none, and
             # derives its magic number from the parent's.
             roots = self._unique_ids[state.first_ids[group] : state.first_ids[group + 1]]
+            extent = self._group_plan.group_extent(members)
             job = replace(
                 parent,
                 nranks=len(members),
                 magic=roots[0].magic if roots else split_magic(parent.magic, state.number),
                 comm=f"{parent.comm}-{state.kind.name}-{group}",
                 roots=roots,
+                ranks_per_host=extent.ranks_per_host,
             )
             by_host: dict[int, list[int]] = {}
             for member in members:
@@ -340,7 +342,7 @@ class Groups:
             # The keys under which PyTorch puts the unique ids into the store.
             group_name = state.calls.names[group]
             id_keys = self._group_plan.pytorch.id_keys(job.attempt, group_name, len(roots))
-            steps = self._group_plan.group_steps(self._group_plan.group_extent(members))
+            steps = self._group_plan.group_steps(extent)
             state.communicators[group] = _Communicator(job, id_keys, steps, by_host)
         return state.communicators[group]
 
