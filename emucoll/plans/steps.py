@@ -152,7 +152,8 @@ class HostGather:
             return 0.0
         latency_s = costs.latency_between(0, 0)
         connection_s = costs.connect_s + 3 * latency_s + costs.accept_s  # SYN, SYN-ACK and hello
-        round_s = costs.send_s + self.record_bytes * costs.byte_s + latency_s + costs.recv_s
+        bytes_s = self.record_bytes * costs.byte_within_host_s
+        round_s = costs.send_s + bytes_s + latency_s + costs.recv_s
         return connection_s + rounds * round_s
 
 

@@ -1,8 +1,9 @@
 """One end of a connection over a modelled network.
 
 Data leaves the sender once its CPU has spent `send_s` on the write and its network interface has
-transmitted the bytes. It arrives a latency later, and the reader has it once the reader's CPU has
-spent `recv_s` on the read. Data on one connection arrives in the order in which it was sent.
+transmitted the bytes, as has its host's link for a bulk write to another host. It arrives a latency
+later, and the reader has it once the reader's CPU has spent `recv_s` on the read. Data on one
+connection arrives in the order in which it was sent.
 """
 
 import math
@@ -13,6 +14,7 @@ from collections.abc import Awaitable, Generator
 from emucoll.errors import ConnectionClosed
 from emucoll.net.base import Buffer
 from emucoll.net.waits import READY, Pollable, begin_read_wait, wait_writable
+from emucoll.sim.cost import BULK_BYTES
 from emucoll.sim.path import Piece, What
 from emucoll.sim.process import SimulatedProcess
 from emucoll.sim.sleep import sleep_until
@@ -117,7 +119,9 @@ class VirtualChannel(Pollable):
             cpu.busy_s += seconds
             cpu.free_at = written = (cpu.free_at if cpu.free_at > written else written) + seconds
         leaves = written
-        if costs.byte_s:
+        if size >= BULK_BYTES:
+            leaves = self._transmit_bulk(size, written)
+        elif costs.byte_s:
             wire = network.wire
             seconds = costs.byte_s * size * wire.slow
             wire.busy_s += seconds
@@ -142,6 +146,21 @@ class VirtualChannel(Pollable):
                 )
                 peer.add_cause(path.goes_on(before, network.number, ends))
             loop.at(arrives, _ARRIVE, peer, data)
+
+    def _transmit_bulk(self, size: int, written_s: float) -> float:
+        """Return when a bulk write leaves, which the CPU finishes at `written_s`."""
+        network, peer_host = self.network, self.peer.network.host
+        costs, wire = network.costs, network.wire
+        is_within_host = network.host == peer_host
+        byte_s = costs.byte_within_host_s if is_within_host else costs.byte_s
+        leaves_s = wire.spend(written_s, byte_s * size) if byte_s else written_s
+        # A store has a host with a negative number. Its clients wait for the store itself and not
+        # for their own links, so the shortcuts that compute its requests need no links.
+        if is_within_host or min(network.host, peer_host) < 0:
+            return leaves_s
+        if link_s := costs.link_byte_s * size * wire.slow:
+            leaves_s = max(leaves_s, network.queue_for_link(link_s))
+        return leaves_s
 
     def add_cause(self, cause: Piece | None) -> None:
         """Note the cause of a message that is on its way to this end."""

@@ -22,6 +22,13 @@ DEFAULT_SYN_RETRIES, MAX_SYN_RETRIES = 6, 127
 _LOOK_UP_IN_EACH_PASS = (Op.MULTI_GET, Op.MULTI_SET)
 STORE_READ_BYTES = 4096
 """How much PyTorch's libuv server reads at a time."""
+BULK_BYTES = 4096
+"""The size from which a write has the bandwidth within a host, or queues for its host's link.
+
+Smaller writes cost `Costs.byte_s` alone, since their time is that of the CPU and the latency. The
+value is above the largest record of NCCL's start-up (2,328 bytes), so that formations and rings of
+such records can be computed for all ranks at once.
+"""
 
 
 def syn_schedule(retries: int, *, is_old_kernel: bool) -> tuple[tuple[float, ...], float]:
@@ -110,6 +117,13 @@ class Costs:
     """
     byte_s: float = 0.0
     """LogGP's G: how long one byte keeps the sender's network interface busy."""
+    intra_host_byte_s: float | None = None
+    """G of a bulk write to a process on the same host; None: `byte_s`."""
+    link_byte_s: float = 0.0
+    """How long one byte of a bulk write to another host keeps the link of the sender's host busy.
+    The host's processes share that link, which sends their writes in the order of their calls. A
+    write has left when both the interface and the link have sent it.
+    """
     contention_s: float = 0.0
     """Extra time of a write or a read on a socket that a collective uses in both directions, which
     share the socket's lock.
@@ -141,6 +155,11 @@ class Costs:
         ):
             return self.intra_rack_latency_s
         return self.latency_s
+
+    @property
+    def byte_within_host_s(self) -> float:
+        """G of a bulk write within a host."""
+        return self.byte_s if self.intra_host_byte_s is None else self.intra_host_byte_s
 
 
 LOOPBACK_COSTS = Costs(connect_s=15e-6, accept_s=13e-6, byte_s=0.4e-9)

@@ -1,13 +1,17 @@
 """The kernels of `emucoll.sim.messages`.
 
 The first part has the costs of a rank's operations, the second follows a script, and the third
-simulates a schedule with peers.
+simulates a schedule with peers. `links_free_s` has, for each host, the time at which its link has
+sent all that it was given.
 """
 
 import numpy as np
 
 from emucoll.sim.event_heap import Heap, pending, room, schedule, take_next
 from emucoll.sim.kernels import Array, Record, Records, record_type
+
+NONE = -1
+"""Stands for no connection, message or operation."""
 
 # -- the costs of operations
 
@@ -16,6 +20,7 @@ RANK = np.dtype(
         ("now_s", np.float64),  # when it has finished what was simulated so far
         ("cpu_free_s", np.float64),  # may be later, since a rank does not wait for its writes
         ("wire_free_s", np.float64),  # when its network interface has finished sending
+        ("drained_s", np.float64),  # when the network has taken its messages beyond the window
         ("busy_s", np.float64),  # the seconds that its CPU has worked
         ("slowdown", np.float64),  # the factor by which its CPU is slower than others
         ("host", np.int32),
@@ -24,9 +29,9 @@ RANK = np.dtype(
     align=True,
 )
 PRICES = record_type(
-    "window_bytes write_bytes read_bytes",
+    "window_bytes write_bytes read_bytes bulk_bytes",
     "latency_s intra_rack_latency_s intra_host_latency_s handshake_latency_s "
-    "connect_s accept_s send_s recv_s byte_s",
+    "connect_s accept_s send_s recv_s byte_s intra_host_byte_s link_byte_s",
 )
 """The sizes that decide how many operations a message takes, and the seconds that these cost (see
 `emucoll.sim.cost.Costs`). A rank writes at most `write_bytes` at once, and reads at most
@@ -54,10 +59,29 @@ def _spend(rank: Record, at_s: float, seconds: float) -> float:
     return done_s
 
 
-def _write(prices: Record, rank: Record, size: int) -> float:
-    """Write `size` bytes, and return when the last of them leaves."""
+def _byte_s(prices: Record, rank: Record, peer_host: int, size: int) -> float:
+    """Return how long each byte of a write keeps the rank's network interface busy."""
+    is_bulk_within_host = size >= prices.bulk_bytes and rank.host == peer_host
+    byte_s: float = prices.intra_host_byte_s if is_bulk_within_host else prices.byte_s
+    return byte_s
+
+
+def _needs_link(prices: Record, rank: Record, peer_host: int, size: int) -> bool:
+    return bool(prices.link_byte_s > 0 and size >= prices.bulk_bytes and rank.host != peer_host)
+
+
+def _queue_for_link(prices: Record, links_free_s: Array, rank: Record, size: int) -> float:
+    """Give `size` bytes to the link of the rank's host, and return when it has sent them."""
+    sent_s: float = max(rank.now_s, links_free_s[rank.host]) + size * prices.link_byte_s
+    links_free_s[rank.host] = sent_s
+    return sent_s
+
+
+def _write(prices: Record, rank: Record, peer_host: int, size: int) -> float:
+    """Write `size` bytes, and return when the last of them leaves the rank's interface."""
     written_s = _spend(rank, rank.now_s, prices.send_s)
-    leaves_s: float = max(written_s, rank.wire_free_s) + size * prices.byte_s
+    busy_s = size * _byte_s(prices, rank, peer_host, size)
+    leaves_s: float = max(written_s, rank.wire_free_s) + busy_s
     rank.wire_free_s = leaves_s
     return leaves_s
 
@@ -92,7 +116,7 @@ def connect_pairs(
         established_s[index] = rank.now_s + handshake_s
         for part in range(len(opening)):
             write = index * len(opening) + part
-            leaves_s = _write(prices, rank, opening[part])
+            leaves_s = _write(prices, rank, peer.host, opening[part])
             arrivals_s[write] = leaves_s + latency_s + _jitter_s(delays_s, write)
     return 0
 
@@ -130,17 +154,16 @@ def follow_script(
     delays_s: Array,
     first_arrival_s: Array,
     last_arrival_s: Array,
-    drained_s: Array,
+    links_free_s: Array,
     _number: int,
 ) -> int:
-    """Send and receive the messages of a `Script`, whose `sizes` are in bytes.
+    """Send and receive the messages of a `Script`, whose `sizes` are in bytes. `order` decides who
+    gets a link first, so where links are shared, use `follow_script_in_time`.
 
-    `first_arrival_s` and `last_arrival_s` are scratch space for each message. `drained_s`, which
-    begins as zeros, gets the time at which the network has taken each rank's messages that were
-    larger than the window.
+    `first_arrival_s` and `last_arrival_s` are scratch space for each message.
     """
     prices = all_prices[0]
-    writes, window = 0, prices.window_bytes
+    writes = 0
     for entry in order:
         # `Script.order` has m for the send of message m, and ~m for its receive.
         message = max(entry, ~entry)
@@ -148,53 +171,143 @@ def follow_script(
         if not size:
             continue
         sender, receiver = ranks[senders[message]], ranks[receivers[message]]
-        latency_s = _latency_s(prices, sender, receiver)
         if entry >= 0:
-            leaves_s = _write(prices, sender, min(size, prices.write_bytes))
-            arrives_s = leaves_s + latency_s + _jitter_s(delays_s, writes)
-            first_arrival_s[message] = arrives_s
-            writes += 1
-            if size > prices.write_bytes:
-                leaves_s = _write_chunks(prices, sender, size - prices.write_bytes)
-                arrives_s = max(arrives_s, leaves_s + latency_s + _jitter_s(delays_s, writes))
-                writes += 1
-            last_arrival_s[message] = arrives_s
-            continue
-        begins_s = max(receiver.now_s, first_arrival_s[message])
-        arrives_s = last_arrival_s[message]
-        if size > window:
-            # Bytes beyond the window leave only as window updates return from the receiver. That
-            # takes a round trip for each further window, unless bandwidth is the tighter limit.
-            held_back = size - window
-            round_trips_s = 2 * latency_s * -(-held_back // window)
-            held_back_s = max(2 * latency_s + held_back * prices.byte_s, round_trips_s)
-            arrives_s = max(arrives_s, begins_s + held_back_s)
-            in_flight_s = latency_s + min(held_back, window) * prices.byte_s
-            drained_s[senders[message]] = max(drained_s[senders[message]], arrives_s - in_flight_s)
-        earlier_reads = (size - 1) // prices.read_bytes
-        begins_s = _spend(receiver, begins_s, earlier_reads * prices.recv_s)
-        receiver.now_s = _spend(receiver, max(begins_s, arrives_s), prices.recv_s)
-    for index in range(len(ranks)):
-        ranks[index].now_s = max(ranks[index].now_s, drained_s[index])
+            first_arrival_s[message], last_arrival_s[message], writes = _send_message(
+                prices, links_free_s, delays_s, sender, receiver, size, writes
+            )
+        else:
+            first_s, last_s = first_arrival_s[message], last_arrival_s[message]
+            _receive_message(prices, sender, receiver, size, first_s, last_s)
     return 0
 
 
-def _write_chunks(prices: Record, rank: Record, size: int) -> float:
+CURSOR = record_type("position awaited", "")
+"""Where a rank is in a script: the position in `Script.order` of its next operation, and the
+message that it waits for, which is not sent yet.
+"""
+
+
+def follow_script_in_time(
+    all_prices: Records,
+    ranks: Records,
+    order: Array,
+    senders: Array,
+    receivers: Array,
+    sizes: Array,
+    delays_s: Array,
+    first_arrival_s: Array,
+    last_arrival_s: Array,
+    links_free_s: Array,
+    events: Heap,
+    runnable: Array,
+    cursors: Records,
+    next_positions: Array,
+    _number: int,
+) -> int:
+    """Do what `follow_script` does, but give each link its messages in the order of time. A rank
+    runs ahead until it needs its link, or a message that is not sent yet.
+
+    `first_arrival_s` and the fields of `cursors` begin as NONE. `events` has room for all ranks,
+    and `runnable` is a stack that begins with them all. `next_positions` is scratch space for each
+    entry of `order`.
+    """
+    prices, writes = all_prices[0], 0
+    for position in range(len(order) - 1, -1, -1):  # chain the operations of each rank
+        entry = order[position]
+        if sizes[max(entry, ~entry)]:
+            owner = senders[entry] if entry >= 0 else receivers[~entry]
+            next_positions[position] = cursors[owner].position
+            cursors[owner].position = position
+    now_s, runnable_count = -1.0, len(ranks)
+    while runnable_count or pending(events):
+        if runnable_count:
+            runnable_count -= 1
+            index = runnable[runnable_count]
+        else:
+            now_s, _, index = take_next(events)
+        cursor = cursors[index]
+        while cursor.position != NONE:
+            entry = order[cursor.position]
+            message = max(entry, ~entry)
+            size, first_s = sizes[message], first_arrival_s[message]
+            sender, receiver = ranks[senders[message]], ranks[receivers[message]]
+            if entry >= 0:
+                if sender.now_s > now_s and _needs_link(prices, sender, receiver.host, size):
+                    schedule(events, sender.now_s, 0, index)
+                    break
+                first_arrival_s[message], last_arrival_s[message], writes = _send_message(
+                    prices, links_free_s, delays_s, sender, receiver, size, writes
+                )
+                if cursors[receivers[message]].awaited == message:
+                    runnable[runnable_count] = receivers[message]
+                    runnable_count += 1
+            elif first_s == NONE:
+                cursor.awaited = message
+                break
+            else:
+                _receive_message(prices, sender, receiver, size, first_s, last_arrival_s[message])
+            cursor.position = next_positions[cursor.position]
+    return 0
+
+
+def _send_message(
+    prices: Record,
+    links_free_s: Array,
+    delays_s: Array,
+    sender: Record,
+    receiver: Record,
+    size: int,
+    writes: int,
+) -> tuple[float, float, int]:
+    """Write a message after so many `writes` with jitter. Return when its first and its last chunk
+    arrive, and the new number of such writes.
+    """
+    latency_s = _latency_s(prices, sender, receiver)
+    leaves_s = _write(prices, sender, receiver.host, min(size, prices.write_bytes))
+    # The link does not delay the beginning of a message: with windows, ranks take turns at it.
+    first_s = leaves_s + latency_s + _jitter_s(delays_s, writes)
+    if size > prices.write_bytes:
+        leaves_s = _write_chunks(prices, sender, receiver.host, size - prices.write_bytes)
+        writes += 1
+    if _needs_link(prices, sender, receiver.host, size):
+        leaves_s = max(leaves_s, _queue_for_link(prices, links_free_s, sender, size))
+    return first_s, max(first_s, leaves_s + latency_s + _jitter_s(delays_s, writes)), writes + 1
+
+
+def _receive_message(
+    prices: Record, sender: Record, receiver: Record, size: int, first_s: float, last_s: float
+) -> None:
+    """Read a message whose chunks can arrive from `first_s` to `last_s`."""
+    begins_s, window = max(receiver.now_s, first_s), prices.window_bytes
+    if size > window:
+        # Bytes beyond the window leave only as window updates return from the receiver. That
+        # takes a round trip for each further window, unless bandwidth is the tighter limit.
+        latency_s = _latency_s(prices, sender, receiver)
+        held_back, byte_s = size - window, _byte_s(prices, sender, receiver.host, size)
+        round_trips_s = 2 * latency_s * -(-held_back // window)
+        held_back_s = max(2 * latency_s + held_back * byte_s, round_trips_s)
+        last_s = max(last_s, begins_s + held_back_s)
+        in_flight_s = latency_s + min(held_back, window) * byte_s
+        sender.drained_s = max(sender.drained_s, last_s - in_flight_s)
+    earlier_reads = (size - 1) // prices.read_bytes
+    begins_s = _spend(receiver, begins_s, earlier_reads * prices.recv_s)
+    receiver.now_s = _spend(receiver, max(begins_s, last_s), prices.recv_s)
+
+
+def _write_chunks(prices: Record, rank: Record, peer_host: int, size: int) -> float:
     """Write `size` bytes in chunks right after a whole one, and return when the last leaves. CPU
     and interface work side by side, so the slower of them sets the pace.
     """
     whole, last_bytes = divmod(size - 1, prices.write_bytes)
     written_s = _spend(rank, rank.now_s, whole * prices.send_s)
-    chunk_s = prices.write_bytes * prices.byte_s
+    chunk_s = prices.write_bytes * _byte_s(prices, rank, peer_host, prices.write_bytes)
     if whole:
         rank.wire_free_s = max(rank.wire_free_s + whole * chunk_s, written_s + chunk_s)
-    return _write(prices, rank, last_bytes + 1)
+    return _write(prices, rank, peer_host, last_bytes + 1)
 
 
 # -- a schedule with peers
 
-NONE = -1
-"""Stands for no connection."""
 PROGRESS = np.dtype(
     [
         ("unsent", np.int64),  # the bytes of its present message that it has not begun to write
@@ -219,6 +332,7 @@ CONNECTION = np.dtype(
         ("latency_s", np.float64),
         ("sender", np.int32),
         ("receiver", np.int32),
+        ("receiver_host", np.int32),
         ("queued", np.int32),  # the bytes of a chunk that wait for room in the window
         ("unread", np.int32),  # the bytes that were transmitted and are not read
         ("arrived", np.int32),  # those of them that have arrived
@@ -259,10 +373,18 @@ def _hold_descriptor(progress: Record) -> None:
 
 
 def _transmit(
-    prices: Record, run: Record, delays_s: Array, rank: Record, connection: Record, size: int
+    prices: Record,
+    run: Record,
+    links_free_s: Array,
+    delays_s: Array,
+    rank: Record,
+    connection: Record,
+    size: int,
 ) -> float:
     """Write `size` bytes that fit into the connection's window, and return when they arrive."""
-    leaves_s = _write(prices, rank, size)
+    leaves_s = _write(prices, rank, connection.receiver_host, size)
+    if _needs_link(prices, rank, connection.receiver_host, size):
+        leaves_s = max(leaves_s, _queue_for_link(prices, links_free_s, rank, size))
     arrives_s: float = leaves_s + connection.latency_s + _jitter_s(delays_s, run.writes)
     run.writes += 1
     connection.unread += size
@@ -275,6 +397,7 @@ def _send(
     prices: Record,
     run: Record,
     events: Heap,
+    links_free_s: Array,
     delays_s: Array,
     rank: Record,
     progress: Record,
@@ -293,7 +416,7 @@ def _send(
         if size <= 0:
             return False
         connection.queued -= size
-        arrives_s = _transmit(prices, run, delays_s, rank, connection, size)
+        arrives_s = _transmit(prices, run, links_free_s, delays_s, rank, connection, size)
         _schedule(events, arrives_s, ARRIVED, progress.outgoing, size)
     return True
 
@@ -377,6 +500,7 @@ def _begin_transfer(
     if not is_connected:
         connection = connections[progress.outgoing]
         connection.sender, connection.receiver, connection.next_unaccepted = index, peer, NONE
+        connection.receiver_host = ranks[peer].host
         connection.latency_s = _latency_s(prices, rank, ranks[peer])
         # `VirtualNetwork.connect` waits for a busy CPU even at zero cost, but `_spend` does not.
         began_s = max(_spend(rank, rank.now_s, prices.connect_s), rank.cpu_free_s)
@@ -392,6 +516,7 @@ def run_transfers(
     ranks: Records,
     all_progress: Records,
     connections: Records,
+    links_free_s: Array,
     transfers: Records,
     opening: Array,
     opening_reads: Array,
@@ -405,6 +530,7 @@ def run_transfers(
     """
     prices, run, n = all_prices[0], runs[0], len(ranks)
     record_bytes, keeps_connections = run.record_bytes, run.keeps_connections
+    table_bytes = n * record_bytes
     for index in range(0 if pending(events) else n):
         _schedule(events, ranks[index].now_s, BEGIN, index, 0)
     for _ in range(max_events):
@@ -428,8 +554,8 @@ def run_transfers(
         if kind == SYN_ACK:
             _hold_descriptor(progress)
             for part in range(len(opening)):
-                size = opening[part]
-                arrives_s = _transmit(prices, run, delays_s, rank, connections[subject], size)
+                size, connection = opening[part], connections[subject]
+                arrives_s = _transmit(prices, run, links_free_s, delays_s, rank, connection, size)
                 _schedule(events, arrives_s, ARRIVED, subject, size)
         elif kind == ESTABLISHED:
             if progress.first_unaccepted == NONE:
@@ -451,7 +577,7 @@ def run_transfers(
         while True:
             outgoing = connections[progress.outgoing]
             if sends and _send(
-                prices, run, events, delays_s, rank, progress, outgoing, n * record_bytes
+                prices, run, events, links_free_s, delays_s, rank, progress, outgoing, table_bytes
             ):
                 progress.outgoing = NONE
                 progress.descriptors -= not keeps_connections

@@ -5,7 +5,8 @@ connections or bytes as objects. The costs and their order are those of `emucoll
 A coroutine's rank does one thing after another, so its script can be followed in any order that
 sends a message before it is received. For messages of one chunk the times are those of
 `emucoll.p2p.connect_peers` and `emucoll.collectives.comm_driver`; the chunks of a longer message,
-and its waits for the window, are summed in closed form.
+and its waits for the window, are summed in closed form. The link of a host takes its messages whole
+and in the order of time, where events would alternate between the windows of very long ones.
 
 A schedule's rank connects and sends while it accepts and receives, on one CPU, and peers that are
 ahead connect early. What the CPU does first depends on the times, so here the events of
@@ -25,7 +26,7 @@ from emucoll.collectives.driver import CHUNK_BYTES, PEER_CHUNK_BYTES
 from emucoll.collectives.schedule import Schedule, keeps_connections
 from emucoll.collectives.script import Script
 from emucoll.sim import message_kernels as kernels
-from emucoll.sim.cost import Costs
+from emucoll.sim.cost import BULK_BYTES, Costs
 from emucoll.sim.event_heap import empty_heap
 from emucoll.sim.kernels import Kernel, one_record, read_only
 from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES
@@ -40,6 +41,7 @@ _MAX_SCHEDULE_DELAYS = 1 << 22
 _CONNECT_PAIRS = Kernel(kernels.connect_pairs, step_s=5e-6)
 _ACCEPT_PAIRS = Kernel(kernels.accept_pairs, step_s=3e-6)
 _FOLLOW_SCRIPT = Kernel(kernels.follow_script, step_s=4e-6)
+_FOLLOW_SCRIPT_IN_TIME = Kernel(kernels.follow_script_in_time, step_s=8e-6)
 _RUN_TRANSFERS = Kernel(kernels.run_transfers, step_s=10e-6)
 
 
@@ -100,6 +102,8 @@ class MessageSimulation:
         """When each rank has finished what was simulated so far."""
         self.busy_s: npt.NDArray[np.float64] = ranks["busy_s"]
         """The seconds that each rank's CPU has worked."""
+        self._links_free_s = np.zeros(int(hosts.max()) + 1)
+        self._has_links = costs.link_byte_s > 0
         self._frames, self._jitter = frames, jitter
         self._opening = np.array([HELLO_BYTES, *frames])
         rack_s, handshake_s = costs.intra_rack_latency_s, costs.handshake_latency_s
@@ -114,6 +118,9 @@ class MessageSimulation:
             send_s=costs.send_s,
             recv_s=costs.recv_s,
             byte_s=costs.byte_s,
+            intra_host_byte_s=costs.byte_within_host_s,
+            link_byte_s=costs.link_byte_s,
+            bulk_bytes=BULK_BYTES,
             window_bytes=costs.window_bytes,
             write_bytes=PEER_CHUNK_BYTES,
             read_bytes=CHUNK_BYTES,
@@ -144,8 +151,16 @@ class MessageSimulation:
         )
         delays_s = self._sample_delays(int(writes))
         inputs = map(read_only, (order, senders, receivers, sizes, delays_s))
-        scratch = np.empty(len(sizes)), np.empty(len(sizes)), np.zeros(len(self._ranks))
-        _FOLLOW_SCRIPT.run(self._prices, self._ranks, *inputs, *scratch, steps=len(sizes))
+        n, arrivals_s = len(self._ranks), np.full((2, len(sizes)), kernels.NONE, np.float64)
+        arrays = self._prices, self._ranks, *inputs, *arrivals_s, self._links_free_s
+        if self._has_links and sizes.max(initial=0) >= BULK_BYTES:
+            cursors = np.full(n, kernels.NONE, kernels.CURSOR)
+            runnable = np.arange(n - 1, -1, -1)
+            scratch = empty_heap(n), runnable, cursors, np.empty(len(order), np.int32)
+            _FOLLOW_SCRIPT_IN_TIME.run(*arrays, *scratch, steps=len(sizes))
+        else:
+            _FOLLOW_SCRIPT.run(*arrays, steps=len(sizes))
+        np.maximum(self.now_s, self._ranks["drained_s"], out=self.now_s)
 
     def run_schedule(
         self,
@@ -185,7 +200,8 @@ class MessageSimulation:
         while pending:
             if len(events) <= pending + needed_room:
                 events = np.concatenate([events, empty_heap(4 * pending + needed_room)])
-                arrays = self._prices, run, events, self._ranks, progress, connections, *inputs
+                state = events, self._ranks, progress, connections, self._links_free_s
+                arrays = self._prices, run, *state, *inputs
                 run_transfers = _RUN_TRANSFERS.bind(*arrays, steps=n * writes)
             pending = run_transfers(_EVENTS_PER_CALL)
             on_progress(min(1.0, run["writes"][0] / (n * writes)) if pending else 1.0)

@@ -12,7 +12,7 @@ asks again at the times at which Linux does.
 import errno
 import math
 import os
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import ClassVar
 
@@ -71,6 +71,8 @@ class VirtualWorld:
         self.clock = VirtualClock(loop)
         self.listeners: dict[Address, VirtualListener] = {}
         self.networks: list[VirtualNetwork] = []
+        self.host_links: defaultdict[int, Serial] = defaultdict(Serial)
+        """The link that the processes of each host share (see `Costs.link_byte_s`)."""
         self.next_number = 0
         """The number of the next process."""
         self.dropped_syns: dict[VirtualListener, int] = {}
@@ -185,6 +187,12 @@ class VirtualNetwork:
         if self.world.notes_lines:
             connecting.channel.opened_at = awaiting_line()
         return connecting.channel
+
+    def queue_for_link(self, seconds: float) -> float:
+        """Give the link of this host a write of `seconds`, and return when it is sent."""
+        # The write queues from now on, and not from when the process's own interface reaches it.
+        # Otherwise the link would idle at the pace of one process while the others wait.
+        return self.world.host_links[self.host].spend(self.loop.now, seconds)
 
     def woken(self, path: Path, cause: Piece | None) -> None:
         """Record that a wait ended because of `cause`. Where the CPU is still busy with other work,

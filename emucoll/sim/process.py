@@ -72,5 +72,8 @@ class SimulatedProcess(Protocol):
     def world(self) -> NetworkConditions:
         """The network that the process is in."""
 
+    def queue_for_link(self, seconds: float) -> float:
+        """Give the link of the process's host a write of `seconds`, and return when it is sent."""
+
     def woken(self, path: Path, cause: Piece | None) -> None:
         """Record that a wait of the process ended because of `cause`."""

@@ -19,22 +19,29 @@ cache.
 """
 
 
-def _write(cpu: Array, wire: Array, leaves: Array, send_s: float, busy_s: float) -> None:
-    """Let each rank write one message. `leaves` gets the time at which its last byte leaves."""
+def _write(cpu: Array, wire: Array, leaves: Array, send_s: float, busy_s: Array) -> None:
+    """Let each rank write one message. `leaves` gets the time at which its last byte leaves.
+    `busy_s` has the time of the bytes for each rank, or one time for all.
+    """
     n = len(cpu)
     cpu += send_s
-    if busy_s > 0.0:
-        leaves[:n] = wire[:n] = np.maximum(wire[:n], cpu) + busy_s
+    if len(busy_s) > 1 or busy_s[0] > 0.0:
+        leaves[:n] = wire[:n] = np.maximum(wire[:n], cpu) + busy_s[:n]
     else:
         leaves[:n] = cpu
 
 
 @replaces_when_compiled(_write)
-def _write_each(cpu: Array, wire: Array, leaves: Array, send_s: float, busy_s: float) -> None:
-    if busy_s > 0.0:
+def _write_each(cpu: Array, wire: Array, leaves: Array, send_s: float, busy_s: Array) -> None:
+    first_s = busy_s[0]
+    if len(busy_s) > 1:
         for r in range(len(cpu)):
             cpu[r] = written = cpu[r] + send_s
-            leaves[r] = wire[r] = max(wire[r], written) + busy_s
+            leaves[r] = wire[r] = max(wire[r], written) + busy_s[r]
+    elif first_s > 0.0:  # without an array to read, as for all small records, this is faster
+        for r in range(len(cpu)):
+            cpu[r] = written = cpu[r] + send_s
+            leaves[r] = wire[r] = max(wire[r], written) + first_s
     else:
         for r in range(len(cpu)):
             leaves[r] = cpu[r] = cpu[r] + send_s
@@ -76,12 +83,14 @@ def play(
     _number: int,
 ) -> int:
     """Simulate a round of one shape for each row of `places`. Rank r receives message k of a round
-    from rank (r + `sources[k]`) mod n.
+    from rank (r + `sources[k]`) mod n. `busy_s` has a row for each message, with a time for each
+    rank or one for all.
 
     `leaves` is scratch space with a row of n + 1 times for each message of an exchange, and
     `slow_wire` with a time for each slow rank.
     """
     n, send_s, recv_s = len(cpu), prices[0]["send_s"], prices[0]["recv_s"]
+    last_column = busy_s.shape[1] - 1
     for step in range(len(places)):
         first = 0
         for count in exchanges:
@@ -92,11 +101,11 @@ def play(
                 # Rank 0 reads from the last rank, whose block is processed last, so that rank's
                 # write is computed in advance.
                 left[0] = cpu[n - 1] + send_s
-                if busy > 0.0:
-                    left[0] = max(wire[n - 1], left[0]) + busy
+                if busy[last_column] > 0.0:
+                    left[0] = max(wire[n - 1], left[0]) + busy[last_column]
                 for start in range(0, n, RANKS_PER_BLOCK):
                     block = cpu[start : start + RANKS_PER_BLOCK]
-                    _write(block, wire[start:], left[1:], send_s, busy)
+                    _write(block, wire[start:], left[1:], send_s, busy[min(start, last_column) :])
                     _read(block, left, latency_s[first][start:], noise[start:], recv_s)
                     left[0] = left[len(block)]
                 first += 1
@@ -110,8 +119,9 @@ def play(
                 for j in range(len(slow)):
                     rank = slow[j]
                     left[rank] = cpu[rank] = cpu[rank] + send_s * slower[j]
-                    if busy > 0.0:
-                        left[rank] = wire[rank] = max(slow_wire[j], cpu[rank]) + busy
+                    own_s = busy[min(rank, last_column)]
+                    if own_s > 0.0:
+                        left[rank] = wire[rank] = max(slow_wire[j], cpu[rank]) + own_s
             for k in range(count):
                 left, late, source = leaves[k], latency_s[first + k], sources[first + k]
                 noise, wraps = pool[places[step, first + k] :], n - source

@@ -7,12 +7,12 @@ exchange a rank writes, then reads, and each of these takes its CPU; when it has
 the next exchange begins. Without noise the times are the same as event by event.
 
 Lanes are simulated as if the rank had a CPU for each: lanes that share a CPU are too intricate for
-rounds. Schedules with peers (bruck) are left to `emucoll.sim.messages`. This module is pure.
+rounds. So is the queue of a host's link, which here only lowers its ranks' bandwidths.
+Schedules with peers (bruck) are left to `emucoll.sim.messages`. This module is pure.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from itertools import groupby
 from typing import NamedTuple, TypeAlias
 
@@ -23,7 +23,7 @@ from emucoll.collectives.rings import HEADER_BYTES, Ring
 from emucoll.collectives.schedule import NEXT, PREV, Exchange, Line, Part, Schedule, both_ways
 from emucoll.errors import UsageError
 from emucoll.sim import round_kernels
-from emucoll.sim.cost import Costs
+from emucoll.sim.cost import BULK_BYTES, Costs
 from emucoll.sim.kernels import Kernel, one_record
 from emucoll.sim.steady import Band, Hop, band, predict
 
@@ -73,20 +73,43 @@ class Simulated(NamedTuple):
     bytes: int
 
 
-Wiring: TypeAlias = Callable[[Line], Times]
-"""A function that returns, for a line, the latency to each rank from the rank that sends to it on
-that line.
-"""
+class Wiring:
+    """The latencies and the bandwidths between the ranks of a communicator."""
+
+    def __init__(self, hosts: npt.NDArray[np.int64], costs: Costs) -> None:
+        """`hosts` has each rank's host."""
+        self._hosts, self._costs = hosts, costs
+        self._latencies_s: dict[Line, Times] = {}
+
+    def __call__(self, line: Line) -> Times:
+        """Return the latency to each rank from the rank that sends to it on this line."""
+        if line not in self._latencies_s:
+            senders = np.roll(self._hosts, line)
+            self._latencies_s[line] = latencies_between(self._hosts, senders, self._costs)
+        return self._latencies_s[line]
+
+    def bulk_byte_s(self, lines: Set[Line], other_lines: Set[Line]) -> dict[Line, Times]:
+        """Return for each of a lane's `lines` the seconds per byte of each rank's bulk writes.
+        `other_lines` are those of other lanes, which use the same links.
+
+        If a host's link needs longer for a round than a rank's own interface, the rank's writes to
+        other hosts are stretched until both take equally long.
+        """
+        hosts, costs = self._hosts, self._costs
+        is_remote = {line: hosts != np.roll(hosts, -line) for line in {*lines, *other_lines}}
+        own_s = {
+            line: np.where(is_remote[line], costs.byte_s, costs.byte_within_host_s)
+            for line in lines
+        }
+        writes_by_host = np.bincount(hosts, weights=sum(is_remote.values()))
+        excess_s = np.maximum(0.0, writes_by_host[hosts] * costs.link_byte_s - sum(own_s.values()))
+        remote_writes = np.maximum(1, sum(is_remote[line] for line in lines))
+        return {line: own_s[line] + is_remote[line] * excess_s / remote_writes for line in lines}
 
 
 def wires(hosts: npt.NDArray[np.int64], costs: Costs) -> Wiring:
-    """Return the latencies between the ranks of a communicator. `hosts` has each rank's host."""
-
-    @lru_cache(maxsize=64)
-    def latency(line: Line) -> Times:
-        return latencies_between(hosts, np.roll(hosts, line), costs)
-
-    return latency
+    """Return the wiring of a communicator. `hosts` has each rank's host."""
+    return Wiring(hosts, costs)
 
 
 def latencies_between(
@@ -192,6 +215,8 @@ class _RoundShape:
     """The line of each message, exchange after exchange."""
     sizes: tuple[int, ...]
     """The bytes of each message."""
+    other_lines: frozenset[Line] = frozenset()
+    """The lines on which other lanes send in this round."""
 
     def simulate(
         self,
@@ -221,10 +246,13 @@ class _RoundShape:
                 self._simulate_rounds(cpu, wire, costs, wiring, noise.pool, chunk, slow)
                 on_rounds(len(chunk))
             return
-        if self._is_one_way(costs) and not slow:
+        busy_s = self._busy_s(costs, wiring)
+        if self._is_one_way(costs, busy_s) and not slow:
             line = self.lines[0]  # a ring that runs backward is the mirror image of the other
             order = slice(None, None, 1 if line == NEXT else -1)
-            self._simulate_one_way(times, cpu[order], costs, wiring(line)[order])
+            # A delay travels around the whole ring, so it meets the mean of the ranks' bandwidths.
+            means_s = busy_s.mean(axis=1).tolist()
+            self._simulate_one_way(times, cpu[order], costs, wiring(line)[order], means_s)
             on_rounds(times)
             return
         no_noise, now = np.zeros(0), _FIRST_ROUNDS
@@ -245,14 +273,26 @@ class _RoundShape:
                 on_rounds(predicted_rounds)
                 times -= predicted_rounds
 
+    def _busy_s(self, costs: Costs, wiring: Wiring) -> Times:
+        """Return how long each message keeps a network interface busy, as a row for the message.
+        The rows have a time for each rank, or one for all if hosts make no difference.
+        """
+        sizes = np.array(self.sizes)[:, None]
+        hosts_matter = costs.link_byte_s > 0 or costs.intra_host_byte_s is not None
+        if not hosts_matter or max(self.sizes) < BULK_BYTES:
+            return costs.byte_s * sizes
+        by_line = wiring.bulk_byte_s(set(self.lines), self.other_lines)
+        bulk_s = np.array([by_line[line] for line in self.lines])
+        return np.where(sizes < BULK_BYTES, costs.byte_s, bulk_s) * sizes
+
     def _band(self, n: int, costs: Costs, wiring: Wiring, slow: Mapping[int, float]) -> Band | None:
         """Return one round as a `Band`, or None where a round can't be expressed as one."""
         slower = np.ones(n)
         for rank, factor in slow.items():
             slower[rank] = factor
         hops = [
-            Hop(line, wiring(line), costs.byte_s * size)
-            for line, size in zip(self.lines, self.sizes, strict=True)
+            Hop(line, wiring(line), busy_s)
+            for line, busy_s in zip(self.lines, self._busy_s(costs, wiring), strict=True)
         ]
         exchanges, first = [], 0
         for count in self.exchanges:
@@ -260,15 +300,18 @@ class _RoundShape:
             first += count
         return band(exchanges, costs.send_s * slower, costs.recv_s * slower)
 
-    def _is_one_way(self, costs: Costs) -> bool:
+    def _is_one_way(self, costs: Costs, busy_s: Times) -> bool:
         """Return whether every message goes to the same neighbour, one at a time, and the network
         interface is always free again before the next message.
         """
         alone = set(self.exchanges) <= {0, 1} and set(self.lines) in ({NEXT}, {PREV})
-        return alone and costs.byte_s * max(self.sizes) <= costs.send_s + costs.recv_s
+        return alone and float(busy_s.max()) <= costs.send_s + costs.recv_s
 
-    def _simulate_one_way(self, times: int, cpu: Times, costs: Costs, latency_s: Times) -> None:
-        """Compute the result of all one-way rounds at once. `latency_s` is that to each rank.
+    def _simulate_one_way(
+        self, times: int, cpu: Times, costs: Costs, latency_s: Times, busy_s: list[float]
+    ) -> None:
+        """Compute the result of all one-way rounds at once. `latency_s` is that to each rank, and
+        `busy_s` the transmission time of each message.
 
         In each exchange, a rank's delay either stays with it or travels to the next rank, which
         adds the link's latency and the message's transmission time. Of all paths that end at a
@@ -277,7 +320,6 @@ class _RoundShape:
         """
         n, unit_s = len(cpu), costs.send_s + costs.recv_s
         total = times * len(self.sizes)
-        busy_s = sorted((costs.byte_s * size for size in self.sizes), reverse=True)
         # Place p belongs to rank (p - total) mod n: ranks of earlier turns of the ring come first.
         first = -total % n
         places = np.arange(total + n)
@@ -285,7 +327,7 @@ class _RoundShape:
         start = np.resize(np.roll(cpu, -first), total + n)
         longest = np.full(n, -np.inf)
         fewest, carried_s = 0, 0.0
-        for each_s in busy_s:
+        for each_s in sorted(busy_s, reverse=True):
             most = fewest + times
             # Within this range of link counts, a path's length is a term of its origin plus a term
             # of its end. The best origin for every rank is then a sliding-window maximum.
@@ -312,7 +354,7 @@ class _RoundShape:
         n = len(cpu)
         exchanges = np.array(self.exchanges, dtype=np.int64)
         sources = np.array([-line % n for line in self.lines], dtype=np.int64)
-        busy_s = np.array([costs.byte_s * size for size in self.sizes])
+        busy_s = self._busy_s(costs, wiring)
         latency_s = np.array([wiring(line) for line in self.lines])
         slow_ranks = np.array(list(slow), dtype=np.int64)
         # The kernel charges every rank the normal cost, so it needs only the slow ranks' excess.
@@ -368,4 +410,5 @@ def _shape(exchanges: tuple[Exchange, ...], record_bytes: int, lane: int) -> _Ro
                 lines.append(transfer.to)
                 sizes.append(size)
         counts.append(len(lines) - before)
-    return _RoundShape(tuple(counts), tuple(lines), tuple(sizes))
+    others = frozenset(each.to for exchange in exchanges for each in exchange if each.lane != lane)
+    return _RoundShape(tuple(counts), tuple(lines), tuple(sizes), others)

@@ -41,8 +41,8 @@ class Hop(NamedTuple):
     """The line on which it travels: from rank - line to rank."""
     latency_s: Floats
     """The latency to each rank, in seconds."""
-    busy_s: float
-    """How long the message keeps the sender's network interface busy, in seconds."""
+    busy_s: float | Floats
+    """How long the message keeps the network interface of all senders busy, or that of each."""
 
 
 class Band(NamedTuple):

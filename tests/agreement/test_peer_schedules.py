@@ -56,6 +56,11 @@ def assert_equal_to_events(setting: Setting, **options: Any) -> None:
         pytest.param(setting_of(11, window_bytes=100_000), {"record_bytes": 90_001}, id="window"),
         pytest.param(setting_of(11), {"allgather": KEPT, "record_bytes": 70_000}, id="kept"),
         pytest.param(setting_of(9), {"record_bytes": 0}, id="empty"),
+        pytest.param(
+            setting_of(21, link_byte_s=1e-9, intra_host_byte_s=1e-10),
+            {"record_bytes": 3000},
+            id="shared-link",
+        ),
     ],
 )
 def test_computed_times_equal_those_of_events(
@@ -78,6 +83,8 @@ def test_computed_times_equal_those_of_events_at_any_costs(seed: int) -> None:
         hosts_per_rack=2,
         byte_s=rng.choice((0.0, 2.0**-32)),
         window_bytes=rng.choice((50_000, 1 << 17, 4 << 20)),
+        intra_host_byte_s=rng.choice((None, 2.0**-34)),
+        link_byte_s=rng.choice((0.0, 2.0**-33, 2.0**-30)),
     )
     setting = replace(setting_of(rng.randrange(2, 40)), costs=costs)
     allgather, record_bytes = rng.choice(("bruck", KEPT)), rng.choice((28, 30_000))

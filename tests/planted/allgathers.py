@@ -192,3 +192,22 @@ WITH_RING = Plan(
 AFTER_PYTORCH = replace(WITH_LOOKUP, formation=FORMATIONS["nccl-root"], front=PYTORCH.front)
 WITHOUT_ADDRESSES = Plan("mine", "", FORMATIONS["tcpstore"], _COROUTINES)
 WITHOUT_STORE = Plan("mine", "", FORMATIONS["nccl-root"], WITH_LOOKUP.steps)
+
+
+async def largest_far(comm: Comm) -> None:
+    """Bruck's algorithm, whose largest messages go to the farthest ranks."""
+    n, distance = comm.nranks, 1
+    while distance < n:
+        mine = comm.wrap(range(comm.rank, comm.rank + min(distance, n - distance)))
+        await comm.sendrecv((comm.rank - distance) % n, mine, (comm.rank + distance) % n)
+        distance *= 2
+
+
+async def largest_near(comm: Comm) -> None:
+    """Messages of the same sizes as in `largest_far`, but the largest go to the next rank."""
+    n = comm.nranks
+    distance = (1 << (n - 1).bit_length()) // 2
+    while distance:
+        mine = [(comm.rank - back) % n for back in range(0, n - distance, 2 * distance)]
+        await comm.sendrecv((comm.rank + distance) % n, mine, (comm.rank - distance) % n)
+        distance //= 2

@@ -38,7 +38,7 @@ class TracingLoop(VirtualLoop):
         )
         """The seconds of each cost by the process that has spent them, on the path or not."""
         self.timeouts: dict[Site, Timeouts] = {}
-        self.device_waits: list[tuple[float, Kind, Device]] = []
+        self.device_waits: list[tuple[float, Kind, Device | None]] = []
         """The devices that the next event has to wait for, and when each is done."""
         self.not_before_s = 0.0
         """The earliest time of the next event, which keeps a connection's data in order."""

@@ -219,6 +219,12 @@ class TracedNetwork(VirtualNetwork):
         assert isinstance(self.cpu, TracedSerial) and isinstance(self.wire, TracedSerial)
         self.is_store, self.cpu.kind, self.wire.kind = True, "store-cpu", "store-bytes"
 
+    def queue_for_link(self, seconds: float) -> float:
+        """See VirtualNetwork. The wait is time for bytes, and must not count as latency."""
+        sent_s = super().queue_for_link(seconds)
+        self.loop.device_waits.append((sent_s, "bytes", None))
+        return sent_s
+
     def listen(
         self, backlog: int = LISTEN_BACKLOG, address: Address | None = None
     ) -> VirtualListener:

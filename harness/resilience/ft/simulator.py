@@ -8,6 +8,7 @@ growing intervals. No process is notified of these three.
 """
 
 import asyncio
+import dataclasses
 import math
 import random
 from collections.abc import Coroutine
@@ -121,7 +122,9 @@ class VirtualJob:
         # A pause adds its link rules later, when it begins. Only kills need none.
         needs_links = any(fault.what != "kill" for fault in spec.inject)
         links = Links(cut_links, rng.random) if needs_links else None
-        self.world = VirtualWorld(self.loop, cluster.costs(), jitter, links)
+        # The invariants' limit on the time of a step assumes one bandwidth for every rank.
+        costs = dataclasses.replace(cluster.costs(), intra_host_byte_s=None, link_byte_s=0.0)
+        self.world = VirtualWorld(self.loop, costs, jitter, links)
         self._tracker = JobTracker(spec, self.loop.time, self._carry_out)
         self._tracker.history.communication_limit_s = communication_limit_s(
             spec, self.world.costs, cluster.jitter.mean_s
