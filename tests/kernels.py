@@ -32,6 +32,14 @@ JOBS = (
         ProjectSpec(formation=("tcpstore",), allgather=(name,), n=(16,), cluster=CLUSTER)
         for name in ("bruck", "recursive-doubling")
     ),
+    # Messages of this size share links, which takes another kernel.
+    ProjectSpec(
+        formation=("tcpstore",),
+        allgather=("recursive-doubling",),
+        record_bytes=5000,
+        n=(16,),
+        cluster=CLUSTER,
+    ),
 )
 """Jobs that together need every kernel but that of process groups."""
 

@@ -36,7 +36,12 @@ from emucoll.harness.runtime.state_machine import LimitReached
 from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.faults import LinkFault
-from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
+from emucoll.harness.spec.profiles.clusters import (
+    WITHOUT_HOST_BANDWIDTHS,
+    Setting,
+    find_cluster,
+    sequential_hosts,
+)
 from emucoll.harness.spec.profiles.loader import bundled_names
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
@@ -82,8 +87,9 @@ def prepare(spec: Spec) -> tuple[Resolved, Setting]:
     check_virtual_options(spec)
     assert spec.cluster is not None
     cluster = find_cluster(spec.cluster, spec.nranks)
-    if spec.plan_revision == FIRST_REVISION and spec.cluster in FIRST_LOOP_COSTS_S:
-        cluster = cluster.with_loop_costs(FIRST_LOOP_COSTS_S[spec.cluster])
+    name = spec.cluster.removesuffix(WITHOUT_HOST_BANDWIDTHS)  # an old baseline has both
+    if spec.plan_revision == FIRST_REVISION and name in FIRST_LOOP_COSTS_S:
+        cluster = cluster.with_loop_costs(FIRST_LOOP_COSTS_S[name])
     _check_memory(spec.nranks)  # before anything is built for so many ranks; again with records
     resolved = resolve(spec)
     validate_run(resolved)

@@ -72,6 +72,12 @@ KEYS = MAIN_KEYS | {
         "text", "The distribution of that delay: exponential, lognormal or uniform.", "exponential"
     ),
     "network.bandwidth": Key("bandwidth", "The TCP bandwidth of one process, in bytes per second."),
+    "network.loopback_bandwidth": Key(
+        "bandwidth", "The same within a host, if it differs from network.bandwidth.", "3GB/s"
+    ),
+    "network.link_bandwidth": Key(
+        "bandwidth", "The bandwidth of the link that a host's ranks share.", "12.5GB/s"
+    ),
     "network.peer_connect": Key(
         "time", "NCCL's time to connect one more peer for a script's gather or all-to-all.", "2ms"
     ),
@@ -131,3 +137,7 @@ KEYS = MAIN_KEYS | {
     "limits.connect_retry_sleep": Key("time", "NCCL_SOCKET_RETRY_SLEEP_MSEC, as a time.", "100ms"),
 }
 """All keys, in the order of the template."""
+HOST_BANDWIDTHS = ("network.loopback_bandwidth", "network.link_bandwidth")
+"""The keys that a file does not inherit from a built-in cluster. They were added after users had
+written such files, which keep their results.
+"""

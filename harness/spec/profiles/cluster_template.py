@@ -8,7 +8,7 @@ from functools import partial
 
 from emucoll.harness.formatting import printable
 from emucoll.harness.reflow import fit_words
-from emucoll.harness.spec.profiles.cluster_keys import MAIN_KEYS, Key
+from emucoll.harness.spec.profiles.cluster_keys import HOST_BANDWIDTHS, MAIN_KEYS, Key
 from emucoll.harness.spec.profiles.clusters import FOLDER, list_keys
 from emucoll.harness.spec.profiles.loader import Kind, Profile, Value, bundled_names, split_changes
 from emucoll.harness.spec.units import format_time
@@ -22,9 +22,9 @@ _RANGE_EXAMPLE = '{ value = "50us", low = "20us", high = "100us", source = "…"
 
 
 def make_template(profile: Profile, width: int | None = None) -> str:
-    """Return a file that extends the cluster `profile`, with every key commented out. Prose begins
-    with two comment signs, so that the file stays valid whichever line is uncommented. `width` is
-    that of the terminal, if the file is shown on one.
+    """Return a file that extends the cluster `profile`, with every inherited key commented out.
+    Prose begins with two comment signs, so that the file stays valid whichever line is uncommented.
+    `width` is that of the terminal, if the file is shown on one.
     """
     prose = partial(_prose, width=width)
     base, changes = split_changes(profile.name)
@@ -55,6 +55,9 @@ def _describe_key(
             low, high = (_format(number, key.kind) for number in (value.low, value.high))
             origin = f"Range: {low} to {high}. {origin}"
         setting = f"{name} = {_to_toml(value, key.kind)}"
+        if name in HOST_BANDWIDTHS and not profile.files:
+            remark = f"{key.meaning} A file does not inherit it from a built-in cluster."
+            return [*prose(remark), *prose(origin), setting]
         return [*prose(key.meaning), *prose(origin), f"# {setting}"]
     if key.example is None:
         return prose(f"{name} is not set. {key.meaning}")

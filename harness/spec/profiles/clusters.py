@@ -1,5 +1,6 @@
 """Clusters that `--cluster` names: the costs of operations, and the places of ranks."""
 
+import math
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -9,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.profiles.cluster_keys import KEYS, Key
+from emucoll.harness.spec.profiles.cluster_keys import HOST_BANDWIDTHS, KEYS, Key
 from emucoll.harness.spec.profiles.jitter import SHAPES, Jitter
 from emucoll.harness.spec.profiles.job_keys import INIT_KINDS, VERSION, find_job_mistakes
 from emucoll.harness.spec.profiles.loader import Kind, Profile, Value, read_named_profile
@@ -50,6 +51,8 @@ _PEER_CONNECT_S = 2e-3
 _BOOL_BY_WORD = {"yes": True, "true": True, "no": False, "false": False}
 _OPTIONAL_KEYS = {name for name, key in KEYS.items() if key.example is not None}
 """The keys that may be missing."""
+WITHOUT_HOST_BANDWIDTHS = "".join(f"+{key}=none" for key in HOST_BANDWIDTHS)
+"""After the name of a built-in cluster, this gives the cluster as it was before it had them."""
 MAX_CONNECT_RETRIES = 100_000
 LINEAR_SYN_RETRIES_SINCE = 6, 5
 """The Linux release since which a SYN is first sent again every second, and no longer only at
@@ -263,6 +266,7 @@ class Cluster:
             int(values.get("kernel.syn_retries", DEFAULT_SYN_RETRIES)),
             is_old_kernel=self.has_old_syn_retries,
         )
+        loopback_bandwidth = values.get("network.loopback_bandwidth")
         return Costs(
             latency_s=values["latency.between_hosts"],
             intra_host_latency_s=values["latency.within_host"],
@@ -279,6 +283,8 @@ class Cluster:
                 client_receive_s=values["store.client_receive"],
             ),
             byte_s=1 / values["network.bandwidth"],
+            intra_host_byte_s=None if loopback_bandwidth is None else 1 / loopback_bandwidth,
+            link_byte_s=1 / values.get("network.link_bandwidth", math.inf),
             connect_s=values["cpu.connect"],
             accept_s=values["cpu.accept"],
             listen_s=values["cpu.listen"],
@@ -294,7 +300,13 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
     also if it has no room for `nranks` ranks; `flag` is the option that asks for them.
     """
     profile = read_named_profile(
-        FOLDER, name, _KIND_BY_KEY, _OPTIONAL_KEYS, _find_mistakes, "emucoll clusters NAME"
+        FOLDER,
+        name,
+        _KIND_BY_KEY,
+        _OPTIONAL_KEYS,
+        _find_mistakes,
+        keys_command="emucoll clusters NAME",
+        opt_in=HOST_BANDWIDTHS,
     )
     cluster = Cluster(profile)
     slots = cluster.hosts * cluster.gpus_per_host
@@ -331,7 +343,7 @@ def _find_mistakes(values: Mapping[str, Value]) -> Iterator[str]:
             yield str(error) if key in str(error) else f"{key}: {error}"
     yield from find_job_mistakes(values)
     rates = ("storage.total_bandwidth", "storage.host_bandwidth", "storage.metadata_rate")
-    for key in ("network.bandwidth", *rates):
+    for key in ("network.bandwidth", *HOST_BANDWIDTHS, *rates):
         if key in values and values[key].low <= 0:
             yield f"{key} is 0: expected more than 0"
     for key in ("limits.store_timeout", "limits.rendezvous_timeout"):

@@ -128,13 +128,15 @@ def read_named_profile(
     optional: set[str],
     check: Check = lambda _: (),
     keys_command: str | None = None,
+    opt_in: Sequence[str] = (),
 ) -> Profile:
     """Read the profile called `name` in `profiles/FOLDER`, or the user's file. The name may end in
     changes such as `+kernel.somaxconn=4096`. `layout` has all possible keys; only those in
-    `optional` may be missing. Errors refer to `keys_command` for a list of the keys. Raises
-    UsageError.
+    `optional` may be missing. Errors refer to `keys_command` for a list of the keys. A file does
+    not inherit the keys in `opt_in` from a shipped profile, and the value `none` removes them.
+    Raises UsageError.
     """
-    reader = _Reader(layout, folder, keys_command)
+    reader = _Reader(layout, folder, keys_command, opt_in)
     reader.read_named(name)
     return reader.finish(name, optional, check)
 
@@ -170,10 +172,15 @@ class _Reader:
     """Collects the values and the mistakes of a file and of those that it extends."""
 
     def __init__(
-        self, layout: Mapping[str, Kind], folder: str | None = None, keys_command: str | None = None
+        self,
+        layout: Mapping[str, Kind],
+        folder: str | None = None,
+        keys_command: str | None = None,
+        opt_in: Sequence[str] = (),
     ) -> None:
         """`folder` has the shipped profiles that a name may stand for."""
         self._layout, self._folder, self._keys_command = layout, folder, keys_command
+        self._opt_in = opt_in
         self._shipped = [] if folder is None else bundled_names(folder)
         self._text = ""
         self._values: dict[str, Value] = {}
@@ -191,6 +198,9 @@ class _Reader:
         path = os.path.join(directory or "", base)
         if self._folder is not None and base in self._shipped:
             self.read(files("emucoll.profiles").joinpath(self._folder, f"{base}.toml"), base)
+            if directory is not None:
+                for key in self._opt_in:
+                    self._values.pop(key, None)
         elif os.path.isfile(path):
             self._users_files.append(path)
             self.read(Path(path), path)
@@ -276,7 +286,10 @@ class _Reader:
                 if key in given:
                     raise UsageError(f"{key} is given twice")
                 given.add(key)
-                self._values[key] = _parse_value(key, entry, self._layout[key], source)
+                if key in self._opt_in and entry == "none":
+                    self._values.pop(key, None)
+                else:
+                    self._values[key] = _parse_value(key, entry, self._layout[key], source)
             except UsageError as error:
                 self._mistakes.append((where, str(error)))
         self._attempted |= given

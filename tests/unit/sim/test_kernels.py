@@ -20,12 +20,15 @@ from emucoll.sim.event_heap import Heap, empty_heap, pending, schedule, take_nex
 from emucoll.sim.kernels import COMPILE_S, Array, Kernel, expect_repeats
 from tests.kernels import kernels_compiled
 
+BULK = {"record_bytes": 50_000}
 JOBS: dict[str, dict[str, Any]] = {
     "one root": {"plan": ("nccl-2.22.3",)},
     "store, roots and a two-way ring": {"plan": ("pytorch-2.15",)},
     "groups": {"plan": ("pytorch-2.13",), "groups": parse_grouping("megatron:tp=4,pp=2")},
     "bruck": {"formation": ("tcpstore",), "allgather": ("bruck",), "record_bytes": 5000},
-    "a coroutine": {"formation": ("tcpstore",), "allgather": ("hierarchical",)},
+    "a coroutine": {"formation": ("tcpstore",), "allgather": ("hierarchical",), "record_bytes": 8},
+    "shared links": {"formation": ("tcpstore",), "allgather": ("recursive-doubling",), **BULK},
+    "a ring of bulk writes": {"formation": ("tcpstore",), "allgather": ("ring",), **BULK},
 }
 
 

@@ -37,7 +37,9 @@ def refusal(name: str) -> str:
 
 def test_a_file_changes_only_what_it_names() -> None:
     mine = values_of(write(f'{BASE}somaxconn = 128\n[latency]\nbetween_hosts = "7us"'))
-    changed = {key for key, value in values_of("ethernet-64").items() if mine[key] != value}
+    inherited = values_of("ethernet-64+link_bandwidth=none+loopback_bandwidth=none")
+    assert mine.keys() == inherited.keys()
+    changed = {key for key, value in inherited.items() if mine[key] != value}
     assert changed == {"kernel.somaxconn", "latency.between_hosts"}
     assert mine["latency.between_hosts"][:4] == (7e-6, 7e-6, 7e-6, "given in mine.toml")
 
