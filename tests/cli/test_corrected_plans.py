@@ -87,3 +87,20 @@ def test_the_second_revision_has_ncclx_as_it_was(workload: dict[str, str], trace
 def test_a_plan_that_no_later_revision_has_changed_gets_no_warning() -> None:
     result = api.run(api.spec(np=4, world="virtual", plan="nccl-2.22.3", plan_revision=2))
     assert "corrected-plan" not in [warning.code for warning in result.warnings]
+
+
+@pytest.mark.ci
+def test_a_baseline_from_before_shared_links_is_checked_without_them(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    stored = shutil.copytree(CHECKOUT / "tests" / "released" / "ae788ca1", tmp_path / "stored")
+    ended = emucoll("check", "checks/large-records.toml", "--json", cwd=stored)
+    assert ended.document["verdict"] == "pass"
+    assert "older-cluster" in ended.warnings
+    (before,) = (gate for gate in ended.document["gates"] if gate["metric"] == "total_s")
+    assert before["candidate"] == before["base"]
+    assert emucoll("check", "checks/large-records.toml", "--update", cwd=stored).exit_code == 0
+    ended = emucoll("check", "checks/large-records.toml", "--json", cwd=stored)
+    assert "older-cluster" not in ended.warnings
+    (after,) = (gate for gate in ended.document["gates"] if gate["metric"] == "total_s")
+    assert after["candidate"] == after["base"] > 1.1 * before["base"]

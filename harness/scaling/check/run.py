@@ -149,6 +149,7 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
         warnings=collect_warnings(Findings(evidence, records=records), collector),
         revision=here.revision,
         plan_revision=CURRENT_REVISION,
+        has_host_bandwidths=True,
         compared=patterns,
         runs=[to_baseline_run(record, patterns) for record in records],
         libraries=collector.libraries.digests[here],

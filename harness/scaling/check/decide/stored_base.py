@@ -10,13 +10,22 @@ from emucoll.harness.scaling.check.decide.records import RunRecord
 from emucoll.harness.scaling.check.schema import (
     Baseline,
 )
-from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.scaling.check.spec import CheckSpec, Run
+from emucoll.harness.spec.profiles.clusters import FOLDER, WITHOUT_HOST_BANDWIDTHS
+from emucoll.harness.spec.profiles.loader import bundled_names, split_changes
 
 
 def compared_metrics(spec: CheckSpec) -> list[str]:
     """Return the metrics that the gates compare with a base, as the check file names them."""
     names = (name for gate in spec.gates if gate.needs_base for name in gate.metrics)
     return list(dict.fromkeys(names))
+
+
+def has_newer_cluster(baseline: Baseline, run: Run) -> bool:
+    """Return whether the run's built-in cluster has got its host bandwidths since the baseline."""
+    if baseline.has_host_bandwidths or run.spec.cluster is None:
+        return False
+    return split_changes(run.spec.cluster)[0] in bundled_names(FOLDER)
 
 
 def load_as_base(
@@ -45,6 +54,9 @@ def load_as_base(
         if corrections_since(baseline.plan_revision, [record.run.spec]):
             words = (*record.run.words, "--plan-revision", str(baseline.plan_revision))
             record.run = msgspec.structs.replace(record.run, words=words)
+        if has_newer_cluster(baseline, record.run):
+            cluster = f"{record.run.spec.cluster}{WITHOUT_HOST_BANDWIDTHS}"
+            record.run = record.run.with_options("--cluster", cluster)
         if not force and not record.run.is_simulated:
             # Keep only the counts. All repeats of a metric are of the same kind.
             stored = {name: values for name, values in stored.items() if values[0].kind == "exact"}

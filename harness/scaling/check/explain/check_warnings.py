@@ -20,6 +20,7 @@ from emucoll.harness.scaling.check.checkouts.worktrees import count_changed_file
 from emucoll.harness.scaling.check.collect.collector import Collector
 from emucoll.harness.scaling.check.decide.comparisons import select_runs
 from emucoll.harness.scaling.check.decide.findings import Findings
+from emucoll.harness.scaling.check.decide.stored_base import has_newer_cluster
 from emucoll.harness.scaling.check.schema import LoadedFiles
 from emucoll.harness.spec.series import explain_real_switch
 
@@ -71,6 +72,11 @@ def collect_warnings(
             "The plan ran as it was when the baseline was made. It has been corrected since: "
             f"{corrections}. To use the corrected plan, run "
             f"`emucoll check {spec.file} --update`."
+        )
+    if baseline and any(has_newer_cluster(baseline, run) for run in spec.runs):
+        texts["older-cluster"] = (
+            "The cluster was simulated as it was when the baseline was made, without a link that a "
+            f"host's ranks share. To include the link, run `emucoll check {spec.file} --update`."
         )
     if found.unpaired_metrics:
         texts["needs-base"] = (
