@@ -277,7 +277,7 @@ class _RoundShape:
         """Return how long each message keeps a network interface busy, as a row for the message.
         The rows have a time for each rank, or one for all if hosts make no difference.
         """
-        sizes = np.array(self.sizes)[:, None]
+        sizes: Times = np.array(self.sizes, dtype=np.float64)[:, None]
         hosts_matter = costs.link_byte_s > 0 or costs.intra_host_byte_s is not None
         if not hosts_matter or max(self.sizes) < BULK_BYTES:
             return costs.byte_s * sizes

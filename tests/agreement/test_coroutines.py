@@ -24,13 +24,14 @@ from tests.agreement.commands import emucoll_run
 
 CLUSTER = "h100-roce-98k"
 VIRTUAL = {"world": "virtual", "cluster": CLUSTER}
+NO_LINK = {"cluster": f"{CLUSTER}+link_bandwidth=none"}
 PLANTED = "tests.planted.allgathers"
 BUILT_IN = ("recursive-doubling", "hierarchical")
 
 
 def simulate(n: int, as_ranges: bool, **options: Any) -> RunResult:
-    spec = api.spec(np=n, **VIRTUAL, **options)
-    setting = find_cluster(CLUSTER, n).setting(sequential_hosts(n, spec.ranks_per_host))
+    spec = api.spec(np=n, **(VIRTUAL | options))
+    setting = find_cluster(options.get("cluster", CLUSTER), n).setting(sequential_hosts(n, spec.ranks_per_host))
     setting = replace(setting, vectorize_above=-1 if as_ranges else math.inf)
     result = run_on_cluster(resolve(spec), setting)
     assert result.ok, result.error
@@ -104,9 +105,11 @@ def test_the_counts_of_doubling_on_paper() -> None:
         (37, {"allgather": "hierarchical", "inject": "rank=8:slow=5"}, 1e-9),
         (9, {"allgather": f"{PLANTED}:ring", "record_bytes": 60_000}, 1e-9),
         # Messages of many chunks, and larger than the window, are summed in closed form.
-        (16, {"allgather": "recursive-doubling", "record_bytes": 200_000}, 0.01),
+        (16, {"allgather": "recursive-doubling", "record_bytes": 200_000, **NO_LINK}, 0.01),
         (20, {"allgather": "hierarchical", "record_bytes": 100_000}, 0.01),
         (4, {"allgather": "recursive-doubling", "record_bytes": 6 << 20}, 0.03),
+        # A small difference can change the order in which a host's ranks get their link.
+        (16, {"allgather": "recursive-doubling", "record_bytes": 200_000}, 0.06),
     ],
     ids=str,
 )
