@@ -31,7 +31,9 @@ BUILT_IN = ("recursive-doubling", "hierarchical")
 
 def simulate(n: int, as_ranges: bool, **options: Any) -> RunResult:
     spec = api.spec(np=n, **(VIRTUAL | options))
-    setting = find_cluster(options.get("cluster", CLUSTER), n).setting(sequential_hosts(n, spec.ranks_per_host))
+    setting = find_cluster(options.get("cluster", CLUSTER), n).setting(
+        sequential_hosts(n, spec.ranks_per_host)
+    )
     setting = replace(setting, vectorize_above=-1 if as_ranges else math.inf)
     result = run_on_cluster(resolve(spec), setting)
     assert result.ok, result.error
