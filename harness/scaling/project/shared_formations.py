@@ -45,7 +45,7 @@ def with_shared_formations(
 
 def _can_share(task: Task) -> bool:
     # Process groups need the ring's connections, and with jitter the ranks run all later steps.
-    is_plain = not (task.spec.groups or task.script or task.all_ranks or task.setting.jitter)
+    is_plain = not (task.spec.groups or task.all_ranks or task.setting.jitter)
     if not (is_plain and workload_of(task.spec).supports("allgather")):
         return False
     return task.spec.allgather != NO_ALLGATHER and resolve(task.spec).has_users_formation

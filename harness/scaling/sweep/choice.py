@@ -97,6 +97,9 @@ def explain_ranking(result: SweepResult, spec: SweepSpec) -> list[Statement]:
         run = combinations.get(standing.of)
         if run is None or run.allgather is None or standing.allgather_s is None:
             continue
+        if workload_of(run).user_modules:  # a saved sweep has to open without them
+            is_ring[run.allgather] = not standing.lookup_s
+            continue
         gathers = resolve(run).plan.gathers
         is_ring[run.allgather] = not any(gather.has_peers(standing.nranks) for gather in gathers)
     reasons = explain_two_way_rings(is_ring.keys())
