@@ -199,7 +199,7 @@ def test_a_refused_write_is_undecided_unless_a_real_job_could_not_write_either(
 ) -> None:
     job = Job(tmp_path, "as it is")
     job.prefix = with_mounts(UNCOVERED)
-    ended = job.run(f"two = os.path.abspath(os.pardir + os.sep + 'owt'[::-1])\n{body}")
+    ended = job.run(f"two = os.path.abspath('../two')\n{body}")
     assert ended.exit_code == exit_code
     if exit_code == 4:
         assert f"{tmp_path}/two is read-only" in ended.error["cause"]
