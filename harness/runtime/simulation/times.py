@@ -121,7 +121,9 @@ def time_all_ranks(task: Task) -> Times:
             leads_s.extend((ends_s.max() - ends_s).tolist())
         if resolved.has_users_formation and not resolved.plan.gathers and simulator.ranks:
             kept = (map(type, rank.kept) for rank in simulator.ranks)
-            formed = Formed(tuple(simulator.formed_at_s), sum(StoreClient in each for each in kept))
+            formed = Formed(
+                tuple(simulator.formed_at_s), sum(StoreClient in types for types in kept)
+            )
         if resolved.workload.supports("allgather") and resolved.plan.gathers:
             allgather_s = _time_after_last_start(simulator, resolved.plan.gathers[-1].phase)
 

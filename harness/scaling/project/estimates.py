@@ -92,7 +92,7 @@ def _sampled_tasks(job: ProjectSpec, budget_s: float) -> list[Task]:
     cluster = find_cluster(job.cluster, n)
     variants = (cluster, *sample_clusters(cluster, MIN_SAMPLES, job.seed))
     try:
-        tasks = [make_task(plan, sampling_size(n, job.groups), job, each) for each in variants]
+        tasks = [make_task(plan, sampling_size(n, job.groups), job, sample) for sample in variants]
     except EmucollError:  # an algorithm need not work at that size
         return []
     return [task._replace(may_fail=True, budget_s=budget_s / len(tasks)) for task in tasks]
@@ -101,7 +101,7 @@ def _sampled_tasks(job: ProjectSpec, budget_s: float) -> list[Task]:
 def _complete(job: ProjectSpec, times: Times, sampled: Sequence[Times]) -> Estimate:
     error = max(part.error for part in find_evidence(job).evidence)
     estimate = Estimate(times, held_out_error=error, failures=start_up_failures(job, times))
-    if not sampled or any(each.has_failed for each in sampled):
+    if not sampled or any(sample.has_failed for sample in sampled):
         return estimate
     factors = phase_factors(sampled[0], sampled[1:])
     return estimate._replace(sampled_s=total_time_per_sample(times, factors))

@@ -141,7 +141,7 @@ def require_evidence(spec: ProjectSpec) -> None:
     checked = {entry.part for entry in find_evidence(spec).evidence}
     for name in spec.names:
         plan = spec.plan_of(name)
-        coroutines = {allgather_part(each.schedule) for each in plan.gathers if each.is_coroutine}
+        coroutines = {allgather_part(step.schedule) for step in plan.gathers if step.is_coroutine}
         for part in set(plan_parts(plan)) - checked - coroutines:
             raise Undecided(
                 f"emucoll cannot use the time of {name}, because its model of {part} was never "

@@ -45,9 +45,9 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
     )
     return [
         *labelled("best" if is_projected else "fastest", leads),
-        *labelled("time", (text for each in comparisons for text in _describe_leaders(each))),
+        *labelled("time", (text for group in comparisons for text in _describe_leaders(group))),
         Statement("ranking", text, table=table, keeps_table=True),
-        *labelled("limits", (_describe_unfinished(each) for each in ranking if each.unfinished)),
+        *labelled("limits", (_describe_unfinished(row) for row in ranking if row.unfinished)),
         *labelled("avoid", failures),
     ]
 
@@ -56,7 +56,7 @@ def _describe_leaders(comparison: Sequence[Standing]) -> Iterator[str]:
     """Say where the time of the first two goes, and whether another AllGather is quicker itself."""
     working = [standing for standing in comparison if standing.failure is None]
     yield from filter(None, map(_describe_parts, working[:2]))
-    alone_s = {each.of: each.allgather_s for each in working if each.allgather_s is not None}
+    alone_s = {row.of: row.allgather_s for row in working if row.allgather_s is not None}
     if working and working[0].of in alone_s:
         quickest = min(alone_s, key=alone_s.__getitem__)
         if MIN_RATIO["time"] * alone_s[quickest] < alone_s[working[0].of]:
@@ -202,7 +202,7 @@ def _describe_lead(comparison: Sequence[Standing]) -> str:
         return f"In the runs of {size} ({first.kind}), {names} were too close to call."
     text = f"In the runs of {size} ({first.kind}), {names} took {format_time(first)}."
     if first.kind == "projected":
-        is_complete = all(each.failure or each.seconds is not None for each in comparison)
+        is_complete = all(row.failure or row.seconds is not None for row in comparison)
         text = f"Choose {names}." if is_complete else f"Of those that were ranked, {names} leads."
         how = "extrapolated" if first.extrapolated_from else "projected"
         text += f" At {size}, it would take {format_duration(first.seconds or 0.0)} ({how})."
