@@ -24,6 +24,8 @@ from emucoll.wire.address import ADDRESS_BYTES
 
 RING = "ring"
 """The name of the ring's listener, which every formation leaves open."""
+ADDRESSES = "bootstrap.addresses"
+"""The phase in which ranks get the addresses of their peers."""
 REST = "rest"
 """The timer's name for the parts of an initialization that none of NCCL's timers covers."""
 MOST_COUNTED = 1 << 17
@@ -406,9 +408,7 @@ def one_allgather(formation: Formation, schedule: AnyAllGather, record_bytes: in
         own_address if record_bytes == ADDRESS_BYTES else (),
     )
     # `--steps` must not cut this AllGather short, because a peer can be at any distance.
-    before: Step = Gather(
-        "bootstrap.addresses", RING_PIPELINED, ADDRESS_BYTES, own_address, limited=False
-    )
+    before: Step = Gather(ADDRESSES, RING_PIPELINED, ADDRESS_BYTES, own_address, limited=False)
     if gather.is_coroutine and formation.server == "store":
         before = Lookup(before.phase)
     text = f"{formation.name}, then {schedule.name}"

@@ -390,6 +390,8 @@ class Simulation(msgspec.Struct, frozen=True, kw_only=True):
     peak_rss_bytes: int
     events: int
     """The number of events that the simulator processed."""
+    knows_host_bandwidths: bool = False
+    """False in runs from before the built-in clusters had a link that a host's ranks share."""
 
 
 class JobFailure(msgspec.Struct, frozen=True, kw_only=True):

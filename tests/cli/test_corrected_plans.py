@@ -29,13 +29,14 @@ def test_a_stored_sweep_resumes_with_its_own_plan(stored: Path) -> None:
     assert (again["total_s"], again["trace_hash"]) == (before.total_s, before.trace_hash)
     assert removed.is_dir()
     assert "has been corrected since" in ended.warnings["corrected-plan"]
+    assert "older-cluster" in ended.warnings
 
 
 @pytest.mark.full
 def test_a_new_sweep_has_the_corrected_plan(emucoll: Commands, stored: Path) -> None:
     for sizes in ("16", "16,32"):
         ended = emucoll(*SWEEP.split(), "-np", sizes, "--out", "new", "--resume", cwd=stored)
-        assert "corrected-plan" not in ended.warnings
+        assert not {"corrected-plan", "older-cluster"} & ended.warnings.keys()
         assert "topo" in [phase["name"] for phase in ended.document["points"][-1]["phases"]]
     compared = emucoll("compare", "sweep-plan", "new", "--json", cwd=stored)
     assert "corrected-plan" in compared.warnings

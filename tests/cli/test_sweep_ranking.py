@@ -238,12 +238,26 @@ def test_own_algorithms_get_the_times_of_full_simulations(
     expected = {each["of"]: each["seconds"] for each in at_target.document["ranking"]}
     projected = {each["of"]: each["seconds"] for each in document["ranking"]}
     assert len(projected) == 9 and projected == pytest.approx(expected, rel=1e-3)
+    (counts,) = (row["counts"] for row in document["ranking"] if row["of"] == "own:Mine own:star")
+    # Each of 599 ranks sends its block to rank 0, and receives all 600.
+    assert (counts["allgather.messages"], counts["allgather.bytes"]) == (2 * 599, 599 * 601 * 28)
+    assert counts["formation.connections"] == 2 * 600  # to the store and to the next rank
     assert in_process("report", tmp_path / "out" / "sweep").exit_code == 0
     words = " ".join(read(tmp_path / "out" / "sweep").words)
     assert "to form the ring" in words and "leave out what your code computes" in words
     command = "emucoll project --formation own:Mine -np 16 --draws 0 --no-advice"
     warnings = run_command(command, emucoll, tmp_path)["warnings"]
     assert "validation-borrowed" in {warning["code"] for warning in warnings}
+
+
+@pytest.mark.parametrize("formation", ["tcpstore", "examples.backward:Backward"])
+def test_a_run_explains_a_second_connection_to_the_store(formation: str) -> None:
+    flags = "run", "-np", 8, *SMALL, "--formation", formation, "--allgather", "hierarchical"
+    connections = in_process(*flags, "--json", cwd=CHECKOUT).document["work"]["store"][
+        "connections"
+    ]
+    is_explained = "connects to the store again" in verdict_of(in_process(*flags, cwd=CHECKOUT))
+    assert (connections, is_explained) == ((8, False) if formation == "tcpstore" else (16, True))
 
 
 @pytest.mark.ci
@@ -256,6 +270,8 @@ def test_programs_are_ranked_at_the_target_and_leave_no_files_of_it(
     run = emucoll("run", "-np", 64, "--program", "own:many", *SMALL, "--json", cwd=tmp_path)
     assert (ranking[-1]["of"], ranking[-1]["nranks"]) == ("own:many", 64)
     assert ranking[-1]["seconds"] == pytest.approx(run.document["total_s"], rel=0.02)
+    requests = ranking[-1]["counts"]["program.requests"]
+    assert requests == run.document["work"]["ranks"]["requests"] > 2 * 64 * 64
     assert all(each["seconds"] for each in ranking) and len(list(tmp_path.glob("rank-*"))) == 4
 
 

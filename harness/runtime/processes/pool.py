@@ -11,11 +11,11 @@ import json
 import os
 import pkgutil
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack
 from functools import partial
-from queue import SimpleQueue
+from threading import Condition
 from typing import Any, TypeVar, get_type_hints
 
 import msgspec
@@ -46,17 +46,21 @@ class ProcessPool(ExitStack):
         super().__init__()
         self.max_processes = len(os.sched_getaffinity(0)) if processes is None else processes
         self._helpers: list[Helper] = []
+        self._helper_by_key: dict[Hashable, Helper] = {}
 
     def map(
         self,
         function: Callable[[RequestT], ResultT],
         requests: Sequence[RequestT],
         on_result: Callable[[int, ResultT], None],
+        cache_key: Callable[[RequestT], Hashable] = lambda request: None,
     ) -> list[ResultT]:
         """Return `function(request)` for each request, in order. The function must be defined at
         the top level of a module, and be the same in all calls on one pool.
 
-        `on_result` receives the number of results so far and each result as it arrives.
+        `on_result` receives the number of results so far and each result as it arrives. Requests
+        with the same `cache_key`, unless it is None, go to one process, which may have kept a part
+        of their work.
 
         Raises UsageError or HarnessError if the function does, and HarnessError if a process is
         lost or times out. Any exception, also one from `on_result`, kills all processes.
@@ -68,19 +72,27 @@ class ProcessPool(ExitStack):
             fork = partial(ForkedProcess, partial(_serve, *arguments)) if can_fork() else None
             helper = Helper(__name__, *arguments, fork=fork)
             self._helpers.append(self.enter_context(helper))
-        idle: SimpleQueue[Helper] = SimpleQueue()
-        for helper in self._helpers:
-            idle.put(helper)
+        idle, has_changed = list(self._helpers), Condition()
         result_type: type[ResultT] = get_type_hints(function)["return"]
 
+        def take_process(key: Hashable) -> Helper:
+            with has_changed:
+                while not idle or self._helper_by_key.get(key, idle[0]) not in idle:
+                    has_changed.wait()
+                helper = idle[0] if key is None else self._helper_by_key.setdefault(key, idle[0])
+                idle.remove(helper)
+                return helper
+
         def call_in_idle_process(request: RequestT) -> ResultT:
-            helper = idle.get()
+            helper = take_process(cache_key(request))
             try:
                 helper.send(_to_json_value(request))
                 while (reply := helper.receive(REQUEST_TIMEOUT_S)) == _COMPILING:
                     compiling.announce()
             finally:
-                idle.put(helper)
+                with has_changed:
+                    idle.append(helper)
+                    has_changed.notify_all()
             if "algorithm_error" in reply:
                 raise AlgorithmError(*reply["algorithm_error"])
             if "error" in reply:

@@ -21,7 +21,7 @@ from emucoll.harness.runtime.report.tables import (
 )
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
-from emucoll.plans.steps import REST
+from emucoll.plans.steps import ADDRESSES, REST
 
 _MILD_WARNINGS = (
     *("start-window", "saturated-both-ways", "no-barrier"),
@@ -195,6 +195,13 @@ class RunReporter:
                     f"Each rank waited {format_duration(result.charged_s)} in place of a "
                     "computation that was timed beforehand (charged)."
                 )
+        store = result.work.store
+        has_lookup = any(phase.name == ADDRESSES for phase in result.phases)
+        if has_lookup and store is not None and (store.connections or 0) >= 2 * spec.nranks:
+            yield (
+                f"Each rank connects to the store again in {ADDRESSES}, to look up its peers. "
+                "A formation avoids that if it leaves its StoreClient open in rank.kept."
+            )
         # Earlier AllGathers may only prepare the last one, as that of the addresses does for bruck.
         last = result.allgathers[-1:]
         if spec.nranks > 2 and any(gather.flow == "cut-through" for gather in last):

@@ -24,7 +24,9 @@ from emucoll.programs.program import PROGRAM
 from emucoll.rank import Rank
 
 UPDATE_INTERVAL_S = 1.0
-"""The seconds between two updates, approximately. One update takes 10 ms with 98,304 ranks."""
+"""The seconds between two updates, approximately."""
+RANKS_PER_INTERVAL = 32_768
+"""Counting so many ranks takes a hundredth of that time. Larger jobs get rarer updates."""
 FIRST_UPDATE_EVENTS = 10_000
 """The number of events before the first update."""
 MAX_INTERVAL_GROWTH = 4
@@ -98,8 +100,9 @@ class SimulatedProgress:
         took_s = now - self._last_update_s
         self._last_update_s, self._events_at_last_update = now, events
         self._show_progress(now)
-        # Scale the number of events so that the next interval takes about UPDATE_INTERVAL_S.
-        growth = min(MAX_INTERVAL_GROWTH, UPDATE_INTERVAL_S / max(took_s, 1e-6))
+        interval_s = UPDATE_INTERVAL_S * max(1.0, self._run.spec.nranks / RANKS_PER_INTERVAL)
+        # Scale the number of events so that the next interval takes about that long.
+        growth = min(MAX_INTERVAL_GROWTH, interval_s / max(took_s, 1e-6))
         return events + max(1, int(events_since_update * growth))
 
     def _on_rounds(self, rounds: int) -> None:

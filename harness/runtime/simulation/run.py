@@ -193,6 +193,7 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
         cpu_s=cpu_s() - cpu_before_s,
         peak_rss_bytes=peak_rss_bytes(),
         events=simulator.loop.events,
+        knows_host_bandwidths=True,
     )
     # A simulation has no controller process and no real sockets.
     measured = EngineMeasurements(

@@ -1,6 +1,7 @@
 """A simulation of which only the times are wanted, and its result."""
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -8,8 +9,10 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
+from emucoll.collectives import CoroutineAllGather
 from emucoll.errors import ErrorCode, HarnessError
 from emucoll.formation.store_client import StoreClient
+from emucoll.harness.results.metrics import COUNTS
 from emucoll.harness.runtime.failure.wrong_ring import as_exception
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.result.assemble import OUTSIDE
@@ -19,7 +22,7 @@ from emucoll.harness.runtime.simulation.script_job import ScriptJob
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.profiles.clusters import Cluster, Formed, Hosts, Setting
-from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.plans.steps import Lookup
 
@@ -58,6 +61,10 @@ class Times(NamedTuple):
     """Why the job fails. A simulation that `has_failed` without this was stopped by its budget."""
     busy_with: str | None = None
     """The user's line at which the budget was used up."""
+    counts: Mapping[str, int] = {}
+    """What all ranks together do in each part, such as `allgather.bytes` or `program.requests`.
+    A formation has counts only if it was simulated alone, event by event.
+    """
 
 
 class Task(NamedTuple):
@@ -145,6 +152,12 @@ def time_all_ranks(task: Task) -> Times:
     earlier = task.formation or Times(0.0, {}, {})
     longest_s = {**earlier.longest_s, **{phase.name: phase.max_s or 0.0 for phase in phases}}
     lookups = (step.phase for step in resolved.plan.steps if isinstance(step, Lookup))
+    counts = _count_allgathers(resolved)
+    work = result.work.ranks
+    # Without an AllGather, the ranks' work is all that of their formation or program.
+    if not counts and work is not None and work.connections:
+        part = "formation" if resolved.workload.forms_ring else "program"
+        counts = {f"{part}.{name}": getattr(work, name) or 0 for name in COUNTS}
     return Times(
         total_s=result.total_s,
         phases=earlier.phases | {phase.name: phase.mean_s or 0.0 for phase in phases},
@@ -155,7 +168,24 @@ def time_all_ranks(task: Task) -> Times:
         formation_s=result.formation.seconds if result.formation else None,
         lookup_s=sum(longest_s.get(phase, 0.0) for phase in lookups),
         formed=formed,
+        counts={**earlier.counts, **counts},
     )
+
+
+def _count_allgathers(resolved: Resolved) -> dict[str, int]:
+    """Return the steps of a job's AllGathers, and what all ranks send in them."""
+    n, counts = resolved.spec.nranks, Counter[str]()
+    for gather in resolved.plan.gathers:
+        rounds = gather.rounds(n, resolved.spec.steps)
+        if isinstance(gather.schedule, CoroutineAllGather):
+            messages, blocks = gather.schedule.script(n).totals  # `traffic` rounds a rank's mean up
+        else:
+            traffic = gather.schedule.traffic(n, rounds, gather.record_bytes)
+            messages, blocks = n * traffic.messages, n * traffic.blocks
+        counts["allgather.steps"] += rounds
+        counts["allgather.messages"] += messages
+        counts["allgather.bytes"] += blocks * gather.record_bytes
+    return dict(counts)
 
 
 def _time_after_last_start(simulator: VirtualRun, last_phase: str) -> float:

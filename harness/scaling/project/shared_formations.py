@@ -23,11 +23,13 @@ def only_formation(task: Task) -> Task:
     return task._replace(spec=spec, extrapolate_from=())
 
 
-def with_shared_formations(
-    tasks: Sequence[Task], simulate_all: Callable[[Sequence[Task]], list[Times]]
-) -> list[Task]:
-    """Simulate the distinct formations of the user's among these tasks, and return tasks that begin
-    after them. A task whose formation has failed gets that result.
+def simulate_sharing_formations(
+    tasks: Sequence[Task],
+    simulate_each: Callable[[Sequence[Task], Callable[[int], None]], list[Times]],
+    done: Callable[[int], None],
+) -> list[Times]:
+    """Return the times of all tasks. The distinct formations of the user's are simulated first,
+    beside the tasks that need none of them. `done` receives the number of finished tasks.
     """
     formations: dict[bytes, Task] = {}
     keys: dict[int, bytes] = {}
@@ -36,11 +38,17 @@ def with_shared_formations(
             formation = only_formation(task)
             keys[index] = msgspec.json.encode(formation, enc_hook=np.ndarray.tolist)
             formations[keys[index]] = formation
-    results = dict(zip(formations, simulate_all(list(formations.values())), strict=True))
-    return [
-        _after(task, results[keys[index]]) if index in keys else task
-        for index, task in enumerate(tasks)
-    ]
+    others = {index: task for index, task in enumerate(tasks) if index not in keys}
+    first = simulate_each(
+        [*formations.values(), *others.values()],
+        lambda count: done(max(0, count - len(formations))),
+    )
+    formed = dict(zip(formations, first[: len(formations)], strict=True))
+    times = dict(zip(others, first[len(formations) :], strict=True))
+    continued = [_after(tasks[index], formed[key]) for index, key in keys.items()]
+    second = simulate_each(continued, lambda count: done(len(others) + count))
+    times.update(zip(keys, second, strict=True))
+    return [times[index] for index in range(len(tasks))]
 
 
 def _can_share(task: Task) -> bool:

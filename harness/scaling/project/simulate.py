@@ -1,8 +1,7 @@
 """Simulate many runs in virtual time, on all cores of this machine."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
-from functools import partial
 
 from emucoll.errors import AlgorithmError, EmucollError, TooManyMessages
 from emucoll.harness.runtime.processes.pool import ProcessPool
@@ -16,7 +15,10 @@ from emucoll.harness.scaling.project.extrapolation import (
     is_coroutine,
     sizes_to_extrapolate_from,
 )
-from emucoll.harness.scaling.project.shared_formations import with_shared_formations
+from emucoll.harness.scaling.project.shared_formations import (
+    NO_ALLGATHER,
+    simulate_sharing_formations,
+)
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.resolved import resolve
 from emucoll.sim.kernels import expect_repeats
@@ -36,8 +38,7 @@ class Simulators(ProcessPool):
 
         Raises HarnessError if a run fails, and UsageError if one is invalid.
         """
-        tasks = with_shared_formations(tasks, partial(self._simulate_each, done=lambda _: None))
-        return self._simulate_each(tasks, done)
+        return simulate_sharing_formations(tasks, self._simulate_each, done)
 
     def _simulate_each(self, tasks: Sequence[Task], done: Callable[[int], None]) -> list[Times]:
         all_ranks = sum(task.spec.nranks for task in tasks)
@@ -61,7 +62,17 @@ class Simulators(ProcessPool):
             )
             for task in tasks
         ]
-        return self.map(simulate, requests, lambda count, _times: done(count))
+        return self.map(simulate, requests, lambda count, _times: done(count), _dry_run_key)
+
+
+def _dry_run_key(task: Task) -> Hashable:
+    """Return what is equal for a sweep's tasks that need the same long dry run. Once a process has
+    made it, each of them takes a fraction of its time.
+    """
+    spec = task.spec
+    is_long = task.budget_s is not None and spec.nranks > MAX_RANKS_IN_PROCESS
+    has_allgather = spec.allgather not in (None, NO_ALLGATHER)
+    return (spec.allgather, spec.nranks) if is_long and has_allgather else None
 
 
 def simulate(task: Task) -> Times:

@@ -260,6 +260,13 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
         for warning in result.warnings
         if warning.code in _CODE_WARNINGS
     }.values()
+    costs = [result.simulation for result in results.values() if result.simulation is not None]
+    if len({cost.knows_host_bandwidths for cost in costs}) > 1:
+        text = (
+            "Some runs were simulated before the built-in clusters had a link that a host's ranks "
+            "share, so their times may not fit the others. To repeat them, choose another --out."
+        )
+        warnings.append(RunWarning(code="older-cluster", text=text))
     if switch := explain_real_switch(point.spec for point in results):
         warnings.append(RunWarning(code="real-switch", text=switch))
     if unrelated_runs:

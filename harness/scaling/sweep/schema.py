@@ -87,6 +87,10 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     """Why the target was not simulated to its end. The times are then extrapolated, or missing."""
     extrapolated_from: list[int] = []
     """The sizes from which the time of the AllGather and of its lookup was extrapolated."""
+    counts: dict[str, int] = {}
+    """What all ranks of the target do, such as `allgather.messages`, `formation.bytes` or
+    `program.requests`. Built-in formations and extrapolated AllGathers have no counts.
+    """
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):

@@ -186,6 +186,7 @@ def _with_estimate(standing: Standing, estimate: Estimate, budget_s: float) -> S
         lookup_s=times.lookup_s,
         allgather_s=times.allgather_s,
         extrapolated_from=list(times.extrapolated_from),
+        counts=dict(times.counts),
     )
 
 

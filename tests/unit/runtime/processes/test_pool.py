@@ -12,6 +12,7 @@ from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.runtime.processes.pool import ProcessPool
 
 FUNCTIONS = """
+import os
 import numpy as np
 import numpy.typing as npt
 from emucoll.errors import UsageError, NetworkError
@@ -21,6 +22,9 @@ def total(numbers: npt.NDArray[np.int64]) -> int:
 
 def doubled_keys(names: dict[int, str]) -> dict[int, str]:
     return {2 * key: name for key, name in names.items()}
+
+def process_id(_key: str) -> int:
+    return os.getpid()
 
 def fail(is_usage_error: bool) -> None:
     raise (UsageError if is_usage_error else NetworkError)("as requested")
@@ -53,3 +57,10 @@ def test_the_keys_of_a_dict_keep_their_type(functions: ModuleType) -> None:
     """A start skew has such a dict of ranks."""
     with ProcessPool(1) as pool:
         assert pool.map(functions.doubled_keys, [{5: "late"}], lambda *_: None) == [{10: "late"}]
+
+
+def test_requests_with_the_same_key_go_to_one_process(functions: ModuleType) -> None:
+    with ProcessPool(2) as pool:
+        first = pool.map(functions.process_id, "aab" * 5, lambda *_: None, cache_key=str)
+        later = pool.map(functions.process_id, "bba" * 5, lambda *_: None, cache_key=str)
+    assert len({*zip("aab" * 5 + "bba" * 5, first + later, strict=True)}) == 2
