@@ -39,8 +39,11 @@ def build_verdict(
             *describe_choice(result, by_runs),
             *explain_ranking(result, spec),
             *describe_target(result, spec, by_runs),
-            Statement("growth", _describe_growth(result, spec)),
         ]
+        # A projected sweep of one size asks only for the ranking.
+        is_projected = result.target is not None and result.target.why_not_projected is None
+        if result.laws or not is_projected:
+            findings.append(Statement("growth", _describe_growth(result, spec)))
     # Not `result.error`, which an earlier release may have worded.
     if (error := explain_failures(spec, runs)) is not None:
         causes = (as_sentence(text) for text in (error.evidence, error.cause) if text)
