@@ -286,6 +286,8 @@ def test_what_fails_or_does_not_finish_at_the_target_keeps_nothing_else_from_bei
     standings = {each["of"]: each for each in ended.document["ranking"]}
     assert ended.exit_code == 0 and standings["tcpstore own:star"]["is_best"]
     assert "too many ranks" in standings["tcpstore own:refuses"]["failure"]
+    (command,) = ended.document["target"]["commands"]
+    assert "own:star" in command and "own:refuses" not in command and "own:hangs" not in command
     assert "deadlock" in standings["tcpstore own:hangs"]["failure"]
     for name in ("tcpstore own:computes", "own:Computes own:star"):
         line = OWN.splitlines().index("    while nranks >= 64: pass") + 1

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 
+from emucoll.collectives.dry_run import allow_long_turns
 from emucoll.errors import AlgorithmError, EmucollError, TooManyMessages
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
@@ -83,7 +84,9 @@ def simulate(task: Task) -> Times:
     impossible, the result `has_failed` without an error.
     """
     try:
-        with expect_repeats(task.repeats), within_budget(task.budget_s):
+        # A rank that computes for long uses up the budget, and is not taken to be in a loop.
+        long_turns = allow_long_turns(2 * (task.budget_s or 0.0))
+        with expect_repeats(task.repeats), within_budget(task.budget_s), long_turns:
             return _simulate(task)
     except (OverBudget, TooManyMessages) as stop:
         if task.budget_s is None:

@@ -59,9 +59,10 @@ def _describe_leaders(comparison: Sequence[Standing]) -> Iterator[str]:
     alone_s = {row.of: row.allgather_s for row in working if row.allgather_s is not None}
     if working and working[0].of in alone_s:
         quickest = min(alone_s, key=alone_s.__getitem__)
-        if MIN_RATIO["time"] * alone_s[quickest] < alone_s[working[0].of]:
+        tied_s = [alone_s[row.of] for row in working if row.is_best and row.of in alone_s]
+        if MIN_RATIO["time"] * alone_s[quickest] < max(tied_s, default=alone_s[working[0].of]):
             seconds = format_duration(alone_s[quickest])
-            yield f"The AllGather alone is quickest in {quickest}, where it takes {seconds}."
+            yield f"The AllGather alone is quickest in {quickest}, with a mean of {seconds}."
 
 
 def _describe_parts(standing: Standing) -> str | None:
@@ -104,7 +105,7 @@ def explain_ranking(result: SweepResult, spec: SweepSpec) -> list[Statement]:
         is_ring[run.allgather] = not any(gather.has_peers(standing.nranks) for gather in gathers)
     reasons = explain_two_way_rings(is_ring.keys())
     others = [name for name in is_ring if not is_ring[name]]
-    if others:
+    if others and any(is_ring.values()):
         reasons.append(
             f"With {join_words(others)}, ranks must first get the addresses of their peers, which "
             "a ring does not need. The projected time includes that, but the time of the AllGather "
@@ -133,7 +134,8 @@ def describe_target(
             text += " They leave out what your code computes, which `emucoll profile` measures."
         if flags := list(_flags_left_out(spec)):
             text += f" Unlike the runs, the projection is without {join_words(flags)}."
-        text += " For the details, run:"
+        if target.commands:
+            text += " For the details, run:"
     elif all(
         standing.kind == "simulated" and standing.nranks == target.nranks for standing in by_runs
     ):

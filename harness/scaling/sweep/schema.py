@@ -78,7 +78,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     high_s: float | None = None
     """The upper end of that interval, or else the slowest repeat."""
     allgather_s: float | None = None
-    """The AllGather's own projected time, from when the last rank begins it."""
+    """The ranks' mean projected time in the AllGather, from when the last rank begins it."""
     formation_s: float | None = None
     """The projected time until the last rank has formed the ring."""
     lookup_s: float | None = None

@@ -103,7 +103,9 @@ def decide(
         except EmucollError as error:  # the runs are still worth reporting
             reason = as_sentence(f"The projection failed: {error}")
     # The best comes first, because `project` gives advice for the first that it is given.
-    commands = _project_commands(jobs[standing.of] for standing in ranking if standing.of in jobs)
+    # One that fails there, or does not finish, would keep it from showing the others.
+    shown = [row.of for row in ranking if reason is not None or row.seconds is not None]
+    commands = _project_commands(jobs[name] for name in shown if name in jobs)
     for name, run in working.items():
         if name not in jobs:
             commands.append(_profile_command(run, nranks, spec))
@@ -167,7 +169,8 @@ def _with_estimate(standing: Standing, estimate: Estimate, budget_s: float) -> S
             unfinished += f", and was busy with {times.busy_with}"
         standing = replace(standing, unfinished=unfinished)
     elif times.extrapolated_from:
-        standing = replace(standing, unfinished=f"{size} send too many messages to simulate")
+        why = f"{size} send too many messages, or too many separate ranges of blocks, to simulate"
+        standing = replace(standing, unfinished=why)
     if times.has_failed:
         return standing
     if estimate.failures:
