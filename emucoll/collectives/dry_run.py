@@ -16,8 +16,7 @@ from collections import deque
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from contextvars import ContextVar
-from types import FrameType
-from typing import Any, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 from emucoll.collectives.blocks import Blocks
 from emucoll.collectives.comm import (
@@ -69,13 +68,6 @@ def allow_long_turns(seconds: float) -> Iterator[None]:
 
 def _stuck_s() -> float:
     return max(STUCK_S, _allowed_turn_s.get())
-
-
-def running_rank(frame: FrameType | None) -> int | None:
-    """Return the rank of a dry run whose code has this frame, if it is one's."""
-    while frame is not None and frame.f_code is not DryRun._resume.__code__:
-        frame = frame.f_back
-    return None if frame is None else int(frame.f_locals["rank"])
 
 
 class _Wait:
@@ -143,6 +135,9 @@ class _DryComm(Comm):
 class DryRun:
     """One dry run of an AllGather."""
 
+    current: ClassVar["DryRun | None"] = None
+    """The one that is under way, for a profiler."""
+
     def __init__(
         self, name: str, function: AllGatherFunction, nranks: int, ranks_per_host: RanksPerHost
     ) -> None:
@@ -160,9 +155,15 @@ class DryRun:
         self.comms: list[_DryComm] = []
         self.ready = deque(range(nranks))
         """The ranks that can go on."""
+        self.running_rank = 0
         self._coroutines: dict[int, Coroutine[Any, Any, object]] = {}
         """The coroutines of the ranks that have started and not yet returned."""
         self._warnings: list[warnings.WarningMessage] = []
+
+    @property
+    def operations(self) -> int:
+        """The number of sends and receives so far."""
+        return len(self.script.order) + len(self.new_order)
 
     def run(self) -> Script:
         """Run all ranks to their end, and return the message list. Raises AlgorithmError for a
@@ -170,6 +171,7 @@ class DryRun:
         """
         was_collecting = gc.isenabled()
         gc.disable()  # the collector would scan all ranks' objects again and again
+        DryRun.current = self
         try:
             self.comms = [_DryComm(rank, self) for rank in range(self.nranks)]
             # Record warnings, so that the one about a forgotten `await` can become an error. The
@@ -184,6 +186,7 @@ class DryRun:
             self.script.rounds = max(comm._chain for comm in self.comms)
             return self.script
         finally:
+            DryRun.current = None
             for coroutine in self._coroutines.values():
                 with suppress(Exception):  # the user's `finally` may await
                     coroutine.close()
@@ -212,7 +215,7 @@ class DryRun:
 
     def _resume(self, rank: int) -> None:
         """Run a rank until it waits for a message or returns."""
-        comm = self.comms[rank]
+        comm, self.running_rank = self.comms[rank], rank
         try:
             try:
                 if rank not in self._coroutines:

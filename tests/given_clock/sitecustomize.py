@@ -34,9 +34,9 @@ def _leave_the_limit_to_the_parent(module: ModuleType) -> None:
 
 _PATCHES = {
     f"{_CAUSES}run": _count_turns,
-    f"{_CAUSES}traced_run": _count_turns,
-    f"{_CAUSES}allowance": _count_events,
-    f"{_CAUSES}sampled.simulation": _leave_the_limit_to_the_parent,
+    f"{_CAUSES}measure.traced_run": _count_turns,
+    f"{_CAUSES}measure.allowance": _count_events,
+    f"{_CAUSES}measure.sampled.simulation": _leave_the_limit_to_the_parent,
 }
 
 

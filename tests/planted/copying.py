@@ -39,6 +39,11 @@ def healthy(store: Any, rank: int, world_size: int) -> None:
         table += peer.to_bytes(28, "little")
 
 
+def within_group(store: Any, rank: int, world_size: int) -> None:
+    for _ in range(min(72, world_size)):
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 10)
+
+
 class InLeaders(TcpStoreRing):
     async def form(self, rank: Any, job: Any) -> Any:
         ring = await super().form(rank, job)

@@ -76,6 +76,8 @@ def conclude(
     if result.whole_at_target_s or (whole is None and result.verdict is not None):
         bottleneck = None if result.verdict is None else ranked[0]
         result.stacks_at_target = job_stacks(measured, result.whole_at_target_s, bottleneck)
+    elif measured.seen_stacks is not None and measured.seen_stacks.stacks:
+        result.seen_stacks = measured.seen_stacks
     Wording(result, result.spec, name).fill_in_texts()
 
 

@@ -11,7 +11,13 @@ from typing import Any, Literal, NamedTuple, Self, TypeAlias
 from emucoll.harness.results.analysis.curves import Curve, Estimate, add_up
 from emucoll.harness.results.analysis.growth import Noise, fit_growth
 from emucoll.harness.scaling.profile.known_bottlenecks import Bottleneck
-from emucoll.harness.scaling.profile.schema import UNITS, Experiment, GrowthFigure, StackTime
+from emucoll.harness.scaling.profile.schema import (
+    UNITS,
+    Experiment,
+    GrowthFigure,
+    SeenStacks,
+    StackTime,
+)
 
 Kind: TypeAlias = Literal["measured", "simulated"]
 SECONDS_PER_BYTE = 60 / 2**30
@@ -218,6 +224,8 @@ class Costs:
     second_view: Sequence[JobCost] = ()
     """Costs that divide the same time in another way, and so do not compete with `costs`."""
     stacks: Sequence[StackTime] = ()
+    seen_stacks: SeenStacks | None = None
+    """What the flame graph shows if `whole` is not supported."""
     is_only_about_growth: bool = False
     """If true, there is no bottleneck unless a cost grows. A script's constant costs are those of
     its model, about which a larger job changes nothing.

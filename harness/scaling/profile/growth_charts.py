@@ -186,7 +186,10 @@ def _shares_chart(
         groups[figure_label(part) if figure_label(part) in colours else _REST].append(part)
     seconds = {label: _sum_by_size(groups[label]) for label in (*colours, _REST)}
     totals_s = _sum_by_size(parts)
-    row_names = {n: f"{n:,}" for n in sorted(totals_s) if totals_s[n] > 0}
+    # Some lines are also timed in larger jobs, which says nothing about the total of those.
+    simulated = [part.sizes for part in parts if part.kind == "simulated"]
+    partial_sizes = {n for n in totals_s for sizes in simulated if n > sizes[0] and n not in sizes}
+    row_names = {n: f"{n:,}" for n in sorted(totals_s.keys() - partial_sizes) if totals_s[n] > 0}
     # Without a total, a bar for the target would lack the largest cost and contradict the verdict.
     if whole_s:
         for label in colours:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, TypeAlias
 
+from emucoll.harness.results.analysis.curves import Curve
 from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.scaling.profile.costs import Kind, Quantity
@@ -40,6 +41,8 @@ class Line:
     kind: Kind
     counts: dict[Traffic, dict[int, int]] = field(default_factory=dict)
     """The sums over all ranks, by resource and size."""
+    fitted_from: int = 0
+    """The smallest size that its growth is fitted to."""
 
     @cached_property
     def quantities(self) -> dict[Traffic, Quantity]:
@@ -47,7 +50,7 @@ class Line:
         return {
             name: Quantity.of(
                 by_size,
-                fit_growth(by_size, noise=None, target=self.target),
+                self._fit(by_size),
                 self.target,
                 resource=name,
                 phase=self.phase,
@@ -56,6 +59,10 @@ class Line:
             )
             for name, by_size in self.counts.items()
         }
+
+    def _fit(self, by_size: Mapping[int, int]) -> Curve:
+        fitted = {n: count for n, count in by_size.items() if n >= self.fitted_from}
+        return fit_growth(fitted, noise=None, target=self.target)
 
     @property
     def phase(self) -> str:

@@ -17,6 +17,7 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.verdict import (
     describe_advice,
     describe_job_failures,
+    describe_skipping,
     describe_unseen,
     describe_widest_bar,
 )
@@ -59,6 +60,7 @@ def build_report(result: ProfileResult, command: str = "emucoll profile …") ->
             *describe_advice(result),
             *describe_widest_bar(result),
             *profiler.describe_runs(),
+            *describe_skipping(result),
             *describe_unseen(result, profiler.target_command()),
         ],
         setup=_describe_setup(result, spec),
@@ -73,7 +75,7 @@ def build_report(result: ProfileResult, command: str = "emucoll profile …") ->
 def _describe_files(result: ProfileResult, spec: ProfileSpec) -> str:
     text = describe_saving(result, spec.out, REPORT_FILE)
     has_page = spec.out is None or is_saved(result)
-    if has_page and result.stacks_at_target:
+    if has_page and (result.stacks_at_target or result.seen_stacks):
         text += " The report has the flame graph."
     return text
 

@@ -23,6 +23,8 @@ TIMED_IN_SMALL_JOBS = "timed-in-small-jobs"
 """The code of the warning that the user's lines may be far slower with the target's data."""
 NEAR_TIMEOUT = "near-timeout"
 """The code of the warning that a wait takes more than half of its timeout."""
+FAILED_WITH_SKIPPING = "failed-with-skipping"
+"""The code of the warning that a run has failed, perhaps only because it skipped statements."""
 SHARED_KEY = "shared-key"
 """The code of the warning that ranks overwrite a key in large jobs, perhaps on purpose."""
 
@@ -53,6 +55,10 @@ class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
     cpu_s: float | None = None
     """The CPU time that the run has taken on this machine."""
     peak_rss_bytes: int | None = None
+    skipped: list[str] = []
+    """The statements that were too slow for all ranks to execute, as `file:line`."""
+    timed_ranks: list[int] = []
+    """The ranks that have executed them. The others were charged their time."""
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True):
@@ -252,6 +258,16 @@ class StackTime(msgspec.Struct, frozen=True, kw_only=True):
     """True if this time is part of the verdict's."""
 
 
+class SeenStacks(msgspec.Struct, frozen=True, kw_only=True):
+    """The time of one run by call stack."""
+
+    n: int
+    """The number of ranks."""
+    is_lower_bound: bool
+    """True if the run was stopped, so that the job takes longer."""
+    stacks: list[StackTime]
+
+
 class Prediction(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted CPU time of one real rank in a job of `n` ranks."""
 
@@ -299,6 +315,8 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     """The critical path at the target size."""
     stacks_at_target: list[StackTime] = msgspec.field(default_factory=list)
     """The time at the target size by call stack, for the flame graph."""
+    seen_stacks: SeenStacks | None = None
+    """If that time has no figure, the run of your own code that the flame graph shows instead."""
     advice: list[Advice] | None = None
     """For a built-in workload, the changes that saved time in a simulation of the target, the best
     first. It is None if none were tried.

@@ -28,26 +28,39 @@ def _tree(stacks: Sequence[StackTime], seconds: Sequence[float]) -> CallTree:
     return build_tree("the whole job", [stack.frames for stack in stacks], seconds)
 
 
+def _stacks(result: ProfileResult) -> list[StackTime]:
+    return result.stacks_at_target if result.seen_stacks is None else result.seen_stacks.stacks
+
+
 def _has_overlaps(result: ProfileResult) -> bool:
-    return result.whole_at_target_s is None and result.total_at_target_s is None
+    totals_s = result.whole_at_target_s, result.total_at_target_s
+    return totals_s == (None, None) and result.seen_stacks is None
 
 
 def _title(result: ProfileResult) -> str:
     assert result.spec is not None
-    total_s = sum(stack.seconds for stack in result.stacks_at_target)
+    total_s = sum(stack.seconds for stack in _stacks(result))
+    if (seen := result.seen_stacks) is not None:
+        total = format_duration(total_s)
+        if seen.is_lower_bound:
+            return f"{seen.n:,} ranks take at least {total} (simulated until the run was stopped)"
+        return f"{seen.n:,} ranks start in {total} (simulated); the target has no figure"
     if result.prediction is not None:
         cpu = format_duration(total_s)
         return f"One of {result.spec.target:,} ranks computes for {cpu} (projected)"
     if _has_overlaps(result):
         return f"The times of {result.spec.target:,} ranks, which overlap (projected)"
-    is_simulated = result.critical_path and result.whole_low_s is None and not result.spec.groups
+    run = result.target_run
+    has_finished = run is not None and run.outcome == "finished" and run.reached_s is not None
+    is_exact = result.whole_low_s is None and not result.spec.groups
+    is_simulated = is_exact and (result.critical_path or has_finished)
     basis = "simulated" if is_simulated else "projected"
     return f"{result.spec.target:,} ranks start in {format_duration(total_s)} ({basis})"
 
 
 def target_svg(result: ProfileResult) -> str | None:
     """Return the flame graph of a profile, or None if it has no call stacks."""
-    if not (stacks := result.stacks_at_target):
+    if not (stacks := _stacks(result)):
         return None
     tree = _tree(stacks, [stack.seconds for stack in stacks])
     # The same stacks give the same nodes, whatever their seconds are.
@@ -73,7 +86,8 @@ def target_section(result: ProfileResult) -> Section | Missing | None:
     sources = [(f"{finding.location}", f"{finding.excerpt}") for finding in blamed]
     explanation = (
         "A bar is a part of the one above it: a phase, a function, a line or a cause. Its width is "
-        "its time at the target. Click on a bar to zoom in, and on the top one to zoom out."
+        "its time in the job that the title names. Click on a bar to zoom in, and on the top one "
+        "to zoom out."
     )
     if _has_overlaps(result):
         explanation += " The job is faster than the sum in the top bar."

@@ -2,7 +2,7 @@
 
 import math
 
-from emucoll.harness.formatting import format_duration, pluralize
+from emucoll.harness.formatting import format_duration, join_words, pluralize
 from emucoll.harness.report.model import Statement, labelled
 from emucoll.harness.results.schema import JobFailure
 from emucoll.harness.scaling.profile.job_stacks import REST
@@ -172,6 +172,21 @@ def describe_timed_jobs(result: ProfileResult) -> list[str]:
     if has_finished or max(sizes, default=0) <= largest_finished(result):
         return []
     return [f"It also timed your code on a few ranks of larger jobs, up to {max(sizes):,} ranks."]
+
+
+def describe_skipping(result: ProfileResult) -> list[Statement]:
+    """Say which statements most ranks of the largest such run have skipped."""
+    runs = [run for run in (*result.other_runs, result.target_run) if run and run.skipped]
+    if not runs:
+        return []
+    run = max(runs, key=lambda run: run.n)
+    text = (
+        f"With {run.n:,} ranks, only {pluralize(len(run.timed_ranks), 'rank')} executed "
+        f"{join_words(run.skipped)}, and the others were charged that time. In smaller jobs, "
+        "skipping this code changed no message. A cost or a failure that only another rank has "
+        "there was not seen."
+    )
+    return [Statement("skipped", text)]
 
 
 def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:

@@ -103,6 +103,8 @@ def name_cost(finding: Finding) -> str:
     owner = {"rank": "each rank", "root": "the root", "store": "the store"}.get(entity, entity)
     place = _describe_place(phase)
     match finding.resource:
+        case "cpu" if entity == "rank" and phase in (PROGRAM, FORMATION, ALGORITHM):
+            return f"the CPU time of a rank{place}"  # perhaps only the leaders run this code
         case "cpu":
             return f"the CPU time of {owner}{place}"
         case "wait" if entity in _REAL_SERVER_OPTIONS:

@@ -1,8 +1,11 @@
-"""Adds to the small sizes what they cannot show: the target, uneven sizes, thresholds, timeouts,
+"""Makes the runs beyond the traced sizes, and notes what only they can show: failures, timeouts,
 overwritten keys, and the branches that never ran.
 """
 
+import math
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import chain
 
 from msgspec.structs import replace
@@ -11,155 +14,162 @@ from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import JobFailure, RunError, RunWarning
-from emucoll.harness.scaling.profile.causes.allowance import expect
-from emucoll.harness.scaling.profile.causes.baseline import Baseline, simulate_uneven_sizes
-from emucoll.harness.scaling.profile.causes.branches import describe_branches_not_run
-from emucoll.harness.scaling.profile.causes.breakdown import Breakdown
-from emucoll.harness.scaling.profile.causes.computation import Computation
-from emucoll.harness.scaling.profile.causes.corrections import Corrections
-from emucoll.harness.scaling.profile.causes.experiments import Experiments
-from emucoll.harness.scaling.profile.causes.memory import Allocation
-from emucoll.harness.scaling.profile.causes.overwrites import KeyJudge
-from emucoll.harness.scaling.profile.causes.slow_lines import (
-    find_race,
-    find_unforeseen_stack,
-    fit_above_threshold,
-    has_stalled_in_race,
+from emucoll.harness.scaling.profile.causes.decide.decision import SURPRISING_SHARE
+from emucoll.harness.scaling.profile.causes.decide.timeouts import ProjectedTimeouts
+from emucoll.harness.scaling.profile.causes.measure.allowance import Expectation
+from emucoll.harness.scaling.profile.causes.measure.baseline import (
+    LARGE_UNEVEN_SIZE,
+    Baseline,
+    simulate_uneven_sizes,
 )
-from emucoll.harness.scaling.profile.causes.target import TargetRun, describe_run
-from emucoll.harness.scaling.profile.causes.threshold import ThresholdSearch
-from emucoll.harness.scaling.profile.causes.timeouts import project_timeouts
-from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
+from emucoll.harness.scaling.profile.causes.measure.branches import describe_branches_not_run
+from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.measure.largest_runs import LargestRuns
+from emucoll.harness.scaling.profile.causes.measure.line_times import RunTimes, SmallJobs
+from emucoll.harness.scaling.profile.causes.measure.overwrites import KeyJudge
+from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Observation
+from emucoll.harness.scaling.profile.causes.measure.target import TargetRun, describe_run
+from emucoll.harness.scaling.profile.causes.model.breakdown import Breakdown
+from emucoll.harness.scaling.profile.schema import FAILED_WITH_SKIPPING, ProfileResult, SizeRun
 from emucoll.harness.scaling.profile.simulate import SimulationFailed
 from emucoll.harness.scaling.profile.size_runs import (
     describe_failure,
     failed_run,
+    failure_location,
     is_timeout_or_limit,
 )
-from emucoll.sim.causes.trail import Line
 
-_SEARCH_SHARE = 0.3
-"""The share of the budget for the sizes above a threshold."""
+_LARGEST_RUNS_SHARE = 0.3
+"""The share of the budget for the largest sizes that can finish."""
+_UNEVEN_S = 10.0
+"""The most CPU time for the large uneven size, which only tests whether the code works."""
 _CONSEQUENCES = (ErrorCode.HANG, ErrorCode.WRONG_RING)
 """How a run fails far from the line at which a rank's value was lost."""
 
 
 class LargerSizes:
-    """The runs of one profile beyond its baseline. They correct `breakdown` in place."""
+    """The runs of one profile beyond its baseline."""
 
-    def __init__(
-        self,
-        experiments: Experiments,
-        baseline: Baseline,
-        computations: list[Computation],
-        allocations: list[Allocation],
-        breakdown: Breakdown,
-        budget_s: float,
-    ) -> None:
-        self._experiments, self._baseline, self._breakdown = experiments, baseline, breakdown
-        self._computations, self.allocations = computations, allocations
+    def __init__(self, experiments: Experiments, baseline: Baseline, budget_s: float) -> None:
+        self._experiments, self._baseline = experiments, baseline
         self._target = experiments.spec.target
-        self._corrections = Corrections(baseline, computations, experiments.entry, self._target)
-        max_size = min(experiments.spec.max_np or self._target, self._target - 1)
-        if not experiments.spec.chooses_sizes:
-            max_size = min(baseline.largest.n, max_size)
-        self._search = ThresholdSearch(
-            experiments, self._corrections.line_standing_for, max_size, _SEARCH_SHARE * budget_s
-        )
+        self._largest = LargestRuns(experiments, _LARGEST_RUNS_SHARE * budget_s)
+        self.at_target: Observation | None = None
+        self._large_uneven: Observation | None = None
         self._target_result: SizeRun | None = None
         self._uneven_runs: list[SizeRun] = []
         self._fails: list[JobFailure] = []
         self._warnings: list[RunWarning] = []
-        self.failure: SimulationFailed | None = baseline.failure
+        self.failure: SimulationFailed | None = None
         """The failure that gives the profile its exit code."""
-        self.was_interrupted = False
+
+    @property
+    def observations(self) -> list[Observation]:
+        """The sampled runs from which times are read, by ascending size."""
+        below = self._largest.observations
+        return [*(below[n] for n in sorted(below)), *filter(None, [self.at_target])]
+
+    @property
+    def needs_projection(self) -> bool:
+        """Whether the run of the target has neither finished nor found the job to fail."""
+        return self.at_target is None or self.at_target.ending not in ("finished", "failed")
 
     def calls_by_size(self) -> dict[int, list[ProgramCall]]:
         """Return a program's counts at each size that has finished."""
-        sampled = {n: run.calls for n, run in self._search.observations.items() if run.is_finished}
+        sampled = {run.n: run.calls for run in self.observations if run.is_finished}
         return sampled | {n: trace.program_calls for n, trace in self._baseline.traces.items()}
 
-    def run(self, target_run: TargetRun) -> None:
-        """Make the other runs, and wait for that of the target. Ctrl-C leaves what is known."""
-        experiments, baseline = self._experiments, self._baseline
-        with experiments.surviving_interruption():
-            if experiments.spec.chooses_sizes:
-                self._uneven_runs = simulate_uneven_sizes(experiments, baseline)
-            experiments.report("comparing the waits with their timeouts")
-            timeouts = project_timeouts(baseline, self._breakdown)
-        is_refuted = False
+    @contextmanager
+    def _until_interrupted(self) -> Iterator[None]:
+        """Let Ctrl-C end only the block, and leave a few seconds for an answer."""
         try:
-            if experiments.was_interrupted:  # Ctrl-C was held back until there was an answer
-                raise KeyboardInterrupt
-            is_refuted = self._run_large_sizes(target_run)
-            self._run_for_branches()
+            yield
         except KeyboardInterrupt:
-            self.was_interrupted = True
-            if self._target_result is None:
-                target_run.cancel("The profile was interrupted.")
-                self._note_target(target_run)
+            if not self._experiments.try_shortening_budget():
+                raise
+
+    def wait_for_target(self, target_run: TargetRun, expected: Expectation) -> None:
+        """Wait until the run of the target has ended, or cannot finish."""
+        failure = self._baseline.failure
+        if failure is not None and failure.n == self._target:
+            target_run.cancel("It has failed among the small sizes.")
+        if not self._experiments.was_interrupted:
+            with self._until_interrupted():
+                target_run.finish(self._experiments, expected)
+        target_run.cancel("The profile was interrupted.")
+        self._target_result, self.at_target = target_run.result, target_run.observation
+        if self.at_target is not None:
+            self._largest.skipping = self.at_target.skipping
+
+    def run_others(self, small_jobs: SmallJobs) -> None:
+        """Run the largest sizes that can finish if the target has not, and the uneven sizes."""
+        experiments, baseline, spec = self._experiments, self._baseline, self._experiments.spec
+        if spec.chooses_sizes:
+            with experiments.surviving_interruption():
+                self._uneven_runs = simulate_uneven_sizes(experiments, baseline)
+        if experiments.was_interrupted:
+            return
+        max_size = min(spec.max_np or self._target, self._target // 2)
+        with self._until_interrupted():
+            if spec.chooses_sizes and self.needs_projection and baseline.failure is None:
+                self._largest.climb(small_jobs, baseline.largest.n, max_size)
+            for n in self._sizes_for_growth():
+                self._largest.observe(n, allowed_s=math.inf)
+            # Traced ranks do not compute, so they lose no race. And only a few of them have counted
+            # their lines, so another may have taken a branch.
+            may_race = any(site.operation == "compare_set" for site in baseline.sites)
+            if not self.observations and (may_race or self._unseen_branches()):
+                self._largest.observe(baseline.largest.n, allowed_s=math.inf)
+            if spec.chooses_sizes and self._can_afford(LARGE_UNEVEN_SIZE):
+                uneven = LargestRuns(experiments, _UNEVEN_S)
+                uneven.skipping = self._largest.skipping
+                self._large_uneven = uneven.observe(LARGE_UNEVEN_SIZE, _UNEVEN_S)
+
+    def _sizes_for_growth(self) -> list[int]:
+        """Return two sizes that show how a skipped computation grows, if it matters at the target.
+        Together they take a tenth as long as the target.
+        """
+        run = self.at_target
+        if run is None or not run.is_finished or not run.skipping_ranks:
+            return []
+        computing_s = sum(run.seconds_by_line(is_computation=True).values())
+        sizes = [self._target // 32, self._target // 16]
+        matters = computing_s > SURPRISING_SHARE * run.reached_s
+        return sizes if matters and sizes[0] > self._baseline.largest.n else []
+
+    def _can_afford(self, n: int) -> bool:
+        """Return whether a larger job has finished at a pace at which `n` ranks are quick."""
+        costs_s = {run.n: run.cpu_s for run in self.observations if run.is_finished}
+        costs_s |= {size: trace.cost_s for size, trace in self._baseline.traces.items()}
+        return any(size > n and cpu_s * n / size < _UNEVEN_S / 2 for size, cpu_s in costs_s.items())
+
+    def read_times(self, small_jobs: SmallJobs) -> list[RunTimes]:
+        """Return the records of all runs."""
+        runs = []
+        for run in self.observations:
+            is_target = run is self.at_target and self._target_result is not None
+            ended = self._target_result if is_target else describe_run(run)
+            assert ended is not None
+            failed_at = (ended.location or "") if ended.outcome == "failed" else None
+            runs.append(small_jobs.read(run, ended.is_expected, failed_at))
+        # A traced job knows only its line with the most calls, so it counts only if none is larger.
+        given_up = self._baseline.given_up
+        if given_up and not given_up.is_expected and all(run.n < given_up.n for run in runs):
+            stopped = Observation(n=given_up.n, ending="stopped", busy=self._baseline.busy)
+            runs.append(small_jobs.read(stopped, is_expected=False))
+        return runs
+
+    def judge(self, breakdown: Breakdown, timeouts: ProjectedTimeouts) -> None:
+        """Find out why the job would fail. `timeouts` come from the model."""
+        self._note_failures()
         self._judge_keys()
+        is_refuted = not breakdown.is_confirmed and not self._has_finished_target()
         if self._fails or is_refuted:  # real runs say more, so leave out the projected timeouts
             return
         if timeouts.expiring is not None and not self._has_finished_target():
             self._fails.append(timeouts.expiring)
-        elif timeouts.warning is not None and self._breakdown.is_confirmed:
+        elif timeouts.warning is not None and breakdown.is_confirmed:
             self._warnings.append(timeouts.warning)
-
-    def _run_large_sizes(self, target_run: TargetRun) -> bool:
-        """Correct the breakdown by what the large sizes show. Return whether an unfinished one has
-        refuted the projection.
-        """
-        baseline, corrections, breakdown = self._baseline, self._corrections, self._breakdown
-        already_slow = self._slow_stack_below_target()
-        if baseline.failure is not None and baseline.failure.n == self._target:
-            target_run.cancel("It has failed among the small sizes.")
-        expected = expect(self._experiments, baseline, self._computations, self.allocations)
-        target_run.finish(self._experiments, expected, already_slow[-1] if already_slow else None)
-        self._note_target(target_run)
-
-        observation = target_run.observation
-        if self._has_finished_target():
-            # A traced run of the target has its critical path, so samples do not replace it.
-            if observation is not None and observation.is_finished and not breakdown.at_target:
-                corrections.use_finished(breakdown, observation)
-                corrections.use_busiest_ranks(breakdown, observation)
-                self.allocations = corrections.with_observed_memory(self.allocations, observation)
-            return False
-
-        if not already_slow:
-            slow_stack = find_unforeseen_stack(breakdown, corrections, target_run)
-        elif observation is not None and observation.is_stuck_computing:
-            slow_stack = observation.busy  # a smaller size may know only the line with most calls
-        else:
-            slow_stack = already_slow
-        if slow_stack:
-            self._add_slow_line(slow_stack, should_fit=target_run.result.outcome != "failed")
-        if observation is not None:
-            corrections.use_busiest_ranks(breakdown, observation)
-        return any(impact.is_unforeseen for impact in breakdown.impacts)
-
-    def _slow_stack_below_target(self) -> tuple[Line, ...]:
-        """Return a race, or else the lines that have made a small size surprisingly slow."""
-        baseline = self._baseline
-        if self._computations and (race := find_race(baseline, self._search)):
-            return race
-        if baseline.given_up is not None and not baseline.given_up.is_expected:
-            return baseline.busy
-        return ()
-
-    def _add_slow_line(self, stack: tuple[Line, ...], should_fit: bool) -> None:
-        """Put the line that has kept a run from finishing into the breakdown."""
-        line = stack[-1]
-        growth = None
-        try:
-            if should_fit:
-                growth = fit_above_threshold(self._baseline, self._search, line)
-        finally:  # also after Ctrl-C
-            runs = list(self._search.observations.values())
-            seen_s = max((self._search.seconds_at(line, run) for run in runs), default=0.0)
-            stalled = has_stalled_in_race(self._search, line, self._target)
-            self._corrections.use_unfinished(self._breakdown, runs, stack, growth, seen_s, stalled)
 
     def _has_finished_target(self) -> bool:
         return self._target_result is not None and self._target_result.outcome == "finished"
@@ -168,7 +178,7 @@ class LargerSizes:
         """Give the result the runs, and why the job would fail."""
         baseline = self._baseline
         others = [*self._uneven_runs, *filter(None, [baseline.given_up])]
-        others += [describe_run(run) for run in self._search.observations.values()]
+        others += map(describe_run, filter(None, [*self.observations, self._large_uneven]))
         if baseline.failure is not None:
             others.append(failed_run(baseline.failure.n, baseline.failure.plain_error))
         runs = {run.n: run for run in others if run.n not in (self._target, *baseline.traces)}
@@ -178,32 +188,42 @@ class LargerSizes:
         result.warnings += self._warnings
         result.unseen_branches = self._unseen_branches()
 
-    def _note_target(self, target_run: TargetRun) -> None:
-        """Record how the target has ended, and why the job would fail."""
-        observation, traced_failure = target_run.observation, self._baseline.failure
-        self._target_result = self._describe_target(target_run)
-        if observation is not None:
-            self._search.observations[self._target] = observation
-        if observation is not None and observation.ending == "failed":
-            error = observation.error
-            assert error is not None
-            self._fails.append(self._job_failure(target_run.result))
+    def _note_failures(self) -> None:
+        """Record the largest size that has failed, unless the target has finished."""
+        self.failure = traced = self._baseline.failure
+        self._target_result = self._describe_target()
+        failed = [run for run in self.observations if run.ending == "failed"]
+        if self._has_finished_target():  # the code need not work at a smaller size
+            failed = []
+        if failed and (error := failed[-1].error) is not None:
+            self._fails.append(self._job_failure(describe_run(failed[-1])))
             # A timeout or a limit depends on the cluster's model, so it gives no exit code.
             if self.failure is None and not is_timeout_or_limit(error):
-                spec = self._experiments.spec.sampled_run_spec(self._target)
-                self.failure = SimulationFailed.with_error(spec, error, observation.exit_code)
-        elif traced_failure is not None and not self._has_finished_target():
-            smaller_run = failed_run(traced_failure.n, traced_failure.plain_error)
-            self._fails.append(self._job_failure(smaller_run))
+                spec = self._experiments.spec.sampled_run_spec(failed[-1].n)
+                self.failure = SimulationFailed.with_error(spec, error, failed[-1].exit_code)
+        elif traced is not None and not self._has_finished_target():
+            self._fails.append(self._job_failure(failed_run(traced.n, traced.plain_error)))
+        for run in self.observations:
+            if run.failure_with_skipping and run.ending not in ("finished", "failed"):
+                self._warn_of_open_failure(run.n, run.failure_with_skipping)
+                break
 
-    def _describe_target(self, target_run: TargetRun) -> SizeRun:
+    def _warn_of_open_failure(self, n: int, error: RunError) -> None:
+        where = f" at {location}" if (location := failure_location(error)) else ""
+        text = (
+            f"A run of {n:,} ranks failed{where} while most ranks skipped slow statements. "
+            f"{describe_failure(error)} The whole code was too slow to show whether that is real."
+        )
+        self._warnings.append(RunWarning(code=FAILED_WITH_SKIPPING, text=text))
+
+    def _describe_target(self) -> SizeRun | None:
         """Return the sampled run, unless the traced sizes have reached the target and say more."""
         failure, trace = self._baseline.failure, self._baseline.traces.get(self._target)
         if failure is not None and failure.n == self._target:
             return failed_run(failure.n, failure.plain_error)
-        if trace is not None and target_run.result.outcome not in ("finished", "failed"):
+        if trace is not None and self.needs_projection:
             return SizeRun(n=self._target, outcome="finished", reached_s=trace.total_s)
-        return target_run.result
+        return self._target_result
 
     def _job_failure(self, run: SizeRun) -> JobFailure:
         size = "" if run.n == self._target else f"It fails with {run.n:,} ranks already. "
@@ -215,8 +235,8 @@ class LargerSizes:
         is_program = not experiments.spec.workload.forms_ring
         judge = KeyJudge(experiments.key_habits, experiments.entry, is_program)
         by_size = defaultdict(list, experiments.collisions)
-        for n, observation in self._search.observations.items():
-            by_size[n] = [*by_size[n], *observation.collisions]
+        for run in filter(None, [*self.observations, self._large_uneven]):
+            by_size[run.n] = [*by_size[run.n], *run.collisions]
         overwrites: dict[int, RunError] = {}
         for n, collisions in by_size.items():
             if (error := judge.find_overwrite(collisions)) is not None:
@@ -239,13 +259,8 @@ class LargerSizes:
         largest = max(overwrites)
         self._fails.insert(0, self._job_failure(failed_run(largest, overwrites[largest])))
 
-    def _run_for_branches(self) -> None:
-        """Only a few ranks have counted their lines, so another may have taken a branch."""
-        if not self._search.observations and self._unseen_branches():
-            self._search.observe(self._baseline.largest.n)
-
     def _unseen_branches(self) -> list[str]:
         executed = self._baseline.executed_lines()
-        for observation in self._search.observations.values():
+        for observation in filter(None, [*self.observations, self._large_uneven]):
             executed.update(observation.executed_statements)
         return describe_branches_not_run(executed, self._has_finished_target())

@@ -7,27 +7,37 @@ from time import thread_time
 import msgspec
 
 from emucoll.harness.results.analysis.curves import Estimate
+from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.results.failures import interrupted_result
 from emucoll.harness.results.schema import RunFailed, RunWarning
 from emucoll.harness.scaling.profile.budget import Budget
-from emucoll.harness.scaling.profile.causes.baseline import (
+from emucoll.harness.scaling.profile.causes.decide.decision import decide
+from emucoll.harness.scaling.profile.causes.decide.timeouts import project_timeouts
+from emucoll.harness.scaling.profile.causes.explain.costs import CostsOfLines
+from emucoll.harness.scaling.profile.causes.larger_sizes import LargerSizes
+from emucoll.harness.scaling.profile.causes.measure.allowance import expect
+from emucoll.harness.scaling.profile.causes.measure.baseline import (
     BUDGET_SHARE,
     Baseline,
+    add_larger_sizes,
     simulate_baseline,
 )
-from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Estimator
-from emucoll.harness.scaling.profile.causes.computation import (
+from emucoll.harness.scaling.profile.causes.measure.computation import (
     Computation,
     find_computations,
     uncounted_computation,
 )
-from emucoll.harness.scaling.profile.causes.costs import CostsOfLines
-from emucoll.harness.scaling.profile.causes.experiments import Experiments
-from emucoll.harness.scaling.profile.causes.large_jobs import MAX_REACH, LargeJobs
-from emucoll.harness.scaling.profile.causes.larger_sizes import LargerSizes
-from emucoll.harness.scaling.profile.causes.memory import MIN_BYTES, find_allocations
-from emucoll.harness.scaling.profile.causes.scale_model import LAST_SHARE
-from emucoll.harness.scaling.profile.causes.target import TargetRun
+from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.measure.large_jobs import MAX_REACH, LargeJobs
+from emucoll.harness.scaling.profile.causes.measure.line_times import SmallJobs
+from emucoll.harness.scaling.profile.causes.measure.memory import (
+    MIN_BYTES,
+    find_allocations,
+    with_observed_memory,
+)
+from emucoll.harness.scaling.profile.causes.measure.target import TargetRun
+from emucoll.harness.scaling.profile.causes.model.breakdown import Breakdown, Estimator
+from emucoll.harness.scaling.profile.causes.model.scale_model import LAST_SHARE
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.costs import Costs, JobCost, Quantity, sum_times
 from emucoll.harness.scaling.profile.critical_path import merge_short_segments
@@ -43,6 +53,8 @@ from emucoll.harness.scaling.profile.spec import BUDGET_S, LONG_BUDGET_S, Profil
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import resolve
 
+_EXPLAINING_SIZE = 256
+"""The largest traced size beside a target that finishes. It only has to show who waits for whom."""
 _LARGE_JOBS_SHARE = 0.2
 """The share of the budget for timing a few ranks of large jobs, in processes of their own."""
 
@@ -61,41 +73,50 @@ def follow_causes(
         # Beside the target, larger traced sizes add little, so they get only a part of the time.
         traced_budget_s = max(BUDGET_S, budget_s * BUDGET_S / LONG_BUDGET_S)
     experiments = Experiments(spec, cluster, Budget(traced_budget_s, thread_time), progress)
+    max_size = min(spec.max_np or spec.target, spec.target)
+    computations: list[Computation] = []
     with TargetRun(spec, budget_s) as target_run:
         with experiments.surviving_interruption():
-            baseline = simulate_baseline(experiments, min(spec.max_np or spec.target, spec.target))
+            first_sizes = min(max_size, _EXPLAINING_SIZE) if spec.runs_target else max_size
+            baseline = simulate_baseline(experiments, first_sizes)
+            if spec.runs_target:
+                computations = find_computations(experiments, baseline)
+            allocations = find_allocations(experiments, baseline)
+        larger = LargerSizes(experiments, baseline, budget_s)
+        expected = expect(experiments, baseline, computations, allocations or [])
+        larger.wait_for_target(target_run, expected)
+
+    with experiments.surviving_interruption():
+        has_finished = larger.at_target is not None and larger.at_target.is_finished
+        if not has_finished:  # the model has to give figures, so it gets more and larger sizes
+            add_larger_sizes(experiments, baseline, max_size)
             experiments.finish_stage(BUDGET_SHARE)
             large_jobs = LargeJobs(experiments, baseline, _LARGE_JOBS_SHARE * budget_s)
             computations = find_computations(experiments, baseline, large_jobs)
             experiments.budget.spend(max(0.0, large_jobs.used_s - (budget_s - traced_budget_s)))
-            allocations = find_allocations(experiments, baseline)
-            estimator = Estimator(experiments, baseline, computations)
-            breakdown = estimator.estimate()
-            experiments.finish_stage(LAST_SHARE)
-            larger = LargerSizes(
-                experiments, baseline, computations, allocations or [], breakdown, budget_s
-            )
-            lines = _follow_lines(experiments, larger)
-            if times := CostsOfLines(experiments, baseline, computations, breakdown, lines).times():
-                # Prove only the cost that the report will put first.
-                top_cost = group_by_line(times)[0][0]
-                estimator.prove(breakdown.impacts[times.index(top_cost)])
-        larger.run(target_run)
-    # The large runs have corrected `breakdown` and have added counts, so describe the costs anew.
-    larger.describe_in(result)
+        model = _make_model(experiments, baseline, computations, larger)
+        experiments.report("comparing the waits with their timeouts")
+        timeouts = project_timeouts(baseline, model)
+    small_jobs = SmallJobs(baseline, computations)
+    larger.run_others(small_jobs)
 
+    runs = larger.read_times(small_jobs)
+    breakdown = decide(model, runs, spec.target, experiments.entry)
+    larger.judge(breakdown, timeouts)
+    larger.describe_in(result)
     lines = _follow_lines(experiments, larger)
+    _fit_like_times(lines, breakdown)
     line_costs = CostsOfLines(experiments, baseline, computations, breakdown, lines)
     times = line_costs.times()
     memory = [
         line_costs.memory(allocation, times)
-        for allocation in larger.allocations
+        for allocation in with_observed_memory(allocations or [], larger.at_target, spec.target)
         if allocation.size_bytes.at(spec.target) >= MIN_BYTES
     ]
     counts = _counts(lines, baseline)
 
-    runs = [*result.other_runs, *filter(None, [result.target_run])]
-    finished = (run.n for run in runs if run.outcome == "finished")
+    ended = [*result.other_runs, *filter(None, [result.target_run])]
+    finished = (run.n for run in ended if run.outcome == "finished")
     result.simulated_sizes = sorted({*baseline.traces, *finished})
     result.kind = result.kind or "simulated"
     if breakdown.at_target is not None:
@@ -103,13 +124,19 @@ def follow_causes(
     if spec.chooses_sizes:
         result.spec = msgspec.structs.replace(spec, n=tuple(baseline.traces))
     warnings = [
-        *_warnings(experiments, baseline, breakdown, has_memory=allocations is not None),
+        *_warnings(
+            experiments,
+            baseline,
+            breakdown,
+            result.simulated_sizes[-1],
+            has_memory=allocations is not None,
+        ),
         *_timing_warnings(computations, breakdown, spec.target),
     ]
     result.warnings[:0] = [RunWarning(code=code, text=text) for code, text in warnings]
     whole = _total_time(breakdown, times)
     failure: BaseException | None = larger.failure
-    if larger.was_interrupted:
+    if experiments.was_interrupted:
         failure = RunFailed(interrupted_result("interrupted after the small sizes"))
     return Costs(
         costs=[*times, *memory],
@@ -118,9 +145,27 @@ def follow_causes(
         total_s=whole.value if whole.is_supported else None,
         largest_total_s=0.0 if breakdown.is_sampled else baseline.largest.total_s,
         stacks=line_costs.stacks(),
+        seen_stacks=line_costs.seen_stacks(runs),
         advice="Raise --budget, so that larger sizes are simulated, or lower --target.",
         failure=failure,
     )
+
+
+def _make_model(
+    experiments: Experiments,
+    baseline: Baseline,
+    computations: Sequence[Computation],
+    larger: LargerSizes,
+) -> Breakdown:
+    """Return what the traced jobs predict, with a proof of the cost that would come first."""
+    estimator = Estimator(experiments, baseline, computations)
+    model = estimator.estimate()
+    experiments.finish_stage(LAST_SHARE)
+    lines = _follow_lines(experiments, larger)
+    if times := CostsOfLines(experiments, baseline, computations, model, lines).times():
+        top_cost = group_by_line(times)[0][0]
+        estimator.prove(model.impacts[times.index(top_cost)])
+    return model
 
 
 def _counts(lines: Sequence[Line], baseline: Baseline) -> list[Quantity]:
@@ -152,6 +197,17 @@ def _follow_lines(experiments: Experiments, larger: LargerSizes) -> Sequence[Lin
     return follow_lines(program, larger.calls_by_size(), spec.target, prices, "simulated")
 
 
+def _fit_like_times(lines: Sequence[Line], breakdown: Breakdown) -> None:
+    """Fit the counts of a line to the same sizes as its time, where that has refuted the model."""
+    first_sizes = {
+        location_of(impact.line): sorted(impact.sampled_s)[-MIN_POINTS]
+        for impact in breakdown.impacts
+        if len(impact.sampled_s) >= MIN_POINTS
+    }
+    for line in lines:
+        line.fitted_from = first_sizes.get(line.call.location, 0)
+
+
 def _timing_warnings(
     computations: Sequence[Computation], breakdown: Breakdown, target: int
 ) -> Iterator[tuple[str, str]]:
@@ -169,9 +225,13 @@ def _timing_warnings(
 
 
 def _warnings(
-    experiments: Experiments, baseline: Baseline, breakdown: Breakdown, has_memory: bool
+    experiments: Experiments,
+    baseline: Baseline,
+    breakdown: Breakdown,
+    largest_size: int,
+    has_memory: bool,
 ) -> Iterator[tuple[str, str]]:
-    spec, largest = experiments.spec, baseline.largest
+    spec = experiments.spec
     yield (
         "projected",
         f"The times are simulated for {spec.cluster}, whose costs are mostly assumptions. The "
@@ -181,7 +241,7 @@ def _warnings(
         yield (
             TARGET_NOT_SIMULATED,
             f"The figures for {spec.target:,} ranks are projected from simulations of up to "
-            f"{largest.n:,} ranks. They miss whatever your code does only in larger jobs.",
+            f"{largest_size:,} ranks. They miss whatever your code does only in larger jobs.",
         )
     if not breakdown.is_complete and not breakdown.is_sampled:
         yield (

@@ -6,8 +6,9 @@ from pathlib import Path
 from time import thread_time
 from unittest.mock import patch
 
-from emucoll.harness.scaling.profile.causes import run, traced_run
-from emucoll.harness.scaling.profile.causes.baseline import simulate_baseline
+from emucoll.harness.scaling.profile.causes import run
+from emucoll.harness.scaling.profile.causes.measure import traced_run
+from emucoll.harness.scaling.profile.causes.measure.baseline import simulate_baseline
 from emucoll.harness.scaling.profile.causes.run import follow_causes
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.schema import ProfileResult
@@ -43,6 +44,7 @@ def profile_with_target(
     clock = count(0.0, TICK_S).__next__ if budget_s < AMPLE_S else thread_time
     with (
         patch.object(run, "simulate_baseline", lambda runs, _: simulate_baseline(runs, 128)),
+        patch.object(run, "add_larger_sizes", lambda *_: None),
         patch.object(run, "thread_time", clock),
         patch.object(traced_run, "thread_time", clock),
     ):

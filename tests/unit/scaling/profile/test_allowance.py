@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from emucoll.harness.results.program import ProgramCall
-from emucoll.harness.scaling.profile.causes.allowance import EVENTS, Allowance, Expectation
-from emucoll.harness.scaling.profile.causes.sampled.observation import Request, Status
+from emucoll.harness.scaling.profile.causes.measure.allowance import EVENTS, Allowance, Expectation
+from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Request, Status
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.sim.causes.trail import Line
 
@@ -27,7 +27,7 @@ def follow(expected: Expectation, course: Course) -> tuple[int, Allowance, list[
         max_bytes=8 * GIB,
         search_path=[],
     )
-    allowance, shares, cpu_s = Allowance(request, expected, is_hopeless=False), [], 1
+    allowance, shares, cpu_s = Allowance(request, expected), [], 1
     while allowance.allows(cpu_s, course(cpu_s)):
         shares.append(allowance.share_done)
         cpu_s += 1
@@ -66,6 +66,11 @@ def test_a_run_that_is_too_slow_gets_only_a_share() -> None:
     stopped_s, allowance, _ = follow(TOO_SLOW, steady(total_s=600))
     assert stopped_s == BUDGET_S / 5 + 1
     assert allowance.reason is not None and "too slow for --budget 300s" in allowance.reason
+
+
+def test_a_run_that_skips_its_computation_is_not_expected_to_do_it() -> None:
+    expected = replace(TOO_SLOW, skipping_cpu_s=50)
+    assert follow(expected, lambda _: Status(is_skipping=True))[0] == 4 * 50 + 1
 
 
 def test_more_calls_than_expected_at_one_line_are_no_progress() -> None:

@@ -7,7 +7,7 @@ import pytest
 from emucoll import api
 from emucoll.errors import ErrorCode
 from emucoll.harness.scaling.profile.budget import Budget
-from emucoll.harness.scaling.profile.causes.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster

@@ -4,7 +4,6 @@ import hashlib
 import re
 import subprocess
 import sys
-from functools import cache
 from pathlib import Path
 from time import thread_time
 from types import FrameType
@@ -13,12 +12,10 @@ from typing import Any
 import pytest
 
 from emucoll.harness import api
-from emucoll.harness.results.analysis.curves import LINEAR, ONE, Curve, Estimate, term
+from emucoll.harness.results.analysis.curves import LINEAR, ONE, Curve, term
 from emucoll.harness.scaling.profile.budget import Budget
-from emucoll.harness.scaling.profile.causes.baseline import simulate_baseline
-from emucoll.harness.scaling.profile.causes.blame import Blame, cause_of
-from emucoll.harness.scaling.profile.causes.breakdown import Breakdown, Impact
-from emucoll.harness.scaling.profile.causes.computation import (
+from emucoll.harness.scaling.profile.causes.measure.baseline import simulate_baseline
+from emucoll.harness.scaling.profile.causes.measure.computation import (
     Computation,
     _extend_each_s,
     _times_in_large_jobs,
@@ -26,22 +23,20 @@ from emucoll.harness.scaling.profile.causes.computation import (
     charges_at,
     find_computations,
 )
-from emucoll.harness.scaling.profile.causes.corrections import Corrections
-from emucoll.harness.scaling.profile.causes.experiments import Experiments
-from emucoll.harness.scaling.profile.causes.large_jobs import LargeJobs, TimedRun
-from emucoll.harness.scaling.profile.causes.meters import ChargingMeter, LineUse
-from emucoll.harness.scaling.profile.causes.sampled import process
-from emucoll.harness.scaling.profile.causes.sampled.observation import (
-    BusiestRank,
+from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.measure.large_jobs import LargeJobs, TimedRun
+from emucoll.harness.scaling.profile.causes.measure.meters import ChargingMeter, LineUse
+from emucoll.harness.scaling.profile.causes.measure.sampled import process
+from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
     Ending,
     Observation,
     WantedLine,
 )
-from emucoll.harness.scaling.profile.causes.scale_model import seconds_on_path
+from emucoll.harness.scaling.profile.causes.model.scale_model import seconds_on_path
 from emucoll.harness.scaling.profile.causes.users_lines import running_line
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from emucoll.sim.causes.trail import Cost, Line, Site
+from emucoll.sim.causes.trail import Line
 from tests.installed import CHECKOUT
 from tests.unit.scaling.profile.small_profiles import profile_with_target, small_profile, source_at
 from tests.unit.scaling.profile.test_target import blames, summary_of, target_run_of
@@ -97,6 +92,12 @@ def test_a_real_copy_takes_as_long_as_without_emucoll() -> None:
     alone_s = float(subprocess.check_output([sys.executable, "-c", program], cwd=CHECKOUT))
     found = slowest_computation(3072, allgather=f"{PLANTED}:bruck")
     assert found.seconds.law == "n²" and is_within(3, found.seconds.at(3072), alone_s)
+
+
+@pytest.mark.ci
+def test_a_loop_over_a_group_stops_growing_when_the_group_is_full() -> None:
+    found = slowest_computation(4096, program=f"{PLANTED}:within_group")
+    assert found.counts[found.call.site.line].at(98304) == 72
 
 
 @pytest.mark.full
@@ -178,46 +179,11 @@ def test_a_slower_machine_is_no_growth(last_us: float, allows_growth: bool) -> N
 def test_an_unfinished_line_counts_only_if_it_is_slower_than_expected(
     ending: Ending, count: int, seconds: float, is_used: bool
 ) -> None:
-    uses = {0: [LineUse(LINE, (), count=count, amount=seconds)]}
+    uses = {77: [LineUse(LINE, (), count=count, amount=seconds)]}
     run = Observation(n=4096, ending=ending, line_uses=uses)
-    runs = [TimedRun([WantedLine(LINE, 4096, [0])], run)]
+    runs = [TimedRun([WantedLine(LINE, 4096, [77])], run)]
     times_s = _times_in_large_jobs(runs, {LINE: term(1e-4)}, quiet_delay_s=0.0)
     assert times_s.get(LINE) == ({4096: pytest.approx(seconds / 4096)} if is_used else None)
-
-
-@cache
-def corrections() -> Corrections:
-    experiments = experiments_of(98304, program="tests.planted.at_scale:neighbour")
-    return Corrections(simulate_baseline(experiments, 16), [], experiments.entry, 98304)
-
-
-def corrected(seen_s: float, ending: Ending = "stopped") -> tuple[Impact, Breakdown]:
-    """Return a line that is projected to take 2 s of 10 s, once a rank has taken `seen_s`."""
-    cost = Cost("computation", Site(LINE, "compute"))
-    impact = Impact(cause_of(cost), Blame.of(cost, 2.0), Estimate(1.0, 2.0, 4.0), term(2.0))
-    breakdown = Breakdown([impact], 10.0)
-    busiest = [BusiestRank((LINE,), 7, seen_s, is_alone=False)]
-    run = Observation(
-        n=98304, ending=ending, busiest_ranks=busiest, lacks_allgather_computation=True
-    )
-    corrections().use_busiest_ranks(breakdown, run)
-    [impact] = breakdown.impacts
-    return impact, breakdown
-
-
-@pytest.mark.parametrize(
-    ("seen_s", "time"), [(0.5, (1, 2, 4)), (1.5, (1.5, 2, 4)), (3.0, (3, 3, 4))]
-)
-def test_a_range_begins_at_what_a_rank_has_taken(seen_s: float, time: tuple[float, ...]) -> None:
-    impact, breakdown = corrected(seen_s)
-    assert impact.time == (*time, True) and breakdown.total_s == 8 + time[1]
-
-
-def test_a_range_that_a_rank_has_exceeded_is_dropped() -> None:
-    stopped, _ = corrected(40.0)
-    assert stopped.is_lower_bound and stopped.at_least_s == 40 and not stopped.time.is_supported
-    finished, breakdown = corrected(40.0, "finished")
-    assert finished.time == Estimate.exactly(40.0) and breakdown.total_s == 48
 
 
 @pytest.mark.ci

@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 
 from emucoll.harness.scaling.profile.budget import Budget
-from emucoll.harness.scaling.profile.causes import baseline, computation
-from emucoll.harness.scaling.profile.causes.computation import _fit_each_s, _Timing
-from emucoll.harness.scaling.profile.causes.experiments import Experiments
-from emucoll.harness.scaling.profile.causes.meters import LineUse, TimeMeter
+from emucoll.harness.scaling.profile.causes.measure import baseline, computation
+from emucoll.harness.scaling.profile.causes.measure.computation import _fit_each_s, _Timing
+from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.measure.meters import LineUse, TimeMeter
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.sim.causes.trail import Line

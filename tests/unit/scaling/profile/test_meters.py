@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.scaling.profile.causes import meters
+from emucoll.harness.scaling.profile.causes.measure import meters
 
 WORK_S, STALL_S = 0.002, 0.010
 

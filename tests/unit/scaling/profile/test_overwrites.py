@@ -13,14 +13,14 @@ import pytest
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.simulation.run import prepare
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.scaling.profile.causes import key_writes, overwrites
-from emucoll.harness.scaling.profile.causes.key_writes import (
+from emucoll.harness.scaling.profile.causes.measure import key_writes, overwrites
+from emucoll.harness.scaling.profile.causes.measure.key_writes import (
     Collision,
     CollisionLog,
     KeyHabits,
     SmallJobLog,
 )
-from emucoll.harness.scaling.profile.causes.overwrites import KeyJudge
+from emucoll.harness.scaling.profile.causes.measure.overwrites import KeyJudge
 from emucoll.harness.spec.program import ProgramWorkload
 from emucoll.harness.spec.run import Spec
 from emucoll.sim.causes.trail import Line

@@ -10,8 +10,8 @@ from emucoll.api import run, spec
 from emucoll.harness.report.text import render_summary
 from emucoll.harness.results.schema import RunFailed
 from emucoll.harness.runtime.statements import Module
-from emucoll.harness.scaling.profile.causes.branches import find_branches
-from emucoll.harness.scaling.profile.causes.sampled import process
+from emucoll.harness.scaling.profile.causes.measure.branches import find_branches
+from emucoll.harness.scaling.profile.causes.measure.sampled import process
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
 from tests.cli.command import is_sampled_run

@@ -1,0 +1,1 @@
+"""Decides the time of each line at the target, and whether a timeout would expire there."""

@@ -1,0 +1,521 @@
+"""One sampled simulation. It ends its process, since freeing its ranks would take many seconds."""
+
+import resource
+import signal
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from time import process_time, sleep
+from types import FrameType
+from typing import Any, NoReturn, TypeAlias
+
+import msgspec
+
+from emucoll.collectives import CoroutineAllGather
+from emucoll.collectives.dry_run import DryRun, allow_long_turns
+from emucoll.collectives.script import Script
+from emucoll.errors import Deadlock, EmucollError, TooManyEvents
+from emucoll.harness.exit_codes import exit_code_for_error
+from emucoll.harness.results.failures import error_from_exception
+from emucoll.harness.results.schema import RunError
+from emucoll.harness.runtime.failure.errors import explain_failure
+from emucoll.harness.runtime.processes.usage import peak_data_bytes, peak_rss_bytes, rss_bytes
+from emucoll.harness.runtime.ranks.program import ProgramRanks, describe_site
+from emucoll.harness.runtime.simulation.progress import describe_places
+from emucoll.harness.runtime.simulation.strategy import is_vectorized
+from emucoll.harness.runtime.validation import validate_run
+from emucoll.harness.scaling.profile.causes.measure.key_writes import CollisionLog
+from emucoll.harness.scaling.profile.causes.measure.sampled.longest_chain import (
+    Computed,
+    longest_chain_s,
+)
+from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
+    CLEAR_S,
+    BusiestRank,
+    Ending,
+    MemoryOfRank,
+    Observation,
+    Request,
+    SlowStack,
+    Stack,
+    StackActivity,
+    Status,
+    TimeOfStack,
+    is_retried,
+)
+from emucoll.harness.scaling.profile.causes.measure.sampled.running import (
+    KnowsRunningRank,
+    progress_of,
+    running_rank,
+)
+from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import CpuSampler, Timeline
+from emucoll.harness.scaling.profile.causes.measure.sampled.skip_search import (
+    find_skippable,
+    install,
+)
+from emucoll.harness.scaling.profile.causes.measure.sampled.skipping import Skipper
+from emucoll.harness.scaling.profile.causes.users_lines import (
+    Owner,
+    enclosing_loop,
+    line_of,
+    location_of,
+    owner_of,
+)
+from emucoll.harness.scaling.profile.simulate import setting_of
+from emucoll.harness.scaling.profile.size_runs import is_timeout_or_limit
+from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.harness.spec.resolved import resolve
+from emucoll.programs import watchdog
+from emucoll.programs.calls import CallSite
+from emucoll.programs.green import current_thread
+from emucoll.programs.process import Shared
+from emucoll.rank import Job, Rank
+from emucoll.sim.causes.trail import Line
+
+STOP = signal.SIGUSR1
+"""The signal with which the profile asks for what a run has shown so far."""
+ASK = signal.SIGURG
+"""The signal with which it asks for a Status. A process that cannot answer yet ignores this one."""
+_SAMPLE_INTERVAL_S = 0.004
+_WAITING_POLL_S = 0.1
+_NOTICEABLE_TURN_S = 1.0
+_MIN_ALLOCATED_BYTES = 16 * 2**20
+"""What the process must grow by between two readings, for one rank to be the cause."""
+_NEAR_LIMIT_BYTES = 256 * 2**20
+_MIN_SLOW_S = 2.0
+"""The computation of all ranks from which on another attempt is worth starting a process."""
+_MIN_SLOW_SHARE = 0.05
+"""The share of that computation from which on a stack is slow."""
+_Divide: TypeAlias = Callable[[Stack], list[tuple[Stack, float]]]
+"""Returns the stacks that have really taken the time of a charged one, each with its share."""
+
+
+@dataclass(kw_only=True, eq=False)
+class _SampledShared(Shared):
+    """Lets a rank's sampled computation pass as virtual time, so that it can lose a race, keep
+    others polling, or let their timeouts expire.
+    """
+
+    sampled_s: float = 0.0
+    """The computation of the present turn."""
+    timed_s: Callable[[], float] = lambda: 0.0
+    """Returns the time so far of a statement that is timed, and charged only at its end."""
+    on_turn: Callable[[], None] = lambda: None
+
+    def begin_turn(self, rank: Rank) -> None:
+        """See Shared."""
+        super().begin_turn(rank)
+        self.on_turn()
+
+    def ahead_s(self) -> float:
+        """See Shared."""
+        return self.sampled_s + self.timed_s()
+
+    def end_turn(self, rank: Rank) -> float:
+        """See Shared."""
+        super().end_turn(rank)
+        seconds, self.sampled_s = self.sampled_s, 0.0
+        return seconds
+
+
+class _Run(KnowsRunningRank):
+    """A simulation that calls `on_end` before it cleans up."""
+
+    timeline: Timeline
+    skipper: Skipper
+    on_first_fault: Callable[[], None]
+    on_end: Callable[[], NoReturn]
+    on_lack_of_memory: Callable[[], NoReturn]
+    shared: _SampledShared | None = None
+
+    def _make_program(self, make_ranks: Callable[..., ProgramRanks], job: Job) -> ProgramRanks:
+        program = super()._make_program(partial(make_ranks, make_shared=_SampledShared), job)
+        assert isinstance(program.shared, _SampledShared)
+        self.shared = program.shared
+        self.shared.on_turn = self.timeline.watch
+        self.shared.timed_s = lambda: self.skipper.running_s
+        self.timeline.knows_turns = True
+        return program
+
+    def before_fault(self) -> None:
+        """A profile of a recovery counts from the first fault."""
+        if self.outcome.recovery is not None and not self.outcome.recovery.faults:
+            self.timeline.forget()
+            self.on_first_fault()
+
+    async def _run_all(self) -> None:
+        await super()._run_all()
+        self.on_end()
+
+    def _note_standstill(self, error: Deadlock) -> None:
+        super()._note_standstill(error)
+        self.on_end()
+
+    def rank_failed(self, rank: Rank, error: BaseException) -> None:
+        """See VirtualRun. A lack of memory is this machine's, and no failure of the rank."""
+        if isinstance(error, MemoryError):
+            self.on_lack_of_memory()
+        super().rank_failed(rank, error)
+
+
+class SampledSimulation:
+    """Simulates a request, and hands its observation to `report` however it ends."""
+
+    def __init__(
+        self,
+        request: Request,
+        report: Callable[[Observation], NoReturn],
+        send_status: Callable[[Status], None],
+    ) -> None:
+        self._request, self._report, self._send_status = request, report, send_status
+        self._is_watched = False
+        """Whether the profile has begun to follow this run, and would stop it if necessary."""
+        self._is_in_handler = self._is_status_due = self._is_stopping = self._has_ended = False
+        self._skipping = request.skipping
+        if self._skipping.new:
+            signal.signal(STOP, lambda *_: report(Observation(n=request.n, ending="stopped")))
+            self._examine_slow_stacks()
+        self._sampler = CpuSampler(self._note_sample, self._note_memory)
+        self._skipper = self._make_skipper()
+        self._began_s = process_time()
+        self._unexamined_s: dict[Stack, float] = defaultdict(float)
+        """The computation of all ranks that another attempt might skip."""
+        self._examined_functions = {
+            (stack[-1].file, stack[-1].function) for stack, _ in self._skipping.examined
+        }
+        self._run: _Run | None = None
+        self._collisions = CollisionLog()
+        self._computed_s: dict[Stack, dict[int, float]] = defaultdict(lambda: defaultdict(float))
+        """By stack and rank."""
+        self._dry_run_turn = (0, 0.0)
+        """The rank that has computed last in the dry run of an AllGather, and for how long."""
+        self._dry_run_charges: list[tuple[Computed, bool]] = []
+        """What its ranks have computed, and whether that was timed instead of sampled."""
+        self._script: Script | None = None
+        """The messages of an AllGather that the simulated ranks do not run again."""
+        self._allocated_bytes: dict[int, Counter[Stack]] = defaultdict(Counter)
+        """By rank and stack. Unlike the held bytes of each rank, these never fall."""
+        self._held_bytes: Counter[int] = Counter()
+        self._peak_bytes: Counter[int] = Counter()
+
+    def _examine_slow_stacks(self) -> None:
+        request, known = self._request, self._skipping
+        stacks = [stack for stack, _ in known.new]
+        self._skipping = msgspec.structs.replace(
+            known,
+            statements=find_skippable(request.spec, request.n, known.statements, stacks),
+            examined=[*known.examined, *known.new],
+            new=[],
+        )
+
+    def _make_skipper(self) -> Skipper:
+        busiest = (rank for _, rank in self._skipping.examined)
+        return Skipper(
+            self._skipping.statements,
+            self._running_rank,
+            lambda: progress_of(self._run),
+            partial(self._charge, is_timed=True),
+            probed_ranks={*busiest, self._request.n - 1},
+        )
+
+    def _running_rank(self) -> int | None:
+        return running_rank(self._run, self._request.n)
+
+    def run(self) -> NoReturn:
+        """Simulate the job with its computation, its timeouts and the limits of its cluster."""
+        profile = self._request.spec
+        signal.signal(STOP, self._on_signal)
+        signal.signal(ASK, self._on_signal)
+        signal.signal(signal.SIGPROF, self._on_signal)
+        signal.setitimer(signal.ITIMER_PROF, _SAMPLE_INTERVAL_S, _SAMPLE_INTERVAL_S)
+        is_loaded = False
+        try:
+            cluster = find_cluster(profile.cluster, profile.target)
+            spec = profile.sampled_run_spec(self._request.n)
+            resolved = resolve(spec)
+            is_loaded = True
+            if self._skipping.examined:
+                install(self._skipping.statements, self._skipper)
+            with allow_long_turns(2 * self._request.max_cpu_s):
+                validate_run(resolved)
+            setting = replace(setting_of(spec, cluster), limits=cluster.limits)
+            for gather in resolved.plan.gathers:
+                if not isinstance(gather.schedule, CoroutineAllGather):
+                    continue
+                if is_vectorized(spec, setting, gather):
+                    self._script = gather.schedule.script(spec.nranks)
+                else:  # the ranks will run it again
+                    self._computed_s.clear()
+            run = _Run(resolved, setting)
+            run.skipper = self._skipper
+            run.on_first_fault = self._computed_s.clear
+            run.trace.on_store_request = self._collisions.note
+            run.on_end = self._end_with_outcome
+            run.on_lack_of_memory = partial(self._end, "out-of-memory")
+            run.timeline = Timeline(run.loop, self._is_polling)
+            self._run = run
+            run.run()
+        except MemoryError:
+            self._end("out-of-memory")
+        except EmucollError as error:
+            # The profile has loaded the same code, so an error in loading is not the job's.
+            is_emucolls_fault = isinstance(error, TooManyEvents) or not is_loaded
+            ending: Ending = "refused" if is_emucolls_fault else "failed"
+            exit_code = exit_code_for_error(error)
+            self._end(ending, error=error_from_exception(error), exit_code=exit_code)
+        self._end_with_outcome()
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        """Take a sample. This interrupts the user's code, so no error may leave it."""
+        self._is_stopping |= number == STOP
+        self._is_status_due |= number == ASK
+        self._is_watched |= number != signal.SIGPROF  # the other signals come from the profile
+        if self._has_ended or self._is_in_handler:
+            return
+        self._is_in_handler = True
+        try:
+            self._sampler.sample(frame)
+            if self._is_stopping:
+                self._end("stopped")
+            if self._is_status_due:
+                self._is_status_due = False
+                with self._sampler.paused():
+                    self._send_status(self._status())
+        except MemoryError:
+            self._end("out-of-memory")
+        except RecursionError:  # the user's code is about to meet that limit by itself
+            pass
+        finally:
+            self._is_in_handler = False
+        # Only the user's own code may be left half-way.
+        if frame is not None and owner_of(frame.f_code.co_filename) is Owner.USER:
+            self._skipper.end_long_probe()
+
+    def _status(self) -> Status:
+        run, busy = self._run, self._sampler.busiest_stack()
+        timed_s, is_skipping = self._skipper.running_s, bool(self._skipping.statements)
+        if run is None:
+            return Status(
+                turn_s=self._dry_run_turn[1] + timed_s, busy=busy, is_skipping=is_skipping
+            )
+        places = describe_places(run)
+        turn_s = timed_s + (0.0 if run.shared is None else run.shared.sampled_s)
+        if turn_s > _NOTICEABLE_TURN_S and busy:
+            places = f"rank {run.running_rank()} computes at {location_of(busy[-1])}, {places}"
+        return Status(
+            events=run.loop.events,
+            calls=list(map(describe_site, self._sites())),
+            places=places,
+            turn_s=turn_s,
+            busy=busy,
+            rss_bytes=rss_bytes(),
+            is_skipping=is_skipping,
+        )
+
+    def _wait_until_watched(self) -> None:
+        """Spend nothing more until the profile knows from its small sizes whether that is worth it.
+        From then on, it stops the run if necessary.
+        """
+        if self._is_watched:
+            return
+        with watchdog.paused():
+            while not self._is_watched:
+                sleep(_WAITING_POLL_S)
+
+    def _sites(self) -> list[CallSite]:
+        return [] if self._run is None or self._run.shared is None else self._run.shared.calls.sites
+
+    def _is_polling(self, frame: FrameType) -> bool:
+        thread = current_thread()
+        if thread is not None and not thread.is_main:  # such as a heartbeat
+            return True
+        return any(site.code is frame.f_code and is_retried(site) for site in self._sites())
+
+    def _note_sample(self, stack: Stack, seconds: float) -> None:
+        """Charge a sample of the user's own work, unless its statement is timed as a whole."""
+        if self._skipper.is_timing:
+            self._skipper.note_sample(stack, seconds)
+            return
+        self._charge(stack, seconds, is_timed=False)
+        if (stack[-1].file, stack[-1].function) not in self._examined_functions:
+            self._unexamined_s[stack] += seconds
+
+    def _end_if_worth_skipping(self) -> None:
+        """Ask for another attempt once computation has taken more time than all that would have to
+        be repeated. That at most doubles the time of a run in which nothing can be skipped.
+        """
+        computing_s = sum(self._unexamined_s.values())
+        other_s = process_time() - self._began_s - computing_s
+        if self._skipping.is_final or computing_s < max(_MIN_SLOW_S, other_s):
+            return
+        slow = []
+        for stack, seconds in Counter(self._unexamined_s).most_common():
+            by_rank = self._computed_s.get(stack)
+            if by_rank and seconds > _MIN_SLOW_SHARE * computing_s:
+                busiest = max(by_rank, key=by_rank.__getitem__)
+                slow.append(SlowStack(self._sampler.refined(stack), busiest))
+        if slow:
+            self._skipping = msgspec.structs.replace(self._skipping, new=slow)
+            self._end("computes")
+
+    def _charge(self, stack: Stack, seconds: float, is_timed: bool) -> None:
+        run, rank = self._run, self._running_rank()
+        if rank is None:
+            return
+        self._computed_s[stack][rank] += seconds
+        if run is None:
+            assert DryRun.current is not None
+            computed = Computed(DryRun.current.operations, rank, stack, seconds)
+            self._dry_run_charges.append((computed, is_timed))
+            if not is_timed:
+                last_rank, turn_s = self._dry_run_turn
+                self._dry_run_turn = rank, (turn_s + seconds if rank == last_rank else seconds)
+            return
+        run.timeline.add_computation(rank, stack, seconds)
+        if run.shared is not None:
+            run.shared.sampled_s += seconds
+            if not is_timed and run.shared.sampled_s > self._request.long_turn_s:
+                self._wait_until_watched()
+        else:  # a formation goes on at once, but its messages queue behind this work
+            run.networks[rank].cpu.spend(run.loop.now, seconds)
+
+    def _note_memory(self, stack: Stack, used_bytes: int, growth_bytes: int) -> None:
+        """Attribute a large change of memory to the running rank, and enforce the run's limits."""
+        rank = self._run.running_rank() if self._run is not None and stack else None
+        if rank is not None and abs(growth_bytes) > _MIN_ALLOCATED_BYTES:
+            self._allocated_bytes[rank][stack] += max(0, growth_bytes)
+            self._held_bytes[rank] += growth_bytes
+            self._peak_bytes[rank] = max(self._peak_bytes[rank], self._held_bytes[rank])
+        self._enforce_limits(used_bytes)
+
+    def _enforce_limits(self, used_bytes: int) -> None:
+        if used_bytes > self._request.max_bytes:
+            self._end("out-of-memory")
+        if used_bytes > self._request.soft_limit_bytes:
+            self._wait_until_watched()
+        if process_time() > self._request.max_cpu_s:
+            self._end("stopped")
+        if self._skipper.has_side_effect:
+            self._end("cannot-skip")
+        self._end_if_worth_skipping()
+
+    def _end_with_outcome(self) -> NoReturn:
+        assert self._run is not None
+        self._has_ended = True
+        if self._run.outcome.trouble is None:
+            self._end("finished")
+        # A MemoryError in the store reaches the ranks as a closed connection, and the user's code
+        # may turn one into any other error. So any failure near the limit counts as out of memory.
+        limit_bytes, _ = resource.getrlimit(resource.RLIMIT_DATA)
+        if 0 < limit_bytes < peak_data_bytes() + _NEAR_LIMIT_BYTES:
+            self._end("out-of-memory")
+        error, exit_code = explain_failure(self._run.spec, self._run.outcome)
+        self._end("failed", error=error, exit_code=exit_code)
+
+    def _allgather_computation_s(self) -> dict[Stack, float]:
+        """Return the computation of the dry run that the job has to wait for."""
+        if self._script is None:
+            return {}
+        # A long chain would collect the single samples of thousands of ranks that compute briefly.
+        clear = {s for s, by_rank in self._computed_s.items() if max(by_rank.values()) > CLEAR_S}
+        computations = [
+            computed
+            for computed, is_timed in self._dry_run_charges
+            if is_timed or computed.stack in clear
+        ]
+        return longest_chain_s(self._script, computations)
+
+    def _may_be_due_to_skipping(self, ending: Ending, error: RunError | None) -> bool:
+        skipper = self._skipper
+        if skipper.has_side_effect:
+            return True
+        if ending != "failed" or error is None or not skipper.skipping_ranks:
+            return False
+        return not (skipper.has_raised or is_timeout_or_limit(error))
+
+    def _end(self, ending: Ending, **fields: Any) -> NoReturn:
+        self._has_ended = True
+        sys.settrace(None)
+        skipper = self._skipper
+        if self._may_be_due_to_skipping(ending, fields.get("error")):
+            ending = "cannot-skip"
+        skipper.charge_unfinished()
+        timeline = None if self._run is None else self._run.timeline
+        reached_s, times = timeline.finish(ending == "failed") if timeline else (0.0, [])
+        if ending == "finished":
+            chain_s = self._allgather_computation_s()
+            times += [TimeOfStack(stack, True, seconds) for stack, seconds in chain_s.items()]
+            reached_s += sum(chain_s.values())
+        refined = self._sampler.refined
+
+        def divide(stack: Stack) -> list[tuple[Stack, float]]:
+            return [(refined(inner), share) for inner, share in skipper.divide(stack).items()]
+
+        retried = [line_of(site.code, site.line) for site in self._sites() if is_retried(site)]
+        memory = None
+        if self._peak_bytes:
+            [(rank, peak_bytes)] = self._peak_bytes.most_common(1)
+            [(stack, _)] = self._allocated_bytes[rank].most_common(1)
+            memory = MemoryOfRank(rank, refined(stack), peak_bytes)
+        observation = Observation(
+            n=self._request.n,
+            ending=ending,
+            reached_s=reached_s,
+            times=_by_cause(times, divide, retried),
+            busy=_at_retried_call(self._sampler.busiest_stack(), retried),
+            busiest_ranks=_busiest_ranks(self._computed_s, divide),
+            skipping=self._skipping,
+            timed_ranks=skipper.timed_ranks,
+            skipping_ranks=len(skipper.skipping_ranks),
+            calls=list(map(describe_site, self._sites())),
+            collisions=self._collisions.collisions(has_finished=ending == "finished"),
+            memory=memory,
+            cpu_s=process_time(),
+            peak_rss_bytes=peak_rss_bytes(),
+            max_bytes=self._request.max_bytes,
+            **fields,
+        )
+        self._report(observation)
+
+
+def _busiest_ranks(
+    computed_s: Mapping[Stack, Mapping[int, float]], divide: _Divide
+) -> list[BusiestRank]:
+    stacks: dict[Line, Stack] = {}
+    by_line: dict[Line, dict[int, float]] = defaultdict(lambda: defaultdict(float))
+    for charged, by_rank in computed_s.items():
+        for stack, share in divide(charged):
+            stacks.setdefault(stack[-1], stack)
+            for rank, seconds in by_rank.items():
+                by_line[stack[-1]][rank] += share * seconds
+    busiest = []
+    for line, by_rank in by_line.items():
+        rank = max(by_rank, key=by_rank.__getitem__)
+        is_alone = by_rank[rank] > 0.9 * sum(by_rank.values())
+        busiest.append(BusiestRank(stacks[line], rank, by_rank[rank], is_alone))
+    return busiest
+
+
+def _at_retried_call(stack: Stack, retried: list[Line]) -> Stack:
+    """Return the call that a loop tries again and again, in place of the loop's other lines. They
+    run so often only because that call fails.
+    """
+    for call in retried:
+        first, last = enclosing_loop(call) or (0, 0)
+        for depth, line in enumerate(stack):
+            if line.file == call.file and first <= line.number <= last:
+                return (*stack[:depth], call)
+    return stack
+
+
+def _by_cause(times: list[TimeOfStack], divide: _Divide, retried: list[Line]) -> list[TimeOfStack]:
+    """Return the sampled times at the lines that have caused them."""
+    seconds: dict[StackActivity, float] = defaultdict(float)
+    for time in times:
+        for inner, share in divide(time.stack) if time.is_computation else [(time.stack, 1.0)]:
+            stack = _at_retried_call(inner, retried)
+            is_computation = time.is_computation and stack[-1] not in retried
+            seconds[StackActivity(stack, is_computation)] += share * time.seconds
+    return [TimeOfStack(*key, value) for key, value in seconds.items()]

@@ -1,0 +1,88 @@
+"""A run of the target skips what is too slow for all ranks, if that changes no message."""
+
+from pathlib import Path
+
+import pytest
+
+from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Observation
+from emucoll.harness.scaling.profile.causes.measure.sampled.process import SampledRun
+from emucoll.harness.scaling.profile.causes.users_lines import location_of
+from emucoll.harness.scaling.profile.size_runs import failure_location
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.target_flame_graph import target_svg
+from tests.installed import CHECKOUT
+from tests.planted.slow_statements import POD, TARGET
+from tests.unit.scaling.profile.small_profiles import profile_with_target, source_at
+from tests.unit.scaling.profile.test_target import summary_of
+
+PLANTED = "tests.planted.slow_statements"
+BUDGET_S = 30
+full = pytest.mark.full
+
+
+def observe(name: str, kind: str = "program") -> Observation:
+    code = {kind: f"{PLANTED}:{name}"} | ({"allgather": "none"} if kind == "formation" else {})
+    spec = ProfileSpec(n=(8, 16), target=TARGET, **code)  # type: ignore[arg-type]
+    with SampledRun(spec, TARGET, BUDGET_S) as run:
+        return run.wait(lambda cpu_s, _: cpu_s < BUDGET_S)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("kind", "name", "computing_s"),
+    [
+        ("program", "all_at_once", 1.0),
+        pytest.param("program", "in_a_chain", 0.02 * TARGET, marks=full),
+        pytest.param("program", "last_is_slower", 3.0, marks=full),
+        pytest.param("formation", "Validates", 1.0, marks=full),
+        ("allgather", "pods_in_a_chain", TARGET // POD - 1),
+    ],
+)
+def test_the_job_takes_as_long_as_if_all_ranks_had_computed(
+    kind: str, name: str, computing_s: float
+) -> None:
+    run = observe(name, kind)
+    assert run.is_finished and run.skipping_ranks and len(run.timed_ranks) < 10
+    assert computing_s < run.reached_s < 1.2 * computing_s + 1.0  # the messages take 0.2 to 0.8 s
+    longest = max(run.times, key=lambda time: time.seconds)
+    assert longest.is_computation and longest.seconds == pytest.approx(computing_s, rel=0.25)
+    assert source_at(location_of(longest.stack[0])).endswith(f"# {name}")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "name",
+    [
+        "publishes_result",
+        pytest.param("writes_files", marks=full),
+        pytest.param("needs_result_only_at_target", marks=full),
+    ],
+)
+def test_all_ranks_execute_a_statement_that_something_depends_on(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(CHECKOUT))
+    monkeypatch.chdir(tmp_path)
+    run = observe(name)
+    skipped = [source_at(f"{file}:{line}") for file, line, *_ in run.skipping.statements]
+    # The loop within `work` only passes the time, so nothing depends on that.
+    assert run.is_finished and all("cpu_us" in source for source in skipped)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "name", [pytest.param("raises_at_target", marks=full), "fails_after_skipping"]
+)
+def test_skipping_hides_no_failure(name: str) -> None:
+    run = observe(name)
+    assert run.ending == "failed" and run.error is not None and run.exit_code == 1
+    assert source_at(failure_location(run.error)).endswith(f"# {name}")
+
+
+@full
+def test_the_verdict_says_what_was_skipped() -> None:
+    result, failure = profile_with_target(TARGET, allgather=f"{PLANTED}:pods_in_a_chain")
+    assert failure is None and result.verdict is not None and result.target_run is not None
+    assert source_at(result.verdict.callers[0]).endswith("# pods_in_a_chain")
+    assert f"executed {result.target_run.skipped[0]}, and the others" in summary_of(result)
+    assert "pods_in_a_chain" in (target_svg(result) or "")
