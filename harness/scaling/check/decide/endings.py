@@ -7,10 +7,17 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
-from emucoll.harness.scaling.profile.schema import NEAR_TIMEOUT, SHARED_KEY, ProfileResult, SizeRun
+from emucoll.harness.scaling.profile.schema import (
+    FAILED_WITH_SKIPPING,
+    NEAR_TIMEOUT,
+    SHARED_KEY,
+    ProfileResult,
+    SizeRun,
+)
 from emucoll.harness.scaling.profile.size_runs import describe_failure, failure_location
 from emucoll.harness.scaling.profile.verdict import (
     describe_job_failure,
+    describe_skipping,
     describe_unfinished,
     largest_finished,
 )
@@ -143,6 +150,6 @@ def describe_unseen(
     if base.fails and candidate.fails and command is not None:
         yield f"{describe_job_failure(candidate.fails[0], target)} The base would fail, too."
     yield from candidate.unseen_branches
-    yield from (
-        warning.text for warning in candidate.warnings if warning.code in (NEAR_TIMEOUT, SHARED_KEY)
-    )
+    yield from (statement.text for statement in describe_skipping(candidate))
+    repeated = NEAR_TIMEOUT, SHARED_KEY, FAILED_WITH_SKIPPING
+    yield from (warning.text for warning in candidate.warnings if warning.code in repeated)

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from emucoll.harness.scaling.check.decide.endings import describe_unseen
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Observation
 from emucoll.harness.scaling.profile.causes.measure.sampled.process import SampledRun
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
@@ -80,9 +81,10 @@ def test_skipping_hides_no_failure(name: str) -> None:
 
 
 @full
-def test_the_verdict_says_what_was_skipped() -> None:
+def test_a_profile_and_a_check_say_what_was_skipped() -> None:
     result, failure = profile_with_target(TARGET, allgather=f"{PLANTED}:pods_in_a_chain")
     assert failure is None and result.verdict is not None and result.target_run is not None
     assert source_at(result.verdict.callers[0]).endswith("# pods_in_a_chain")
     assert f"executed {result.target_run.skipped[0]}, and the others" in summary_of(result)
+    assert any("were charged that time" in text for text in describe_unseen(result, result, None))
     assert "pods_in_a_chain" in (target_svg(result) or "")
