@@ -38,6 +38,7 @@ from emucoll.harness.scaling.sweep.spec import (
 from emucoll.harness.scaling.sweep.store import HOW_TO_RESUME, RunLibrary
 from emucoll.harness.scaling.sweep.verdict import explain_failures
 from emucoll.harness.scaling.sweep.workloads import sweep_of
+from emucoll.harness.spec.profiles.clusters import is_built_in
 from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.workloads import workload_of
@@ -260,7 +261,11 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
         for warning in result.warnings
         if warning.code in _CODE_WARNINGS
     }.values()
-    costs = [result.simulation for result in results.values() if result.simulation is not None]
+    costs = [
+        result.simulation
+        for point, result in results.items()
+        if result.simulation is not None and is_built_in(point.spec.cluster)
+    ]
     if len({cost.knows_host_bandwidths for cost in costs}) > 1:
         text = (
             "Some runs were simulated before the built-in clusters had a link that a host's ranks "

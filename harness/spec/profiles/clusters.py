@@ -13,7 +13,14 @@ from emucoll.errors import UsageError
 from emucoll.harness.spec.profiles.cluster_keys import HOST_BANDWIDTHS, KEYS, Key
 from emucoll.harness.spec.profiles.jitter import SHAPES, Jitter
 from emucoll.harness.spec.profiles.job_keys import INIT_KINDS, VERSION, find_job_mistakes
-from emucoll.harness.spec.profiles.loader import Kind, Profile, Value, read_named_profile
+from emucoll.harness.spec.profiles.loader import (
+    Kind,
+    Profile,
+    Value,
+    bundled_names,
+    read_named_profile,
+    split_changes,
+)
 from emucoll.hosts import HostMap, RanksPerHost, host_sizes
 from emucoll.net.retries import RETRY_COUNT, RETRY_SLEEP_S
 from emucoll.plans.releases import borrows_old_retries
@@ -293,6 +300,11 @@ class Cluster:
             syn_give_up_s=syn_give_up_s,
             peer_connect_s=values.get("network.peer_connect", _PEER_CONNECT_S),
         )
+
+
+def is_built_in(name: str | None) -> bool:
+    """Return whether a cluster is one of emucoll's own, with or without changed values."""
+    return name is not None and split_changes(name)[0] in bundled_names(FOLDER)
 
 
 def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:

@@ -11,8 +11,7 @@ from emucoll.harness.scaling.check.schema import (
     Baseline,
 )
 from emucoll.harness.scaling.check.spec import CheckSpec, Run
-from emucoll.harness.spec.profiles.clusters import FOLDER, WITHOUT_HOST_BANDWIDTHS
-from emucoll.harness.spec.profiles.loader import bundled_names, split_changes
+from emucoll.harness.spec.profiles.clusters import WITHOUT_HOST_BANDWIDTHS, is_built_in
 
 
 def compared_metrics(spec: CheckSpec) -> list[str]:
@@ -23,9 +22,7 @@ def compared_metrics(spec: CheckSpec) -> list[str]:
 
 def has_newer_cluster(baseline: Baseline, run: Run) -> bool:
     """Return whether the run's built-in cluster has got its host bandwidths since the baseline."""
-    if baseline.has_host_bandwidths or run.spec.cluster is None:
-        return False
-    return split_changes(run.spec.cluster)[0] in bundled_names(FOLDER)
+    return not baseline.has_host_bandwidths and is_built_in(run.spec.cluster)
 
 
 def load_as_base(

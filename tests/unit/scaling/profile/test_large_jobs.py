@@ -191,7 +191,7 @@ def test_a_line_at_which_all_ranks_together_fill_the_memory_is_not_blamed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(process, "MAX_BYTES", 2**29)
-    result, _ = profile_with_target.__wrapped__(8192, program=f"{PLANTED}:keeps_a_table")
+    result, _ = profile_with_target.__wrapped__(8192, 60, program=f"{PLANTED}:keeps_a_table")
     assert target_run_of(result).outcome == "too-slow" and "of memory" in summary_of(result)
     assert result.ok and result.total_at_target_s is not None
 
