@@ -41,6 +41,8 @@ from emucoll.harness.scaling.profile.size_runs import (
 
 _LARGEST_RUNS_SHARE = 0.3
 """The share of the budget for the largest sizes that can finish."""
+_GROWTH_STEP = 16
+"""A job that is so many times smaller is quick, and timing noise hardly changes the exponent."""
 _UNEVEN_S = 10.0
 """The most CPU time for the large uneven size, which only tests whether the code works."""
 _CONSEQUENCES = (ErrorCode.HANG, ErrorCode.WRONG_RING)
@@ -113,8 +115,8 @@ class LargerSizes:
         with self._until_interrupted():
             if spec.chooses_sizes and self.needs_projection and baseline.failure is None:
                 self._largest.climb(small_jobs, baseline.largest.n, max_size)
-            for n in self._sizes_for_growth():
-                self._largest.observe(n, allowed_s=math.inf)
+            if self._needs_growth():
+                self._largest.observe(self._target // _GROWTH_STEP, allowed_s=math.inf)
             # Traced ranks do not compute, so they lose no race. And only a few of them have counted
             # their lines, so another may have taken a branch.
             may_race = any(site.operation == "compare_set" for site in baseline.sites)
@@ -125,17 +127,16 @@ class LargerSizes:
                 uneven.skipping = self._largest.skipping
                 self._large_uneven = uneven.observe(LARGE_UNEVEN_SIZE, _UNEVEN_S)
 
-    def _sizes_for_growth(self) -> list[int]:
-        """Return two sizes that show how a skipped computation grows, if it matters at the target.
-        Together they take a tenth as long as the target.
+    def _needs_growth(self) -> bool:
+        """Return whether a skipped computation matters at the target. The traced jobs may be far
+        too small to show how it grows.
         """
         run = self.at_target
         if run is None or not run.is_finished or not run.skipping_ranks:
-            return []
+            return False
         computing_s = sum(run.seconds_by_line(is_computation=True).values())
-        sizes = [self._target // 32, self._target // 16]
-        matters = computing_s > SURPRISING_SHARE * run.reached_s
-        return sizes if matters and sizes[0] > self._baseline.largest.n else []
+        is_far_above = self._target // _GROWTH_STEP > self._baseline.largest.n
+        return is_far_above and computing_s > SURPRISING_SHARE * run.reached_s
 
     def _can_afford(self, n: int) -> bool:
         """Return whether a larger job has finished at a pace at which `n` ranks are quick."""

@@ -131,8 +131,8 @@ def test_ranks_that_compute_while_others_wait_do_not_refute_the_model() -> None:
     assert decide(STAGGER, [run], TARGET, ENTRY).impacts == STAGGER.impacts
 
 
-def test_smaller_runs_give_the_growth_of_a_line_that_the_model_lacks() -> None:
-    sizes = TARGET // 32, TARGET // 16, TARGET
+def test_a_smaller_run_gives_the_growth_of_a_line_that_the_model_lacks() -> None:
+    sizes = TARGET // 16, TARGET
     runs = [run_with({KNOWN: n / 1000}, n, {NEW: 500 * (n / TARGET) ** 2}) for n in sizes]
     top = longest(decide(STAGGER, runs, TARGET, ENTRY))
     assert (top.line, top.time, top.order) == (NEW, Estimate.exactly(500), QUADRATIC)

@@ -18,6 +18,7 @@ from emucoll.harness.results.analysis.curves import (
     LINEAR,
     Curve,
     Estimate,
+    Order,
     add_up,
     as_guess,
     exponent_between,
@@ -117,7 +118,7 @@ def _as_observed(predicted: Impact | None, key: Activity, runs: Sequence[RunTime
     run = runs[-1]
     time = run.lines[key]
     seconds = Estimate.exactly(time.seconds)
-    fitted = _fit_line(key, runs, run.n)
+    fitted = _last_growth(key, runs)
     if predicted is not None and _agree(predicted.seconds, time.seconds, _tolerance(key)):
         return replace(_with_time(predicted, seconds), growth=fitted or predicted.growth)
     growth = fitted or as_guess(term(time.seconds / run.n, LINEAR))
@@ -125,6 +126,18 @@ def _as_observed(predicted: Impact | None, key: Activity, runs: Sequence[RunTime
     if predicted is not None and time.seconds < predicted.seconds + SURPRISING_SHARE * run.total_s:
         return _with_growth(predicted, seconds, growth)
     return _unforeseen(key, time, seconds, growth)
+
+
+def _last_growth(key: Activity, runs: Sequence[RunTimes]) -> Curve | None:
+    """Return how a computation has grown from the run before the last. No formula fits more sizes,
+    since its time jumps where its data leaves a cache.
+    """
+    times_s = [(run.n, run.lines[key].rank_s) for run in runs[-2:] if key in run.lines]
+    if len(times_s) < 2 or not all(seconds for _, seconds in times_s):
+        return None
+    (smaller, smaller_s), (n, seconds) = times_s
+    order = Order(max(0.0, round(exponent_between(smaller, smaller_s, n, seconds), 1)))
+    return term(seconds / order.at(n), order, spread=_COMPUTATION_TOLERANCE)
 
 
 # -- the largest runs
