@@ -33,7 +33,7 @@ from tests.agreement.advice import check_advice
 from tests.cli import test_gallery
 from tests.interop import test_growth_laws, test_library_check, test_real_lab, test_real_nccl_lab
 from tests.interop.fetch import fetch_extrap, fetch_torch
-from tests.planted import mixes
+from tests.planted import designs
 from tests.planted.draws import drawn
 from tests.real_nccl import debian_nccl
 from tests.scale import (
@@ -83,10 +83,16 @@ def _growth(seed: str, _: Path) -> Figures:
     return figures
 
 
-def _promised_saving(seed: str, folder: Path) -> Figures:
-    promise = mixes.check_promise(int(seed), folder)
-    kind = "computation" if promise.is_computation else "waits and requests"
-    return {"kept": promise.is_kept, f"real / promised saving, {kind}": promise.ratio}
+def _design(seed: str, folder: Path) -> Figures:
+    made = designs.design(int(seed))
+    truth = designs.run_in_full(made, folder)
+    grade = designs.grade(made, truth, designs.profile(made, folder, budget_s=truth.cpu_s / 2))
+    return {
+        "right": grade.has_line and grade.has_total,
+        "right line": grade.has_line,
+        "truth / nearest end of the range": grade.miss,
+        "range misses by a factor of 2": grade.miss > 2,
+    }
 
 
 def _grades(outcomes: Iterable[tuple[str, str]]) -> Figures:
@@ -167,7 +173,9 @@ ALL_STUDIES = {
     "bottlenecks-simulated": Study(
         range(200), partial(_bottleneck, test_random_bottlenecks.simulated_verdict), _ACCURATE
     ),
-    "promised-savings": Study(range(50), _promised_saving, {"kept": (1.0, 1.0)}),
+    "designs": Study(
+        range(40), _design, {"right": (0.9, 1.0), "range misses by a factor of 2": (0.0, 0.0)}
+    ),
     "bottlenecks-sockets": Study(
         range(40), partial(_bottleneck, test_random_bottlenecks.measured_verdict), _ACCURATE
     ),

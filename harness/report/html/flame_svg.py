@@ -31,6 +31,7 @@ _STYLE = """
 .flame rect { stroke: #ffffff; stroke-width: .5 }
 .flame g { cursor: pointer }
 .flame g rect:hover { stroke: #000000; stroke-width: 1.5 }
+.flame[data-lower-bound] g rect { stroke: #1c2330; stroke-width: 1; stroke-dasharray: 4 3 }
 .flame .above { opacity: .55 }
 .flame .match rect { fill: #e879f9 }
 .flame .page { fill: #ffffff; stroke: none }
@@ -47,9 +48,11 @@ def flame_svg(
     title: str,
     colours: Sequence[str] | None = None,
     remarks: Sequence[str] | None = None,
+    is_lower_bound: bool = False,
 ) -> str:
     """Return a flame graph: the root at the top, and below each function what it called. `colours`
-    and `remarks` have each node's fill, and the end of its tooltip.
+    and `remarks` have each node's fill, and the end of its tooltip. The bars of a lower bound have
+    dashed edges.
     """
     whole_s = tree.total_s[0] or 1.0  # node 0 is the root; 1.0 avoids a division by zero
     left_shares = _left_edges(tree)
@@ -59,19 +62,20 @@ def flame_svg(
         if seconds / whole_s * _WIDTH_PX < _MIN_WIDTH_PX:
             continue
         max_depth = max(max_depth, tree.depths[node])
-        tooltip = (
-            f"{name}: {seconds:.4g} s, {seconds / whole_s:.1%}{remarks[node] if remarks else ''}"
-        )
+        time = f"{'at least ' if is_lower_bound else ''}{seconds:.4g} s"
+        tooltip = f"{name}: {time}, {seconds / whole_s:.1%}{remarks[node] if remarks else ''}"
         colour = colours[node] if colours else _colour(name)
         place = left_shares[node], seconds / whole_s, _HEAD_PX + tree.depths[node] * _ROW_PX
         bars.append(_bar(name, tooltip, colour, place))
     width, height = _WIDTH_PX + 2 * _MARGIN_PX, _HEAD_PX + (max_depth + 1) * _ROW_PX + _MARGIN_PX
     search_x = _WIDTH_PX - _SEARCH_PX
+    bound = ' data-lower-bound=""' if is_lower_bound else ""
     script = files(__package__).joinpath("templates", "flame.js").read_text(encoding="utf-8")
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" class="flame" width="{width}" height="{height}" '
         f'viewBox="{-_MARGIN_PX} 0 {width} {height}" data-width="{_WIDTH_PX}" '
-        f'data-letter="{_LETTER_PX}" data-padding="{_PADDING_PX}" data-margin="{_MARGIN_PX}">\n'
+        f'data-letter="{_LETTER_PX}" data-padding="{_PADDING_PX}" data-margin="{_MARGIN_PX}"'
+        f"{bound}>\n"
         f"<style>{_STYLE}</style>\n"
         f'<rect class="page" x="{-_MARGIN_PX}" width="{width}" height="{height}"/>\n'
         f'<text class="title" x="0" y="22">{_escape_text(title)}</text>\n'

@@ -79,6 +79,12 @@ class Estimate(NamedTuple):
         above = math.hypot(math.log(self.high / self.value), math.log(other.high / other.value))
         return Estimate(value / math.exp(below), value, value * math.exp(above), is_supported)
 
+    def with_slower_growth(self, powers: float, reach: float) -> "Estimate":
+        """Return the amount with a range that also covers a growth of so many powers of n less,
+        over the last factor `reach` of its size.
+        """
+        return self._replace(low=min(self.low, self.value / reach ** max(0.0, powers)))
+
     def scaled_to(self, value: float) -> "Estimate":
         """Return another amount that is as uncertain as this one."""
         if self.low == self.high or not self.value:

@@ -1,11 +1,11 @@
 """Follows what each line of a program has done over the sizes, and estimates what that costs."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal, TypeAlias
 
-from emucoll.harness.results.analysis.curves import Curve
+from emucoll.harness.results.analysis.curves import Curve, Estimate
 from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.scaling.profile.costs import Kind, Quantity
@@ -62,7 +62,13 @@ class Line:
 
     def _fit(self, by_size: Mapping[int, int]) -> Curve:
         fitted = {n: count for n, count in by_size.items() if n >= self.fitted_from}
-        return fit_growth(fitted, noise=None, target=self.target)
+        curve, largest = fit_growth(fitted, noise=None, target=self.target), max(fitted)
+
+        def estimate(n: float) -> Estimate:
+            # A rank's own traffic stops growing once its group is full, perhaps above these sizes.
+            return curve.estimate(n).with_slower_growth(curve.order.power - 1, n / largest)
+
+        return replace(curve, estimate=estimate)
 
     @property
     def phase(self) -> str:

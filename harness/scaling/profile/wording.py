@@ -124,7 +124,7 @@ def describe_range(low: float | None, high: float | None, unit: str | None) -> s
     if low is None or high is None:
         return ""
     if low == high:
-        return " from an exact formula"
+        return " from a formula that fits the sizes that ran"
     ends = [format_amount(end, unit) for end in (low, high)]
     return "" if ends[0] == ends[1] else f"; between {ends[0]} and {ends[1]}"
 

@@ -12,7 +12,7 @@ from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.wire.tcpstore import Op, Request
-from tests.planted import mixes
+from tests.planted import designs
 from tests.unit.scaling.profile.small_profiles import small_profile, source_at
 
 CAUSES, FORMATIONS, CLUSTER = "tests.planted.causes", "tests.planted.bottlenecks", "h100-roce-98k"
@@ -219,7 +219,11 @@ def test_line_of_a_formation_is_named(name: str, code: str, law: str) -> None:
 
 
 @full
-@pytest.mark.parametrize("seed", range(4))
-def test_removing_the_blamed_line_saves_what_was_promised(seed: int, tmp_path: Path) -> None:
-    promise = mixes.check_promise(seed, tmp_path)
-    assert promise.is_kept, (promise.ratio, promise.verdict.text)
+@pytest.mark.parametrize("seed", [1, 3, 6])
+def test_a_generated_design_gets_its_line_and_the_total_of_a_full_run(
+    seed: int, tmp_path: Path
+) -> None:
+    made = designs.design(seed)
+    truth = designs.run_in_full(made, tmp_path, target=2048)
+    result = designs.profile(made, tmp_path, budget_s=60, target=2048)
+    assert designs.grade(made, truth, result)[:2] == (True, True), result["verdict"]

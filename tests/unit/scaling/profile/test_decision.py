@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from emucoll.harness.results.analysis.curves import LINEAR, QUADRATIC, Estimate, Order, term
+from emucoll.harness.results.analysis.curves import LINEAR, ONE, QUADRATIC, Estimate, Order, term
 from emucoll.harness.scaling.profile.causes.decide.decision import decide
 from emucoll.harness.scaling.profile.causes.measure.baseline import simulate_baseline
 from emucoll.harness.scaling.profile.causes.measure.computation import Computation
@@ -124,11 +124,27 @@ def test_the_range_of_a_fit_widens_with_its_distance() -> None:
     assert spreads[0] > spreads[1]
 
 
+@pytest.mark.parametrize("largest", [64, 4096])
+def test_the_range_of_a_model_covers_groups_that_are_larger_than_all_runs(largest: int) -> None:
+    """Each rank asks the store for each member of its group, which has `largest` ranks."""
+    all_pairs = Estimate.exactly(TARGET**2 * 1e-6)
+    model = model_of(Cost("store-cpu", Site(KNOWN, "get")), all_pairs, QUADRATIC)
+    runs = [run_with({KNOWN: largest**2 * 1e-6}, largest)]
+    time = longest(decide(model, runs, TARGET, ENTRY)).time
+    assert time.low == pytest.approx(TARGET * largest * 1e-6) and time.value == all_pairs.value
+
+
+def test_the_store_has_to_serve_every_rank_whatever_the_groups_are() -> None:
+    model = model_of(Cost("store-cpu", Site(KNOWN, "get")), Estimate(4.0, 4.5, 5.0))
+    assert longest(decide(model, [], TARGET, ENTRY)).time.low == 4.0
+
+
 def test_ranks_that_compute_while_others_wait_do_not_refute_the_model() -> None:
     run = run_with({KNOWN: 2.0}, n=4096)
     sampled = LineTime(stack=(NEW,), seconds=2.1, rank_s=0.004)
     run = replace(run, total_s=4.1, lines={**run.lines, Activity(NEW, True): sampled})
-    assert decide(STAGGER, [run], TARGET, ENTRY).impacts == STAGGER.impacts
+    [impact] = decide(STAGGER, [run], TARGET, ENTRY).impacts
+    assert (impact.line, impact.seconds, impact.is_refuted) == (KNOWN, STAGGER_S, False)
 
 
 def test_a_smaller_run_gives_the_growth_of_a_line_that_the_model_lacks() -> None:
@@ -146,7 +162,7 @@ def test_two_runs_give_only_a_lower_bound() -> None:
 
 def bounded(seen_s: float) -> Impact:
     """Return a line that is projected to take 2 s, once a rank has taken `seen_s`."""
-    model = model_of(Cost("computation", Site(KNOWN, "compute")), Estimate(1.0, 2.0, 4.0))
+    model = model_of(Cost("computation", Site(KNOWN, "compute")), Estimate(1.0, 2.0, 4.0), ONE)
     lines = {Activity(KNOWN, True): LineTime(stack=(KNOWN,), rank_s=seen_s)}
     run = RunTimes(n=TARGET, is_finished=False, total_s=0.0, lines=lines)
     [impact] = decide(model, [run], TARGET, ENTRY).impacts

@@ -14,6 +14,7 @@ from emucoll.harness.scaling.profile.causes.measure.branches import find_branche
 from emucoll.harness.scaling.profile.causes.measure.sampled import process
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
+from emucoll.harness.scaling.profile.target_flame_graph import target_svg
 from tests.cli.command import is_sampled_run
 from tests.unit.scaling.profile.small_profiles import profile_with_target, small_profile, source_at
 
@@ -149,6 +150,9 @@ def test_a_run_that_never_ends_names_its_line_and_gives_no_total(name: str) -> N
     assert source_at(target_run.location).endswith(f"# {name}")
     assert result.total_at_target_s is None and result.findings[0].location == target_run.location
     assert f"emucoll run -np {TARGET} --program {PLANTED}:{name}" in summary_of(result)
+    if name == "never_ends":  # a process that is stuck in C code reports no times
+        graph = target_svg(result) or ""
+        assert 'data-lower-bound=""' in graph and f"{target_run.location}): at least" in graph
 
 
 @pytest.mark.full

@@ -26,7 +26,12 @@ from emucoll.harness.results.analysis.curves import (
 )
 from emucoll.harness.results.analysis.growth import CPU_TIME, Noise, fit_growth
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
-from emucoll.harness.scaling.profile.causes.measure.line_times import Activity, LineTime, RunTimes
+from emucoll.harness.scaling.profile.causes.measure.line_times import (
+    SURPRISING_SHARE,
+    Activity,
+    LineTime,
+    RunTimes,
+)
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import CLEAR_S
 from emucoll.harness.scaling.profile.causes.measure.traced_run import SLEEP
 from emucoll.harness.scaling.profile.causes.model.blame import Blame, cause_of
@@ -39,10 +44,6 @@ _TOTAL_TOLERANCE = 1.15
 """The factor within which the model's waiting at the target counts as right."""
 _WAITING_TOLERANCE, _COMPUTATION_TOLERANCE = 1.5, 4.0
 """The same for one line. A computation is slower in a large job, whose data leaves the caches."""
-SURPRISING_SHARE = 0.1
-"""The share of the total time by which a line has to differ from the model to refute it. The
-samples give a line some of its neighbours' time.
-"""
 _MIN_RACE_SHARE = 0.25
 _WAITING_NOISE = Noise(systematic=0.02, unrepeated=0.0, drift=0.05, min_sizes=MIN_POINTS)
 _MAX_STEADY_EXPONENT, _SPREAD = 0.25, 1.3
@@ -60,6 +61,8 @@ def decide(model: Breakdown, runs: Sequence[RunTimes], target: int, entry: Line)
         decided = replace(model, total_s=finished[-1].total_s, is_sampled=True)
     else:
         impacts = _from_largest_runs(model, finished, target)
+        largest = max((*model.blames, *(run.n for run in finished)), default=target)
+        impacts = [_with_distance(impact, largest, target) for impact in impacts]
         for run in runs:
             impacts = _with_lower_bounds(impacts, run, target)
         is_confirmed = not any(impact.is_refuted for impact in impacts)
@@ -220,6 +223,17 @@ def _fit_line(key: Activity, runs: Sequence[RunTimes], target: int) -> Curve | N
             count = fit_growth({n: time.requests for n, time in times.items()}, None, target)
             growth = count.times(term(request_s[larger], spread=_SPREAD))
     return growth if growth.estimate(target).is_supported else None
+
+
+def _with_distance(impact: Impact, largest: int, target: int) -> Impact:
+    """Widen the range of a time that is extrapolated from `largest` ranks. The code may work in
+    larger groups than that, and a cost loses a power of n once these are full. The store still
+    has to serve every rank.
+    """
+    least_power = 1 if impact.blame.main_cost.kind.startswith("store") else 0
+    powers = min(1.0, impact.order.power - least_power)
+    reach = target / max(largest, impact.timed_size)
+    return replace(impact, time=impact.time.with_slower_growth(powers, reach))
 
 
 # -- lower bounds

@@ -18,12 +18,11 @@ from emucoll.harness.results.analysis.curves import (
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.runtime.script.lines import is_users_own
-from emucoll.harness.scaling.profile.causes.decide.decision import SURPRISING_SHARE
 from emucoll.harness.scaling.profile.causes.explain import explanations
 from emucoll.harness.scaling.profile.causes.measure.baseline import Baseline
 from emucoll.harness.scaling.profile.causes.measure.computation import Computation
 from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
-from emucoll.harness.scaling.profile.causes.measure.line_times import RunTimes
+from emucoll.harness.scaling.profile.causes.measure.line_times import SURPRISING_SHARE, RunTimes
 from emucoll.harness.scaling.profile.causes.measure.memory import Allocation
 from emucoll.harness.scaling.profile.causes.measure.traced_run import CONNECT, LISTEN, Trace
 from emucoll.harness.scaling.profile.causes.model.blame import Blame, Cause

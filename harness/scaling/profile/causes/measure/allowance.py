@@ -9,7 +9,7 @@ import math
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from emucoll.collectives.dry_run import MAX_MESSAGES
 from emucoll.harness.formatting import format_duration, format_size
@@ -37,10 +37,10 @@ _HOPELESS_SHARE = 0.2
 """The share of the budget for a run that is expected not to finish. It can still show a failure,
 which mostly comes before the slow part, or a pace that refutes the expectation.
 """
-_MAX_ERROR_FACTOR, _MIN_BUDGET_SHARE = 4.0, 0.4
-"""The most by which a prediction is taken to be wrong. Any other run may take so many times its
-expected time, and at least this share of the budget.
-"""
+_PATIENT_SHARE = 0.4
+"""The share for any other run, beyond which it has to show that it can finish."""
+_MAX_ERROR_FACTOR = 4.0
+"""The most by which a predicted number of messages is taken to be wrong."""
 _IDENTIFIED_TURN_S = 3.0
 """The computation without a pause after which all samples in `Status.busy` belong to it."""
 _CONFIRMING_SHARE = 0.1
@@ -225,14 +225,10 @@ class Allowance:
     def _granted_s(self, is_skipping: bool) -> float:
         """Return the CPU time that the run gets whatever its pace."""
         expected, budget_s = self._expected, self._request.max_cpu_s
-        if is_skipping:
-            skipping_s = expected.skipping_cpu_s
-            expected = replace(expected, cpu_s=skipping_s, least_cpu_s=skipping_s)
-        if expected.least_cpu_s > _ERROR_FACTOR * budget_s:
+        least_s = expected.skipping_cpu_s if is_skipping else expected.least_cpu_s
+        if least_s > _ERROR_FACTOR * budget_s:
             return _HOPELESS_SHARE * budget_s
-        if not expected.is_known:
-            return budget_s
-        return max(_MIN_BUDGET_SHARE * budget_s, _MAX_ERROR_FACTOR * expected.cpu_s)
+        return _PATIENT_SHARE * budget_s if expected.is_known else budget_s
 
     def _share_of_work(self, status: Status) -> float:
         """Return how much of the expected work is done. More than was expected of a line does not

@@ -456,11 +456,18 @@ def _meter_delay_s() -> float:
 
 def _delay_in_run_s(uses: Iterable[LineUse], quiet_delay_s: float) -> float:
     """Return the meter's delay in one simulation, where cold caches and other processes lengthen
-    it. The quickest line of any long loop does next to nothing, so it shows that delay.
+    it. The quickest head of a long `for` loop does next to nothing, so it shows that delay. A
+    comprehension would not, since its one line also has its body.
     """
-    times_s = (use.amount / (use.count + 2 * use.calls) for use in uses if use.count >= _LONG_LOOP)
+    heads = (use for use in uses if use.count >= _LONG_LOOP and _is_head_of_loop(use.line))
+    times_s = (use.amount / (use.count + 2 * use.calls) for use in heads)
     delay_s = min(times_s, default=0.0) - _MIN_LINE_S
     return delay_s if quiet_delay_s < delay_s < _MAX_DELAY_FACTOR * quiet_delay_s else quiet_delay_s
+
+
+def _is_head_of_loop(line: Line) -> bool:
+    first, last = enclosing_loop(line) or (0, 0)
+    return first == line.number < last
 
 
 def _calibrate_cheap_lines(

@@ -1,5 +1,6 @@
 """Runs the largest sizes that can finish, if the target cannot."""
 
+import math
 from collections.abc import Iterator
 
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
@@ -23,9 +24,9 @@ _MIN_PREDICTABLE_S = 0.5
 class LargestRuns:
     """Makes the sampled runs of one profile that lie below the target."""
 
-    def __init__(self, experiments: Experiments, max_cpu_s: float) -> None:
+    def __init__(self, experiments: Experiments, max_cpu_s: float, skipping: Skipping) -> None:
         self._experiments, self._left_s = experiments, max_cpu_s
-        self.skipping = Skipping()
+        self.skipping = skipping
         """What the runs so far have found out about slow statements."""
         self.observations: dict[int, Observation] = {}
 
@@ -57,7 +58,7 @@ class LargestRuns:
         costs_s = sorted((run.n, max(0.0, run.cpu_s - START_S)) for run in finished)
         return START_S + predict_cost(costs_s, n, _MIN_PREDICTABLE_S)
 
-    def observe(self, n: int, allowed_s: float) -> Observation:
+    def observe(self, n: int, allowed_s: float = math.inf) -> Observation:
         """Run `n` ranks for at most `allowed_s` of CPU time."""
         allowed_s = min(allowed_s, self._left_s)
         with SampledRun(self._experiments.spec, n, allowed_s, skipping=self.skipping) as run:

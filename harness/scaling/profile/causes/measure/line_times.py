@@ -18,6 +18,10 @@ from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.sim.causes.network import COMPUTE
 from emucoll.sim.causes.trail import Line
 
+SURPRISING_SHARE = 0.1
+"""The share of the total time by which a line has to differ from the model to refute it. The
+samples give a line some of its neighbours' time.
+"""
 _UNKNOWN_OPERATION = "wait"
 
 

@@ -63,6 +63,8 @@ class Impact:
     saves_with_hidden_s: float | None = None
     experiment: Experiment | None = None
     is_confirmed: bool = False
+    timed_size: int = 0
+    """For a computation, the largest size at which some ranks were timed."""
     is_refuted: bool = False
     """Whether a larger job has contradicted the model's time."""
     sampled_s: Mapping[int, float] = field(default_factory=dict)
@@ -303,7 +305,10 @@ class Estimator:
             blame.chain_site = in_largest.waiting_site or blame.waiting_site
         links = main_growth.recurrence.at(self._target)
         blame.is_in_groups = links < MIN_SHARE_OF_MANY * self._target
-        return Impact(cause, blame, add_up(times.values()).times(_MODEL_ERROR), main_growth.path_s)
+        time = add_up(times.values()).times(_MODEL_ERROR)
+        computation = self._computations.get(blame.main_cost)
+        timed_size = computation.timed_sizes[-1] if computation else 0
+        return Impact(cause, blame, time, main_growth.path_s, timed_size=timed_size)
 
     def _merge_addition(self, impacts: list[Impact], addition: Addition) -> None:
         cause, blame, curve, saturates = addition

@@ -1,0 +1,115 @@
+"""Decides why the job would fail, from the runs that have failed, the keys that ranks have
+overwritten, and the projected timeouts.
+"""
+
+from collections import defaultdict
+from itertools import chain
+
+from msgspec.structs import replace
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.exit_codes import WRONG
+from emucoll.harness.results.schema import JobFailure, RunError, RunWarning
+from emucoll.harness.scaling.profile.causes.decide.timeouts import ProjectedTimeouts
+from emucoll.harness.scaling.profile.causes.measure.baseline import (
+    Baseline,
+)
+from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.measure.overwrites import KeyJudge
+from emucoll.harness.scaling.profile.causes.measure.sampled_runs import SampledRuns
+from emucoll.harness.scaling.profile.causes.measure.target import describe_run
+from emucoll.harness.scaling.profile.schema import FAILED_WITH_SKIPPING, SizeRun
+from emucoll.harness.scaling.profile.simulate import SimulationFailed
+from emucoll.harness.scaling.profile.size_runs import (
+    describe_failure,
+    failed_run,
+    failure_location,
+    is_timeout_or_limit,
+)
+
+_CONSEQUENCES = (ErrorCode.HANG, ErrorCode.WRONG_RING)
+"""How a run fails far from the line at which a rank's value was lost."""
+
+
+class Failures:
+    """Why the job of one profile would fail."""
+
+    def __init__(self, experiments: Experiments, baseline: Baseline, runs: SampledRuns) -> None:
+        self._experiments, self._runs = experiments, runs
+        self._has_finished_target = runs.describe_target().outcome == "finished"
+        self.fails: list[JobFailure] = []
+        self.warnings: list[RunWarning] = []
+        self.fatal = baseline.failure
+        """The failure that gives the profile its exit code."""
+        if not self._has_finished_target:  # otherwise the code need not work at a smaller size
+            self._note_largest_failure()
+        self._warn_of_open_failure()
+        self._judge_keys()
+
+    def add_timeouts(self, timeouts: ProjectedTimeouts, is_model_confirmed: bool) -> None:
+        """Add what the model says about the timeouts, unless real runs say more."""
+        if self.fails or not is_model_confirmed:
+            return
+        if timeouts.expiring is not None and not self._has_finished_target:
+            self.fails.append(timeouts.expiring)
+        elif timeouts.warning is not None:
+            self.warnings.append(timeouts.warning)
+
+    def _note_largest_failure(self) -> None:
+        failed = [run for run in self._runs.observations if run.ending == "failed"]
+        if failed and (error := failed[-1].error) is not None:
+            self.fails.append(self._job_failure(describe_run(failed[-1])))
+            # A timeout or a limit depends on the cluster's model, so it gives no exit code.
+            if self.fatal is None and not is_timeout_or_limit(error):
+                spec = self._experiments.spec.sampled_run_spec(failed[-1].n)
+                self.fatal = SimulationFailed.with_error(spec, error, failed[-1].exit_code)
+        elif self.fatal is not None:
+            self.fails.append(self._job_failure(failed_run(self.fatal.n, self.fatal.plain_error)))
+
+    def _warn_of_open_failure(self) -> None:
+        """Warn of a failure with skipped statements that the whole code was too slow to repeat."""
+        for run in self._runs.observations:
+            if (error := run.failure_with_skipping) and run.ending not in ("finished", "failed"):
+                where = f" at {location}" if (location := failure_location(error)) else ""
+                text = (
+                    f"A run of {run.n:,} ranks failed{where} while most ranks skipped slow "
+                    f"statements. {describe_failure(error)} The whole code was too slow to show "
+                    "whether that is real."
+                )
+                self.warnings.append(RunWarning(code=FAILED_WITH_SKIPPING, text=text))
+                return
+
+    def _job_failure(self, run: SizeRun) -> JobFailure:
+        is_target = run.n == self._experiments.spec.target
+        size = "" if is_target else f"It fails with {run.n:,} ranks already. "
+        return JobFailure(what=f"{size}{run.reason}", location=run.location)
+
+    def _judge_keys(self) -> None:
+        """Report the largest size at which ranks have overwritten a key that was not theirs."""
+        experiments = self._experiments
+        is_program = not experiments.spec.workload.forms_ring
+        judge = KeyJudge(experiments.key_habits, experiments.entry, is_program)
+        by_size = defaultdict(list, experiments.collisions)
+        for run in self._runs.with_uneven:
+            by_size[run.n] = [*by_size[run.n], *run.collisions]
+        overwrites: dict[int, RunError] = {}
+        for n, collisions in by_size.items():
+            if (error := judge.find_overwrite(collisions)) is not None:
+                overwrites[n] = error
+        if overwrites:
+            self._note_overwrites(overwrites)
+        else:
+            self.warnings += judge.warn_of_undecided(chain(*by_size.values()))
+
+    def _note_overwrites(self, overwrites: dict[int, RunError]) -> None:
+        """Put an overwritten key first, and in place of a failure that is its usual consequence."""
+        failure = self.fatal
+        if failure and failure.n in overwrites and failure.plain_error.code in _CONSEQUENCES:
+            error = overwrites[failure.n]
+            consequence = describe_failure(failure.plain_error)
+            error = replace(error, cause=f"{error.cause} The run then failed. {consequence}")
+            spec = self._experiments.spec.virtual_run_spec(failure.n)
+            self.fatal = SimulationFailed.with_error(spec, error, WRONG)
+            self.fails.clear()
+        largest = max(overwrites)
+        self.fails.insert(0, self._job_failure(failed_run(largest, overwrites[largest])))
