@@ -15,6 +15,20 @@ test fail, with the reason. `emucoll.check` gates a change, as the command does.
 Saved as `mine.py`, it runs with `pytest mine.py`.
 """
 
-from emucoll.harness.plugin import Emucoll, EmucollWarning, emucoll, pytest_configure
+from emucoll.harness.plugin import (
+    Emucoll,
+    EmucollWarning,
+    emucoll,
+    pytest_configure,
+    pytest_runtest_makereport,
+    pytest_terminal_summary,
+)
 
-__all__ = ["Emucoll", "EmucollWarning", "emucoll", "pytest_configure"]
+__all__ = [
+    "Emucoll",
+    "EmucollWarning",
+    "emucoll",
+    "pytest_configure",
+    "pytest_runtest_makereport",
+    "pytest_terminal_summary",
+]

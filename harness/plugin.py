@@ -11,9 +11,9 @@ uses the fixture.
 
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import pytest
 
@@ -38,6 +38,8 @@ _SERIOUS_CODES = {
     "stale-library",
 }
 """The warnings that pytest shows. The others are routine, and would bury these."""
+_unreported_checks: list[str] = []
+"""A line for each check since pytest's last report."""
 
 
 class EmucollWarning(UserWarning):
@@ -126,6 +128,7 @@ class Emucoll:
         from emucoll.harness.cli.check import conclude
         from emucoll.harness.report.text import render_full
         from emucoll.harness.scaling.check.explain.report import build_report
+        from emucoll.harness.scaling.check.explain.verdict import summarize
 
         if inconclusive not in (None, "pass", "fail"):
             raise api.UsageError(f"inconclusive is {inconclusive!r}: expected 'pass' or 'fail'")
@@ -134,8 +137,10 @@ class Emucoll:
                 result = api.check(file, base, force, None, exact_base, **options)
                 reported.append(result)
         except api.Undecided as error:
+            _unreported_checks.append("UNCLEAR, the change was not checked")
             raise pytest.fail.Exception(f"UNCLEAR: {error}", pytrace=False) from None
         conclude(result, inconclusive)
+        _unreported_checks.append(summarize(result))
         if not result.ok:
             pytest.fail(render_full(build_report(result)), pytrace=False)
         return result
@@ -225,6 +230,28 @@ def emucoll() -> Emucoll:
             assert emucoll.run(np=16, allgather="ring").wrong == 0
     """
     return Emucoll()
+
+
+@pytest.hookimpl(hookwrapper=True)  # the older form, since any version of pytest may load this
+def pytest_runtest_makereport() -> Generator[None, Any, None]:
+    """Put the checks of a test into its report, which also reaches the controller of xdist."""
+    outcome = yield
+    if _unreported_checks:
+        outcome.get_result().emucoll_checks = _unreported_checks.copy()
+        _unreported_checks.clear()
+
+
+def pytest_terminal_summary(terminalreporter: "pytest.TerminalReporter") -> None:
+    """Show a line for each check, since a test that passes prints nothing."""
+    reports = (report for reports in terminalreporter.stats.values() for report in reports)
+    lines = [
+        f"{report.nodeid}: {line}"
+        for report in reports
+        for line in getattr(report, "emucoll_checks", ())
+    ]
+    if lines:
+        terminalreporter.section("emucoll checks")
+        terminalreporter.line("\n".join(sorted(lines)))
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -11,7 +11,7 @@ INTRODUCTION = """\
 A [check](../topics/check-files.md) has the worst verdict of any of its gates. Each gate names its \
 rule in `gates[].rule`."""
 _HEADINGS = {"algorithm": "`--formation` and `--allgather`"}
-_STAGES = {"small": "small", "target": "target", "both": "small and target", "profile": "profile"}
+_STAGES = {"small": "small", "target": "target", "both": "small and target", "profile": "largest"}
 
 
 def render() -> str:

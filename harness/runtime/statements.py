@@ -173,12 +173,12 @@ class Module:
         return is_range and any(map(self._dependence.holds_for, ast.iter_child_nodes(node)))
 
     def divisors_in(self, statement: Statement) -> Iterator[ast.expr]:
-        """Yield what a statement divides the size or the rank by."""
+        """Yield what a statement divides the size, the rank or the number of a host by."""
         for part in statement.parts:
             match part:
                 case ast.BinOp(number, ast.FloorDiv() | ast.Mod() | ast.Div(), divisor) | ast.Call(
                     ast.Name("divmod"), [number, divisor]
-                ) if self._dependence.holds_for(number):
+                ) if self._dependence.holds_for(number) or name_of(number) in ("host", "node"):
                     yield divisor
 
     def counts_bits(self, statement: Statement) -> bool:

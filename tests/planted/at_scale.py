@@ -176,3 +176,7 @@ async def doubling(comm: Any) -> None:
     while distance < comm.nranks:
         await comm.sendrecv(comm.rank ^ distance, comm.have)  # doubling
         distance *= 2
+
+
+def only_sets(store: Any, rank: int, world_size: int) -> None:
+    store.set(f"address/{rank}", "10.0.0.1")

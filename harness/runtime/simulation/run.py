@@ -235,6 +235,16 @@ def _warn_of_late_faults(spec: Spec, result: RunResult) -> list[RunWarning]:
     return warnings
 
 
+def describe_store(simulator: VirtualRun) -> StoreContent | None:
+    """Return what the user's program or formation has left in the store."""
+    spec = simulator.spec
+    has_users_calls = workload_of(spec).makes_own_calls or is_path(spec.formation)
+    if simulator.store is None or not has_users_calls:
+        return None
+    keys, keys_hash, values_hash = simulator.store.state.content_hashes()
+    return StoreContent(keys=keys, keys_hash=keys_hash, values_hash=values_hash)
+
+
 def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Simulation) -> None:
     """Mark every number of the result as simulated, and remove what describes this process instead
     of the modelled cluster.
@@ -256,10 +266,7 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     }
     result.kind = "simulated"
     result.trace_hash = None if simulator.setting.times_only else simulator.digest()
-    has_users_calls = workload_of(spec).makes_own_calls or is_path(spec.formation)
-    if simulator.store is not None and has_users_calls:
-        keys, keys_hash, values_hash = simulator.store.state.content_hashes()
-        result.store_content = StoreContent(keys=keys, keys_hash=keys_hash, values_hash=values_hash)
+    result.store_content = describe_store(simulator)
     result.workers, result.saturated, result.memory = None, None, Memory()
     result.phases = [
         msgspec.structs.replace(phase, kind="simulated", cpu_s=None)

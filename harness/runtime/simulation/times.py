@@ -13,6 +13,7 @@ from emucoll.collectives import CoroutineAllGather
 from emucoll.errors import ErrorCode, HarnessError
 from emucoll.formation.store_client import StoreClient
 from emucoll.harness.results.metrics import COUNTS
+from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.failure.wrong_ring import as_exception
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.result.assemble import OUTSIDE
@@ -131,8 +132,7 @@ def time_all_ranks(task: Task) -> Times:
             formed = Formed(
                 tuple(simulator.formed_at_s), sum(StoreClient in types for types in kept)
             )
-        if resolved.workload.supports("allgather") and resolved.plan.gathers:
-            allgather_s = _time_after_last_start(simulator, resolved.plan.gathers[-1].phase)
+        allgather_s = time_allgather(simulator)
 
     result = run_on_cluster(resolved, task.setting, on_success=note_ends)
     if result.error is not None and result.error.code == ErrorCode.WRONG_RING:
@@ -152,12 +152,6 @@ def time_all_ranks(task: Task) -> Times:
     earlier = task.formation or Times(0.0, {}, {})
     longest_s = {**earlier.longest_s, **{phase.name: phase.max_s or 0.0 for phase in phases}}
     lookups = (step.phase for step in resolved.plan.steps if isinstance(step, Lookup))
-    counts = _count_allgathers(resolved)
-    work = result.work.ranks
-    # Without an AllGather, the ranks' work is all that of their formation or program.
-    if not counts and work is not None and work.connections:
-        part = "formation" if resolved.workload.forms_ring else "program"
-        counts = {f"{part}.{name}": getattr(work, name) or 0 for name in COUNTS}
     return Times(
         total_s=result.total_s,
         phases=earlier.phases | {phase.name: phase.mean_s or 0.0 for phase in phases},
@@ -168,8 +162,18 @@ def time_all_ranks(task: Task) -> Times:
         formation_s=result.formation.seconds if result.formation else None,
         lookup_s=sum(longest_s.get(phase, 0.0) for phase in lookups),
         formed=formed,
-        counts={**earlier.counts, **counts},
+        counts={**earlier.counts, **count_work(resolved, result.work.ranks)},
     )
+
+
+def count_work(resolved: Resolved, work: Work | None) -> dict[str, int]:
+    """Return `Times.counts` for a finished job, whose ranks have done `work` in all."""
+    counts = _count_allgathers(resolved)
+    # Without an AllGather, the ranks' work is all that of their formation or program.
+    if counts or work is None or not work.connections:
+        return counts
+    part = "formation" if resolved.workload.forms_ring else "program"
+    return {f"{part}.{name}": getattr(work, name) or 0 for name in COUNTS}
 
 
 def _count_allgathers(resolved: Resolved) -> dict[str, int]:
@@ -188,8 +192,11 @@ def _count_allgathers(resolved: Resolved) -> dict[str, int]:
     return dict(counts)
 
 
-def _time_after_last_start(simulator: VirtualRun, last_phase: str) -> float:
-    """Return the ranks' mean time in the run's last phase after the last rank has begun it."""
-    ends_s, trace = simulator.ends_s(), simulator.trace
+def time_allgather(simulator: VirtualRun) -> float | None:
+    """Return `Times.allgather_s` for a finished simulation."""
+    resolved = simulator.resolved
+    if not (resolved.workload.supports("allgather") and resolved.plan.gathers):
+        return None
+    ends_s, trace, last_phase = simulator.ends_s(), simulator.trace, resolved.plan.gathers[-1].phase
     begins_s = ends_s - np.frombuffer(trace.wall[trace.phase(last_phase)])
     return float(np.maximum(ends_s - begins_s.max(), 0.0).mean())

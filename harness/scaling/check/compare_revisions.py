@@ -77,7 +77,7 @@ def run_revisions(
 
             check = CheckSpec(file="", runs=(), gates=(), profile="all")
             options = profiled[0].profile_options(check.target)
-            arguments = profile_arguments(options, check, runs_target=False)
+            arguments = profile_arguments(options, check, nranks=None)
             svg = difference_svg(*side_by_side.profile_in_all_trees(arguments, report))
     warnings = [*libraries.warnings(), *([NO_DIFFERENCE] if profiled and svg is None else [])]
     # Each side is a set of several runs, like the result of a sweep.

@@ -10,7 +10,7 @@ class Row(NamedTuple):
     """How far one metric may rise. The values are written as in a check file."""
 
     metric: str
-    kind: str
+    kind: Literal["exact", "law", "projection", "time"]
     stage: Stage
     above_base: str = "10%"
     slack: str | float | None = None
@@ -53,6 +53,21 @@ COMPUTATION_ROW = Row(
     remark="plus 2% of the total time; only 50% if the counted lines have risen by that much",
 )
 MEMORY_ROW = Row("target.rank_bytes", "projection", "profile", "50%", "64MiB")
+_AT_ONCE = "above the time that the base's AllGather takes if all ranks begin it at once"
+_SMALL_RISE = "plus what each rank adds in the smallest run"
+_WORK_OF_PROGRAM = [
+    Row("program.requests", "exact", "profile", remark=_SMALL_RISE),
+    Row("program.connections", "exact", "profile", remark=_SMALL_RISE),
+    # Requests are short, so a longer key is a large share of them.
+    Row("program.bytes", "exact", "profile", "100%", remark=_SMALL_RISE),
+]
+_WORK_OF_ALGORITHM = [
+    *(Row(f"formation.{count}", "exact", "profile", remark=_SMALL_RISE) for count in _COUNTS),
+    Row("allgather.messages", "exact", "profile", remark=_SMALL_RISE),
+    Row("allgather.bytes", "exact", "profile", remark=_SMALL_RISE),
+    Row("allgather_s", "projection", "profile", slack="200us", remark=_AT_ONCE),
+]
+WORK_ROWS = [*_WORK_OF_PROGRAM, *_WORK_OF_ALGORITHM]
 
 DEFAULT_GATES: dict[str, list[Row]] = {
     "program": [
@@ -64,6 +79,7 @@ DEFAULT_GATES: dict[str, list[Row]] = {
         Row("store.bytes", "law", "small"),  # what the store sends is what the ranks receive
         # A small job takes milliseconds. Whether a short wait grows, the target will show.
         Row("total_s", "projection", "small", slack="100ms"),
+        *_WORK_OF_PROGRAM,
         *(WAITING_ROW, COMPUTATION_ROW, MEMORY_ROW),
     ],
     "algorithm": [
@@ -74,6 +90,7 @@ DEFAULT_GATES: dict[str, list[Row]] = {
         Row("ranks.cpu_s", "time", "small", "30%", remark=_UNPROFILED),
         Row("rss_bytes_per_rank", "time", "small", "30%", remark=_UNPROFILED),
         Row("total_s", "projection", "target", remark=_UNPROFILED),
+        *_WORK_OF_ALGORITHM,
         *(WAITING_ROW, COMPUTATION_ROW, MEMORY_ROW),
     ],
     # The slacks let a small script add a barrier, a few groups or a buffer, but nothing that it

@@ -59,8 +59,8 @@ TARGET_OPTIONS = [
     ),
     Option(
         "--max-np N",
-        "Run at most N ranks, and leave out the target. That is quicker, but a pass holds only up "
-        "to that size.",
+        "Run N ranks in place of the target. That is quicker, but a pass holds only up to that "
+        "size.",
         COUNT,
         default=None,
     ),

@@ -24,17 +24,19 @@ RULES: dict[Rule, str] = {
     "the job neither uses nor names them.",
     "not-executed": "The candidate has to finish the target, but is not compared with the base "
     "there if no changed statement has run.",
-    "works": "The candidate fails if it does not build or fails a small run. At the target and at "
-    "uneven sizes, it fails if it breaks and the base does not, or if it has not finished after "
-    "twice the base's time.",
+    "works": "The candidate fails if it does not build or fails a small run. In any other run, it "
+    "fails if it breaks where the base does not, or in another way at a changed line. It also "
+    "fails if it is stopped unexpectedly where the base finishes, after twice the base's time or "
+    "memory, or a tenth more simulated time.",
     "bound": "A value fails if it is above its bound. If runs were repeated, their lowest counts.",
     "growth": "A value fails if it grows faster with the number of ranks than its gate allows.",
     "measured": "A measured value is decided once its confidence interval is on one side of its "
     "bound, and is inconclusive until then.",
     "clear-value": "For a default gate with a slack, one measurement passes if it uses at most "
     "half of the allowed rise, and fails at three times the bound.",
-    "constant-rise": "Work that is above its bound by the same amount for each rank at every size "
-    "gets the verdict of the times at the target. Without these, or with a check file, it fails.",
+    "constant-rise": "Work that is above its bound gets the verdict of the times at the largest "
+    "size if it has risen by the same amount for each rank at every size, or if the simulated job "
+    "has become a third faster. Without these times, or with a check file, it fails.",
     "unseen-work": "More child processes than allowed are inconclusive, since their work is not "
     "seen.",
     "no-projection": "A time at the target is inconclusive if neither a run nor a fit supports it, "

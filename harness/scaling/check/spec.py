@@ -161,7 +161,7 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     that on computation, or none.
     """
     max_np: int | None = None
-    """The most ranks that a profile simulates. None: with all gates, it runs the target."""
+    """The size that is run in place of the target, if any."""
     last_start_s: float | None = None
     """The time from the end of the builds after which no run is started, if there is a limit."""
     target: int = DEFAULT_TARGET

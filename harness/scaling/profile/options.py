@@ -93,6 +93,13 @@ PROFILE_OPTIONS: OptionGroups = {
             default=None,
         ),
         Option(
+            "--explain/--no-explain",
+            "Whether to look for causes and savings although the target has finished.",
+            dest="explains",
+            default=None,
+            hidden=True,
+        ),
+        Option(
             "--cluster NAME|FILE",
             "Cluster on which the large job is simulated. Default: `h100-roce-98k`.",
         ),

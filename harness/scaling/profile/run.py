@@ -34,7 +34,8 @@ def profile(
     with lock_directory(spec.out), keep_result(result, spec.out):
         with private_files() as files:
             costs = profiler.measure(progress)
-            if spec.chooses_sizes and costs.failure is None and not result.other_runs:
+            is_wanted = spec.chooses_sizes and spec.explains and not result.other_runs
+            if is_wanted and costs.failure is None:
                 result.other_runs = [_try(run, progress) for run in profiler.uneven_runs()]
         result.warnings = [*files.warnings, *result.warnings]
         conclude(result, costs, profiler.name)

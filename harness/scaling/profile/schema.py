@@ -7,7 +7,7 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 
 from emucoll.harness.results.library import Library
-from emucoll.harness.results.schema import Document, JobFailure
+from emucoll.harness.results.schema import Document, JobFailure, StoreContent
 from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.project.schema import Advice
@@ -59,6 +59,16 @@ class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
     """The statements that were too slow for all ranks to execute, as `file:line`."""
     timed_ranks: list[int] = []
     """The ranks that have executed them. The others were charged their time."""
+    counts: dict[str, int] = {}
+    """In a finished run, what all ranks together have done in your code, such as `allgather.bytes`
+    or `program.requests`.
+    """
+    allgather_s: float | None = None
+    """The time of its AllGather alone, as `emucoll sweep` gives it."""
+    allgather_at_once_s: float | None = None
+    """That time if all ranks began at once, so that none could do a part of its work earlier."""
+    store_content: StoreContent | None = None
+    """What your program or formation has left in the store."""
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True):
@@ -302,7 +312,9 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     host, and the runs that were given up or that lie above a threshold in the code.
     """
     unseen_branches: list[str] = msgspec.field(default_factory=list)
-    """The branches of your code that depend on the size or the rank and never ran, in words."""
+    """The branches of your code that depend on the size or the rank and never ran, and the groups
+    of ranks of which no run had two, in words.
+    """
     fastest_growing: Finding | None = None
     """The finding that will become the main bottleneck at some larger size, if there is one."""
     findings: list[Finding] = msgspec.field(default_factory=list)

@@ -118,6 +118,10 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The most ranks that are run or simulated. None: as many as time allows."""
     budget_s: float | None = None
     """The time that the profile may take. None: the default without `-np`, and else no limit."""
+    explains: bool = True
+    """If false, a profile of your own code ends once the target has finished, and has only that
+    run's figures. A check makes such profiles.
+    """
     script: str | None = None
     """The file or module of a torchrun script, which a few real ranks run at each size."""
     script_args: tuple[str, ...] = ()

@@ -5,23 +5,22 @@ Most of them only have to work. The base makes such a run only if the candidate 
 
 import math
 from collections import Counter
-from collections.abc import Iterator
 from itertools import count
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.program import ProgramCall
-from emucoll.harness.results.schema import RunResult, StoreContent
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.decide.comparisons import compare_all
 from emucoll.harness.scaling.check.decide.findings import LARGE_RUNS_DONE, Findings
-from emucoll.harness.scaling.check.decide.gates import agrees_with_base
-from emucoll.harness.scaling.check.decide.profile_gates import NOTICEABLE_SHARE
 from emucoll.harness.scaling.check.decide.records import RunRecord, is_refused
+from emucoll.harness.scaling.check.decide.sampled_runs import judge_size
 from emucoll.harness.scaling.check.decide.script_keys import judge_keys
 from emucoll.harness.scaling.check.decide.small_runs import note_refused_size
 from emucoll.harness.scaling.check.evidence import BOTH_SIDES, Request
-from emucoll.harness.scaling.check.schema import Rule
-from emucoll.harness.scaling.check.spec import Gate, Run
+from emucoll.harness.scaling.check.spec import Run
+from emucoll.harness.scaling.profile.size_runs import is_timeout_or_limit
 
 _RANKS_PER_HOST = 8
 _UNEQUAL_HOSTS = (8, 7, 8, 5)
@@ -34,8 +33,6 @@ _MAX_SUGGESTED_SIZES, _MAX_SUGGESTED_RANKS = 6, 4096
 _MAX_BOUNDARY_SIZES = 4
 _WHOLE_GROUPS = 256
 """A size that the usual parallel layouts divide."""
-_MIN_NOTICEABLE_S = 0.1
-"""The slack that a program's simulated time has in the small runs, too."""
 _NAMED_SIZE = "added size"
 """The label of the runs at sizes that the changed code names."""
 
@@ -108,19 +105,30 @@ def _keep(found: Findings, record: RunRecord) -> None:
         found.records.append(record)
 
 
+def _has_crashed(result: RunResult) -> bool:
+    """Return whether a run has failed otherwise than by a timeout or by a limit."""
+    if result.error is None or has_met_limit(result) or is_refused(result):
+        return False
+    return not is_timeout_or_limit(result.error) and result.error.code != ErrorCode.DEADLINE
+
+
 def _try_late_rank(found: Findings, first: RunRecord) -> None:
-    """Say so if the change tolerates less skew. Only the user knows how much the job has."""
+    """Fail a crash, but only mention a timeout. Only the user knows how much skew the job has."""
     calls = [call for repeat in first.calls.candidate for call in repeat]
     if any(call.retries for call in calls) and all(call.operation != "sleep" for call in calls):
         return  # a minute of polling without a pause has millions of requests
-    run = first.run.with_options("--start-skew", _LATE_RANK)
-    candidate = found.result("candidate", run, "late rank")
+    run, label = first.run.with_options("--start-skew", _LATE_RANK), "rank 1 starts late"
+    candidate = found.result("candidate", run, label)
     has_failed = not (candidate.ok or has_met_limit(candidate) or is_refused(candidate))
-    if has_failed and found.result("base", run, "late rank").ok:
+    if not (has_failed and found.result("base", run, label).ok):
+        return
+    if _has_crashed(candidate):
+        _try(found, run, label)
+    else:
         found.limits.append(
-            "All ranks started at once. Unlike the base, the candidate fails if a rank starts a "
-            f"minute late, as `{run.command()}` shows. To gate that, give --start-skew the spread "
-            "of your launcher."
+            "All ranks started at once. Unlike the base, the candidate times out if a rank starts "
+            f"a minute late, as `{run.command()}` shows. To gate that, give --start-skew the "
+            "spread of your launcher."
         )
 
 
@@ -132,6 +140,8 @@ def _try_separate_processes(found: Findings, first: RunRecord) -> None:
     options = ["-np", spec.nranks, "--workers", spec.nranks, "--deadline", _SOCKETS_DEADLINE]
     run = Run(words=("--program", spec.label, *map(str, options)), spec=spec)
     candidate = found.result("candidate", run, label)
+    if _has_crashed(candidate) and found.result("base", run, label).ok:
+        _try(found, run, label)
     hidden = _hidden_calls(first.calls.candidate[-1], candidate, spec.nranks)
     if not hidden:
         return
@@ -151,70 +161,24 @@ def _judge_large_uneven_size(found: Findings, first: RunRecord) -> None:
     """Judge a little more than a third of the target. Pods, buildings and shards of the usual sizes
     all divide 98,304, and small jobs have only one of them.
     """
-    assert found.target_run is not None
     third, label = found.spec.target // 3, "large uneven size"
     if found.has_refused_size:
         nranks = (third // _WHOLE_GROUPS + 1) * _WHOLE_GROUPS
     else:  # a prime number of hosts, of which the last is partly filled
         hosts = next(filter(_is_prime, count(third // _RANKS_PER_HOST + 1)))
         nranks = (hosts - 1) * _RANKS_PER_HOST + _UNEQUAL_HOSTS[-1]
-    run = first.run.with_size(nranks)
-    lacks_base = run.is_simulated and found.is_base_too_slow  # nothing would end its simulation
-    is_compared = run.is_simulated and not lacks_base and not found.needs_no_comparison
-    sides = BOTH_SIDES if is_compared else BOTH_SIDES[1:]
-    found.require(Request(label, (run,), sides, LARGE_RUNS_DONE, accepts_kept=True))
-    candidate = found.result("candidate", run, label)
-    if lacks_base:
-        text = f"Only the candidate ran {nranks:,} ranks, because the base is too slow for that."
-        if candidate.ok:
-            found.limits.append(text)
-        else:
-            reason = f"{text} It failed, and the base may or may not. {first.explain(candidate)}"
-            found.gaps.append(("unfinished-run", reason))
-    elif is_compared and candidate.ok:
-        record = RunRecord(run, label, is_optional=True).fill(found.evidence)
-        _keep(found, record)
-        if record.base:
-            slack_s = NOTICEABLE_SHARE * (found.target_run.reached_s or 0.0) + _MIN_NOTICEABLE_S
-            gate = Gate(kind="projection", metrics=("total_s",), above_base=0.0, slack=slack_s)
-            results = [comparison.result for comparison in compare_all(found, [gate], [record])]
-            gaps = list(_compare_stores(found, record))
-            if gaps or not all(map(agrees_with_base, results)):
-                found.require_new_base(run, label)
-            found.gates += results
-            found.gaps += gaps
-    else:
-        _try(found, run, label)
-
-
-def _compare_stores(found: Findings, large: RunRecord) -> Iterator[tuple[Rule, str]]:
-    """Notice a change that leaves the same keys or values in the store as the base in small jobs,
-    but others in large ones. A rounding error or a collision does that without an error.
-    """
-    small = [record.stores for record in found.records if record.stores is not None]
-    if large.stores is None or not small:
+    if found.spec.profile and first.run.can_be_profiled:
+        found.gates += judge_size(found, first, label, nranks, LARGE_RUNS_DONE)
+    if not found.spec.target_runs or found.has_failed:
         return
-    base, candidate = large.stores
-    differing = _differing_parts(base, candidate)
-    for pair in small:
-        differing -= _differing_parts(*pair)
-    # Further keys may be a new report that only large jobs write.
-    if differing and candidate.keys <= base.keys:
-        parts = " and ".join(sorted(differing))
-        reason = (
-            f"In small jobs, both revisions leave the same {parts} in the store. With "
-            f"{large.run.spec.nranks:,} ranks, the candidate leaves other {parts} than the base. "
-            "That may be an overflow, a rounding error or a collision."
-        )
-        yield "differs-when-large", reason
-
-
-def _differing_parts(base: StoreContent, candidate: StoreContent) -> set[str]:
-    hashes = {
-        "keys": (base.keys_hash, candidate.keys_hash),
-        "values": (base.values_hash, candidate.values_hash),
-    }
-    return {part for part, (old, new) in hashes.items() if old != new}
+    run = first.run.with_size(nranks)
+    is_compared = run.is_simulated and not found.is_base_too_slow and not found.needs_no_comparison
+    sides = BOTH_SIDES if is_compared else BOTH_SIDES[1:]
+    found.require(Request(label, (run,), sides, LARGE_RUNS_DONE))
+    _try(found, run, label)
+    if is_compared and (record := RunRecord(run, label).fill(found.evidence)).base:
+        comparisons = compare_all(found, found.spec.target_gates, [record])
+        found.gates += [comparison.judge() for comparison in comparisons]
 
 
 def _hidden_calls(

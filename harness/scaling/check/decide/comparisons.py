@@ -15,7 +15,13 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.analysis.growth import MIN_SIZES
-from emucoll.harness.results.metrics import COUNTS, is_common_metric, is_count, is_zero_if_absent
+from emucoll.harness.results.metrics import (
+    COUNTS,
+    JOB_TOTALS,
+    is_common_metric,
+    is_count,
+    is_zero_if_absent,
+)
 from emucoll.harness.scaling.check.decide.findings import Findings, MissingRuns
 from emucoll.harness.scaling.check.decide.gates import (
     MetricSeries,
@@ -27,9 +33,9 @@ from emucoll.harness.scaling.check.decide.programs import blame_line, remove_tim
 from emucoll.harness.scaling.check.decide.records import RunRecord, by_series
 from emucoll.harness.scaling.check.decide.scripts import blame_script_line, remove_varying_lines
 from emucoll.harness.scaling.check.evidence import Request
-from emucoll.harness.scaling.check.schema import UNSEEN_WORK, GateResult
+from emucoll.harness.scaling.check.schema import UNSEEN_WORK, GateResult, Rule
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate
-from emucoll.harness.spec.run import NO_ALLGATHER, Spec
+from emucoll.harness.spec.run import NO_ALLGATHER
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
 from emucoll.harness.spec.workload import LIBRARY_METRIC_PREFIX
@@ -40,8 +46,11 @@ TIMING_REPEATS = 6
 """How often a program whose counts depend on timing is run, before a count is held to be steady."""
 _OF_ONE_RANK = ("script.collectives", "script.collective_bytes", "library.gpu_calls")
 """Counts of work that do not add up the ranks of the job. Memory and warnings are never excused."""
-_MAX_FACTOR = 1.5
+MAX_CONSTANT_FACTOR = 1.5
 """How much a constant may grow over a series, as a key does with the digits of a rank."""
+_NOTICEABLE, _MUCH_FASTER = 1.1, 1.5
+"""The factors by which a job's time must change to count as slower, and to outweigh more work."""
+_EXCUSED = "The rise costs no noticeable time at the largest size."
 _CPU_NOISE = 0.5
 """The share by which the same work may take longer in one minute than in the next."""
 _CPU_IN_SIMULATED_TIME = ("script.cpu_s", "script.lock_wait_s", "root.cpu_s")
@@ -65,22 +74,37 @@ def select_runs(gate: Gate, records: Sequence[RunRecord]) -> list[RunRecord]:
 class Comparison(NamedTuple):
     """One metric of one series of runs, held against a gate's bound."""
 
-    result: GateResult
+    measured: GateResult
+    """The values, with the verdict that they would give by themselves."""
     to_repeat: list[RunRecord]
-    """The runs whose repeats may still change the result."""
-    is_constant_rise: bool = False
-    """True if the value is above its bound, but the times at the target give the verdict."""
+    """The runs whose repeats may still change that."""
+    other_rule: Rule | None = None
+    """The rule that applies in place of the bound, if any."""
 
     @property
     def is_decided(self) -> bool:
-        """True if the result has its verdict."""
-        return not self.to_repeat and not self.is_constant_rise
+        """True if the verdict waits neither for repeats nor for the times at the largest size."""
+        return not self.to_repeat and self.other_rule != "constant-rise"
 
     @property
     def seems_to_pass(self) -> bool:
         """True for a measured value within its bound, which repeats will probably only confirm."""
-        result = self.result
+        result = self.measured
         return result.kind == "time" and (result.candidate or 0.0) <= float(result.bound or 0.0)
+
+    def judge(self, at_largest: Sequence[GateResult] = ()) -> GateResult:
+        """Return the gate with its verdict. `at_largest` has the gates at the largest size."""
+        if self.other_rule is None:
+            return self.measured
+        result = replace(self.measured, rule=self.other_rule)
+        # The time of one server says nothing about the others, or about collectives.
+        timed = (gate for gate in at_largest if gate.unit == "s" and gate.metric not in JOB_TOTALS)
+        times = {gate.verdict for gate in timed}
+        if self.other_rule != "constant-rise" or ("inconclusive" in times and "fail" not in times):
+            return replace(result, verdict="inconclusive")
+        if times == {"pass"}:
+            return replace(result, verdict="pass", note=_EXCUSED, location=None, command=None)
+        return result
 
 
 def compare_all(
@@ -129,7 +153,7 @@ def _compare(found: Findings, gate: Gate, metric: str, group: Sequence[RunRecord
         if not found.evidence.is_out_of_time:
             return Comparison(result, due)
         note = "The deadline left no time for the repeats that would rule out noise."
-        result = replace(result, verdict="inconclusive", rule="measured", note=note, location=None)
+        return Comparison(replace(result, note=note, location=None), [], "measured")
     if result.verdict != "fail":
         return Comparison(result, [])
 
@@ -137,8 +161,9 @@ def _compare(found: Findings, gate: Gate, metric: str, group: Sequence[RunRecord
     run = next(record.run for record in group if record.run.spec.nranks == result.nranks)
     result = replace(result, command=run.command())
     if is_default and metric == UNSEEN_WORK:
-        return Comparison(replace(result, verdict="inconclusive", rule="unseen-work"), [])
-    return Comparison(result, [], is_default and _is_constant_rise(gate, series, run.spec))
+        return Comparison(result, [], "unseen-work")
+    may_be_harmless = is_default and _may_be_harmless(found.spec, gate, series, group[-1])
+    return Comparison(result, [], "constant-rise" if may_be_harmless else None)
 
 
 def _repeats_for(spec: CheckSpec, result: GateResult, may_vary: bool) -> int:
@@ -179,27 +204,42 @@ def _judge_once(
     return result, series, left_out
 
 
-def _is_constant_rise(gate: Gate, series: MetricSeries, spec: Spec) -> bool:
+def is_much_faster(base_s: float | None, candidate_s: float | None) -> bool:
+    """Return whether a change saves so much time that more of some work does not matter."""
+    return base_s is not None and candidate_s is not None and base_s > _MUCH_FASTER * candidate_s
+
+
+def _may_be_harmless(spec: CheckSpec, gate: Gate, series: MetricSeries, largest: RunRecord) -> bool:
     """Return whether a failed gate shows work that has risen by the same amount for each rank at
-    every size. `spec` is that of one of the runs.
+    every size, or that is the price of a much faster job.
     """
-    metric = series.metric
+    metric, run = series.metric, largest.run.spec
     if metric.rpartition(".")[2] in COUNTS:
-        is_sum = spec.real != "one"
+        is_sum = run.real != "one"
     elif metric == "total_s" and gate.kind == "projection":
         # A server works for one rank after another. An AllGather's time is what it is judged by.
-        is_sum = spec.allgather in (None, NO_ALLGATHER)
+        is_sum = run.allgather in (None, NO_ALLGATHER)
     elif metric in _OF_ONE_RANK:
         is_sum = False
     else:
         return False
+    if largest.run.is_simulated and largest.base and metric != "total_s":
+        base_s, candidate_s = (
+            largest.base[0]["total_s"].value,
+            largest.candidate[0]["total_s"].value,
+        )
+        if spec.runs_target and is_much_faster(base_s, candidate_s):
+            return True
+        # Below the target, the slack of the sampled times could hide any rise. This one is exact.
+        if not spec.runs_target and candidate_s > _NOTICEABLE * base_s:
+            return False
     if gate.kind == "law" or len(series.sizes) < 2:
         return False
     first, *later = (
         (min(values.candidate) - min(values.base, default=0.0)) / (nranks if is_sum else 1)
         for nranks, values in sorted(series.sizes.items())
     )
-    return max(later) <= _MAX_FACTOR * first
+    return max(later) <= MAX_CONSTANT_FACTOR * first
 
 
 def _metrics_and_series(

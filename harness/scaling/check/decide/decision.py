@@ -1,21 +1,21 @@
 """Decides a check from its evidence, and says which runs it still needs.
 
 `_apply_rules` goes through the stages, from the cheapest to the most expensive. A stage either adds
-its gates to the findings, or raises `MissingRuns`. Each gate gets its verdict once, from one of the
-rules in `schema.RULES`. The check has the worst verdict of any gate.
+its gates to the findings, or raises `MissingRuns`. A gate gets its verdict from one of the rules in
+`schema.RULES` when it is added, and keeps it. The check has the worst verdict of any gate.
 """
 
 from emucoll.harness.scaling.check.decide import added_runs, small_runs
 from emucoll.harness.scaling.check.decide.comparisons import compare_all, require_repeats
-from emucoll.harness.scaling.check.decide.constant_rises import judge_constant_rises
+from emucoll.harness.scaling.check.decide.endings import is_broken_run
 from emucoll.harness.scaling.check.decide.findings import Findings, MissingRuns
-from emucoll.harness.scaling.check.decide.large_profiles import judge_profiled_target
 from emucoll.harness.scaling.check.decide.large_runs import judge_target_runs
 from emucoll.harness.scaling.check.decide.library_functions import name_slow_function
 from emucoll.harness.scaling.check.decide.missing_evidence import (
     interruption,
     judge_missing_evidence,
 )
+from emucoll.harness.scaling.check.decide.sampled_runs import judge_largest_size
 from emucoll.harness.scaling.check.decide.stopped_scripts import judge_stopped
 from emucoll.harness.scaling.check.evidence import CheckEvidence, Request
 
@@ -61,9 +61,9 @@ def _apply_rules(found: Findings) -> None:
         return
 
     # 3. Their values are compared with the bounds. Two kinds of comparison wait for the target:
-    # work that has risen by a constant for each rank, and times that probably pass.
+    # a rise of work that may be harmless, and times that probably pass.
     comparisons = compare_all(found, spec.gates, found.records)
-    found.gates += [comparison.result for comparison in comparisons if comparison.is_decided]
+    found.gates += [comparison.judge() for comparison in comparisons if comparison.is_decided]
     if not found.is_settled:
         require_repeats(
             found, [comparison for comparison in comparisons if not comparison.seems_to_pass]
@@ -80,10 +80,13 @@ def _apply_rules(found: Findings) -> None:
             return
 
     # 5. The candidate runs the target, and is compared with the base there if changed code has run.
-    at_target = judge_profiled_target(found)
+    at_target = judge_largest_size(found)
     if not found.is_settled and all(gate.verdict != "fail" for gate in at_target):
         at_target += judge_target_runs(found)
-    found.gates += judge_constant_rises(comparisons, at_target) + at_target
+    if not any(map(is_broken_run, at_target)):  # more work is then another matter
+        waiting = (each for each in comparisons if not (each.is_decided or each.to_repeat))
+        found.gates += [comparison.judge(at_target) for comparison in waiting]
+    found.gates += at_target
 
     # 6. It must work at the sizes that the changed code names, and at a large uneven size.
     if added_runs.are_wanted(found):

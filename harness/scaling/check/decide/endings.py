@@ -1,7 +1,8 @@
-"""Judges how the runs of the target, and of the profile's other sizes, have ended on both sides."""
+"""Judges how the large runs of any workload have ended on both sides."""
 
 import math
-from collections.abc import Iterator
+import re
+from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
@@ -68,6 +69,31 @@ def passed_gate(series: str, nranks: int) -> GateResult:
     )
 
 
+def is_change_to_blame(run: SizeRun, base: SizeRun, changed_lines: Collection[str] = ()) -> bool:
+    """Return whether the candidate's run fails the rule `works`, given the base's of that size."""
+    if run.outcome == "failed":
+        reasons = {re.sub(r"\d", "", each.reason or "") for each in (run, base)}
+        return base.outcome != "failed" or (run.location in changed_lines and len(reasons) > 1)
+    # Work that the small sizes have predicted is judged by the other gates. It may be harmless,
+    # such as a millisecond in each rank, which emucoll has to spend for one rank after another.
+    if run.outcome != "too-slow" or run.is_expected or base.outcome != "finished":
+        return False
+    return (
+        (run.cpu_s or 0) > _MORE_WORK * (base.cpu_s or math.inf)
+        or (run.peak_rss_bytes or 0) > _MORE_WORK * (base.peak_rss_bytes or 0)
+        or (run.reached_s or 0) > _MORE_TIME * (base.reached_s or 0)
+    )
+
+
+def _blamed_runs(base: ProfileResult, candidate: ProfileResult) -> Iterator[SizeRun]:
+    """Yield the candidate's runs that break where the base's has finished."""
+    in_base = {run.n: run for run in (*base.other_runs, base.target_run) if run is not None}
+    for run in filter(None, [*candidate.other_runs, candidate.target_run]):
+        other = in_base.get(run.n)
+        if other is not None and other.outcome == "finished" and is_change_to_blame(run, other):
+            yield run
+
+
 def judge_failures(series: str, base: ProfileResult, candidate: ProfileResult) -> GateResult | None:
     """Return a failed gate if a run of the candidate has failed, and the base's has not."""
     assert candidate.spec is not None
@@ -80,9 +106,8 @@ def judge_failures(series: str, base: ProfileResult, candidate: ProfileResult) -
     if _has_seen_failure(candidate) and not _has_seen_failure(base):
         failure = candidate.fails[0]
         return failure_gate(series, nranks, describe_job_failure(failure, target), failure.location)
-    works_in_base = {run.n for run in base.other_runs if run.outcome == "finished"}
-    for run in broken:
-        if run.n in works_in_base:
+    for run in _blamed_runs(base, candidate):
+        if run.outcome == "failed":
             return failure_gate(series, run.n, describe_unfinished(run), run.location)
     error = candidate.error
     if error is not None and error.code != ErrorCode.NO_BOTTLENECK and base.error is None:
@@ -94,61 +119,37 @@ def _has_seen_failure(profile: ProfileResult) -> bool:
     return any(not failure.is_projected for failure in profile.fails)
 
 
-def judge_runs(series: str, base: ProfileResult, candidate: ProfileResult) -> GateResult | None:
+def judge_unfinished(
+    series: str, base: ProfileResult, candidate: ProfileResult
+) -> list[GateResult]:
     """Return the gate that the candidate finishes wherever the base does, for profiles without a
     new failure. There is none if the change is not to blame for an unfinished target.
     """
     assert candidate.spec is not None
-    target, run = candidate.spec.target, candidate.target_run
+    target = candidate.spec.target
     # Noise can take a projection past a timeout that the base is close to. The gates on the time
     # tell that from a real rise.
     is_close = any(warning.code == NEAR_TIMEOUT for warning in base.warnings)
     if candidate.fails and not base.fails and not is_close:
         failure = candidate.fails[0]
         gate = failure_gate(series, target, describe_job_failure(failure, target), failure.location)
-        return replace(gate, is_projected_failure=failure.is_projected)
-    works_in_base = {other.n: other for other in base.other_runs if other.outcome == "finished"}
-    for other in candidate.other_runs:
-        in_base = works_in_base.get(other.n)
-        if in_base is not None and not other.is_expected and has_needed_more(other, in_base):
-            return failure_gate(series, other.n, describe_unfinished(other), other.location)
-    if has_finished(candidate):
-        return passed_gate(series, target)
-    if run is None or run.is_expected or base.target_run is None or not has_finished(base):
-        # Work that the small sizes have predicted is judged by the other gates. It may be harmless,
-        # such as a millisecond in each rank, which emucoll has to spend for one rank after another.
-        return None
-    leads = bool(candidate.findings) and candidate.findings[0].location == run.location
-    if not leads and not has_needed_more(run, base.target_run):
-        return None
-    note = f"The base has finished {target:,} ranks. {describe_unfinished(run)}"
-    return failure_gate(series, target, note, run.location)
+        return [replace(gate, is_projected_failure=failure.is_projected)]
+    for run in _blamed_runs(base, candidate):
+        note = f"The base has finished {run.n:,} ranks. {describe_unfinished(run)}"
+        return [failure_gate(series, run.n, note, run.location)]
+    return [passed_gate(series, target)] if has_finished(candidate) else []
 
 
-def has_needed_more(unfinished: SizeRun, finished: SizeRun) -> bool:
-    """Return whether the change is to blame for a run that was stopped where the base finished."""
-    return (
-        (unfinished.cpu_s or 0) > _MORE_WORK * (finished.cpu_s or math.inf)
-        or (unfinished.peak_rss_bytes or 0) > _MORE_WORK * (finished.peak_rss_bytes or 0)
-        or (unfinished.reached_s or 0) > _MORE_TIME * (finished.reached_s or 0)
-    )
-
-
-def describe_unseen(
-    base: ProfileResult, candidate: ProfileResult, command: str | None
-) -> Iterator[str]:
+def describe_unseen(candidate: ProfileResult, command: str | None) -> Iterator[str]:
     """Yield what the candidate's profile has not seen. `command` runs the target, if the profile
     was not meant to.
     """
     assert candidate.spec is not None
-    target = candidate.spec.target
     if command is not None:
         yield (
-            f"The figures for {target:,} ranks are projected from at most "
+            f"The figures for {candidate.spec.target:,} ranks are projected from at most "
             f"{largest_finished(candidate):,} ranks. To run the target, use `{command}`."
         )
-    if base.fails and candidate.fails and command is not None:
-        yield f"{describe_job_failure(candidate.fails[0], target)} The base would fail, too."
     yield from candidate.unseen_branches
     yield from (statement.text for statement in describe_skipping(candidate))
     repeated = NEAR_TIMEOUT, SHARED_KEY, FAILED_WITH_SKIPPING

@@ -36,7 +36,7 @@ _EXPONENT_TOLERANCE = 0.1
 """An exponent may exceed the allowed one by this much, since the fixed costs of small sizes distort
 it.
 """
-_CERTAIN_FACTOR = 3.0
+CERTAIN_FACTOR = 3.0
 """Neither a retry nor the machine's load takes a value to this multiple of its bound."""
 _MEMORY_OF_SCRIPTS = ("script.peak_rss_bytes", "job.typical_rss_bytes")
 
@@ -287,7 +287,7 @@ def is_far_above_bound(result: GateResult) -> bool:
         return False  # a race for a lock file decides whether it counts for all ranks or for none
     # Most of a rank's memory is PyTorch itself, which does not vary with the machine's load.
     steady = (result.base or 0.0) if result.metric in _MEMORY_OF_SCRIPTS else 0.0
-    return result.candidate - steady > _CERTAIN_FACTOR * (result.bound - steady) > 0
+    return result.candidate - steady > CERTAIN_FACTOR * (result.bound - steady) > 0
 
 
 def _is_far_below_bound(result: GateResult) -> bool:

@@ -1,7 +1,5 @@
 """Judges the target for the workloads that are not profiled: scripts, libraries and schedules."""
 
-import re
-
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
@@ -10,7 +8,11 @@ from emucoll.harness.results.analysis.curves import LINEAR
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.decide.comparisons import RETRIES, compare_all, require_repeats
-from emucoll.harness.scaling.check.decide.endings import failure_gate, has_needed_more, passed_gate
+from emucoll.harness.scaling.check.decide.endings import (
+    failure_gate,
+    is_change_to_blame,
+    passed_gate,
+)
 from emucoll.harness.scaling.check.decide.findings import (
     SMALL_RUNS_DONE,
     TARGET_DONE,
@@ -93,9 +95,9 @@ def _judge(found: Findings, record: RunRecord, progress: float) -> list[GateResu
         )
         return []
     comparisons = compare_all(found, spec.target_gates, [record.fill(found.evidence)])
-    if not all(agrees_with_base(comparison.result) for comparison in comparisons):
+    if not all(agrees_with_base(comparison.measured) for comparison in comparisons):
         found.require_new_base(run, series)
-    results = [comparison.result for comparison in comparisons if comparison.is_decided]
+    results = [comparison.judge() for comparison in comparisons if comparison.is_decided]
     if all(result.verdict != "fail" for result in results):
         require_repeats(found, comparisons)
     return results
@@ -105,24 +107,19 @@ def _judge_unfinished(
     found: Findings, record: RunRecord, candidate: Observation
 ) -> list[GateResult]:
     """Return a failed gate if the change is to blame. `missing_evidence` has all other cases."""
-    assert found.evidence.change is not None and candidate.result.error is not None
-    run, base_run, code = _describe(record, candidate), None, candidate.result.error.code
-    is_in_change = run.outcome == "failed" and run.location in found.evidence.change.lines
-    is_to_blame = is_in_change and found.spec.demands_target
+    assert found.evidence.change is not None
+    run, base_run, changed = _describe(record, candidate), None, found.evidence.change.lines
+    is_to_blame = run.outcome == "failed" and run.location in changed and found.spec.demands_target
     if not is_to_blame:
         found.require_new_base(record.run, record.series)
         base = found.evidence.observed("base", record.run)[0]
         base_run = _describe(record, base)
-        if code == ErrorCode.DEADLINE:
-            stopped = replace(run, cpu_s=record.run.spec.deadline_s, reached_s=None)
-            is_to_blame = base.result.ok and has_needed_more(
-                stopped, replace(base_run, cpu_s=base.seconds)
-            )
-        elif code == ErrorCode.PROCESS_LOST:  # the machine may have run out of memory
-            is_to_blame = base.result.ok
-        elif run.outcome == "failed":
-            is_new = is_in_change and _without_numbers(run) != _without_numbers(base_run)
-            is_to_blame = base_run.outcome != "failed" or is_new
+        # The machine may have run out of memory, which says nothing unless the base has enough.
+        is_lost = _code_of(candidate) == ErrorCode.PROCESS_LOST and not base.result.ok
+        # These runs are limited by the clock, and their ranks do not share one process.
+        stopped = replace(run, cpu_s=record.run.spec.deadline_s, reached_s=None)
+        timed_base = replace(base_run, cpu_s=base.seconds)
+        is_to_blame = not is_lost and is_change_to_blame(stopped, timed_base, changed)
     found.note_target(run, base_run, record.run.command())
     if not is_to_blame:
         return []
@@ -189,9 +186,11 @@ def _describe(record: RunRecord, observation: Observation) -> SizeRun:
     if is_refused(result):
         return replace(run, outcome="not-tried" if result.kind is None else "too-slow")
     if has_met_limit(result) or result.error.code == ErrorCode.DEADLINE:
-        run = replace(run, outcome="too-slow")
+        run = replace(
+            run, outcome="too-slow", is_expected=_code_of(observation) != ErrorCode.DEADLINE
+        )
     return replace(run, location=record.run.rules.locate(result))
 
 
-def _without_numbers(run: SizeRun) -> str:
-    return re.sub(r"\d", "", run.reason or "")
+def _code_of(observation: Observation) -> str | None:
+    return None if observation.result.error is None else observation.result.error.code

@@ -1,11 +1,10 @@
-"""Gates on the waiting, the computation and the memory of the user's code at the target.
+"""Gates on the waiting, the computation and the memory of the user's code in a large job.
 
-They compare the profiles of both revisions. Measured seconds decide alone only where they differ by
-more than any noise.
+Measured seconds decide alone only where they differ by more than any noise.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -14,25 +13,26 @@ from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import format_duration, format_size
 from emucoll.harness.scaling.check.decide.endings import (
     has_finished,
-    judge_failures,
-    judge_runs,
     largest_fitted_size,
 )
-from emucoll.harness.scaling.check.decide.gates import is_far_above_bound
+from emucoll.harness.scaling.check.decide.gates import CERTAIN_FACTOR
 from emucoll.harness.scaling.check.default_gates import COMPUTATION_ROW, MEMORY_ROW, WAITING_ROW
-from emucoll.harness.scaling.check.schema import CheckVerdict, GateResult
+from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec, ProfileGates
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.spec.units import parse_size, parse_time
 
-_QUICK_BUDGETS_S: dict[ProfileGates, int] = {"computation": 12, "all": 30}
-"""The CPU time of a profile that does not run the target."""
+_PROJECTING_OPTIONS: dict[ProfileGates, tuple[str, int | None]] = {
+    "computation": ("12s", None),
+    "all": ("30s", 256),
+}
+"""The budget and the largest size of a profile that does not run the target. With all gates, it
+only explains a failure of the small runs.
+"""
 MIN_SIZE = 128
 """The size that a profile must reach for a gate to pass on its projection."""
 WAITING, COMPUTATION, MEMORY = WAITING_ROW.metric, COMPUTATION_ROW.metric, MEMORY_ROW.metric
-NOTICEABLE_SHARE = WAITING_ROW.share
-"""The share of the base's total time by which the waiting may rise."""
 _MIN_COMPUTATION_SHARE = 0.02
 """The share of the candidate's total time up to which more computation always passes."""
 _LINES_FACTOR, _SECONDS_FACTOR = 1.5, 1 + COMPUTATION_ROW.share
@@ -59,18 +59,22 @@ class Profiles(NamedTuple):
 
 
 def profile_arguments(
-    options: Sequence[str], check: CheckSpec, runs_target: bool
+    options: Sequence[str], check: CheckSpec, nranks: int | None, explains: bool = False
 ) -> tuple[str, ...]:
-    """Return the command line that profiles the user's code, which `options` name."""
+    """Return the command line that runs `nranks` ranks of the code that `options` name. Without
+    `nranks`, it only projects the target.
+    """
     words = ["profile", *options]
-    if check.target != DEFAULT_TARGET:
-        words += ["--target", str(check.target)]
-    if check.budget_s is not None and (runs_target or check.max_np is not None):
+    if (nranks or check.target) != DEFAULT_TARGET:
+        words += ["--target", str(nranks or check.target)]
+    if nranks is None:
+        budget, largest = _PROJECTING_OPTIONS[check.profile or "all"]
+        max_np = min(largest or check.target, check.target - 1)
+        words += ["--budget", budget, "--max-np", str(max_np)]
+    elif check.budget_s is not None:
         words += ["--budget", f"{check.budget_s:g}s"]
-    elif not runs_target:
-        words += ["--budget", f"{_QUICK_BUDGETS_S[check.profile or 'all']}s"]
-    if not runs_target:
-        words += ["--max-np", str(check.max_np or check.target - 1)]
+    if nranks is not None and not explains:
+        words.append("--no-explain")
     if check.start_skew is not None:
         words += ["--start-skew", check.start_skew]
     return tuple(words)
@@ -85,34 +89,22 @@ def why_unusable(profiles: Profiles) -> str | None:
     return None
 
 
-def judge_profiles(profiles: Profiles, gates: ProfileGates) -> Iterator[GateResult]:
-    """Yield the gates' results for profiles that can be compared."""
-    # The figures of a job that fails would only repeat that failure.
-    if gates == "all" and (failure := judge_failures(*profiles)) is not None:
-        yield failure
-        return
-    results = [_judge_computation(profiles)]
-    if gates == "all":
-        results = [_judge_waiting(profiles), *results, _judge_memory(profiles)]
-    errors = [profiles.candidate.error]
-    if not has_finished(profiles.candidate):  # or else it is better than a base without a figure
-        errors.insert(0, profiles.base.error)
-    undecided = [error for error in errors if error and error.code == ErrorCode.NO_BOTTLENECK]
-    reason = undecided[-1].evidence if undecided else None
-    size = min(map(largest_fitted_size, (profiles.base, profiles.candidate)))
-    if size < MIN_SIZE and not has_finished(profiles.candidate):
-        reason = f"A projection needs {MIN_SIZE} ranks, but the profile had time for only {size}."
-    for result in results:
-        # A cost that fits no curve may hide a regression, and may imitate a small one.
-        is_certain = result.candidate is None or is_far_above_bound(result)
-        if reason is not None and not is_certain and result.metric != MEMORY:
-            yield replace(
-                result, verdict="inconclusive", rule="no-projection", note=reason, location=None
-            )
-        else:
-            yield result
-    if gates == "all" and (runs := judge_runs(*profiles)) is not None:
-        yield runs
+def judge_profiles(profiles: Profiles, gates: ProfileGates) -> list[GateResult]:
+    """Return the gates on the figures of profiles that can be compared."""
+    if gates == "computation":
+        return [_judge_computation(profiles)]
+    return [_judge_waiting(profiles), _judge_computation(profiles), _judge_memory(profiles)]
+
+
+def _why_doubtful(profiles: Profiles) -> str | None:
+    """Return why the projected times may hide a regression, or imitate a small one."""
+    _, base, candidate = profiles
+    if has_finished(candidate):  # it is better than a base without a figure
+        return None
+    if (size := min(map(largest_fitted_size, (base, candidate)))) < MIN_SIZE:
+        return f"A projection needs {MIN_SIZE} ranks, but the profile had time for only {size}."
+    errors = filter(None, (candidate.error, base.error))
+    return next((each.evidence for each in errors if each.code == ErrorCode.NO_BOTTLENECK), None)
 
 
 def blame_cause(result: GateResult, profiles: Profiles) -> GateResult:
@@ -145,16 +137,21 @@ def blame_cause(result: GateResult, profiles: Profiles) -> GateResult:
 def _result(
     profiles: Profiles,
     metric: str,
-    values: tuple[float | None, float | None, float | None],
-    fails: bool,
+    base: float | None,
+    candidate: float | None,
+    bound: float | None,
 ) -> GateResult:
-    base, candidate, bound = values
-    verdict: CheckVerdict = "fail" if fails else "pass"
+    """Return a gate with its verdict. A candidate without a figure fails, and any figure is better
+    than a base without one.
+    """
+    fails = candidate is None or (bound is not None and candidate > bound)
+    is_certain = candidate is None or (bound is not None and candidate > CERTAIN_FACTOR * bound)
+    doubt = None if is_certain or metric == MEMORY else _why_doubtful(profiles)
     return GateResult(
         name=f"{metric} of {profiles.series}",
         kind="projection",
-        verdict=verdict,
-        rule="bound",
+        verdict="inconclusive" if doubt else "fail" if fails else "pass",
+        rule="no-projection" if doubt else "bound",
         metric=metric,
         of=profiles.series,
         nranks=profiles.target,
@@ -163,6 +160,7 @@ def _result(
         bound=bound,
         unit="B" if metric == MEMORY else "s",
         ratio=candidate / base if base and candidate is not None else None,
+        note=doubt,
     )
 
 
@@ -180,11 +178,11 @@ def _judge_waiting(profiles: Profiles) -> GateResult:
     base_s, candidate_s = _sum(base, "wait"), _sum(candidate, "wait")
     # Waits that computation has hidden so far come to light when that is made faster.
     uncovered_s = max(0.0, _sum(base, "cpu") - _sum(candidate, "cpu"))
-    bound_s = base_s + uncovered_s + NOTICEABLE_SHARE * _sum(base, "wait", "cpu")
+    bound_s = base_s + uncovered_s + WAITING_ROW.share * _sum(base, "wait", "cpu")
     bound_s += _sampling_error_s(candidate)
     if has_finished(candidate) and base.total_at_target_s is None:
         # The base's sum lacks a cost that kept it from finishing.
-        return _result(profiles, WAITING, (None, candidate_s, None), fails=False)
+        return _result(profiles, WAITING, None, candidate_s, None)
     unfitted_in_base = {
         finding.phase
         for finding in base.findings
@@ -193,7 +191,7 @@ def _judge_waiting(profiles: Profiles) -> GateResult:
     worst = _worst_without_figure(candidate)
     if worst and worst.resource != "cpu" and worst.phase not in unfitted_in_base:
         return _fail_without_figure(profiles, WAITING, base_s, bound_s, worst)
-    result = _result(profiles, WAITING, (base_s, candidate_s, bound_s), candidate_s > bound_s)
+    result = _result(profiles, WAITING, base_s, candidate_s, bound_s)
     return _with_largest_rise(result, profiles, _waiting_s)
 
 
@@ -217,7 +215,7 @@ def _worst_without_figure(profile: ProfileResult) -> Finding | None:
 def _fail_without_figure(
     profiles: Profiles, metric: str, base_s: float, bound_s: float, finding: Finding
 ) -> GateResult:
-    result = _result(profiles, metric, (base_s, None, bound_s), fails=True)
+    result = _result(profiles, metric, base_s, None, bound_s)
     effect = "will dominate the start-up, but no fit supports a figure"
     return _blame(result, finding, f"At {profiles.target:,} ranks, {{}} {effect}.")
 
@@ -233,8 +231,8 @@ def _judge_computation(profiles: Profiles) -> GateResult:
     if worst and worst.resource == "cpu" and base.total_at_target_s is not None:
         return _fail_without_figure(profiles, COMPUTATION, base_s, bound_s, worst)
     if has_finished(candidate) and base.total_at_target_s is None:
-        return _result(profiles, COMPUTATION, (None, candidate_s, None), fails=False)
-    result = _result(profiles, COMPUTATION, (base_s, candidate_s, bound_s), candidate_s > bound_s)
+        return _result(profiles, COMPUTATION, None, candidate_s, None)
+    result = _result(profiles, COMPUTATION, base_s, candidate_s, bound_s)
     return _with_largest_rise(result, profiles, _computation_s)
 
 
@@ -243,7 +241,7 @@ def _judge_memory(profiles: Profiles) -> GateResult:
         sum(map(_rank_bytes, result.findings)) for result in (profiles.base, profiles.candidate)
     )
     bound = _MEMORY_FACTOR * base + _MEMORY_ALLOWANCE_BYTES
-    result = _result(profiles, MEMORY, (base, candidate, bound), candidate > bound)
+    result = _result(profiles, MEMORY, base, candidate, bound)
     return _with_largest_rise(result, profiles, _rank_bytes)
 
 

@@ -123,7 +123,8 @@ def _has_certain_failure(found: Findings) -> bool:
     gates = [gate for gate in found.spec.gates if gate.kind != "time"]
     comparisons = compare_all(Findings(found.evidence), gates, compared)
     return any(
-        comparison.is_decided and comparison.result.verdict == "fail" for comparison in comparisons
+        comparison.is_decided and comparison.measured.verdict == "fail"
+        for comparison in comparisons
     )
 
 
@@ -225,7 +226,8 @@ def judge_no_run_failed(found: Findings) -> GateResult:
         return gate
     first, result = failed[0], failed[0].failure
     assert result is not None
-    note = f"The run of {pluralize(first.run.spec.nranks, 'rank')} failed. {first.explain(result)}"
+    size = pluralize(first.run.spec.nranks, "rank") + f" ({first.series})" * first.is_optional
+    note = f"The run of {size} failed. {first.explain(result)}"
     if len(failed) > 1:
         note = f"{len(failed):,} of {pluralize(len(records), 'run')} failed. {note}"
     locations = (record.run.rules.locate(record.failure) for record in failed if record.failure)

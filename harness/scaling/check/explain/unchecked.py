@@ -31,7 +31,9 @@ def describe_unchecked(found: Findings, evidence: Evidence) -> Iterator[str]:
         yield f"The runs {join_words(runs)} were skipped, {reason}"
     made = replace(found.spec, runs=tuple(record.run for record in found.records))
     if not found.is_settled and found.shortcut is None:
-        yield from _describe_uncovered(made, found.gates)
+        yield from _describe_uncovered(made, found.gates, evidence.largest_n)
+    elif found.shortcut is not None and found.spec.max_np is not None:
+        yield _describe_largest(made, evidence.largest_n)
     elif made.runs_target and not found.profiles and found.target_run is None:
         yield f"The check stopped at this failure, before {made.target:,} ranks ran."
     if made.has_default_gates and any(map(is_broken_run, found.gates)):
@@ -73,7 +75,9 @@ def _describe_lines_not_run(lines: Sequence[str]) -> str:
     return f"No rank executed {len(lines):,} of the changed lines: {files}."
 
 
-def _describe_uncovered(spec: CheckSpec, gates: Sequence[GateResult]) -> Iterator[str]:
+def _describe_uncovered(
+    spec: CheckSpec, gates: Sequence[GateResult], largest: int
+) -> Iterator[str]:
     """Yield a sentence for each thing that none of the judged `gates` can have seen."""
     if not spec.runs:
         return
@@ -94,16 +98,18 @@ def _describe_uncovered(spec: CheckSpec, gates: Sequence[GateResult]) -> Iterato
         if can_profile and spec.profile != "all" and {"computation", "memory"} & set(missing):
             text += " Put `profile = true` at the top of the check file, and use --base."
         yield text
-    largest = max(run.spec.nranks for run in spec.runs)
     if COMPUTATION in metrics and spec.profile != "all":
         yield (
             "The figures at the target are projected from smaller simulations. Code that runs only "
             "in larger jobs was not seen. With `profile = true`, the check runs the target."
         )
-    elif COMPUTATION not in metrics and largest < spec.target and not spec.runs_target:
-        text = f"No run had more than {largest:,} ranks. Larger jobs may have other problems."
-        if spec.has_default_gates:
-            yield f"{text} Without -np and --max-np, the check runs {spec.target:,} ranks."
-        else:
-            run = next(run for run in spec.runs if run.spec.nranks == largest)
-            yield f"{text} To run the target, use `{run.command(spec.target)}`."
+    elif 0 < largest < spec.target and not spec.runs_target:
+        yield _describe_largest(spec, largest)
+
+
+def _describe_largest(spec: CheckSpec, largest: int) -> str:
+    text = f"No run had more than {largest:,} ranks. Larger jobs may have other problems."
+    if spec.has_default_gates:
+        return f"{text} Without -np and --max-np, the check runs {spec.target:,} ranks."
+    run = max(spec.runs, key=lambda run: run.spec.nranks)
+    return f"{text} To run the target, use `{run.command(spec.target)}`."

@@ -30,6 +30,8 @@ _OUTCOMES = {"pass": "passed", "fail": "failed", "inconclusive": "could not be d
 _MOVES_SHOWN = 3
 _NOISE_SHARE = 0.25
 """A measured value that has moved by less than this share of its allowed rise is not shown."""
+_VISIBLE_SHARE = 0.01
+"""The same for any other value."""
 _LONG_S = 7200
 """From this time on, a value is given in hours."""
 
@@ -102,7 +104,11 @@ def build_verdict(
             Statement("repeat", best.command or "", is_command=True),
         ]
         statements += [detail for detail in details if detail.text]
-    statements += labelled("moved", _describe_moves(result))
+    moves = _largest_moves(result)
+    better = [gate for gate in moves if (gate.candidate or 0.0) < (gate.base or 0.0)]
+    others = [gate for gate in moves if gate not in better and result.verdict == "pass"]
+    statements += labelled("better", map(_describe_move, better[:_MOVES_SHOWN]))
+    statements += labelled("moved", map(_describe_move, others[:_MOVES_SHOWN]))
     statements += labelled("rule", (f"{rule}: {RULES[rule]}" for rule in _deciding_rules(result)))
     statements += [Statement("ran", sides), *labelled("limits", result.not_checked)]
     if result.error is not None and result.error.next is not None:
@@ -119,26 +125,40 @@ def _deciding_rules(result: CheckResult) -> list[str]:
     return [rule for rule in RULES if rule in rules]
 
 
-def _describe_moves(result: CheckResult) -> Iterator[str]:
-    """Yield the figures of a pass that have moved furthest, in units of their allowed rise."""
-    moves: dict[str, tuple[float, GateResult]] = {}
-    for gate in result.gates if result.verdict == "pass" else ():
+def _largest_moves(result: CheckResult) -> list[GateResult]:
+    """Return the passed gates whose figures have moved, each at its largest size. The largest size
+    comes first, and then the furthest move in units of its allowed rise.
+    """
+    moves: dict[str, tuple[tuple[int, float], GateResult]] = {}
+    for gate in (gate for gate in result.gates if gate.verdict == "pass" and gate.nranks):
         if gate.base is not None and gate.candidate is not None and isinstance(gate.bound, float):
-            share = abs(gate.candidate - gate.base) / (
-                abs(gate.bound - gate.base) or gate.base or 1
-            )
-            least = _NOISE_SHARE if gate.kind == "time" or gate.metric.startswith("target.") else 0
-            if share > moves.get(gate.metric, (least,))[0]:
-                moves[gate.metric] = share, gate
-    for _, gate in sorted(moves.values(), key=itemgetter(0), reverse=True)[:_MOVES_SHOWN]:
-        base, candidate = format_value(gate, gate.base), format_value(gate, gate.candidate)
-        metric = f"{gate.metric} per rank" if is_per_rank(gate) else gate.metric
-        yield f"With {gate.nranks:,} ranks, {metric} went from {base} to {candidate}."
+            allowed = abs(gate.bound - gate.base) or gate.base or 1
+            key = gate.nranks or 0, abs(gate.candidate - gate.base) / allowed
+            is_noisy = gate.kind == "time" or gate.metric.startswith("target.")
+            has_moved = key[1] > (_NOISE_SHARE if is_noisy else _VISIBLE_SHARE)
+            if has_moved and key > moves.get(gate.metric, ((0, 0.0),))[0]:
+                moves[gate.metric] = key, gate
+    return [gate for _, gate in sorted(moves.values(), key=itemgetter(0), reverse=True)]
+
+
+def _describe_move(gate: GateResult) -> str:
+    base, candidate = format_value(gate, gate.base), format_value(gate, gate.candidate)
+    metric = f"{gate.metric} per rank" if is_per_rank(gate) else gate.metric
+    change = "" if gate.ratio is None else f" ({gate.ratio - 1:+.1%})"
+    note = f" {gate.note}" if gate.note and gate.metric == "allgather_s" else ""
+    return f"With {gate.nranks:,} ranks, {metric} went from {base} to {candidate}{change}.{note}"
 
 
 def is_per_rank(gate: GateResult) -> bool:
     """Return whether a gate's values are divided by the number of ranks."""
     return gate.name.startswith(f"{gate.metric} of {gate.of}, per rank")
+
+
+def summarize(result: CheckResult) -> str:
+    """Return the verdict in one line, with the size that was verified."""
+    label, largest = _label(result), 0 if result.evidence is None else result.evidence.largest_n
+    size = "" if " up to " in label or not largest else f" after {pluralize(largest, 'rank')}"
+    return f"{label}{size} ({result.spec and result.spec.file})"
 
 
 def _label(result: CheckResult) -> str:
@@ -288,7 +308,8 @@ def _most_telling(gates: Sequence[GateResult]) -> GateResult:
     """Return the gate whose note says most about a fault. That of a gate at the target has the
     cause and the remedy, and that of a `law` gate has the growth.
     """
-    return max(gates, key=lambda gate: (gate.metric.startswith("target."), gate.kind == "law"))
+    noted = [gate for gate in gates if gate.note] or gates
+    return max(noted, key=lambda gate: (gate.metric.startswith("target."), gate.kind == "law"))
 
 
 def describe_line(gates: Sequence[GateResult]) -> str:

@@ -43,6 +43,7 @@ from emucoll.harness.scaling.profile.causes.measure.memory import (
     find_allocations,
     with_observed_memory,
 )
+from emucoll.harness.scaling.profile.causes.measure.overwrites import MAX_SMALL_JOB
 from emucoll.harness.scaling.profile.causes.measure.sampled_runs import SampledRuns
 from emucoll.harness.scaling.profile.causes.measure.target import TargetRun
 from emucoll.harness.scaling.profile.causes.model.breakdown import Breakdown, Estimator
@@ -59,9 +60,12 @@ from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.scaling.profile.spec import BUDGET_S, LONG_BUDGET_S, ProfileSpec, Progress
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import resolve
+from emucoll.loading import is_path
 
 _EXPLAINING_SIZE = 256
 """The largest traced size beside a target that finishes. It only has to show who waits for whom."""
+_FIRST_MEMORY_SIZE = 32
+"""The largest size at which memory is measured beside the target, which shows any large amount."""
 _LARGE_JOBS_SHARE = 0.2
 """The share of the budget for timing a few ranks of large jobs, in processes of their own."""
 
@@ -75,7 +79,7 @@ class _Evidence(NamedTuple):
     runs: SampledRuns
     times: list[RunTimes]
     model: Breakdown
-    timeouts: ProjectedTimeouts
+    timeouts: ProjectedTimeouts = ProjectedTimeouts()
 
 
 def follow_causes(
@@ -93,12 +97,14 @@ def follow_causes(
         traced_budget_s = max(BUDGET_S, budget_s * BUDGET_S / LONG_BUDGET_S)
     experiments = Experiments(spec, cluster, Budget(traced_budget_s, thread_time), progress)
     evidence = _measure(experiments, budget_s)
+    _describe_runs(result, spec, evidence)
 
-    breakdown = decide(evidence.model, evidence.times, spec.target, experiments.entry)
+    breakdown = decide(
+        evidence.model, evidence.times, spec.target, experiments.entry, bool(result.unseen_branches)
+    )
     failures = Failures(experiments, evidence.baseline, evidence.runs)
     failures.add_timeouts(evidence.timeouts, breakdown.is_confirmed)
 
-    _describe_runs(result, spec, evidence)
     result.fails += failures.fails
     result.warnings[:0] = collect_warnings(
         experiments, evidence.baseline, evidence.computations, breakdown, result.simulated_sizes[-1]
@@ -117,26 +123,37 @@ def _measure(experiments: Experiments, budget_s: float) -> _Evidence:
     """Run the target beside the small traced jobs, and then whatever else is needed."""
     spec, traced_budget_s = experiments.spec, experiments.budget.total_s
     max_size = min(spec.max_np or spec.target, spec.target)
+    first_size = min(max_size, _first_size(spec)) if spec.runs_target else max_size
     computations: list[Computation] = []
+    allocations: list[Allocation] | None = []
     with TargetRun(spec, budget_s) as target_run:
         with experiments.surviving_interruption():
-            first_sizes = min(max_size, _EXPLAINING_SIZE) if spec.runs_target else max_size
-            baseline = simulate_baseline(experiments, first_sizes)
+            baseline = simulate_baseline(experiments, first_size)
             if spec.runs_target:
                 computations = find_computations(experiments, baseline)
-            allocations = find_allocations(experiments, baseline)
+                allocations = find_allocations(experiments, baseline, _FIRST_MEMORY_SIZE)
         runs = SampledRuns(experiments, baseline, target_run)
         runs.wait_for_target(expect(experiments, baseline, computations, allocations or []))
+    has_finished = runs.at_target is not None and runs.at_target.is_finished
+    if has_finished and not spec.explains:
+        times = runs.read_times(SmallJobs(baseline, computations))
+        model = Estimator(experiments, baseline, computations).without_estimate()
+        return _Evidence(baseline, computations, allocations, runs, times, model)
 
     with experiments.surviving_interruption():
-        has_finished = runs.at_target is not None and runs.at_target.is_finished
         if not has_finished:  # the model has to give figures, so it gets more and larger sizes
             add_larger_sizes(experiments, baseline, max_size)
             experiments.finish_stage(BUDGET_SHARE)
             large_jobs = LargeJobs(experiments, baseline, _LARGE_JOBS_SHARE * budget_s)
             computations = find_computations(experiments, baseline, large_jobs)
             experiments.budget.spend(max(0.0, large_jobs.used_s - (budget_s - traced_budget_s)))
+            allocations = find_allocations(experiments, baseline)
         model = _make_model(experiments, baseline, computations, runs)
+        if has_finished and not _explains_target(experiments, baseline, computations, runs, model):
+            # Samples tell less well who waits for whom, so trace jobs that may have several groups.
+            experiments.budget = Budget(experiments.budget.total_s, thread_time)
+            add_larger_sizes(experiments, baseline, max_size // 2)
+            model = _make_model(experiments, baseline, computations, runs)
         experiments.report("comparing the waits with their timeouts")
         timeouts = project_timeouts(baseline, model)
     small_jobs = SmallJobs(baseline, computations)
@@ -145,10 +162,30 @@ def _measure(experiments: Experiments, budget_s: float) -> _Evidence:
     return _Evidence(baseline, computations, allocations, runs, times, model, timeouts)
 
 
+def _first_size(spec: ProfileSpec) -> int:
+    """Return the largest size that is traced beside the run of the target."""
+    if spec.explains:
+        return _EXPLAINING_SIZE
+    has_own_keys = spec.workload.makes_own_calls or is_path(spec.formation or "")
+    return MAX_SMALL_JOB if has_own_keys else _FIRST_MEMORY_SIZE
+
+
+def _explains_target(
+    experiments: Experiments,
+    baseline: Baseline,
+    computations: Sequence[Computation],
+    runs: SampledRuns,
+    model: Breakdown,
+) -> bool:
+    """Return whether the model has predicted the waiting in the finished run of the target."""
+    times = runs.read_times(SmallJobs(baseline, computations))
+    return decide(model, times, experiments.spec.target, experiments.entry).is_confirmed
+
+
 def _describe_runs(result: ProfileResult, spec: ProfileSpec, evidence: _Evidence) -> None:
     runs, traced_sizes = evidence.runs, tuple(evidence.baseline.traces)
     result.target_run, result.other_runs = runs.describe_target(), runs.describe_others()
-    result.unseen_branches = runs.unseen_branches()
+    result.unseen_branches = [*runs.unseen_branches(), *runs.unseen_groups()]
     ended = [*result.other_runs, result.target_run]
     finished = (run.n for run in ended if run.outcome == "finished")
     result.simulated_sizes = sorted({*traced_sizes, *finished})

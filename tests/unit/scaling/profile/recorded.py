@@ -110,7 +110,7 @@ if __name__ == "__main__":
     case = sys.argv.pop(1)
 
     def save_and_decide(*evidence: object) -> Breakdown:
-        save(case, *evidence)  # type: ignore[arg-type]
+        save(case, *evidence[:4])  # type: ignore[arg-type]
         return decide(*evidence)  # type: ignore[arg-type]
 
     with patch.object(run, "decide", save_and_decide):

@@ -114,6 +114,26 @@ def test_the_largest_runs_overrule_a_model_only_if_they_contradict_it(group: int
     assert top.is_refuted == (group == 72) == (top.order == LINEAR)
 
 
+def test_a_line_that_has_slowed_keeps_a_figure_and_refutes_no_other() -> None:
+    """The stagger ends with a group of 1,024. The samples give a part of it to the next call, whose
+    load the model has hidden behind the stagger.
+    """
+    [store] = model_of(Cost("store-cpu", Site(ENTRY, "add")), Estimate(2.0, 2.3, 2.5)).impacts
+    hidden = replace(store, time=Estimate.exactly(0.1))
+    model = replace(STAGGER, impacts=[*STAGGER.impacts, hidden])
+    runs = [run_with({KNOWN: 0.8, ENTRY: 0.3}, n) for n in (2048, 4096)]
+    of_store, stagger = decide(model, runs, TARGET, ENTRY).impacts
+    assert (of_store.seconds, stagger.seconds) == pytest.approx((2.3, 0.8))
+    assert stagger.time.is_supported and stagger.time.high == pytest.approx(STAGGER_S)
+
+
+def test_the_largest_runs_give_a_figure_where_the_model_has_only_a_guess() -> None:
+    model = model_of(Cost("sleep", Site(KNOWN, "sleep")), Estimate(1.0, 20.0, 400.0, False), ONE)
+    runs = [run_with({KNOWN: 20.0}, n) for n in (1024, 2048, 4096)]
+    time = longest(decide(model, runs, TARGET, ENTRY)).time
+    assert time.is_supported and time.value == pytest.approx(20, rel=0.05)
+
+
 def test_the_range_of_a_fit_widens_with_its_distance() -> None:
     spreads = []
     for largest in (1024, 32768):
@@ -132,6 +152,14 @@ def test_the_range_of_a_model_covers_groups_that_are_larger_than_all_runs(larges
     runs = [run_with({KNOWN: largest**2 * 1e-6}, largest)]
     time = longest(decide(model, runs, TARGET, ENTRY)).time
     assert time.low == pytest.approx(TARGET * largest * 1e-6) and time.value == all_pairs.value
+
+
+def test_the_range_covers_turns_of_groups_that_no_run_has_had() -> None:
+    """With 2,048 ranks, the only group of 4,096 has waited for no other."""
+    model = model_of(Cost("sleep", Site(KNOWN, "sleep")), Estimate(5.5, 6.0, 6.6), ONE)
+    runs = [run_with({KNOWN: 6.0}, 2048)]
+    usual, warned = (longest(decide(model, runs, TARGET, ENTRY, flag)) for flag in (False, True))
+    assert usual.time.high < 6.0 * TARGET / 4096 < warned.time.high
 
 
 def test_the_store_has_to_serve_every_rank_whatever_the_groups_are() -> None:

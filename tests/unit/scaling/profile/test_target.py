@@ -10,7 +10,10 @@ from emucoll.api import run, spec
 from emucoll.harness.report.text import render_summary
 from emucoll.harness.results.schema import RunFailed
 from emucoll.harness.runtime.statements import Module
-from emucoll.harness.scaling.profile.causes.measure.branches import find_branches
+from emucoll.harness.scaling.profile.causes.measure.branches import (
+    describe_groups_not_run,
+    find_branches,
+)
 from emucoll.harness.scaling.profile.causes.measure.sampled import process
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
@@ -55,6 +58,14 @@ def test_the_figures_are_those_of_an_ordinary_run() -> None:
     assert {24, 101, TARGET} <= set(result.simulated_sizes)
     assert "target-not-played" not in {warning.code for warning in result.warnings}
     assert "limits" not in summary_of(result)
+
+
+@pytest.mark.ci
+def test_the_total_ends_with_the_last_rank() -> None:
+    """emucoll then waits for the answer to each rank's last `set`, one rank after another."""
+    options = {"program": f"{PLANTED}:only_sets", "world": "virtual", "cluster": "h100-roce-98k"}
+    plain = run(spec(np=TARGET, **options))
+    assert target_run_of(profiled("only_sets")).reached_s == pytest.approx(plain.total_s, abs=0.02)
 
 
 @pytest.mark.ci
@@ -218,6 +229,24 @@ def test_a_branch_that_never_ran_is_in_the_verdict() -> None:
     [unseen] = result.unseen_branches  # rank 77 has not counted its lines, but has run
     assert "`world_size > 100000`" in unseen and unseen in summary_of(result)
     assert "The largest size that finished is 128 ranks" in summary_of(result)
+
+
+@pytest.mark.parametrize(
+    ("statement", "largest", "size"),
+    [
+        ("group, seat = divmod(rank, 2048)", 2048, "2,048"),
+        ("group, seat = divmod(rank, 2048)", 4096, None),
+        ("pod = comm.host // HOSTS_PER_POD", 512, "512"),
+        ("port = 29500 + rank % 8", 128, None),
+        ("shard = rank // 1_000_000", 128, None),
+    ],
+)
+def test_groups_that_no_run_has_had_twice_are_named(
+    statement: str, largest: int, size: str | None, tmp_path: Path
+) -> None:
+    (file := tmp_path / "job.py").write_text(f"HOSTS_PER_POD = 64\ndef main():\n {statement}")
+    sentences = describe_groups_not_run({(str(file), 3)}, largest, 98_304, ranks_per_host=8)
+    assert [f"groups of {size} ranks" in each for each in sentences] == [True] * bool(size)
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from emucoll.harness.results.analysis.curves import (
     LINEAR,
     Curve,
     Estimate,
+    Exponent,
     Order,
     add_up,
     as_guess,
@@ -50,8 +51,16 @@ _MAX_STEADY_EXPONENT, _SPREAD = 0.25, 1.3
 """The growth up to which the time of a request counts as steady, and the error that remains."""
 
 
-def decide(model: Breakdown, runs: Sequence[RunTimes], target: int, entry: Line) -> Breakdown:
-    """Return the breakdown that the runs leave of the model's. `entry` defines the user's code."""
+def decide(
+    model: Breakdown,
+    runs: Sequence[RunTimes],
+    target: int,
+    entry: Line,
+    has_unseen_code: bool = False,
+) -> Breakdown:
+    """Return the breakdown that the runs leave of the model's. `entry` defines the user's code,
+    which may have a branch that no run has taken, or groups of which no run has had several.
+    """
     if model.at_target is not None:  # a traced run has the critical path, which samples lack
         return model
     runs = sorted(runs, key=lambda run: run.n)
@@ -62,7 +71,7 @@ def decide(model: Breakdown, runs: Sequence[RunTimes], target: int, entry: Line)
     else:
         impacts = _from_largest_runs(model, finished, target)
         largest = max((*model.blames, *(run.n for run in finished)), default=target)
-        impacts = [_with_distance(impact, largest, target) for impact in impacts]
+        impacts = [_with_distance(impact, largest, target, has_unseen_code) for impact in impacts]
         for run in runs:
             impacts = _with_lower_bounds(impacts, run, target)
         is_confirmed = not any(impact.is_refuted for impact in impacts)
@@ -148,20 +157,69 @@ def _last_growth(key: Activity, runs: Sequence[RunTimes]) -> Curve | None:
 
 def _from_largest_runs(model: Breakdown, runs: Sequence[RunTimes], target: int) -> list[Impact]:
     """Return the model's lines, with a fit of the runs in place of each that they refute."""
-    impacts = list(model.impacts)
-    for key in _refuted_by(runs[-1], model, target) if runs else ():
+    if not runs:
+        return list(model.impacts)
+    refuted = _refuted_by(runs[-1], model, target)
+    impacts = [_with_fit_if_guessed(impact, runs, target) for impact in model.impacts]
+    if any(not key.is_computation for key in refuted):
+        impacts = [_with_whole_load(impact, target) for impact in impacts]
+    for key in refuted:
         predicted = _largest_at(impacts, key)
         impacts = [impact for impact in impacts if _activity_of(impact) != key]
         if (time := runs[-1].lines.get(key)) is None:
             continue
         growth = _fit_line(key, runs, target)
+        if predicted is not None and time.least_s < _predicted_s(predicted, runs[-1].n, target):
+            growth = growth or _slower_than_predicted(predicted, key, runs, target)
         if growth is None:
             impacts.append(_lower_bound(key, time, time.least_s))
-        elif predicted is not None and predicted.seconds > growth.at(target):
+        elif predicted is not None and predicted.seconds >= growth.at(target):
             impacts.append(_with_growth(predicted, growth.estimate(target), growth))
         else:
             impacts.append(_unforeseen(key, time, growth.estimate(target), growth))
     return impacts
+
+
+def _with_fit_if_guessed(impact: Impact, runs: Sequence[RunTimes], target: int) -> Impact:
+    if impact.time.is_supported or impact.saturates:
+        return impact
+    growth = _fit_line(_activity_of(impact), runs, target)
+    if growth is None or not _agree(growth.at(target), impact.seconds, _WAITING_TOLERANCE):
+        return impact
+    return replace(_with_time(impact, growth.estimate(target)), growth=growth)
+
+
+def _with_whole_load(impact: Impact, target: int) -> Impact:
+    """Return the store's work without what the model has hidden behind a refuted wait."""
+    if not _is_of_store(impact):
+        return impact
+    return _with_time(impact, impact.time.scaled_to(max(impact.seconds, impact.growth.at(target))))
+
+
+def _predicted_s(impact: Impact, n: int, target: int) -> float:
+    at_target = impact.growth.at(target)
+    return impact.seconds * impact.growth.at(n) / at_target if at_target else 0.0
+
+
+def _slower_than_predicted(
+    predicted: Impact, key: Activity, runs: Sequence[RunTimes], target: int
+) -> Curve | None:
+    """Return the time of a line whose growth has slowed, as it does when its groups are full. It
+    goes on as between the last two runs, and lies between the last of them and the model.
+    """
+    times_s = [(run.n, run.lines[key].least_s) for run in runs[-2:] if key in run.lines]
+    if len(times_s) < 2 or not all(seconds for _, seconds in times_s):
+        return None
+    (smaller, smaller_s), (largest, last_s) = times_s
+    slope = round(exponent_between(smaller, smaller_s, largest, last_s), 1)
+    order = Order(min(max(0.0, slope), predicted.order.power))
+
+    def estimate(n: float) -> Estimate:
+        value = last_s * order.at(n) / order.at(largest)
+        most_s = _predicted_s(predicted, int(n), target)
+        return Estimate(min(last_s, value), value, max(most_s, value))
+
+    return Curve(estimate, order, Exponent(order.power, 0.0, predicted.order.power))
 
 
 def _refuted_by(run: RunTimes, model: Breakdown, target: int) -> list[Activity]:
@@ -172,10 +230,7 @@ def _refuted_by(run: RunTimes, model: Breakdown, target: int) -> list[Activity]:
         return []
     predicted_s: dict[Activity, float] = defaultdict(float)
     for impact in model.impacts:
-        if at_target := impact.growth.at(target):
-            predicted_s[_activity_of(impact)] += (
-                impact.seconds * impact.growth.at(run.n) / at_target
-            )
+        predicted_s[_activity_of(impact)] += _predicted_s(impact, run.n, target)
     # A cost that is hidden at the target may show at this size, as it does in the traced jobs.
     for cause, blame in model.blames.get(largest_traced, {}).items():
         key = Activity(cause.site.line, is_computation=False)
@@ -192,8 +247,13 @@ def _refuted_by(run: RunTimes, model: Breakdown, target: int) -> list[Activity]:
             # time that is too high is left alone, since single ranks were timed in larger jobs.
             seen_s = time.rank_s if is_total_right else time.least_s
             difference_s = seen_s - predicted_s[key] if seen_s > CLEAR_S else 0.0
+        elif time.requests and not time.seconds:  # a `set` does not wait, but delays a later call
+            continue
         elif time.is_new or not (is_total_right or is_waiting_right):
-            seen_s, difference_s = time.seconds, abs(time.seconds - predicted_s[key])
+            seen_s, difference_s = time.seconds, time.seconds - predicted_s[key]
+            # A line that differs in the other direction than the sum has only exchanged samples.
+            if not time.is_new and run.total_s - computing_s < predicted_waiting_s:
+                difference_s = -difference_s
         else:
             continue
         is_notable = difference_s > SURPRISING_SHARE * run.total_s
@@ -225,15 +285,19 @@ def _fit_line(key: Activity, runs: Sequence[RunTimes], target: int) -> Curve | N
     return growth if growth.estimate(target).is_supported else None
 
 
-def _with_distance(impact: Impact, largest: int, target: int) -> Impact:
-    """Widen the range of a time that is extrapolated from `largest` ranks. The code may work in
-    larger groups than that, and a cost loses a power of n once these are full. The store still
-    has to serve every rank.
+def _with_distance(impact: Impact, largest: int, target: int, has_unseen_code: bool) -> Impact:
+    """Widen the range of a time that is extrapolated from `largest` ranks, since the code may work
+    in larger groups than that. A cost within a group loses a power of n once that is full, although
+    the store still has to serve every rank. A cost between groups gains one, so the range
+    covers that as well if such code is known to be missing from the runs.
     """
-    least_power = 1 if impact.blame.main_cost.kind.startswith("store") else 0
-    powers = min(1.0, impact.order.power - least_power)
     reach = target / max(largest, impact.timed_size)
-    return replace(impact, time=impact.time.with_slower_growth(powers, reach))
+    time = impact.time.with_slower_growth(
+        min(1.0, impact.order.power - _is_of_store(impact)), reach
+    )
+    if has_unseen_code:
+        time = time._replace(high=max(time.high, time.value * reach))
+    return replace(impact, time=time)
 
 
 # -- lower bounds
@@ -300,6 +364,10 @@ def _refuting_activity(
 
 def _activity_of(impact: Impact) -> Activity:
     return Activity(impact.loop or impact.line, impact.is_computation)
+
+
+def _is_of_store(impact: Impact) -> bool:
+    return impact.blame.main_cost.kind.startswith("store")
 
 
 def _largest_at(impacts: Iterable[Impact], key: Activity) -> Impact | None:

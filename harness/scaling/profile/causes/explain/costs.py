@@ -77,6 +77,7 @@ class CostsOfLines:
         """`lines` have the counts of each line's traffic."""
         self._experiments, self._baseline, self._breakdown = experiments, baseline, breakdown
         self._target = experiments.spec.target
+        self._is_explained = experiments.spec.explains or not breakdown.is_sampled
         self._computations = {computation.cost: computation for computation in computations}
         self._lines = {(line.call.location, line.call.operation): line for line in lines}
 
@@ -143,6 +144,8 @@ class CostsOfLines:
             weight_s=min(impact.seconds, top_weight_s) if is_untested else impact.weight,
             is_always_listed=self._is_superlinear(impact.cause),
         )
+        if not self._is_explained:
+            return cost
         if impact.is_unforeseen:
             return self._as_unforeseen(cost, impact)
         if impact.cause.activity == "traffic":
@@ -371,8 +374,9 @@ class CostsOfLines:
         for impact in (*self._breakdown.impacts, *self._hidden_at_target()):
             time = self._time(impact)
             yield time
-            computation = self._computations.get(impact.blame.main_cost)
-            if computation is not None and not impact.is_unforeseen:
+            loop = Site(impact.loop or impact.line, impact.cause.site.operation)
+            computation = self._computations.get(Cost("computation", loop))
+            if computation is not None and not (impact.is_unforeseen and self._is_explained):
                 executed_lines = sum_of(computation.counts.values(), self._target)
                 yield replace(
                     time,

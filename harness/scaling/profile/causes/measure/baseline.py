@@ -85,7 +85,7 @@ def simulate_baseline(experiments: Experiments, max_size: int) -> Baseline:
     SimulationFailed if a size of `-np` or the smallest one fails, and HarnessError if not even the
     smallest fits into the budget.
     """
-    given = sorted(experiments.spec.n)
+    given = [n for n in sorted(experiments.spec.n) if n <= max_size]
     # The experiments need small jobs, so add some. The user's code may not work at sizes that were
     # not given, so start again without them after a failure.
     fractions = [given[0] // divisor for divisor in (16, 8, 4, 2)]

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.budget import predict_cost
+from emucoll.harness.scaling.profile.causes.measure.baseline import Baseline
 from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.measure.line_times import SmallJobs
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
@@ -19,6 +20,10 @@ _ABOVE_THRESHOLD = (1.25, 1.5)
 Most thresholds are powers of two, and the sizes just above them are the quickest to simulate.
 """
 _MIN_PREDICTABLE_S = 0.5
+_FIRST_SHARE = 0.1
+"""The share of the time that the first size would take if it were traced. Smaller ones are left
+out, since there is time for three that say more.
+"""
 
 
 class LargestRuns:
@@ -30,9 +35,13 @@ class LargestRuns:
         """What the runs so far have found out about slow statements."""
         self.observations: dict[int, Observation] = {}
 
-    def climb(self, small_jobs: SmallJobs, traced_size: int, max_size: int) -> None:
+    def climb(self, small_jobs: SmallJobs, baseline: Baseline, max_size: int) -> None:
         """Double the size until a run would not finish in the time that is left."""
-        for below, n in _doublings(traced_size, max_size):
+        traced_s = [(n, trace.cost_s) for n, trace in baseline.traces.items()]
+        for below, n in _doublings(baseline.largest.n, max_size):
+            is_brief = predict_cost(traced_s, n) < _FIRST_SHARE * self._left_s
+            if is_brief and not self.observations and 2 ** (MIN_POINTS - 1) * n < max_size:
+                continue
             if self._expected_s(n) > self._left_s:
                 return
             # A third leaves time for smaller sizes, should this one be far slower than expected.

@@ -102,8 +102,9 @@ class SmallJobs:
             )
         for busiest in sorted(run.busiest_ranks, key=lambda busiest: -busiest.seconds):
             stacks_s[self._activity(busiest.stack[-1], True)].setdefault(busiest.stack, 0.0)
-        for site_line in self._operations:  # a race is worth a record even if it takes little time
-            if self._is_new_race(run, site_line):
+        requesting = {call.location for call in run.calls if call.requests}
+        for site_line in self._operations:  # a `set` or a race matters even without a sample
+            if location_of(site_line) in requesting:
                 stacks_s[Activity(site_line, False)].setdefault((site_line,), 0.0)
         busy = None
         if run.busy and not run.is_finished:

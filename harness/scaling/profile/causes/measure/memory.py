@@ -41,7 +41,9 @@ class Allocation:
     """Whether all ranks that were watched need about as much."""
 
 
-def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Allocation] | None:
+def find_allocations(
+    experiments: Experiments, baseline: Baseline, max_size: int = _MAX_SIZE
+) -> list[Allocation] | None:
     """Return the lines that need memory, the largest at the target first. Return None if memory
     could not be measured.
     """
@@ -51,7 +53,7 @@ def find_allocations(experiments: Experiments, baseline: Baseline) -> list[Alloc
     sizes = [n for n, meter in baseline.meters.items() if not meter.unfinished]
     # Drop the sizes that are too large. They double, so all together take twice the last one.
     while len(sizes) > _MEASURED_SIZES and (
-        sizes[-1] > _MAX_SIZE or _SLOWDOWN * 2 * baseline.traces[sizes[-1]].cost_s > allowed_s
+        sizes[-1] > max_size or _SLOWDOWN * 2 * baseline.traces[sizes[-1]].cost_s > allowed_s
     ):
         sizes.pop()
     # That prediction may be too low, so the runs may take half as long again.

@@ -10,7 +10,10 @@ from emucoll.harness.scaling.profile.causes.measure.baseline import (
     Baseline,
     simulate_uneven_sizes,
 )
-from emucoll.harness.scaling.profile.causes.measure.branches import describe_branches_not_run
+from emucoll.harness.scaling.profile.causes.measure.branches import (
+    describe_branches_not_run,
+    describe_groups_not_run,
+)
 from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.measure.largest_runs import LargestRuns
 from emucoll.harness.scaling.profile.causes.measure.line_times import (
@@ -26,10 +29,8 @@ from emucoll.harness.scaling.profile.size_runs import (
 )
 from emucoll.harness.scaling.profile.spec import LONG_BUDGET_S
 
-_LEAST_SHARE = 0.3
-"""The share of the budget for the largest sizes that can finish. Of a budget below the default,
-they also get what the target has left.
-"""
+_LARGEST_SHARE = 0.3
+"""The share of the default budget, or of a larger one, for the largest sizes that can finish."""
 _GROWTH_STEP = 16
 """A job that is so many times smaller is quick, and timing noise hardly changes the exponent."""
 _UNEVEN_S = 10.0
@@ -99,14 +100,12 @@ class SampledRuns:
         if experiments.was_interrupted:
             return
         max_size = min(spec.max_np or self._target, self._target // 2)
-        left_s, skipping = budget_s, Skipping()
-        if self.at_target is not None:
-            left_s, skipping = budget_s - self.at_target.cpu_s, self.at_target.skipping
-        allowed_s = max(_LEAST_SHARE * budget_s, min(left_s, _LEAST_SHARE * LONG_BUDGET_S))
+        skipping = Skipping() if self.at_target is None else self.at_target.skipping
+        allowed_s = max(_LARGEST_SHARE * budget_s, min(budget_s, _LARGEST_SHARE * LONG_BUDGET_S))
         largest = LargestRuns(experiments, allowed_s, skipping)
         with self._until_interrupted():
             if spec.chooses_sizes and self.needs_projection and baseline.failure is None:
-                largest.climb(small_jobs, baseline.largest.n, max_size)
+                largest.climb(small_jobs, baseline, max_size)
             if self._needs_growth():
                 largest.observe(self._target // _GROWTH_STEP)
             # Traced ranks do not compute, so they lose no race. And only a few of them have counted
@@ -178,3 +177,15 @@ class SampledRuns:
         for observation in self.with_uneven:
             executed.update(observation.executed_statements)
         return describe_branches_not_run(executed, self.describe_target().outcome == "finished")
+
+    def unseen_groups(self) -> list[str]:
+        """Return a sentence on groups of ranks that are too large for the runs that finished."""
+        spec, cluster = self._experiments.spec, self._experiments.cluster
+        largest = max(self.calls_by_size())
+        per_host = spec.ranks_per_host or cluster.gpus_per_host
+        executed = self._baseline.executed_lines()
+        return (
+            []
+            if largest == spec.target
+            else describe_groups_not_run(executed, largest, spec.target, per_host)
+        )

@@ -50,6 +50,10 @@ def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
     return replace(
         run,
         reached_s=observation.reached_s,
+        counts=observation.counts,
+        allgather_s=observation.allgather_s,
+        allgather_at_once_s=observation.allgather_at_once_s,
+        store_content=observation.store_content,
         cpu_s=observation.cpu_s,
         peak_rss_bytes=observation.peak_rss_bytes,
         skipped=list(dict.fromkeys(skipped)) if observation.skipping_ranks else [],

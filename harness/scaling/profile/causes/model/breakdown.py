@@ -170,6 +170,10 @@ class Estimator:
         breakdown.blames = self._blames
         return breakdown
 
+    def without_estimate(self) -> Breakdown:
+        """Return a breakdown that leaves all times to the run of the target."""
+        return Breakdown([], 0.0, blames=self._blames)
+
     def _simulate(self, n: int, without: frozenset[Cost], allowed_s: float) -> Trace | None:
         """Simulate a real size with its computation, and without some costs."""
         if not without and not self._computations:

@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple, TypeAlias
 import msgspec
 
 from emucoll.harness.results.program import ProgramCall
-from emucoll.harness.results.schema import RunError
+from emucoll.harness.results.schema import RunError, StoreContent
 from emucoll.harness.scaling.profile.causes.measure.key_writes import Collision
 from emucoll.harness.scaling.profile.causes.measure.meters import LineUse
 from emucoll.harness.scaling.profile.spec import ProfileSpec
@@ -166,6 +166,11 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     failure_with_skipping: RunError | None = None
     """How an earlier attempt has failed, perhaps only because it skipped statements."""
     calls: list[ProgramCall] = []
+    counts: dict[str, int] = {}
+    allgather_s: float | None = None
+    allgather_at_once_s: float | None = None
+    store_content: StoreContent | None = None
+    """`SizeRun` describes these four."""
     collisions: list[Collision] = []
     memory: MemoryOfRank | None = None
     executed_statements: list[tuple[str, int]] = []

@@ -49,7 +49,7 @@ MAX_BYTES, _MEMORY_SHARE = 8 * 2**30, 0.4
 """The most memory that a run may use, and its share of what is free. A check makes two at once."""
 _TIMED_RUNS_PER_LIMIT = 4
 """A run that times lines goes on beside that of the target, so it gets only a part of that."""
-START_S = 2.0
+START_S = 1.0
 """About how long the process of a run takes to import emucoll."""
 _MAX_ATTEMPTS = 4
 """The attempts of a run that may each find further slow statements."""

@@ -89,6 +89,7 @@ class Timeline:
         self._computing_until_s: dict[int, float] = {}
         """By rank, when its latest computation ends."""
         self._resumed_stack: Stack = ()
+        self._ended_s: float | None = None
         self._events_left_to_watch = 0
         self.knows_turns = False
         """Whether `watch` is called whenever a rank resumes. Otherwise each sample calls it."""
@@ -107,7 +108,13 @@ class Timeline:
         self._seconds.clear()
         self._unassigned.clear()
 
+    def note_end(self) -> None:
+        """Note that the last rank has returned. What follows is emucoll's cleanup."""
+        self._ended_s = self._loop.now
+
     def _sample(self) -> None:
+        if self._ended_s is not None:
+            return
         now_s = self._loop.now
         self._note_time_until(now_s)
         if not self.knows_turns:
@@ -156,7 +163,7 @@ class Timeline:
         has been done, but has yet to pass in virtual time.
         """
         sys.setprofile(None)
-        now_s = self._loop.now
+        now_s = self._loop.now if self._ended_s is None else self._ended_s
         self._note_time_until(now_s)
         if has_failed:
             # No code of the user's has run since the error. emucoll has only waited to see if

@@ -12,6 +12,7 @@ from types import FrameType
 from typing import Any, NoReturn, TypeAlias
 
 import msgspec
+import numpy as np
 
 from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.dry_run import DryRun, allow_long_turns
@@ -19,12 +20,17 @@ from emucoll.collectives.script import Script
 from emucoll.errors import Deadlock, EmucollError, TooManyEvents
 from emucoll.harness.exit_codes import exit_code_for_error
 from emucoll.harness.results.failures import error_from_exception
+from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunError
+from emucoll.harness.results.work import sum_work
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.processes.usage import peak_data_bytes, peak_rss_bytes, rss_bytes
 from emucoll.harness.runtime.ranks.program import ProgramRanks, describe_site
 from emucoll.harness.runtime.simulation.progress import describe_places
+from emucoll.harness.runtime.simulation.run import describe_store
 from emucoll.harness.runtime.simulation.strategy import is_vectorized
+from emucoll.harness.runtime.simulation.times import count_work, time_allgather
+from emucoll.harness.runtime.simulation.vectorized_peers import VectorizedPeers
 from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.profile.causes.measure.key_writes import CollisionLog
 from emucoll.harness.scaling.profile.causes.measure.sampled.longest_chain import (
@@ -144,6 +150,11 @@ class _Run(KnowsRunningRank):
         if self.outcome.recovery is not None and not self.outcome.recovery.faults:
             self.timeline.forget()
             self.on_first_fault()
+
+    def _count_finished(self, rank: Rank) -> None:
+        super()._count_finished(rank)
+        if self.done == self.spec.nranks and self.shared is not None:
+            self.timeline.note_end()
 
     async def _run_all(self) -> None:
         await super()._run_all()
@@ -306,7 +317,7 @@ class SampledSimulation:
             places = f"rank {run.running_rank()} computes at {location_of(busy[-1])}, {places}"
         return Status(
             events=run.loop.events,
-            calls=list(map(describe_site, self._sites())),
+            calls=self._calls(),
             places=places,
             turn_s=turn_s,
             busy=busy,
@@ -326,6 +337,9 @@ class SampledSimulation:
 
     def _sites(self) -> list[CallSite]:
         return [] if self._run is None or self._run.shared is None else self._run.shared.calls.sites
+
+    def _calls(self) -> list[ProgramCall]:
+        return list(map(describe_site, self._sites()))
 
     def _is_polling(self, frame: FrameType) -> bool:
         thread = current_thread()
@@ -405,7 +419,16 @@ class SampledSimulation:
         assert self._run is not None
         self._has_ended = True
         if self._run.outcome.trouble is None:
-            self._end("finished")
+            work = sum_work(report.work for report in self._run.outcome.finished.values())
+            # The number of polls depends on how long the sampled computation has taken.
+            is_steady = not any(site.retries or site.is_background for site in self._calls())
+            self._end(
+                "finished",
+                counts=count_work(self._run.resolved, work) if is_steady else {},
+                allgather_s=time_allgather(self._run),
+                allgather_at_once_s=self._time_allgather_at_once(),
+                store_content=describe_store(self._run),
+            )
         # A MemoryError in the store reaches the ranks as a closed connection, and the user's code
         # may turn one into any other error. So any failure near the limit counts as out of memory.
         limit_bytes, _ = resource.getrlimit(resource.RLIMIT_DATA)
@@ -413,6 +436,13 @@ class SampledSimulation:
             self._end("out-of-memory")
         error, exit_code = explain_failure(self._run.spec, self._run.outcome)
         self._end("failed", error=error, exit_code=exit_code)
+
+    def _time_allgather_at_once(self) -> float | None:
+        assert self._run is not None
+        if self._script is None:
+            return None
+        peers, starts_s = VectorizedPeers(self._run, tagged_apart=False), np.zeros(self._request.n)
+        return float(peers.compute(self._run.plan.gathers[-1], starts_s).mean())
 
     def _allgather_computation_s(self) -> dict[Stack, float]:
         """Return the computation of the dry run that the job has to wait for."""
@@ -469,7 +499,7 @@ class SampledSimulation:
             skipping=self._skipping,
             timed_ranks=skipper.timed_ranks,
             skipping_ranks=len(skipper.skipping_ranks),
-            calls=list(map(describe_site, self._sites())),
+            calls=self._calls(),
             collisions=self._collisions.collisions(has_finished=ending == "finished"),
             memory=memory,
             cpu_s=process_time(),

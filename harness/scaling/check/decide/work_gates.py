@@ -1,0 +1,91 @@
+"""Gates on what the user's code does in the largest runs that both sides have finished."""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from emucoll.harness.formatting import format_duration
+from emucoll.harness.results.schema import StoreContent
+from emucoll.harness.scaling.check.decide.comparisons import (
+    MAX_CONSTANT_FACTOR,
+    Comparison,
+    is_much_faster,
+)
+from emucoll.harness.scaling.check.decide.gates import MetricSeries, Values, judge
+from emucoll.harness.scaling.check.decide.profile_gates import Profiles
+from emucoll.harness.scaling.check.decide.records import RunRecord
+from emucoll.harness.scaling.check.default_gates import WORK_ROWS
+from emucoll.harness.scaling.check.spec import Gate
+from emucoll.harness.scaling.profile.schema import SizeRun
+from emucoll.harness.spec.units import parse_time
+
+
+def compare_work(
+    smallest: RunRecord, series: str, base: SizeRun, candidate: SizeRun
+) -> Iterator[Comparison]:
+    """Yield the comparisons of the counts, and of an AllGather's own time."""
+    old, new = ({**run.counts, "allgather_s": run.allgather_s} for run in (base, candidate))
+    is_faster = is_much_faster(base.reached_s, candidate.reached_s)
+    is_faster |= is_much_faster(base.allgather_s, candidate.allgather_s)
+    for row in WORK_ROWS:
+        before, after, is_count = old.get(row.metric), new.get(row.metric), row.kind == "exact"
+        if before is None or after is None:
+            continue
+        if is_count:
+            slack = base.n * _rise_per_rank(smallest, row.metric)
+        else:  # the order in which ranks get their addresses may have hidden a part of the time
+            hidden_s = max(0.0, (base.allgather_at_once_s or 0.0) - before)
+            slack = (1 + row.share) * hidden_s + parse_time(str(row.slack))
+        gate = Gate(kind=row.kind, metrics=(row.metric,), above_base=row.share, slack=slack)
+        values = {base.n: Values([float(before)], [float(after)])}
+        result = judge(gate, MetricSeries(row.metric, "" if is_count else "s", series, values))
+        if base.allgather_at_once_s and candidate.allgather_at_once_s and not is_count:
+            result = replace(result, note=_describe_allgathers(base, candidate))
+        is_outweighed = result.verdict == "fail" and is_count and is_faster
+        yield Comparison(result, [], "constant-rise" if is_outweighed else None)
+
+
+def _describe_allgathers(*runs: SizeRun) -> str:
+    before, after = (
+        f"{format_duration(run.allgather_at_once_s or 0)} in {run.counts['allgather.steps']} steps"
+        for run in runs
+    )
+    return f"If all ranks begin the AllGather at once, it takes {after} instead of {before}."
+
+
+def _rise_per_rank(smallest: RunRecord, metric: str) -> float:
+    """Return what each rank adds to a count even in a small job, where that has been judged."""
+    name = f"ranks.{metric.rpartition('.')[2]}"
+    base, candidate = (side[0].get(name) for side in (smallest.base, smallest.candidate))
+    rise = candidate.value - base.value if base and candidate else 0.0
+    return MAX_CONSTANT_FACTOR * max(0.0, rise) / smallest.run.spec.nranks
+
+
+def describe_other_store(records: Sequence[RunRecord], profiles: Profiles) -> Iterator[str]:
+    """Notice a change that leaves the same keys or values in the store as the base in small jobs,
+    but others in large ones. A rounding error or a collision does that without an error.
+    """
+    small = [record.stores for record in records if record.stores is not None]
+    runs = profiles.base.target_run, profiles.candidate.target_run
+    base, candidate = (None if run is None else run.store_content for run in runs)
+    if base is None or candidate is None or not small:
+        return
+    differing = _differing_parts(base, candidate).difference(
+        *(_differing_parts(*pair) for pair in small)
+    )
+    # Further keys may be a new report that only large jobs write.
+    if differing and candidate.keys <= base.keys:
+        parts = " and ".join(sorted(differing))
+        yield (
+            f"In small jobs, both revisions leave the same {parts} in the store. With "
+            f"{profiles.target:,} ranks, the candidate leaves other {parts} than the base. That "
+            "may be an overflow, a rounding error or a collision."
+        )
+
+
+def _differing_parts(base: StoreContent, candidate: StoreContent) -> set[str]:
+    hashes = {
+        "keys": (base.keys_hash, candidate.keys_hash),
+        "values": (base.values_hash, candidate.values_hash),
+    }
+    return {part for part, (old, new) in hashes.items() if old != new}
