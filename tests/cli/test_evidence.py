@@ -97,7 +97,7 @@ def test_projected_timeout_is_named_although_its_line_fails_other_gates(
 ) -> None:
     """At the target, the store would have to serve ten billion keys within its timeout of 300 s."""
     reads_all = "    store.multi_get([f'a/{peer}' for peer in range(world_size)])\n"
-    ended = check(BASE + reads_all, "--max-np", 1024)
+    ended = check(BASE + reads_all)
     projected = [gate["metric"] for gate in not_passed(ended) if gate["is_projected_failure"]]
     assert (ended.exit_code, projected) == (1, ["target.failures"])
     headline, _, details = (tmp_path / "comment.md").read_text().partition("\n")

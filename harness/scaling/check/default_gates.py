@@ -54,7 +54,7 @@ COMPUTATION_ROW = Row(
 )
 MEMORY_ROW = Row("target.rank_bytes", "projection", "profile", "50%", "64MiB")
 _AT_ONCE = "above the time that the base's AllGather takes if all ranks begin it at once"
-_SMALL_RISE = "plus what each rank adds in the smallest run"
+_SMALL_RISE = "plus what each rank adds in a small run"
 _WORK_OF_PROGRAM = [
     Row("program.requests", "exact", "profile", remark=_SMALL_RISE),
     Row("program.connections", "exact", "profile", remark=_SMALL_RISE),

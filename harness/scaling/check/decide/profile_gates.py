@@ -42,6 +42,7 @@ _SAMPLING_ERROR_S = parse_time(str(WAITING_ROW.slack))
 computes loses a few milliseconds.
 """
 _MEMORY_FACTOR, _MEMORY_ALLOWANCE_BYTES = 1 + MEMORY_ROW.share, parse_size(str(MEMORY_ROW.slack))
+_BASE_PROJECTED = "The base's figure is projected."
 
 
 class Profiles(NamedTuple):
@@ -147,6 +148,7 @@ def _result(
     fails = candidate is None or (bound is not None and candidate > bound)
     is_certain = candidate is None or (bound is not None and candidate > CERTAIN_FACTOR * bound)
     doubt = None if is_certain or metric == MEMORY else _why_doubtful(profiles)
+    is_base_projected = has_finished(profiles.candidate) and not has_finished(profiles.base)
     return GateResult(
         name=f"{metric} of {profiles.series}",
         kind="projection",
@@ -160,7 +162,7 @@ def _result(
         bound=bound,
         unit="B" if metric == MEMORY else "s",
         ratio=candidate / base if base and candidate is not None else None,
-        note=doubt,
+        note=doubt or (_BASE_PROJECTED if is_base_projected else None),
     )
 
 

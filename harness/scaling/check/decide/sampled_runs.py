@@ -6,6 +6,7 @@ ranks, and stops a run that cannot finish. It projects only such a run.
 
 import shlex
 from collections.abc import Iterator
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -25,7 +26,7 @@ from emucoll.harness.scaling.check.decide.profile_gates import (
     profile_arguments,
     why_unusable,
 )
-from emucoll.harness.scaling.check.decide.records import RunRecord
+from emucoll.harness.scaling.check.decide.records import RunRecord, by_series
 from emucoll.harness.scaling.check.decide.work_gates import compare_work, describe_other_store
 from emucoll.harness.scaling.check.evidence import BOTH_SIDES, Request
 from emucoll.harness.scaling.check.schema import GateResult
@@ -68,7 +69,7 @@ def judge_size(
     found: Findings, record: RunRecord, label: str, nranks: int | None, progress: float
 ) -> list[GateResult]:
     """Return the gates on runs of `nranks` ranks, or without these on projections to the target.
-    `record` is the smallest run of the same code.
+    `record` is a small run of the same code.
     """
     spec, options = found.spec, _options_of(found, record)
     command = profile_arguments(options, spec, nranks)
@@ -108,7 +109,8 @@ def _judge(found: Findings, record: RunRecord, profiles: Profiles) -> list[GateR
     results = [*judge_profiles(profiles, "all"), *judge_unfinished(*profiles)]
     if found.is_settled or (pair := _largest_finished_pair(found, record, profiles)) is None:
         return results
-    work = list(compare_work(record, profiles.series, *pair))
+    small = max(by_series(found.records)[record.series], key=attrgetter("run.spec.nranks"))
+    work = list(compare_work(small, profiles.series, *pair))
     times = [*results, *(comparison.measured for comparison in work)]
     return [*results, *(comparison.judge(times) for comparison in work)]
 

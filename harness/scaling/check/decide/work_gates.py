@@ -21,9 +21,11 @@ from emucoll.harness.spec.units import parse_time
 
 
 def compare_work(
-    smallest: RunRecord, series: str, base: SizeRun, candidate: SizeRun
+    small: RunRecord, series: str, base: SizeRun, candidate: SizeRun
 ) -> Iterator[Comparison]:
-    """Yield the comparisons of the counts, and of an AllGather's own time."""
+    """Yield the comparisons of the counts, and of an AllGather's own time. `small` is the largest
+    of the small runs.
+    """
     old, new = ({**run.counts, "allgather_s": run.allgather_s} for run in (base, candidate))
     is_faster = is_much_faster(base.reached_s, candidate.reached_s)
     is_faster |= is_much_faster(base.allgather_s, candidate.allgather_s)
@@ -32,7 +34,7 @@ def compare_work(
         if before is None or after is None:
             continue
         if is_count:
-            slack = base.n * _rise_per_rank(smallest, row.metric)
+            slack = base.n * _rise_per_rank(small, row.metric)
         else:  # the order in which ranks get their addresses may have hidden a part of the time
             hidden_s = max(0.0, (base.allgather_at_once_s or 0.0) - before)
             slack = (1 + row.share) * hidden_s + parse_time(str(row.slack))
@@ -53,12 +55,14 @@ def _describe_allgathers(*runs: SizeRun) -> str:
     return f"If all ranks begin the AllGather at once, it takes {after} instead of {before}."
 
 
-def _rise_per_rank(smallest: RunRecord, metric: str) -> float:
+def _rise_per_rank(small: RunRecord, metric: str) -> float:
     """Return what each rank adds to a count even in a small job, where that has been judged."""
     name = f"ranks.{metric.rpartition('.')[2]}"
-    base, candidate = (side[0].get(name) for side in (smallest.base, smallest.candidate))
+    base, candidate = (
+        side[0].get(name) if side else None for side in (small.base, small.candidate)
+    )
     rise = candidate.value - base.value if base and candidate else 0.0
-    return MAX_CONSTANT_FACTOR * max(0.0, rise) / smallest.run.spec.nranks
+    return MAX_CONSTANT_FACTOR * max(0.0, rise) / small.run.spec.nranks
 
 
 def describe_other_store(records: Sequence[RunRecord], profiles: Profiles) -> Iterator[str]:

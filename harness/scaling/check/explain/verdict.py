@@ -144,8 +144,10 @@ def _largest_moves(result: CheckResult) -> list[GateResult]:
 def _describe_move(gate: GateResult) -> str:
     base, candidate = format_value(gate, gate.base), format_value(gate, gate.candidate)
     metric = f"{gate.metric} per rank" if is_per_rank(gate) else gate.metric
-    change = "" if gate.ratio is None else f" ({gate.ratio - 1:+.1%})"
-    note = f" {gate.note}" if gate.note and gate.metric == "allgather_s" else ""
+    change = "" if not gate.ratio else f" ({gate.ratio - 1:+.1%})"
+    if gate.ratio and gate.ratio < 1 / 10:
+        change = f" (by a factor of {1 / gate.ratio:,.0f})"
+    note = f" {gate.note}" if gate.note and gate.kind == "projection" else ""
     return f"With {gate.nranks:,} ranks, {metric} went from {base} to {candidate}{change}.{note}"
 
 

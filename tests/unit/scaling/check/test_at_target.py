@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.scaling.check.decide.endings import FAILURES
+from emucoll.harness.scaling.check.decide.endings import FAILURES, judge_failures, judge_unfinished
 from emucoll.harness.scaling.check.decide.profile_gates import (
     COMPUTATION,
     MEMORY,
@@ -77,7 +77,9 @@ def gates_at_target(
         profile_with_target(768, budget_s, program=f"tests.planted.at_scale:{name}")[0]
         for name, budget_s in ((base, 300), (candidate, candidate_budget_s))
     )
-    return {gate.metric: gate for gate in judge_profiles(Profiles("start-up", *sides), "all")}
+    profiles = Profiles("start-up", *sides)
+    gates = [*judge_profiles(profiles, "all"), *judge_unfinished(*profiles)]
+    return {gate.metric: gate for gate in filter(None, [*gates, judge_failures(*profiles)])}
 
 
 @pytest.mark.full

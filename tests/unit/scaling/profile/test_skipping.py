@@ -86,5 +86,5 @@ def test_a_profile_and_a_check_say_what_was_skipped() -> None:
     assert failure is None and result.verdict is not None and result.target_run is not None
     assert source_at(result.verdict.callers[0]).endswith("# pods_in_a_chain")
     assert f"executed {result.target_run.skipped[0]}, and the others" in summary_of(result)
-    assert any("were charged that time" in text for text in describe_unseen(result, result, None))
+    assert any("were charged that time" in text for text in describe_unseen(result, None))
     assert "pods_in_a_chain" in (target_svg(result) or "")

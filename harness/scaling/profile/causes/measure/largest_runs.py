@@ -20,10 +20,6 @@ _ABOVE_THRESHOLD = (1.25, 1.5)
 Most thresholds are powers of two, and the sizes just above them are the quickest to simulate.
 """
 _MIN_PREDICTABLE_S = 0.5
-_FIRST_SHARE = 0.1
-"""The share of the time that the first size would take if it were traced. Smaller ones are left
-out, since there is time for three that say more.
-"""
 
 
 class LargestRuns:
@@ -39,7 +35,8 @@ class LargestRuns:
         """Double the size until a run would not finish in the time that is left."""
         traced_s = [(n, trace.cost_s) for n, trace in baseline.traces.items()]
         for below, n in _doublings(baseline.largest.n, max_size):
-            is_brief = predict_cost(traced_s, n) < _FIRST_SHARE * self._left_s
+            # Starting its process would take most of the time, and three larger sizes say more.
+            is_brief = predict_cost(traced_s, n) < START_S
             if is_brief and not self.observations and 2 ** (MIN_POINTS - 1) * n < max_size:
                 continue
             if self._expected_s(n) > self._left_s:

@@ -1,0 +1,129 @@
+"""The changes of programs and algorithms whose checks are in `recorded/`."""
+
+import inspect
+from typing import NamedTuple
+
+from tests.planted import pods
+
+
+class Change(NamedTuple):
+    """The file mine.py in the base and in the candidate, and the options of the check."""
+
+    base: str
+    candidate: str
+    options: str
+
+
+PROGRAM = """\
+import os
+import time
+
+
+def main(store, rank, world_size):
+    store.set(f"a/{rank}", "10.0.0.1")
+    store.get(f"a/{(rank + 1) % world_size}")
+"""
+_TARGET, _QUICK = "--program mine:main --target 2048", "--program mine:main --max-np 128"
+_SHORT_BUDGET = "--program mine:main --target 32768 --budget 5s"
+_PAUSE = "    time.sleep(1)\n"
+_PODS = inspect.getsource(pods)
+
+
+def _adds(count: int) -> str:
+    return f"    for _ in range({count}):\n        store.add('count', 1)\n"
+
+
+def _appended(base: str, candidate: str, options: str = _TARGET) -> Change:
+    return Change(PROGRAM + base, PROGRAM + candidate, options)
+
+
+def _edited(lines: str, old: str, new: str, options: str = _TARGET) -> Change:
+    return _appended(lines, lines.replace(old, new), options)
+
+
+_CAP = "        delay = min(delay, 0.1)\n"
+_LARGE = f"    if world_size > 2000:\n        delay = rank / 500\n{_CAP}        time.sleep(delay)\n"
+_BARRIER = """\
+    for step in range(rank.bit_length()):
+        store.add(f"level/{step}", 1)
+"""
+_LEADERS = """\
+    if rank % 256 == 0:
+        for leader in range(0, world_size, 256):
+            for _ in range(REPEATS):
+                store.get(f"a/{leader}")
+    time.sleep(10)
+REPEATS = 1
+"""
+_IN_ORDER = """\
+    if rank == 4:
+        store.wait([f"a/{PEER}"])
+        assert store.check(["a/1"])
+PEER = 1
+"""
+CHANGES = {
+    "program-harmless": Change(PROGRAM, PROGRAM.replace("a/", "address/"), _TARGET),
+    "program-dead-branch": _edited(
+        "    if time.timezone > 10**6:\n        print(rank)\n", "print", "time.sleep"
+    ),
+    "program-one-more-request": _appended(_PAUSE, _PAUSE + _adds(1)),
+    "program-forty-more-requests": _appended(_PAUSE, _PAUSE + _adds(40)),
+    "program-more-sets-in-quick-check": _appended(_adds(1), _adds(12), _QUICK),
+    "program-trade-off": _appended("    time.sleep(rank / 100)\n", _BARRIER),
+    "program-requests-of-leaders": _edited(_LEADERS, "REPEATS = 1", "REPEATS = 12"),
+    "program-fix-of-quadratic": _appended(
+        "    for peer in range(world_size):\n        store.get(f'a/{peer}')\n",
+        "",
+        "--program mine:main --target 16384 --budget 15s",
+    ),
+    "program-overflow": _appended("", "    bytes([rank // 4])\n"),
+    "program-remainder": _appended("", "    range(max(1, world_size // 512))[rank // 512]\n"),
+    "program-short-host": _appended("", "    assert int(os.environ['LOCAL_RANK']) == rank % 8\n"),
+    "program-late-rank": _edited(_IN_ORDER, "PEER = 1", "PEER = 2", _QUICK),
+    "program-removed-cap": _edited(
+        "    time.sleep(min(rank, 1600) / 1000)\n", "min(rank, 1600)", "rank"
+    ),
+    "program-cap-of-large-jobs": _edited(_LARGE, _CAP, ""),
+    "program-received-bytes": _appended(
+        "",
+        "    if rank == 0:\n        store.set('hosts', 'x' * world_size)\n    store.get('hosts')\n",
+        _QUICK,
+    ),
+    "program-quadratic-loop": _appended(
+        "",
+        "    if rank == 0:\n"
+        "        sum(a * b for a in range(world_size) for b in range(world_size))\n",
+        "--program mine:main",
+    ),
+    "program-unreached": _edited(
+        "    if world_size > 4096:\n        time.sleep(1)\n", "sleep(1)", "sleep(rank)", _QUICK
+    ),
+    "program-other-values": _edited(
+        "    store.set(f'offset/{rank}', str(rank * 7))\n", "rank * 7", "rank * 7 & 4095"
+    ),
+    "program-shared-globals": _appended(
+        "",
+        "    if not DONE:\n        DONE.append(1)\n        store.get('a/0')\nDONE = []\n",
+        _QUICK,
+    ),
+    "program-both-too-slow": _appended(_adds(200), _adds(200) + "    pass\n", _SHORT_BUDGET),
+    "program-edge-of-budget": _appended(
+        _adds(2), _adds(2) + "    pass\n", "--program mine:main --budget 15s"
+    ),
+    "allgather-resends": Change(
+        _PODS, _PODS.replace("(after, fresh,", "(after, comm.have,"), "--allgather mine:allgather"
+    ),
+    "allgather-larger-steps": Change(
+        _PODS,
+        _PODS.replace("await ring(", "await bruck("),
+        "--allgather mine:allgather --max-np 4096",
+    ),
+    "allgather-improved": Change(
+        _PODS, _PODS.replace("await ring(", "await bruck("), "--allgather mine:allgather"
+    ),
+    "allgather-fix-of-copying": Change(
+        _PODS + "    table = b''\n    for _ in range(comm.nranks):\n        table += bytes(120)\n",
+        _PODS + "    table = bytes(120) * (comm.nranks if comm.rank == 0 else 1)\n",
+        "--allgather mine:allgather --max-np 4096",
+    ),
+}
