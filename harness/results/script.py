@@ -139,6 +139,10 @@ class ScriptStorage(ScriptLine, frozen=True, kw_only=True):
     """The size of the files that were mapped into memory. How much is read of them is not seen."""
     is_local: bool
     """True for a folder that each host has for itself, such as the temporary one."""
+    first_path: str | None = None
+    """The first file or folder that a real rank has used here."""
+    is_first_path_of_all: bool = False
+    """True if all real ranks have begun with the same one."""
     same_file: str | None = None
     """A file that all ranks read."""
     same_folder: str | None = None

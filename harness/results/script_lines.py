@@ -35,6 +35,10 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     storage_bytes: int = 0
     storage_calls: int = 0
     same_path_changes: int = 0
+    path: str | None = None
+    """The first file or folder on shared storage that was used there."""
+    is_path_of_all: bool = False
+    """True if all ranks have used it."""
     cpu_s: float = 0.0
     """The measured CPU time of a real rank."""
     typical_cpu_s: float = 0.0
@@ -120,7 +124,8 @@ def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
         yield _cost(request, request.op, request.seconds, requests=request.requests)
     for row in script.storage:
         nbytes, calls = row.read_bytes + row.written_bytes, row.opens + row.metadata_calls
-        counts = {} if row.is_local else {"storage_bytes": nbytes, "storage_calls": calls}
+        shared = {"storage_bytes": nbytes, "storage_calls": calls, "path": row.first_path}
+        counts = {} if row.is_local else shared | {"is_path_of_all": row.is_first_path_of_all}
         yield _cost(row, "files", row.seconds, same_path_changes=row.same_path_changes, **counts)
     for lock in script.locks:
         yield _cost(lock, "lock", lock.seconds)

@@ -1,5 +1,7 @@
 """`check` works in a checkout as it is, with files that git does not have."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -68,6 +70,18 @@ def test_the_base_neither_runs_nor_changes_the_working_trees_files(
     gate = check(emucoll, top, "check.toml").document["gates"][0]
     assert (gate["verdict"], gate["candidate"] - gate["base"]) == ("fail", 4)
     assert (top / "mine/generated/notes").read_text() == "mine"
+
+
+@pytest.mark.ci
+def test_the_command_of_a_failure_finds_a_package_in_src(emucoll: Commands, tmp_path: Path) -> None:
+    join = "def join(store, rank, world_size):\n    store.add('count', 1)\n"
+    files = {"pyproject.toml": "", "src/mine/__init__.py": "", **DRIVER}
+    commit(top := tmp_path / "repository", {**files, "src/mine/rendezvous.py": join})
+    write(top, {"src/mine/rendezvous.py": f"{join}    assert rank < 5\n"})
+    gate = check(emucoll, top, "--program", "driver:main", "--max-np", 128).document["gates"][0]
+    command = gate["command"].replace("emucoll run", f"{sys.executable} -m emucoll run")
+    repeated = subprocess.run(command, shell=True, cwd=top, capture_output=True, text=True)
+    assert repeated.returncode == 1 and "AssertionError" in repeated.stderr, repeated.stderr
 
 
 @pytest.mark.ci

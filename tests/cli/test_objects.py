@@ -212,9 +212,11 @@ def test_pytest_gates_a_change_of_an_allgather(tmp_path: Path) -> None:
 
     passed = run_pytest()
     assert passed.returncode == 0 and "1 passed" in passed.stdout, passed.stdout
+    assert "tests/test_mine.py::test_it: PASSED up to 128 ranks" in passed.stdout
     # Each leader now sends its blocks twice to the other ranks of its host.
     repeats = "    for rank in others:\n        await comm.send(rank, comm.have - rank)\n"
     wasteful = healthy.replace("await comm.recv(leader)", "[await comm.recv(leader) for _ in 'ab']")
     write(tmp_path, {"tests/mine.py": wasteful + repeats})
     failed = run_pytest()
     assert failed.returncode == 1 and "gates failed" in failed.stdout, failed.stdout
+    assert "tests/test_mine.py::test_it: FAILED after" in failed.stdout

@@ -144,3 +144,18 @@ def test_a_guessed_message_does_not_keep_what_the_buffer_held(tmp_path: Path) ->
             assert activations.isfinite().all()
     """
     assert Scripts(tmp_path).run(body, "--real-ranks", 9, np=16).document["error"] is None
+
+
+def test_a_jagged_tensor_has_its_gradient_after_a_rendezvous_with_a_host(tmp_path: Path) -> None:
+    """The gradient of the sum of 20 doubled values is 40. PyTorch ignores the URL's host."""
+    body = """
+        import torch, torch.distributed as dist
+        dist.init_process_group("gloo", init_method="env://localhost:1")
+        values = torch.randn(5, 4, device="cuda", requires_grad=True)
+        offsets = torch.tensor([0, 2, 5], device="cuda")
+        torch.nested.nested_tensor_from_jagged(values * 2, offsets).values().sum().backward()
+        assert values.grad.is_cuda and values.grad.sum().item() == 40
+    """
+    scripts = Scripts(tmp_path)
+    ended = scripts.command("run", "-np", 16, "--script", scripts.write(body, preamble=""))
+    assert ended.exit_code == 0, ended.error

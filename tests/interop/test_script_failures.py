@@ -29,6 +29,7 @@ FAILURES = {
     "input": ("input('go?')", 2, "cannot-emulate", ["waits for input"]),
     "huge tensor": ("torch.ones(2**45)", 2, "does-not-fit", ["train.py:4"]),
     "crash": ("import ctypes; ctypes.string_at(0)", 3, "process-lost", ["SIGSEGV", "train.py:4"]),
+    "abort": ("os.abort()", 4, "undecided", ["SIGABRT", "train.py:4"]),
     "other collective": (
         """
         if rank == 0:

@@ -46,6 +46,14 @@ def test_a_folder_that_all_ranks_create_fails_but_not_a_file_that_they_read(tmp_
     }
 
 
+def test_calls_that_move_from_one_rank_to_all_fail_at_their_line(tmp_path: Path) -> None:
+    looks = "for step in range(6): rank == 0 and os.path.exists(f'out/step-{step}.ckpt')\n"
+    gates = failed_gates(tmp_path, looks, looks.replace("rank == 0 and ", ""), "-np", 64)
+    assert list(gates) == ["storage.calls"]
+    found = [gates["storage.calls"][key] for key in ("base", "candidate", "location")]
+    assert found == [6, 6 * 64, "train.py:4"]
+
+
 @pytest.mark.full
 def test_a_run_that_stops_on_a_guess_is_judged_by_its_collectives(tmp_path: Path) -> None:
     stop = f"{READS_GUESS}assert not ids\n"

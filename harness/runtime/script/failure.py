@@ -138,7 +138,11 @@ class RankFailed(ScriptStopped):
                 next="This is a limit of emucoll. To test the code before it, use --until.",
             )
         elif failed.blame == "environment":
-            advice = "Install what the script imports into the same environment as emucoll."
+            advice = (
+                "Install what the script imports into the same environment as emucoll. If a "
+                "package needs CUDA, as flash-attn does, put a stand-in for it on PYTHONPATH. The "
+                'guide "Test your training script" has one.'
+            )
             error = replace(error, code=ErrorCode.IMPORT_FAILED, next=advice)
         elif failed.blame == "memory":
             what = f"Rank {rank} asked for more memory than this machine has{place}."
@@ -261,7 +265,12 @@ class RankDied(ScriptStopped):
             cause="Native code may have expected a real GPU." if stack else None,
             rank=rank,
         )
-        super().__init__(error, HARNESS)
+        # PyTorch aborts if it meets a device that its build lacks where it cannot raise an error.
+        if status == -signal.SIGABRT and stack:
+            advice = "This may be a limit of emucoll. To test the code before it, use --until."
+            super().__init__(replace(error, code=ErrorCode.UNDECIDED, next=advice), UNDECIDED)
+        else:
+            super().__init__(error, HARNESS)
 
 
 class Disagreement(ScriptStopped):

@@ -342,6 +342,8 @@ class FileUse:
     creates: int = 0
     listings: int = 0
     metadata_calls: int = 0
+    first_path: str | None = None
+    """The first file or folder that it has used in any way."""
     first_read: str | None = None
     """The first file that it has opened for reading."""
     first_folder: str | None = None

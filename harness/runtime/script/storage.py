@@ -90,10 +90,14 @@ class JobStorage:
         rows = []
         for keys in by_line.values():
             changes = sum(map(self._changes_by_all, keys), Counter[str]())
+            common_path = self._common(keys, "first_path")
+            paths = (use.first_path for key in keys for use in self._uses[key].values())
             row = ScriptStorage(
                 **describe_caller(keys[0][0]),
                 **{name: sum(self._counts[key][name] for key in keys) for name in _COUNTS},
                 is_local=keys[0][1],
+                first_path=common_path or next(map(short_path, filter(None, paths)), None),
+                is_first_path_of_all=common_path is not None,
                 same_file=self._common(keys, "first_read"),
                 same_folder=self._common(keys, "first_folder"),
                 same_path=next(map(short_path, changes), None),

@@ -35,6 +35,7 @@ _WORK_OF_ONE_RANK: dict[str, str | int] = {
 }
 _COUNTS = ("messages", "bytes", "connections", "requests")
 _UNPROFILED = "only for a schedule or a built-in algorithm"
+_NO_SPREAD = "no slack for a path that all ranks read in place of a few"
 _PLUS_CPU = "plus half of the base's CPU time"
 WAITING_ROW = Row(
     "target.waiting_s",
@@ -54,7 +55,7 @@ COMPUTATION_ROW = Row(
 )
 MEMORY_ROW = Row("target.rank_bytes", "projection", "profile", "50%", "64MiB")
 _AT_ONCE = "above the time that the base's AllGather takes if all ranks begin it at once"
-_SMALL_RISE = "plus what each rank adds in a small run"
+_SMALL_RISE = "or half as much again as each rank adds in a small run"
 _WORK_OF_PROGRAM = [
     Row("program.requests", "exact", "profile", remark=_SMALL_RISE),
     Row("program.connections", "exact", "profile", remark=_SMALL_RISE),
@@ -103,7 +104,7 @@ DEFAULT_GATES: dict[str, list[Row]] = {
         Row("script.gpu_bytes", "exact", "both", slack="64MiB"),
         Row("store.requests", "exact", "both", slack=2, per_rank=True),
         Row("storage.moved_bytes", "exact", "both", slack="1MiB", per_rank=True),
-        Row("storage.calls", "exact", "both", slack=32, per_rank=True),
+        Row("storage.calls", "exact", "both", slack=32, per_rank=True, remark=_NO_SPREAD),
         # What a rank receives takes its memory, so it has the same slack.
         Row("job.received_bytes", "exact", "both", slack="64MiB", per_rank=True),
         # A file system changes one path for one client at a time. On the default cluster, 2,000

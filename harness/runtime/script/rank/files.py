@@ -160,7 +160,9 @@ class RankFiles:
         place, stack = self.place_of(path), STACKS.current()
         if place == "system" or any(_IMPORTLIB in frame.file for frame in stack[:_IMPORT_DEPTH]):
             return FileUse()
-        return self.uses[stack, place == "local"]
+        use = self.uses[stack, place == "local"]
+        use.first_path = use.first_path or path
+        return use
 
     def note_stat(self, path: str) -> None:
         """Count a `stat`, unless it is part of resolving the path of a package's file."""

@@ -216,8 +216,9 @@ def _rendezvous(url: str, rank: int = -1, world_size: int = -1, **_keywords: Any
     if parts.scheme == "file":
         store = FileStore(parts.path)
     else:
-        port = parts.port or int(os.environ["MASTER_PORT"])
-        host = parts.hostname or os.environ["MASTER_ADDR"]
+        is_given = parts.scheme != "env"  # PyTorch ignores the host and the port of such a URL
+        port = (is_given and parts.port) or int(os.environ["MASTER_PORT"])
+        host = (is_given and parts.hostname) or os.environ["MASTER_ADDR"]
         _require_master(host, port)
         store = TCPStore(host, port, is_rendezvous=True)
     yield store, rank, world_size

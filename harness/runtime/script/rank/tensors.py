@@ -307,6 +307,11 @@ class _TensorMembers:
         """A wrapper that C++ saw on a GPU would make autograd look for one."""
         if keywords.get("device") is not None and torch.device(keywords["device"]).type == "cuda":
             keywords["device"] = CPU
+        # A jagged tensor passes its device by position.
+        arguments = tuple(
+            CPU if isinstance(each, torch.device) and each.type == "cuda" else each
+            for each in arguments
+        )
         return _Base._make_wrapper_subclass(*arguments, **keywords)
 
 

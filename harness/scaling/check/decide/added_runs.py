@@ -167,7 +167,7 @@ def _judge_large_uneven_size(found: Findings, first: RunRecord) -> None:
     else:  # a prime number of hosts, of which the last is partly filled
         hosts = next(filter(_is_prime, count(third // _RANKS_PER_HOST + 1)))
         nranks = (hosts - 1) * _RANKS_PER_HOST + _UNEQUAL_HOSTS[-1]
-    if found.spec.profile and first.run.can_be_profiled:
+    if found.profile_options(first):
         found.gates += judge_size(found, first, label, nranks, LARGE_RUNS_DONE)
     if not found.spec.target_runs or found.has_failed:
         return

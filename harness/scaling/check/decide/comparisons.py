@@ -31,7 +31,11 @@ from emucoll.harness.scaling.check.decide.gates import (
 )
 from emucoll.harness.scaling.check.decide.programs import blame_line, remove_timing
 from emucoll.harness.scaling.check.decide.records import RunRecord, by_series
-from emucoll.harness.scaling.check.decide.scripts import blame_script_line, remove_varying_lines
+from emucoll.harness.scaling.check.decide.scripts import (
+    blame_script_line,
+    keep_spread_calls,
+    remove_varying_lines,
+)
 from emucoll.harness.scaling.check.evidence import Request
 from emucoll.harness.scaling.check.schema import UNSEEN_WORK, GateResult, Rule
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate
@@ -189,6 +193,10 @@ def _judge_once(
         n: record.script_lines for n, record in by_size.items() if record.script_lines.candidate
     }
     series, counted_lines, left_out = remove_varying_lines(_values(found, metric, group), lines)
+    # The slack allows each rank a few calls of its own, but not those that one rank used to make.
+    has_slack = found.spec.has_default_gates and metric == "storage.calls" and lines
+    if has_slack and (spread := keep_spread_calls(series, counted_lines)) is not None:
+        gate, (series, counted_lines, _) = replace(gate, slack=0.0, per_rank=False), spread
     if calls and not all(record.run.is_simulated for record in group):
         series, calls, left_out = remove_timing(gate, series, calls)
     if group[0].is_at_target and gate.kind == "time":

@@ -89,6 +89,10 @@ class Findings:
         """True if the candidate has finished all its runs of the target."""
         return self.target_run is not None and self.target_run.outcome == "finished"
 
+    def profile_options(self, record: RunRecord) -> tuple[str, ...]:
+        """Return the options that profile the code of a small run, if it has lines of its own."""
+        return self.evidence.profile_options[self.spec.runs.index(record.run)]
+
     def finished_runs(self) -> list[Spec]:
         """Return the runs that the candidate has finished."""
         commands = (

@@ -51,7 +51,7 @@ def judge_largest_size(found: Findings) -> list[GateResult]:
     records: dict[tuple[str, ...], RunRecord] = {}
     for record in found.records:
         if record.run in spec.runs and not (record.failure or record.base_failure):
-            records.setdefault(_options_of(found, record), record)
+            records.setdefault(found.profile_options(record), record)
     records.pop((), None)
     is_projected, results = found.is_settled or spec.profile != "all", []
     for number, record in enumerate(records.values(), start=1):
@@ -61,17 +61,13 @@ def judge_largest_size(found: Findings) -> list[GateResult]:
     return [gate for gate in results if gate.verdict != "inconclusive" or not found.is_settled]
 
 
-def _options_of(found: Findings, record: RunRecord) -> tuple[str, ...]:
-    return found.evidence.profile_options[found.spec.runs.index(record.run)]
-
-
 def judge_size(
     found: Findings, record: RunRecord, label: str, nranks: int | None, progress: float
 ) -> list[GateResult]:
     """Return the gates on runs of `nranks` ranks, or without these on projections to the target.
     `record` is a small run of the same code.
     """
-    spec, options = found.spec, _options_of(found, record)
+    spec, options = found.spec, found.profile_options(record)
     command = profile_arguments(options, spec, nranks)
     if nranks is not None and (found.needs_no_comparison or found.is_base_too_slow):
         found.require(Request(label, (command,), ("candidate",), progress))
@@ -121,7 +117,7 @@ def _largest_finished_pair(
     """Return the runs of the largest size that both sides finish. Raises MissingRuns."""
     base, candidate = _counted_runs(profiles.base), _counted_runs(profiles.candidate)
     if base and has_finished(profiles.candidate) and max(base) not in candidate:
-        command = profile_arguments(_options_of(found, record), found.spec, max(base))
+        command = profile_arguments(found.profile_options(record), found.spec, max(base))
         found.require(Request(profiles.series, (command,), ("candidate",)))
         candidate = _counted_runs(found.profile("candidate", command))
     nranks = max(base.keys() & candidate.keys(), default=None)

@@ -1,7 +1,7 @@
 """What gates need to know of scripts: which counts vary by chance, and which line is to blame."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace as replace_fields
 from typing import NamedTuple
 
@@ -49,15 +49,7 @@ def remove_varying_lines(series: MetricSeries, lines: Mapping[int, ScriptLines])
         varying |= varying_sites(base, candidate)
     if not varying:
         return SteadyLines(series, lines, [])
-
-    def steady(runs: Sequence[Sequence[LineCost]]) -> list[list[LineCost]]:
-        return [[line for line in run if _site(line) not in varying] for run in runs]
-
-    kept = {nranks: ScriptLines(*map(steady, sides)) for nranks, sides in lines.items()}
-    sizes = {
-        nranks: Values(*([sum(map(quantity.of, run)) for run in runs] for runs in sides))
-        for nranks, sides in kept.items()
-    }
+    steady = _keep(series, lines, quantity, lambda line: _site(line) not in varying)
     left_out = {
         f"{line.operation} at {line.location}": None
         for sides in lines.values()
@@ -65,7 +57,42 @@ def remove_varying_lines(series: MetricSeries, lines: Mapping[int, ScriptLines])
         for line in run
         if _site(line) in varying
     }
-    return SteadyLines(replace_fields(series, sizes=sizes), kept, list(left_out))
+    return SteadyLines(*steady, list(left_out))
+
+
+def keep_spread_calls(series: MetricSeries, lines: Mapping[int, ScriptLines]) -> SteadyLines | None:
+    """Return only the calls on paths that a few ranks use in the base, and that all ranks read in
+    the candidate, if there are any. Changes of such paths have a gate of their own.
+    """
+    bases, candidates = lines[max(lines)]
+    if not bases:
+        return None
+    of_all = {line.path for line in bases[-1] if line.is_path_of_all}
+    of_few = {line.path for line in bases[-1] if line.path} - of_all
+    read = (line for line in candidates[-1] if line.is_path_of_all and not line.same_path_changes)
+    if not (paths := of_few & {line.path for line in read}):
+        return None
+    steady = _keep(
+        series, lines, SCRIPT_QUANTITY_BY_COUNT[series.metric], lambda line: line.path in paths
+    )
+    return SteadyLines(*steady, [])
+
+
+def _keep(
+    series: MetricSeries,
+    lines: Mapping[int, ScriptLines],
+    quantity: Quantity,
+    is_kept: Callable[[LineCost], bool],
+) -> tuple[MetricSeries, dict[int, ScriptLines]]:
+    kept = {
+        nranks: ScriptLines(*([[*filter(is_kept, run)] for run in runs] for runs in sides))
+        for nranks, sides in lines.items()
+    }
+    sizes = {
+        nranks: Values(*([sum(map(quantity.of, run)) for run in runs] for runs in sides))
+        for nranks, sides in kept.items()
+    }
+    return replace_fields(series, sizes=sizes), kept
 
 
 def _site(line: LineCost) -> Site:

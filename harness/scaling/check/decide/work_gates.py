@@ -34,7 +34,7 @@ def compare_work(
         if before is None or after is None:
             continue
         if is_count:
-            slack = base.n * _rise_per_rank(small, row.metric)
+            slack = max(0.0, base.n * _rise_per_rank(small, row.metric) - row.share * before)
         else:  # the order in which ranks get their addresses may have hidden a part of the time
             hidden_s = max(0.0, (base.allgather_at_once_s or 0.0) - before)
             slack = (1 + row.share) * hidden_s + parse_time(str(row.slack))

@@ -1,6 +1,10 @@
 """Makes the result of a check from its findings: what was verified, and which line is to blame."""
 
+import os
+import shlex
+import sys
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -39,6 +43,11 @@ def build_result(found: Findings, collector: Collector, watch: ChangeWatch | Non
             changed_lines_run=watch.change.count_lines_run(),
             changed_lines_not_run=watch.change.lines_not_run(watch.unloaded_tests()),
         )
+    if roots := _source_roots(collector):  # a check finds these by itself, but `run` does not
+        prefix = f"PYTHONPATH={shlex.quote(os.pathsep.join(roots))}:$PYTHONPATH"
+        gates = [
+            replace(gate, command=gate.command and f"{prefix} {gate.command}") for gate in gates
+        ]
     limits = [*describe_unchecked(found, evidence), *shared_files]
     if (base := collector.trees.get("base")) is not None:  # its folder will be gone
         limits = [text.replace(f"{base.folder}/", "") for text in limits]
@@ -61,6 +70,17 @@ def build_result(found: Findings, collector: Collector, watch: ChangeWatch | Non
         candidate=collector.trees["candidate"].name,
         loaded=loaded_files(collector),
     )
+
+
+def _source_roots(collector: Collector) -> list[str]:
+    """Return the `src` folders from which the candidate has imported, from the working folder."""
+    tree = collector.trees["candidate"]
+    folders = (
+        folder for file in loaded_files(collector).candidate for folder in Path(file).parents
+    )
+    roots = {tree.top / folder for folder in folders if folder.name == "src"}
+    importable = {Path(entry).resolve() for entry in (tree.folder, *sys.path)}
+    return sorted(os.path.relpath(root, tree.folder) for root in roots - importable)
 
 
 def failed_build(failure: BuildFailed) -> GateResult:

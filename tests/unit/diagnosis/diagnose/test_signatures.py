@@ -17,6 +17,14 @@ from tests.unit.diagnosis.diagnose.stderr_lines import completed_inits
 
 WARN = "n1:5:6 [0] x.cc:1 NCCL WARN "
 XID = "[5.000001] NVRM: Xid (PCI:0000:1a:00): "
+FULL_GPU = (
+    "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 64.00 MiB. GPU 1 has a total "
+    "capacity of 79.18 GiB of which 20.00 MiB is free. {} Of the allocated memory {} is allocated "
+    "by PyTorch, and 4.00 MiB is reserved by PyTorch but unallocated."
+)
+"""The text of PyTorch's CUDACachingAllocator.cpp."""
+PROCESS = "Process 501 has 77.00 GiB memory in use."
+OWN = "Including non-PyTorch memory, this process has {} GiB memory in use."
 MESSAGES = {
     "gpu-fell-off-the-bus": "NVRM: GPU 0000:1a:00.0: GPU has fallen off the bus.",
     "xid-ecc": XID + "95, pid=5, Uncontained",
@@ -28,6 +36,7 @@ MESSAGES = {
     "no-gpu": "RuntimeError: No HIP GPUs are available",
     "oom-killer": "slurmstepd: error: Detected 1 oom_kill event in StepId=4.0.",
     "nccl-gpu-memory": WARN + "Cuda failure 2 'out of memory'",
+    "gpu-memory-of-another-process": FULL_GPU.format(PROCESS, "1.00 GiB"),
     "gpu-memory": "torch.OutOfMemoryError: HIP out of memory. Tried to allocate 2 GiB",
     "vllm-gpu-memory": "ValueError: No available memory for the cache blocks. Try increasing",
     "host-memory": "MemoryError",
@@ -120,6 +129,23 @@ def test_all_shipped_advice_is_in_sentences(repository: Path) -> None:
 def test_a_message_reaches_its_signature(name: str, tmp_path: Path) -> None:
     (event,) = evidence_of(MESSAGES[name], tmp_path).events
     assert (event.recognized.signature.name, event.may_be_handled) == (name, False)
+
+
+@pytest.mark.parametrize(
+    ("processes", "allocated", "is_other"),
+    [
+        (f"{PROCESS} Process 901 has 2.15 GiB memory in use.", "1.00 GiB", True),
+        (f"{OWN.format('2.15')} {PROCESS}", "900.00 MiB", True),
+        (PROCESS, "75.50 GiB", False),  # in a container, that is the rank itself
+        (f"Process 7 has 0.50 GiB memory in use. {OWN.format('78.60')}", "77.00 GiB", False),
+    ],
+)
+def test_the_memory_of_another_process_is_named(
+    processes: str, allocated: str, is_other: bool, tmp_path: Path
+) -> None:
+    (event,) = evidence_of(FULL_GPU.format(processes, allocated), tmp_path).events
+    assert ("79.18 GiB another process holds 77.00 GiB" in event.recognized.cause) == is_other
+    assert ("micro-batch" in event.recognized.advice) != is_other
 
 
 def test_a_users_signatures(repository: Path, tmp_path: Path) -> None:

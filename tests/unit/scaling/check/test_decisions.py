@@ -3,8 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
+from emucoll.harness.report.text import render_summary
 from emucoll.harness.scaling.check.decide.decision import decide, next_runs
-from emucoll.harness.scaling.check.schema import RULES
+from emucoll.harness.scaling.check.explain.report import build_report
+from emucoll.harness.scaling.check.schema import RULES, CheckResult
 from tests.unit.scaling.check import recorded
 
 CASES = {
@@ -94,3 +96,20 @@ def test_a_kept_profile_cannot_fail_a_change(name: str, is_enough: bool) -> None
         for each in evidence.observations
     ]
     assert (next_runs(evidence) is None) == is_enough
+
+
+def test_an_allgather_is_judged_by_its_own_bytes_and_time() -> None:
+    """Each of 192 leaders sends 1 to 191 pods of 512 records, in place of one pod in each step."""
+    gates = {gate.metric: gate for gate in decide(recorded.load("allgather-resends")).gates}
+    failed = {metric for metric, gate in gates.items() if gate.verdict == "fail"}
+    assert failed == {"allgather.bytes", "allgather_s"}
+    more_bytes = gates["allgather.bytes"].candidate - gates["allgather.bytes"].base
+    assert more_bytes == 192 * sum(range(191)) * 512 * 28
+
+
+def test_a_pass_says_what_has_become_better_and_nothing_that_has_not_moved() -> None:
+    evidence = recorded.load("allgather-improved")
+    result = CheckResult(ok=True, spec=evidence.spec, verdict="pass", gates=decide(evidence).gates)
+    text = " ".join(render_summary(build_report(result)).split())
+    assert "better With 98,304 ranks, allgather" in text and "allgather_s went from" in text
+    assert "allgather.bytes" not in text
