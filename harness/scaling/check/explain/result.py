@@ -79,7 +79,7 @@ def _source_roots(collector: Collector) -> list[str]:
         folder for file in loaded_files(collector).candidate for folder in Path(file).parents
     )
     roots = {tree.top / folder for folder in folders if folder.name == "src"}
-    importable = {Path(entry).resolve() for entry in (tree.folder, *sys.path)}
+    importable = {Path(entry).resolve() for entry in (str(tree.folder), *sys.path)}
     return sorted(os.path.relpath(root, tree.folder) for root in roots - importable)
 
 

@@ -160,7 +160,7 @@ def summarize(result: CheckResult) -> str:
     """Return the verdict in one line, with the size that was verified."""
     label, largest = _label(result), 0 if result.evidence is None else result.evidence.largest_n
     size = "" if " up to " in label or not largest else f" after {pluralize(largest, 'rank')}"
-    return f"{label}{size} ({result.spec and result.spec.file})"
+    return f"{label}{size}" + ("" if result.spec is None else f" ({result.spec.file})")
 
 
 def _label(result: CheckResult) -> str:
