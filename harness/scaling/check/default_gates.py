@@ -54,7 +54,7 @@ COMPUTATION_ROW = Row(
     remark="plus 2% of the total time; only 50% if the counted lines have risen by that much",
 )
 MEMORY_ROW = Row("target.rank_bytes", "projection", "profile", "50%", "64MiB")
-_AT_ONCE = "above the time that the base's AllGather takes if all ranks begin it at once"
+_AT_ONCE = "the AllGather alone, if all ranks begin it at once"
 _SMALL_RISE = "or half as much again as each rank adds in a small run"
 _WORK_OF_PROGRAM = [
     Row("program.requests", "exact", "profile", remark=_SMALL_RISE),
@@ -66,7 +66,7 @@ _WORK_OF_ALGORITHM = [
     *(Row(f"formation.{count}", "exact", "profile", remark=_SMALL_RISE) for count in _COUNTS),
     Row("allgather.messages", "exact", "profile", remark=_SMALL_RISE),
     Row("allgather.bytes", "exact", "profile", remark=_SMALL_RISE),
-    Row("allgather_s", "projection", "profile", slack="200us", remark=_AT_ONCE),
+    Row("allgather_at_once_s", "projection", "profile", slack="200us", remark=_AT_ONCE),
 ]
 WORK_ROWS = [*_WORK_OF_PROGRAM, *_WORK_OF_ALGORITHM]
 

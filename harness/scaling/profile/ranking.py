@@ -181,6 +181,8 @@ def fastest_growing(ranked: Sequence[JobCost]) -> JobCost | None:
     """Return the cost that will overtake the first at some larger size; None if none clearly will.
     A logarithm would take too long for that.
     """
+    if ranked[0].is_lower_bound:  # its growth is not known
+        return None
     growth = ranked[0].amount.growth
     most = max(growth.orders, default=growth.order).power
     least = {cost: min(cost.amount.growth.orders, default=ONE).power for cost in ranked}

@@ -55,7 +55,8 @@ def _title(result: ProfileResult) -> str:
     is_exact = result.whole_low_s is None and not result.spec.groups
     is_simulated = is_exact and (result.critical_path or has_finished)
     basis = "simulated" if is_simulated else "projected"
-    return f"{result.spec.target:,} ranks start in {format_duration(total_s)} ({basis})"
+    title = f"{result.spec.target:,} ranks start in {format_duration(total_s)} ({basis})"
+    return f"Without their failure, {title}" if result.fails else title
 
 
 def target_svg(result: ProfileResult) -> str | None:

@@ -122,6 +122,8 @@ def describe_total(result: ProfileResult, spec: ProfileSpec, basis: str = "simul
     if is_projected or extra or spec.groups is not None:
         basis = "projected" + describe_range(result.whole_low_s, result.whole_high_s, "s")
     total = f"{format_duration(whole_s)} ({basis})"
+    if result.fails:
+        extra += " That assumes that the job does not fail."
     if spec.is_of_recovery:
         extra += " All times count from the first fault, so they leave out the start-up."
     return Statement(

@@ -25,7 +25,7 @@ from emucoll.harness.spec.units import parse_size, parse_time
 
 _PROJECTING_OPTIONS: dict[ProfileGates, tuple[str, int | None]] = {
     "computation": ("12s", None),
-    "all": ("30s", 256),
+    "all": ("20s", 1024),
 }
 """The budget and the largest size of a profile that does not run the target. With all gates, it
 only explains a failure of the small runs.

@@ -19,6 +19,9 @@ from emucoll.harness.scaling.check.spec import Gate
 from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.spec.units import parse_time
 
+_OWN_TIME = "allgather_at_once_s"
+"""The time after the last rank has begun depends on which rank that is, which is chance."""
+
 
 def compare_work(
     small: RunRecord, series: str, base: SizeRun, candidate: SizeRun
@@ -26,33 +29,33 @@ def compare_work(
     """Yield the comparisons of the counts, and of an AllGather's own time. `small` is the largest
     of the small runs.
     """
-    old, new = ({**run.counts, "allgather_s": run.allgather_s} for run in (base, candidate))
+    old, new = ({**run.counts, _OWN_TIME: run.allgather_at_once_s} for run in (base, candidate))
     is_faster = is_much_faster(base.reached_s, candidate.reached_s)
-    is_faster |= is_much_faster(base.allgather_s, candidate.allgather_s)
+    is_faster |= is_much_faster(old[_OWN_TIME], new[_OWN_TIME])
     for row in WORK_ROWS:
         before, after, is_count = old.get(row.metric), new.get(row.metric), row.kind == "exact"
         if before is None or after is None:
             continue
         if is_count:
             slack = max(0.0, base.n * _rise_per_rank(small, row.metric) - row.share * before)
-        else:  # the order in which ranks get their addresses may have hidden a part of the time
-            hidden_s = max(0.0, (base.allgather_at_once_s or 0.0) - before)
-            slack = (1 + row.share) * hidden_s + parse_time(str(row.slack))
+        else:
+            slack = parse_time(str(row.slack))
         gate = Gate(kind=row.kind, metrics=(row.metric,), above_base=row.share, slack=slack)
         values = {base.n: Values([float(before)], [float(after)])}
         result = judge(gate, MetricSeries(row.metric, "" if is_count else "s", series, values))
-        if base.allgather_at_once_s and candidate.allgather_at_once_s and not is_count:
+        if not is_count:
             result = replace(result, note=_describe_allgathers(base, candidate))
         is_outweighed = result.verdict == "fail" and is_count and is_faster
         yield Comparison(result, [], "constant-rise" if is_outweighed else None)
 
 
 def _describe_allgathers(*runs: SizeRun) -> str:
-    before, after = (
-        f"{format_duration(run.allgather_at_once_s or 0)} in {run.counts['allgather.steps']} steps"
-        for run in runs
+    old_steps, new_steps = (run.counts["allgather.steps"] for run in runs)
+    old, new = (format_duration(run.allgather_s or 0.0) for run in runs)
+    return (
+        f"The AllGather has {new_steps:,} steps, and had {old_steps:,}. In the job, where ranks "
+        f"begin at different times, it takes {new} instead of {old} after the last has begun."
     )
-    return f"If all ranks begin the AllGather at once, it takes {after} instead of {before}."
 
 
 def _rise_per_rank(small: RunRecord, metric: str) -> float:

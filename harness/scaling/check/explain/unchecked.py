@@ -110,6 +110,6 @@ def _describe_uncovered(
 def _describe_largest(spec: CheckSpec, largest: int) -> str:
     text = f"No run had more than {largest:,} ranks. Larger jobs may have other problems."
     if spec.has_default_gates:
-        return f"{text} Without -np and --max-np, the check runs {spec.target:,} ranks."
-    run = max(spec.runs, key=lambda run: run.spec.nranks)
-    return f"{text} To run the target, use `{run.command(spec.target)}`."
+        text += f" Without -np and --max-np, the check runs {spec.target:,} ranks."
+    run = max(spec.runs, key=lambda run: (run.is_simulated, run.spec.nranks))
+    return f"{text} To run the target by itself, use `{run.command(spec.target)}`."

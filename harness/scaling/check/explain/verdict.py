@@ -104,9 +104,9 @@ def build_verdict(
             Statement("repeat", best.command or "", is_command=True),
         ]
         statements += [detail for detail in details if detail.text]
-    moves = _largest_moves(result)
+    moves = _largest_moves(result) if result.verdict == "pass" else []
     better = [gate for gate in moves if (gate.candidate or 0.0) < (gate.base or 0.0)]
-    others = [gate for gate in moves if gate not in better and result.verdict == "pass"]
+    others = [gate for gate in moves if gate not in better]
     statements += labelled("better", map(_describe_move, better[:_MOVES_SHOWN]))
     statements += labelled("moved", map(_describe_move, others[:_MOVES_SHOWN]))
     statements += labelled("rule", (f"{rule}: {RULES[rule]}" for rule in _deciding_rules(result)))
@@ -182,7 +182,7 @@ def _label(result: CheckResult) -> str:
 
 def _describe_note(gate: GateResult) -> str:
     """Return what is known about a gate beyond its row in the table."""
-    if gate.note is None or gate.nranks is None or gate.metric.startswith("target."):
+    if gate.note is None or gate.nranks is None or gate.metric.startswith(("target.", "allgather")):
         return one_line(gate.note or "")
     return one_line(f"{gate.metric} of {gate.of}: {gate.note}")
 
@@ -321,7 +321,9 @@ def describe_line(gates: Sequence[GateResult]) -> str:
     # The note on a cost does not say why the job fails.
     explaining = [*filter(is_broken_run, gates), best]
     notes = " ".join(dict.fromkeys(gate.note for gate in explaining if gate.note))
-    return one_line(f"{best.location} fails {len(gates):,} gates, on {metrics}. {notes}")
+    # The gates on an AllGather know only the nearest changed line.
+    subject = "The change" if best.metric.startswith("allgather") else best.location
+    return one_line(f"{subject} fails {len(gates):,} gates, on {metrics}. {notes}")
 
 
 def describe_gate(gate: GateResult) -> str:

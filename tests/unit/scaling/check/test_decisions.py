@@ -102,7 +102,7 @@ def test_an_allgather_is_judged_by_its_own_bytes_and_time() -> None:
     """Each of 192 leaders sends 1 to 191 pods of 512 records, in place of one pod in each step."""
     gates = {gate.metric: gate for gate in decide(recorded.load("allgather-resends")).gates}
     failed = {metric for metric, gate in gates.items() if gate.verdict == "fail"}
-    assert failed == {"allgather.bytes", "allgather_s"}
+    assert failed == {"allgather.bytes", "allgather_at_once_s"}
     more_bytes = gates["allgather.bytes"].candidate - gates["allgather.bytes"].base
     assert more_bytes == 192 * sum(range(191)) * 512 * 28
 
@@ -111,5 +111,5 @@ def test_a_pass_says_what_has_become_better_and_nothing_that_has_not_moved() -> 
     evidence = recorded.load("allgather-improved")
     result = CheckResult(ok=True, spec=evidence.spec, verdict="pass", gates=decide(evidence).gates)
     text = " ".join(render_summary(build_report(result)).split())
-    assert "better With 98,304 ranks, allgather" in text and "allgather_s went from" in text
+    assert "better With 98,304 ranks, allgather" in text and "allgather_at_once_s went from" in text
     assert "allgather.bytes" not in text

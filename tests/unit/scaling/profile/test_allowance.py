@@ -79,11 +79,9 @@ def test_more_calls_than_expected_at_one_line_are_no_progress() -> None:
     assert shares == sorted(set(shares)) and shares[-1] < 0.9
 
 
-def test_a_loop_that_cannot_finish_is_stopped_soon_after_its_beginning() -> None:
+def test_a_loop_that_is_predicted_not_to_finish_gets_a_quarter_of_the_budget() -> None:
     expected = replace(QUICK, cpu_s=354, least_cpu_s=354, computing_s={LOOP: 334})
-    stopped_s, allowance, _ = follow(expected, computing(LOOP))
-    assert stopped_s == 20 + BUDGET_S / 10
-    assert allowance.reason is not None and "--budget 300s" in allowance.reason
+    assert follow(expected, computing(LOOP))[0] == 20 + BUDGET_S / 4 + 1
 
 
 def test_a_long_loop_that_can_finish_gets_its_time() -> None:

@@ -134,6 +134,14 @@ def test_the_largest_runs_give_a_figure_where_the_model_has_only_a_guess() -> No
     assert time.is_supported and time.value == pytest.approx(20, rel=0.05)
 
 
+def test_the_largest_runs_overrule_a_computation_that_was_timed_too_high() -> None:
+    """A generator is nine times as slow while its lines are counted."""
+    cost = Cost("computation", Site(KNOWN, "compute"))
+    model = model_of(cost, Estimate(162.0, 330.0, 678.0), QUADRATIC)
+    runs = [run_with({}, n, {KNOWN: 37 * (n / TARGET) ** 2}) for n in (8192, 16384, 32768)]
+    assert longest(decide(model, runs, TARGET, ENTRY)).seconds == pytest.approx(37, rel=0.2)
+
+
 def test_the_range_of_a_fit_widens_with_its_distance() -> None:
     spreads = []
     for largest in (1024, 32768):

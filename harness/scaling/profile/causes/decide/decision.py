@@ -243,10 +243,11 @@ def _refuted_by(run: RunTimes, model: Breakdown, target: int) -> list[Activity]:
     for key in sorted({*predicted_s, *run.lines}):
         time = run.lines.get(key, LineTime(stack=(key.line,)))
         if key.is_computation:
-            # Ranks that compute while others wait take samples, although the job is no slower. A
-            # time that is too high is left alone, since single ranks were timed in larger jobs.
+            # Ranks that compute while others wait take samples, although the job is no slower.
             seen_s = time.rank_s if is_total_right else time.least_s
             difference_s = seen_s - predicted_s[key] if seen_s > CLEAR_S else 0.0
+            if not is_total_right and seen_s > CLEAR_S:  # counting a line can also slow it down
+                difference_s = abs(difference_s)
         elif time.requests and not time.seconds:  # a `set` does not wait, but delays a later call
             continue
         elif time.is_new or not (is_total_right or is_waiting_right):
@@ -431,10 +432,13 @@ def _lower_bound(key: Activity, seen: LineTime, least_s: float, guess_s: float =
 
 
 def _with_samples(impact: Impact, runs: Iterable[RunTimes]) -> Impact:
-    """Add a line's time in each finished run, unless the model describes that line."""
+    """Add a line's time in each finished run, unless the model describes that line, and whether
+    several ranks compute there.
+    """
+    key = _activity_of(impact)
+    times = {run.n: run.lines[key] for run in runs if key in run.lines}
+    if times and times[max(times)].rank_s > CLEAR_S and times[max(times)].only_rank is None:
+        impact = replace(impact, is_of_several_ranks=True)
     if not impact.is_refuted:
         return impact
-    key = _activity_of(impact)
-    return replace(
-        impact, sampled_s={run.n: run.lines[key].seconds for run in runs if key in run.lines}
-    )
+    return replace(impact, sampled_s={n: time.seconds for n, time in times.items()})

@@ -183,7 +183,8 @@ class CostsOfLines:
         match impact.cause.activity:
             case "computation":
                 computation = self._computations.get(cost)
-                who = self._name_rank(computation.only_ranks if computation else {})
+                is_alone = computation is not None and not impact.is_of_several_ranks
+                who = self._name_rank(computation.only_ranks if computation and is_alone else {})
                 return who, explanations.explain_computation(impact, computation, who, self._target)
             case "sleep":
                 who = self._dominant_process(cost)

@@ -149,7 +149,7 @@ def explain_computation(
         return serial
     count = computation.counts[computation.call.site.line]
     subject = "Each rank" if who is None else f"Only {who}"
-    if who is None and not computation.is_uniform:
+    if who is None and (computation.only_ranks or not computation.is_uniform):
         subject = "The busiest rank"
     if computation.is_in_c:
         cause = f"{subject} executes this line, which does more work each time in a larger job"
@@ -245,6 +245,8 @@ def explain_unforeseen(impact: Impact, largest: int, is_in_growing_loop: bool) -
     cause = (
         f"This line takes far longer in a large job than jobs of up to {largest:,} ranks predict."
     )
+    if impact.is_computation and impact.is_lower_bound:
+        cause += " At the target, it may even be an endless loop."
     if impact.cause.site.operation == "compare_set":
         return Bottleneck(f"{cause} {_RACE.cause}", _RACE.fix)
     if is_in_growing_loop:
@@ -261,8 +263,8 @@ def explain_unforeseen(impact: Impact, largest: int, is_in_growing_loop: bool) -
         )
     return Bottleneck(
         cause,
-        "Look for a condition on the size that leads here, or for a limit above which ranks have "
-        "to wait or to try again.",
+        "Check whether each leader or rank comes here for each group, which small jobs have few "
+        "of. Also look for a condition on the size, or a limit above which ranks have to wait.",
     )
 
 

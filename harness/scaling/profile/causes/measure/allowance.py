@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from emucoll.collectives.dry_run import MAX_MESSAGES
-from emucoll.harness.formatting import format_duration, format_size
+from emucoll.harness.formatting import format_size
 from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.scaling.profile.causes.measure.baseline import Baseline
@@ -43,8 +43,6 @@ _MAX_ERROR_FACTOR = 4.0
 """The most by which a predicted number of messages is taken to be wrong."""
 _IDENTIFIED_TURN_S = 3.0
 """The computation without a pause after which all samples in `Status.busy` belong to it."""
-_CONFIRMING_SHARE = 0.1
-"""The share of a computation after which its predicted order of magnitude counts as confirmed."""
 EVENTS = "events"
 """The only kind of work that a formation or an AllGather counts."""
 
@@ -174,9 +172,10 @@ class Allowance:
             return False
         if status.rss_bytes > self._request.soft_limit_bytes and self._stops_for_memory():
             return False
-        foreseen_s = self._foreseen_turn_s(status)
-        if foreseen_s is not None:
-            return self._allows_computation(foreseen_s, status.turn_s, left_s)
+        if (foreseen_s := self._foreseen_turn_s(status)) is not None:
+            # A prediction can be far too high, so even a hopeless one gets the time of any other.
+            is_hopeless = _ERROR_FACTOR * foreseen_s - status.turn_s > left_s
+            return not is_hopeless or status.turn_s <= self._request.long_turn_s
         if status.turn_s > self._request.long_turn_s:  # it may never end
             return False
         # Beyond its granted time, a run goes on only if its pace may let it finish.
@@ -208,19 +207,6 @@ class Allowance:
             f"may use only {format_size(max_bytes)} on this machine."
         )
         return True
-
-    def _allows_computation(self, foreseen_s: float, turn_s: float, left_s: float) -> bool:
-        """Return whether one rank should go on with a computation that the small sizes know."""
-        if _ERROR_FACTOR * foreseen_s - turn_s < left_s:
-            return True
-        # It may not fit, but a loop with a limit on its length can end early, so try a part of it.
-        if turn_s < _CONFIRMING_SHARE * min(foreseen_s, self._request.max_cpu_s):
-            return True
-        self.reason = (
-            f"One rank's computation is projected to take {format_duration(foreseen_s)}, for "
-            f"which --budget {self._request.max_cpu_s:g}s leaves too little room."
-        )
-        return False
 
     def _granted_s(self, is_skipping: bool) -> float:
         """Return the CPU time that the run gets whatever its pace."""

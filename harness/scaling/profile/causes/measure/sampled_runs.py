@@ -144,7 +144,7 @@ class SampledRuns:
         for run in self.observations:
             ended = self._target_run.result if run is self.at_target else describe_run(run)
             failed_at = (ended.location or "") if ended.outcome == "failed" else None
-            runs.append(small_jobs.read(run, ended.is_expected, failed_at))
+            runs.append(small_jobs.read(run, ended.is_expected or not ended.location, failed_at))
         # A traced job knows only its line with the most calls, so it counts only if none is larger.
         given_up = self._baseline.given_up
         if given_up and not given_up.is_expected and all(run.n < given_up.n for run in runs):

@@ -42,7 +42,9 @@ def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
             )
         elif error is not None:
             reason = describe_failure(error)
-        location = location_of(busy[-1]) if busy else None
+        # The memory of messages that are under way belongs to no line.
+        is_in_emucoll = observation.ending == "out-of-memory" and not observation.computes_at(busy)
+        location = location_of(busy[-1]) if busy and not is_in_emucoll else None
         run = replace(run, outcome="too-slow", location=location, reason=reason)
         run = replace(run, is_expected=is_expected)
     statements = sorted(observation.skipping.statements)

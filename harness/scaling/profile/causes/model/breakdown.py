@@ -73,6 +73,8 @@ class Impact:
     """Whether only a large job has shown it."""
     only_rank: int | None = None
     """The one rank that has done such a computation there."""
+    is_of_several_ranks: bool = False
+    """Whether a large job has shown that, although the small ones may have watched only one."""
     loop: Line | None = None
     """The line by which the small jobs know its loop, if that is not its own."""
     is_lower_bound: bool = False

@@ -23,6 +23,8 @@ two ask for another attempt: one that skips slow statements, and one that skips 
 """
 CLEAR_S = 0.1
 """A rank's time at a line from which on it has enough samples, namely 25."""
+_NOTABLE_S = 0.02
+"""More than the few samples that any line may get by chance."""
 _MIN_COUNT_SHARE = 0.97
 """A count that is no polynomial is fitted, and may be a little too high."""
 
@@ -186,6 +188,11 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     def is_finished(self) -> bool:
         """Whether all ranks have returned."""
         return self.ending == "finished"
+
+    def computes_at(self, stack: Stack) -> bool:
+        """Return whether a rank has computed for a notable time at the end of a stack."""
+        here = (busiest for busiest in self.busiest_ranks if busiest.stack[-1:] == stack[-1:])
+        return any(busiest.seconds > _NOTABLE_S for busiest in here)
 
     def seconds_by_line(self, is_computation: bool) -> dict[Line, float]:
         """Return the waiting or the computation by innermost line."""

@@ -203,17 +203,22 @@ class CpuSampler:
         self._rss_bytes = rss_bytes()
         self._recent: deque[tuple[Stack, float]] = deque(maxlen=_RECENT_SAMPLES)
         self._unrefined_s: dict[Line, float] = defaultdict(float)
+        self._loop_times_s: dict[Line, dict[int, float]] = defaultdict(lambda: defaultdict(float))
+        """For a sampled line, the time of each line of its loop in all their timings together."""
         self._slowest_lines: dict[Line, Line] = {}
-        self._is_refining = False
+        self._timed_frame: FrameType | None = None
+        """The frame whose lines are being timed one by one."""
 
     def sample(self, frame: FrameType | None) -> None:
         """Count the CPU time since the last sample for `frame`."""
         now_s = thread_time()
         seconds, self._sampled_until_s = now_s - self._sampled_until_s, now_s
-        if self._is_refining:  # the loop has ended before enough of its lines were timed
-            self._is_refining = False
-            sys.settrace(None)
+        timed = self._timed_frame
+        if timed and frame and frame.f_back is timed and frame.f_code.co_filename == __file__:
+            frame = timed  # the signal has come during a line, and is handled when that ends
         working = _working_frame(frame)
+        if timed is not None and working is not timed:  # tracing would slow other code down
+            self._stop_refining()
         if stack := users_stack(frame):
             self._recent.append((stack, seconds))
         working_stack = users_stack(working)  # empty while emucoll works for the rank
@@ -243,14 +248,13 @@ class CpuSampler:
             return
         # The answer may change as data grows, so time the loop again, but after a longer interval.
         self._unrefined_s[sampled] = -10 * _MIN_REFINED_S
-        line_s: dict[int, float] = defaultdict(float)
-        counts: Counter[int] = Counter()
+        line_s, counts = self._loop_times_s[sampled], Counter[int]()
         running, since_s = sampled.number, perf_counter()
 
         def time_line(frame: FrameType, event: str, _value: object) -> Any:
             """Time the line that has just ended, and note whether one line dominates the loop."""
             nonlocal running, since_s
-            if not self._is_refining:
+            if frame is not self._timed_frame:
                 frame.f_trace = None
                 return None
             line_s[running] += perf_counter() - since_s
@@ -258,20 +262,22 @@ class CpuSampler:
             counts[running] += 1
             # The next sample may end the timing at any line, so keep the answer up to date.
             slowest = max(line_s, key=line_s.__getitem__)
-            is_in_loop = min(counts[sampled.number], counts[slowest]) > 0
-            if is_in_loop and line_s[slowest] > 0.8 * sum(line_s.values()):
-                self._slowest_lines[sampled] = sampled._replace(number=slowest)
-            else:
+            if line_s[slowest] < 0.8 * sum(line_s.values()):
                 self._slowest_lines.pop(sampled, None)
+            elif counts[sampled.number] and counts[slowest]:  # both are within the loop
+                self._slowest_lines[sampled] = sampled._replace(number=slowest)
             if event != "line" or counts.total() > _REFINING_LINES:
-                self._is_refining = False
-                sys.settrace(None)
+                self._stop_refining()
             since_s = perf_counter()
             return time_line
 
-        self._is_refining = True
+        self._timed_frame = frame
         frame.f_trace = time_line
         sys.settrace(lambda *_: None)  # `f_trace` is called only while a global function is set
+
+    def _stop_refining(self) -> None:
+        self._timed_frame = None
+        sys.settrace(None)
 
     def refined(self, stack: Stack) -> Stack:
         """Return a sampled stack with the line that has really taken the time."""
