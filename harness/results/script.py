@@ -210,11 +210,11 @@ class BusyLine(ScriptLine, frozen=True, kw_only=True):
 
 
 class MemoryLine(ScriptLine, frozen=True, kw_only=True):
-    """A line at which a real rank's memory on the host grew beyond its earlier peak."""
+    """A line at which a real rank's memory grew beyond its earlier peak."""
 
     rank: int
     bytes: int
-    """The growth. It is sampled, so that of a quick line may count for one of the next."""
+    """The growth. On the host it is sampled, so that of a quick line may count for a later one."""
 
 
 class RealRank(msgspec.Struct, frozen=True, kw_only=True):
@@ -332,6 +332,8 @@ class ScriptResult(msgspec.Struct, frozen=True, kw_only=True):
     """The five lines at which the real rank with the most memory took the most of it."""
     typical_memory_lines: list[MemoryLine] = []
     """The same for the real rank whose memory is the median."""
+    gpu_memory_lines: list[MemoryLine] = []
+    """The same for the GPU's memory, in the real rank that has needed the most of it."""
     files: list[str] = []
     """The script and the modules that real ranks have imported, apart from installed packages."""
     file_changes: FileChanges | None = None

@@ -49,6 +49,8 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The measured growth of the largest real rank's memory."""
     typical_rss_bytes: int = 0
     """The same for the median of the real ranks."""
+    gpu_bytes: int = 0
+    """The growth of the fullest GPU's peak memory."""
 
     @property
     def store_s(self) -> float:
@@ -91,6 +93,7 @@ SCRIPT_QUANTITY_BY_METRIC = {
     "job.typical_rss_bytes": Quantity(
         "memory of a typical rank", attrgetter("typical_rss_bytes"), "B"
     ),
+    "script.gpu_bytes": Quantity("memory on the GPU", attrgetter("gpu_bytes"), "B"),
     "total_s": Quantity("time", lambda line: line.cpu_s + line.simulated_s, "s"),
 }
 
@@ -139,6 +142,8 @@ def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
         yield _cost(grown, "allocation", None, rss_bytes=grown.bytes)
     for grown in script.typical_memory_lines:
         yield _cost(grown, "allocation", None, typical_rss_bytes=grown.bytes)
+    for grown in script.gpu_memory_lines:
+        yield _cost(grown, "allocation", None, gpu_bytes=grown.bytes)
 
 
 def _cost(line: ScriptLine, operation: str, simulated_s: float | None, **amounts: Any) -> LineCost:

@@ -117,6 +117,15 @@ def test_memory_that_moves_to_all_ranks_fails_at_its_line(tmp_path: Path) -> Non
 
 
 @pytest.mark.full
+def test_more_memory_on_the_gpu_fails_at_its_allocation(tmp_path: Path) -> None:
+    body = "copies = {}\nweights = torch.empty(copies, 2**26, device='cuda')\n"
+    gates = failed_gates(tmp_path, body.format(1), body.format(4), "-np", 8)
+    gate = gates["script.gpu_bytes"]
+    assert gate["location"] == "train.py:5"
+    assert "256 MiB to 1 GiB" in gate["note"]  # a float has four bytes
+
+
+@pytest.mark.full
 def test_the_files_of_a_job_are_projected_if_neither_side_runs_the_target(tmp_path: Path) -> None:
     # The pause keeps the small runs' total time within its bound.
     base = "import time; assert n < 5000; time.sleep(60)\n"

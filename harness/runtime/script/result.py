@@ -253,14 +253,16 @@ def summarize(
     middle = (len(ranks) - 1) // 2
     typical = sorted(ranks, key=lambda rank: rank.cpu_s)[middle].rank
     by_memory = sorted(ranks, key=lambda rank: rank.peak_rss_bytes)
+    fullest_gpu = max(ranks, key=lambda rank: rank.peak_gpu_bytes)
     return replace(
         script,
         typical_busy_lines=_busy_lines({typical: recording.ranks[typical]}),
         memory_lines=_memory_lines(recording, by_memory[-1].rank),
         typical_memory_lines=_memory_lines(recording, by_memory[middle].rank),
+        gpu_memory_lines=_memory_lines(recording, fullest_gpu.rank, on_gpu=True),
         cpu_s=max(rank.cpu_s for rank in ranks),
         peak_rss_bytes=max(rank.peak_rss_bytes for rank in ranks),
-        peak_gpu_bytes=max(rank.peak_gpu_bytes for rank in ranks),
+        peak_gpu_bytes=fullest_gpu.peak_gpu_bytes,
     )
 
 
@@ -435,16 +437,16 @@ def _busy_lines(records: Mapping[int, RankRecording]) -> list[BusyLine]:
     return sorted(busiest.values(), key=lambda line: -line.cpu_s)[:_BUSY_LINES]
 
 
-def _memory_lines(recording: Recording, rank: int) -> list[MemoryLine]:
+def _memory_lines(recording: Recording, rank: int, on_gpu: bool = False) -> list[MemoryLine]:
     finished = recording.ranks[rank].finished
     assert finished is not None
     lines: dict[str, LineFields] = {}
     grown_bytes: Counter[str] = Counter()
     for stack, sample in finished.samples.items():
-        if sample.grown_bytes:
+        if nbytes := sample.grown_gpu_bytes if on_gpu else sample.grown_bytes:
             line = describe_caller(stack)
             lines[line["location"]] = line
-            grown_bytes[line["location"]] += sample.grown_bytes
+            grown_bytes[line["location"]] += nbytes
     return [
         MemoryLine(**lines[location], rank=rank, bytes=nbytes)
         for location, nbytes in grown_bytes.most_common(_BUSY_LINES)
