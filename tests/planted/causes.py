@@ -131,6 +131,13 @@ def long_upload(store: Any, rank: int, world_size: int) -> None:
     _barrier(store, world_size)
 
 
+def long_read(store: Any, rank: int, world_size: int) -> None:
+    prefix = "card" * 20
+    store.set(f"{prefix}/{rank}", "1")
+    if rank == 0:
+        store.multi_get([f"{prefix}/{other}" for other in range(world_size)])  # long_read
+
+
 def long_request(store: Any, rank: int, world_size: int) -> None:
     """The request fits into one read of the store up to about 32 ranks."""
     if rank == 0:

@@ -13,7 +13,7 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.wire.tcpstore import Op, Request
 from tests.planted import designs
-from tests.unit.scaling.profile.small_profiles import small_profile, source_at
+from tests.unit.scaling.profile.small_profiles import profile_with_target, small_profile, source_at
 
 CAUSES, FORMATIONS, CLUSTER = "tests.planted.causes", "tests.planted.bottlenecks", "h100-roce-98k"
 ALLGATHERS = "tests.planted.slow_allgathers"
@@ -116,6 +116,15 @@ def test_long_request_is_projected_from_sizes_at_which_it_is_still_short() -> No
     request = Request(Op.MULTI_SET, keys, (b"x" * 100,) * TARGET)
     batch = find_cluster(CLUSTER, TARGET).setting([0]).costs.batch
     assert verdict.at_target == pytest.approx(batch.store_s(request), rel=0.1)
+
+
+@pytest.mark.full
+def test_long_request_is_explained_in_the_runs_of_a_check_too() -> None:
+    code = {"program": f"{CAUSES}:long_read", "explains": False}
+    verdict = profile_with_target(32_768, **code)[0].verdict  # type: ignore[arg-type]
+    assert verdict is not None
+    assert source_at(verdict.location).endswith("# long_read")
+    assert "4 KiB" in str(verdict.cause)
 
 
 @pytest.mark.full

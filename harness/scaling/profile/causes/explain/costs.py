@@ -145,7 +145,9 @@ class CostsOfLines:
             is_always_listed=self._is_superlinear(impact.cause),
         )
         if not self._is_explained:
-            return cost
+            # Nothing in the line itself would tell a reader why longer keys make it slower.
+            is_long = self._is_mostly_reparsing(Cost("store-cpu", impact.cause.site), impact)
+            return replace(cost, bottleneck=explanations.LONG_REQUEST) if is_long else cost
         if impact.is_unforeseen:
             return self._as_unforeseen(cost, impact)
         if impact.cause.activity == "traffic":
@@ -239,9 +241,7 @@ class CostsOfLines:
             count = None
             is_superlinear = impact.order.power > MIN_SUPERLINEAR_EXPONENT
 
-        reparsing = fit_reparsing(self._baseline, main_cost)
-        is_mostly_reparsing = reparsing and 2 * reparsing.at(self._target) > impact.seconds
-        if is_mostly_reparsing and not is_superlinear:
+        if self._is_mostly_reparsing(main_cost, impact) and not is_superlinear:
             time = replace(job_cost.amount, entity="store")
             return replace(job_cost, amount=time, bottleneck=explanations.LONG_REQUEST)
 
@@ -262,6 +262,10 @@ class CostsOfLines:
         if count.is_projected and (is_polling or not time.has_figure):
             count = replace(count, growth=time.growth, is_withheld=True)
         return replace(job_cost, amount=count, time=time, ranks=self._target, bottleneck=cause)
+
+    def _is_mostly_reparsing(self, cost: Cost, impact: Impact) -> bool:
+        reparsing = fit_reparsing(self._baseline, cost)
+        return reparsing is not None and 2 * reparsing.at(self._target) > impact.seconds
 
     def _busy_server(self, cost: Cost, resource: Traffic) -> str | None:
         """Return the store, the root or the rank in whose queue a cost's traffic waits."""
