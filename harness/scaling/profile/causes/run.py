@@ -64,6 +64,8 @@ from emucoll.loading import is_path
 
 _EXPLAINING_SIZE = 256
 """The largest traced size beside a target that finishes. It only has to show who waits for whom."""
+_MAX_TRACED_TARGET = 1024
+"""A target up to this size is traced itself, which gives its critical path."""
 _FIRST_MEMORY_SIZE = 32
 """The largest size at which memory is measured beside the target, which shows any large amount."""
 _LARGE_JOBS_SHARE = 0.2
@@ -165,7 +167,7 @@ def _measure(experiments: Experiments, budget_s: float) -> _Evidence:
 def _first_size(spec: ProfileSpec) -> int:
     """Return the largest size that is traced beside the run of the target."""
     if spec.explains:
-        return _EXPLAINING_SIZE
+        return spec.target if spec.target <= _MAX_TRACED_TARGET else _EXPLAINING_SIZE
     has_own_keys = spec.workload.makes_own_calls or is_path(spec.formation or "")
     return MAX_SMALL_JOB if has_own_keys else _FIRST_MEMORY_SIZE
 
