@@ -8,6 +8,7 @@ from emucoll import api
 from emucoll.errors import ErrorCode
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.run import follow_causes
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -125,6 +126,16 @@ def test_long_request_is_explained_in_the_runs_of_a_check_too() -> None:
     assert verdict is not None
     assert source_at(verdict.location).endswith("# long_read")
     assert "4 KiB" in str(verdict.cause)
+
+
+@pytest.mark.ci
+def test_small_target_has_a_critical_path_as_long_as_its_ordinary_simulation() -> None:
+    program = f"{CAUSES}:long_read"
+    spec = ProfileSpec(n=(8, 16), target=512, budget_s=3600, chooses_sizes=True, program=program)
+    result = ProfileResult(ok=False, spec=spec)
+    follow_causes(result, spec, find_cluster(spec.cluster, 512), lambda *_: None)
+    expected_s = simulated_s(512, program=program)
+    assert result.critical_path[-1].until_s == pytest.approx(expected_s, rel=0.05)
 
 
 @pytest.mark.full
