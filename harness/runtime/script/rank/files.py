@@ -96,7 +96,9 @@ class RankFiles:
         interception.install(self.layer, self._may_really_create, spec.mark)
 
     def _may_really_create(self, folder: str) -> bool:
-        """In a search, what native code writes into a real folder would outlast its run."""
+        """Return whether a folder may be created on the real disk. That is never so in a search,
+        because the files that native code writes into it would remain after the run.
+        """
         return self.saves is None and self.real_files().is_far_from_checkpoints(folder)
 
     def has_private_files(self) -> bool:

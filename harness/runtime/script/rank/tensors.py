@@ -309,8 +309,8 @@ class _TensorMembers:
             keywords["device"] = CPU
         # A jagged tensor passes its device by position.
         arguments = tuple(
-            CPU if isinstance(each, torch.device) and each.type == "cuda" else each
-            for each in arguments
+            CPU if isinstance(argument, torch.device) and argument.type == "cuda" else argument
+            for argument in arguments
         )
         return _Base._make_wrapper_subclass(*arguments, **keywords)
 

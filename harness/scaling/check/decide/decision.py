@@ -84,8 +84,11 @@ def _apply_rules(found: Findings) -> None:
     if not found.is_settled and all(gate.verdict != "fail" for gate in at_target):
         at_target += judge_target_runs(found)
     if not any(map(is_broken_run, at_target)):  # more work is then another matter
-        waiting = (each for each in comparisons if not (each.is_decided or each.to_repeat))
-        found.gates += [comparison.judge(at_target) for comparison in waiting]
+        found.gates += [
+            comparison.judge(at_target)
+            for comparison in comparisons
+            if not (comparison.is_decided or comparison.to_repeat)
+        ]
     found.gates += at_target
 
     # 6. It must work at the sizes that the changed code names, and at a large uneven size.

@@ -72,7 +72,7 @@ def passed_gate(series: str, nranks: int) -> GateResult:
 def is_change_to_blame(run: SizeRun, base: SizeRun, changed_lines: Collection[str] = ()) -> bool:
     """Return whether the candidate's run fails the rule `works`, given the base's of that size."""
     if run.outcome == "failed":
-        reasons = {re.sub(r"\d", "", each.reason or "") for each in (run, base)}
+        reasons = {re.sub(r"\d", "", stopped.reason or "") for stopped in (run, base)}
         return base.outcome != "failed" or (run.location in changed_lines and len(reasons) > 1)
     # Work that the small sizes have predicted is judged by the other gates. It may be harmless,
     # such as a millisecond in each rank, which emucoll has to spend for one rank after another.

@@ -105,7 +105,8 @@ def _why_doubtful(profiles: Profiles) -> str | None:
     if (size := min(map(largest_fitted_size, (base, candidate)))) < MIN_SIZE:
         return f"A projection needs {MIN_SIZE} ranks, but the profile had time for only {size}."
     errors = filter(None, (candidate.error, base.error))
-    return next((each.evidence for each in errors if each.code == ErrorCode.NO_BOTTLENECK), None)
+    undecided = (error for error in errors if error.code == ErrorCode.NO_BOTTLENECK)
+    return next((error.evidence for error in undecided), None)
 
 
 def blame_cause(result: GateResult, profiles: Profiles) -> GateResult:
@@ -149,11 +150,11 @@ def _result(
     is_certain = candidate is None or (bound is not None and candidate > CERTAIN_FACTOR * bound)
     doubt = None if is_certain or metric == MEMORY else _why_doubtful(profiles)
     is_base_projected = has_finished(profiles.candidate) and not has_finished(profiles.base)
-    return GateResult(
+    result = GateResult(
         name=f"{metric} of {profiles.series}",
         kind="projection",
-        verdict="inconclusive" if doubt else "fail" if fails else "pass",
-        rule="no-projection" if doubt else "bound",
+        verdict="fail" if fails else "pass",
+        rule="bound",
         metric=metric,
         of=profiles.series,
         nranks=profiles.target,
@@ -162,8 +163,11 @@ def _result(
         bound=bound,
         unit="B" if metric == MEMORY else "s",
         ratio=candidate / base if base and candidate is not None else None,
-        note=doubt or (_BASE_PROJECTED if is_base_projected else None),
+        note=_BASE_PROJECTED if is_base_projected else None,
     )
+    if doubt:
+        return replace(result, verdict="inconclusive", rule="no-projection", note=doubt)
+    return result
 
 
 def _sum(result: ProfileResult, *resources: str) -> float:

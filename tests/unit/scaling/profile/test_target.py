@@ -246,7 +246,7 @@ def test_groups_that_no_run_has_had_twice_are_named(
 ) -> None:
     (file := tmp_path / "job.py").write_text(f"HOSTS_PER_POD = 64\ndef main():\n {statement}")
     sentences = describe_groups_not_run({(str(file), 3)}, largest, 98_304, ranks_per_host=8)
-    assert [f"groups of {size} ranks" in each for each in sentences] == [True] * bool(size)
+    assert [f"groups of {size} ranks" in text for text in sentences] == [True] * bool(size)
 
 
 @pytest.mark.parametrize(

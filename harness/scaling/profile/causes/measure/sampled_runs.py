@@ -64,7 +64,7 @@ class SampledRuns:
 
     @property
     def needs_projection(self) -> bool:
-        """Whether the run of the target has neither finished nor found the job to fail."""
+        """True unless the run of the target has finished, or has shown that the job fails."""
         return self.at_target is None or self.at_target.ending not in ("finished", "failed")
 
     def calls_by_size(self) -> dict[int, list[ProgramCall]]:
