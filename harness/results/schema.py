@@ -390,8 +390,10 @@ class Simulation(msgspec.Struct, frozen=True, kw_only=True):
     peak_rss_bytes: int
     events: int
     """The number of events that the simulator processed."""
-    knows_host_bandwidths: bool = False
-    """False in runs from before the built-in clusters had a link that a host's ranks share."""
+    cluster_revision: int = 1
+    """The revision of the built-in clusters. In the first, a host's ranks shared no link, and only
+    `h100-roce-98k` had the measured cost of the store.
+    """
 
 
 class JobFailure(msgspec.Struct, frozen=True, kw_only=True):

@@ -156,6 +156,7 @@ def test_the_command_states_a_default_that_the_cluster_leaves_open() -> None:
 
 def test_limits_that_are_not_reached_change_no_event() -> None:
     command = f"emucoll run -np 24 --plan pytorch-2.13 --world virtual --cluster {CLUSTER}"
+    command += "+store_read=none"  # no single wait for so quick a store lasts 2 ms
     free, limited = run_command(command), run_command(f"{command}+nofile=40+store_timeout=2ms")
     assert limited.ok and limited.total_s is not None and limited.total_s > 0.002
     assert limited.trace_hash == free.trace_hash

@@ -27,13 +27,13 @@ def test_an_edited_template_equals_changes_in_the_name(tmp_path: Path) -> None:
 
 
 def test_a_file_has_a_link_only_if_it_says_so(tmp_path: Path) -> None:
-    """The time without a link comes from the code before the model had one."""
+    """The time without a link comes from the code before the model had one, or `store_read`."""
     (old := tmp_path / "old.toml").write_text('extends = "ethernet-64"')
     (new := tmp_path / "new.toml").write_bytes(in_process("clusters", "ethernet-64").out)
     job = "run -np 16 --world virtual --allgather bruck --record-bytes 10000 --json"
     removed = "ethernet-64+link_bandwidth=none+loopback_bandwidth=none"
     in_old, in_removed, in_new, shipped = (
-        in_process(*job.split(), "--cluster", cluster).document["total_s"]
+        in_process(*job.split(), "--cluster", f"{cluster}+store_read=none").document["total_s"]
         for cluster in (old, removed, new, "ethernet-64")
     )
     assert in_old == in_removed == pytest.approx(1.972567e-3)

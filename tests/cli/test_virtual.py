@@ -269,7 +269,7 @@ def test_the_fault_is_blamed_and_not_who_notices_it_first(flags: str, says: str)
 
 @pytest.mark.parametrize(
     ("at", "end"),
-    [("2ms", "\n"), ("2ms-1h", "\n"), ("4ms", " Rank 7 has finished")],
+    [("2ms", "\n"), ("2ms-1h", "\n"), ("7ms", " Rank 7 has finished")],
 )
 def test_who_waits_across_a_cut_is_named(at: str, end: str) -> None:
     """Later all ranks wait in a cycle, or for what was lost of one that is done."""

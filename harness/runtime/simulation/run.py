@@ -37,6 +37,7 @@ from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.faults import LinkFault
 from emucoll.harness.spec.profiles.clusters import (
+    CLUSTER_REVISION,
     WITHOUT_HOST_BANDWIDTHS,
     Setting,
     find_cluster,
@@ -87,7 +88,7 @@ def prepare(spec: Spec) -> tuple[Resolved, Setting]:
     check_virtual_options(spec)
     assert spec.cluster is not None
     cluster = find_cluster(spec.cluster, spec.nranks)
-    name = spec.cluster.removesuffix(WITHOUT_HOST_BANDWIDTHS)  # an old baseline has both
+    name = spec.cluster.partition(WITHOUT_HOST_BANDWIDTHS)[0]  # an old baseline has both
     if spec.plan_revision == FIRST_REVISION and name in FIRST_LOOP_COSTS_S:
         cluster = cluster.with_loop_costs(FIRST_LOOP_COSTS_S[name])
     _check_memory(spec.nranks)  # before anything is built for so many ranks; again with records
@@ -193,7 +194,7 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
         cpu_s=cpu_s() - cpu_before_s,
         peak_rss_bytes=peak_rss_bytes(),
         events=simulator.loop.events,
-        knows_host_bandwidths=True,
+        cluster_revision=CLUSTER_REVISION,
     )
     # A simulation has no controller process and no real sockets.
     measured = EngineMeasurements(

@@ -36,6 +36,7 @@ from emucoll.harness.scaling.check.explain.check_warnings import collect_warning
 from emucoll.harness.scaling.check.explain.result import build_result, failed_build
 from emucoll.harness.scaling.check.schema import Baseline, CheckResult
 from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.spec.profiles.clusters import CLUSTER_REVISION
 from emucoll.plans.revisions import CURRENT_REVISION
 
 BASELINE_REPEATS = 6
@@ -149,7 +150,7 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
         warnings=collect_warnings(Findings(evidence, records=records), collector),
         revision=here.revision,
         plan_revision=CURRENT_REVISION,
-        has_host_bandwidths=True,
+        cluster_revision=CLUSTER_REVISION,
         compared=patterns,
         runs=[to_baseline_run(record, patterns) for record in records],
         libraries=collector.libraries.digests[here],

@@ -222,10 +222,8 @@ class Baseline(Document, kw_only=True, tag="emucoll.baseline/1"):
     """The commit that was checked out when the baseline was made."""
     plan_revision: int = FIRST_REVISION
     """The revision of the built-in plans at that time. Later checks run the same revision."""
-    has_host_bandwidths: bool = False
-    """Whether the built-in clusters had a link and a loopback bandwidth at that time. If not, later
-    checks run without them.
-    """
+    cluster_revision: int = 1
+    """The revision of the built-in clusters at that time. Later checks run the same revision."""
     compared: list[str] = msgspec.field(default_factory=list)
     """The names or patterns of the metrics that the gates compared at that time.
 

@@ -38,7 +38,7 @@ from emucoll.harness.scaling.sweep.spec import (
 from emucoll.harness.scaling.sweep.store import HOW_TO_RESUME, RunLibrary
 from emucoll.harness.scaling.sweep.verdict import explain_failures
 from emucoll.harness.scaling.sweep.workloads import sweep_of
-from emucoll.harness.spec.profiles.clusters import is_built_in
+from emucoll.harness.spec.profiles.clusters import first_revision_of
 from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.workloads import workload_of
@@ -261,15 +261,10 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
         for warning in result.warnings
         if warning.code in _CODE_WARNINGS
     }.values()
-    costs = [
-        result.simulation
-        for point, result in results.items()
-        if result.simulation is not None and is_built_in(point.spec.cluster)
-    ]
-    if len({cost.knows_host_bandwidths for cost in costs}) > 1:
+    if _mixes_cluster_revisions(results):
         text = (
-            "Some runs were simulated before the built-in clusters had a link that a host's ranks "
-            "share, so their times may not fit the others. To repeat them, choose another --out."
+            "Some runs were simulated before the built-in clusters were corrected, so their times "
+            "may not fit the others. To repeat them, choose another --out."
         )
         warnings.append(RunWarning(code="older-cluster", text=text))
     if switch := explain_real_switch(point.spec for point in results):
@@ -355,3 +350,15 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
         latest = metrics.get(metric, latest._replace(value=0.0))
         by_size.setdefault(result.spec.nranks, []).append(latest.value)
     return fit_metric("", metric, latest.unit, by_size, latest.kind)
+
+
+def _mixes_cluster_revisions(results: Mapping[Point, RunResult]) -> bool:
+    """Return whether a cluster has been corrected between the first runs and the last."""
+    revisions: dict[str, set[int]] = {}
+    for point, result in results.items():
+        if result.simulation is not None and point.spec.cluster is not None:
+            revisions.setdefault(point.spec.cluster, set()).add(result.simulation.cluster_revision)
+    return any(
+        len(seen) > 1 and first_revision_of(cluster) != cluster
+        for cluster, seen in revisions.items()
+    )

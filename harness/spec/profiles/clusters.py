@@ -60,6 +60,8 @@ _OPTIONAL_KEYS = {name for name, key in KEYS.items() if key.example is not None}
 """The keys that may be missing."""
 WITHOUT_HOST_BANDWIDTHS = "".join(f"+{key}=none" for key in HOST_BANDWIDTHS)
 """After the name of a built-in cluster, this gives the cluster as it was before it had them."""
+CLUSTER_REVISION = 2
+"""The revision of the built-in clusters. `first_revision_of` says what the first one lacked."""
 MAX_CONNECT_RETRIES = 100_000
 LINEAR_SYN_RETRIES_SINCE = 6, 5
 """The Linux release since which a SYN is first sent again every second, and no longer only at
@@ -302,9 +304,20 @@ class Cluster:
         )
 
 
-def is_built_in(name: str | None) -> bool:
-    """Return whether a cluster is one of emucoll's own, with or without changed values."""
-    return name is not None and split_changes(name)[0] in bundled_names(FOLDER)
+def first_revision_of(name: str) -> str:
+    """Return the name of a cluster with the changes that undo revision 2 of the built-in ones. That
+    revision gave all of them a link that a host's ranks share, which files do not inherit, and gave
+    the two smaller ones the store's measured cost, which files do. Raises UsageError.
+    """
+    changes = WITHOUT_HOST_BANDWIDTHS if split_changes(name)[0] in bundled_names(FOLDER) else ""
+    store_read, added_store_read = (
+        find_cluster(cluster, 1).profile.values.get("cpu.store_read")
+        for cluster in (name, "h100-roce-16k")
+    )
+    # A value includes its source, so the same number from elsewhere is not equal to it.
+    if store_read == added_store_read:
+        changes += "+cpu.store_read=none"
+    return name + changes
 
 
 def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:

@@ -133,12 +133,12 @@ def read_named_profile(
     """Read the profile called `name` in `profiles/FOLDER`, or the user's file. The name may end in
     changes such as `+kernel.somaxconn=4096`. `layout` has all possible keys; only those in
     `optional` may be missing. Errors refer to `keys_command` for a list of the keys. A file does
-    not inherit the keys in `opt_in` from a shipped profile, and the value `none` removes them.
-    Raises UsageError.
+    not inherit the keys in `opt_in` from a shipped profile. The value `none` removes an optional
+    number. Raises UsageError.
     """
-    reader = _Reader(layout, folder, keys_command, opt_in)
+    reader = _Reader(layout, optional, folder, keys_command, opt_in)
     reader.read_named(name)
-    return reader.finish(name, optional, check)
+    return reader.finish(name, check)
 
 
 def read_file(
@@ -147,9 +147,9 @@ def read_file(
     """Read the profile in `file`, which errors call `name`. `layout` has all possible keys, each
     with the kind of its value; only those in `optional` may be missing. Raises UsageError.
     """
-    reader = _Reader(layout)
+    reader = _Reader(layout, optional)
     reader.read(file, name)
-    return reader.finish(name, optional, lambda _: ())
+    return reader.finish(name, lambda _: ())
 
 
 def with_change(name: str, key: str, value: object) -> str:
@@ -174,13 +174,14 @@ class _Reader:
     def __init__(
         self,
         layout: Mapping[str, Kind],
+        optional: set[str],
         folder: str | None = None,
         keys_command: str | None = None,
         opt_in: Sequence[str] = (),
     ) -> None:
         """`folder` has the shipped profiles that a name may stand for."""
         self._layout, self._folder, self._keys_command = layout, folder, keys_command
-        self._opt_in = opt_in
+        self._optional, self._opt_in = optional, opt_in
         self._shipped = [] if folder is None else bundled_names(folder)
         self._text = ""
         self._values: dict[str, Value] = {}
@@ -239,11 +240,11 @@ class _Reader:
             self._mistakes.append((name, f"text is {quoted(text)}: expected words"))
         self._add_entries(name, self._flatten(content), source=f"given in {name}")
 
-    def finish(self, name: str, optional: set[str], check: Check) -> Profile:
+    def finish(self, name: str, check: Check) -> Profile:
         """Return the profile. Raises UsageError with all mistakes."""
         # Without its base, a file lacks nearly everything, which is not worth listing.
         if not self._lacks_base:
-            self._mistakes += ((name, mistake) for mistake in self._describe_missing(optional))
+            self._mistakes += ((name, mistake) for mistake in self._describe_missing())
         self._mistakes += ((name, mistake) for mistake in check(self._values))
         if not self._mistakes:
             return Profile(name, self._text, self._values, tuple(self._users_files))
@@ -286,7 +287,7 @@ class _Reader:
                 if key in given:
                     raise UsageError(f"{key} is given twice")
                 given.add(key)
-                if key in self._opt_in and entry == "none":
+                if entry == "none" and key in self._optional and self._layout[key] != "text":
                     self._values.pop(key, None)
                 else:
                     self._values[key] = _parse_value(key, entry, self._layout[key], source)
@@ -323,9 +324,9 @@ class _Reader:
         self._attempted.add(key)
         self._lacks_base |= key == "extends"
 
-    def _describe_missing(self, optional: set[str]) -> list[str]:
+    def _describe_missing(self) -> list[str]:
         """Return a sentence for each missing key, or one for all if there are many."""
-        missing = [key for key in self._layout if key not in optional | self._attempted]
+        missing = [key for key in self._layout if key not in self._optional | self._attempted]
         if len(missing) <= _MAX_MISSING_ONE_BY_ONE:
             return [
                 f"{key} is missing: expected {_DESCRIPTIONS[self._layout[key]]}" for key in missing

@@ -7,11 +7,9 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.scaling.check.decide.records import RunRecord
-from emucoll.harness.scaling.check.schema import (
-    Baseline,
-)
+from emucoll.harness.scaling.check.schema import Baseline
 from emucoll.harness.scaling.check.spec import CheckSpec, Run
-from emucoll.harness.spec.profiles.clusters import WITHOUT_HOST_BANDWIDTHS, is_built_in
+from emucoll.harness.spec.profiles.clusters import CLUSTER_REVISION, first_revision_of
 
 
 def compared_metrics(spec: CheckSpec) -> list[str]:
@@ -20,9 +18,13 @@ def compared_metrics(spec: CheckSpec) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def has_newer_cluster(baseline: Baseline, run: Run) -> bool:
-    """Return whether the run's built-in cluster has got its host bandwidths since the baseline."""
-    return not baseline.has_host_bandwidths and is_built_in(run.spec.cluster)
+def older_cluster(baseline: Baseline, run: Run) -> str | None:
+    """Return the run's cluster as it was when the baseline was made; None if it is unchanged."""
+    name = run.spec.cluster
+    if name is None or baseline.cluster_revision == CLUSTER_REVISION:
+        return None
+    older = first_revision_of(name)
+    return None if older == name else older
 
 
 def load_as_base(
@@ -51,8 +53,7 @@ def load_as_base(
         if corrections_since(baseline.plan_revision, [record.run.spec]):
             words = (*record.run.words, "--plan-revision", str(baseline.plan_revision))
             record.run = msgspec.structs.replace(record.run, words=words)
-        if has_newer_cluster(baseline, record.run):
-            cluster = f"{record.run.spec.cluster}{WITHOUT_HOST_BANDWIDTHS}"
+        if cluster := older_cluster(baseline, record.run):
             record.run = record.run.with_options("--cluster", cluster)
         if not force and not record.run.is_simulated:
             # Keep only the counts. All repeats of a metric are of the same kind.

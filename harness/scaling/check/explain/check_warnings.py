@@ -20,7 +20,7 @@ from emucoll.harness.scaling.check.checkouts.worktrees import count_changed_file
 from emucoll.harness.scaling.check.collect.collector import Collector
 from emucoll.harness.scaling.check.decide.comparisons import select_runs
 from emucoll.harness.scaling.check.decide.findings import Findings
-from emucoll.harness.scaling.check.decide.stored_base import has_newer_cluster
+from emucoll.harness.scaling.check.decide.stored_base import older_cluster
 from emucoll.harness.scaling.check.schema import LoadedFiles
 from emucoll.harness.spec.series import explain_real_switch
 
@@ -51,33 +51,73 @@ def collect_warnings(
     """Return the warnings about what was checked, and about comparisons that were left out.
     `shared` are the uncommitted files that both sides have run.
     """
-    spec, baseline, force = found.spec, found.evidence.baseline, found.evidence.force
+    texts = _about_code(found, runs, shared) | _about_baseline(found) | _about_comparisons(found)
+    warnings = [RunWarning(code=code, text=text) for code, text in texts.items()]
+    return [
+        *_about_files(found),
+        *warnings,
+        *runs.kept.warnings,
+        *runs.libraries.warnings(found.evidence.baseline),
+    ]
+
+
+def _about_code(found: Findings, runs: Collector, shared: Collection[str]) -> dict[str, str]:
+    """Return the warnings about which code has run, by their codes."""
     base, candidate = runs.trees.get("base"), runs.trees["candidate"]
-    texts: dict[str, str] = {}  # by the warning's code
+    texts = {}
     if changed := count_changed_files(candidate, shared):
         texts["dirty"] = (
             f"The working tree has uncommitted changes in {pluralize(changed, 'file')}, and "
             "the check includes them."
         )
+    if base and base.revision == candidate.revision and not changed:
+        texts["same-code"] = (
+            "The base and the candidate are the same commit, so they cannot differ."
+        )
+    elif _has_loaded_same_files(found, runs):
+        texts["same-code"] = (
+            "The script and the modules that it imports from this repository are the same on "
+            "both sides. Only other files, such as a configuration, can have made a difference."
+        )
+    if base and found.evidence.observations and not loaded_files(runs).candidate:
+        texts["no-own-code"] = (
+            "The runs import no module from this repository, so none of its code is tested."
+        )
+    return texts
+
+
+def _about_baseline(found: Findings) -> dict[str, str]:
+    """Return the warnings about what has changed since a stored baseline, by their codes."""
+    spec, baseline = found.spec, found.evidence.baseline
+    if baseline is None:
+        return {}
+    texts = {}
+    update = f"`emucoll check {spec.file} --update`"
     # The baseline's machine matters only if --force has its measured values compared.
-    baseline_machine = baseline.environment if baseline and force else None
+    baseline_machine = baseline.environment if found.evidence.force else None
     if differences := environment_differences(baseline_machine, read_environment(LOOP)):
         texts["other-machine"] = (
             f"The baseline was made on a different machine ({', '.join(differences)}). Its "
             "measured values are compared anyway, because of --force."
         )
-    run_specs = [run.spec for run in spec.runs]
-    if baseline and (corrections := corrections_since(baseline.plan_revision, run_specs)):
+    if corrections := corrections_since(baseline.plan_revision, [run.spec for run in spec.runs]):
         texts["corrected-plan"] = (
             "The plan ran as it was when the baseline was made. It has been corrected since: "
-            f"{corrections}. To use the corrected plan, run "
-            f"`emucoll check {spec.file} --update`."
+            f"{corrections}. To use the corrected plan, run {update}."
         )
-    if baseline and any(has_newer_cluster(baseline, run) for run in spec.runs):
+    if any(older_cluster(baseline, run) for run in spec.runs):
         texts["older-cluster"] = (
-            "The cluster was simulated as it was when the baseline was made, without a link that a "
-            f"host's ranks share. To include the link, run `emucoll check {spec.file} --update`."
+            "The cluster was simulated as it was when the baseline was made. All built-in clusters "
+            "now have a link that a host's ranks share, and the measured cost of the store. To "
+            f"include these, run {update}."
         )
+    return texts
+
+
+def _about_comparisons(found: Findings) -> dict[str, str]:
+    """Return the warnings about comparisons that were left out, by their codes."""
+    spec = found.spec
+    texts = {}
     if found.unpaired_metrics:
         texts["needs-base"] = (
             f"These comparisons were skipped: {', '.join(found.unpaired_metrics)}. Measured "
@@ -105,30 +145,11 @@ def collect_warnings(
         observed = (found.evidence.observed("candidate", new.run)[0] for new in new_runs)
         if files := {file for seen in observed for file in seen.files_missing_in_base}:
             texts["new-runs"] += f" It does not have {join_words(sorted(files))}."
-    if base and base.revision == candidate.revision and not changed:
-        texts["same-code"] = (
-            "The base and the candidate are the same commit, so they cannot differ."
-        )
-    elif _has_loaded_same_files(found, runs):
-        texts["same-code"] = (
-            "The script and the modules that it imports from this repository are the same on "
-            "both sides. Only other files, such as a configuration, can have made a difference."
-        )
-    if base and found.evidence.observations and not loaded_files(runs).candidate:
-        texts["no-own-code"] = (
-            "The runs import no module from this repository, so none of its code is tested."
-        )
     law_runs = (select_runs(gate, found.records) for gate in spec.gates if gate.kind == "law")
     for records in law_runs:
         if switch := explain_real_switch(record.run.spec for record in records):
             texts["real-switch"] = f"{switch} A law gate needs {MIN_SIZES} sizes in one series."
-    warnings = [RunWarning(code=code, text=text) for code, text in texts.items()]
-    return [
-        *_about_files(found),
-        *warnings,
-        *runs.kept.warnings,
-        *runs.libraries.warnings(baseline),
-    ]
+    return texts
 
 
 def _about_files(found: Findings) -> list[RunWarning]:
