@@ -145,6 +145,11 @@ def explain_two_way_rings(compared: Collection[str]) -> list[str]:
             "pays a round trip over the slowest link, whereas ring pays the mean latency of all "
             "links. If links within a host are much faster than those between hosts, ring wins."
         )
+        reasons.append(
+            "Published figures disagree with this model, and with each other. NCCL's release notes "
+            "claim a factor of 2 for ring-bidir, and RCCL expects a gain of 5 to 15% from its "
+            "variant, which exchanges both sizes at once. Measure both before you choose."
+        )
     if RING_BIDIR_HEADERLESS.name in compared:
         reasons.append(
             "Meta's ring-bidir-headerless halves the steps, which is the factor of 2 that its "
